@@ -172,6 +172,54 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: The status list publisher or follower at {{ $labels.instance }} is down.
+          summary: The status list publisher or sidecar at {{ $labels.instance }} is down.
           description: Its copy of the status list will become stale, and gates that depend on that copy will deny all agents.
           runbook: deploy/docs/operate/troubleshooting.md#fix-a-stale-status-list
+      - alert: AcpPermitRequestsRefused
+        expr: sum by (cluster, instance, cause) (rate(acp_permit_problems_total{cause=~"clock_skew|queue_quota|cpu_quota|denial_quota|policy_overloaded"}[5m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.instance }} answers permit requests with errors ({{ $labels.cause }}).
+          description: Run acp doctor to find the affected agent and enforcement point.
+          runbook: deploy/docs/operate/troubleshooting.md#fix-refused-permit-requests
+      - alert: AcpPolicyFailing
+        expr: rate(acp_permit_problems_total{cause="policy_failed"}[5m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The policy of node {{ $labels.instance }} fails on permit requests.
+          description: The node answers these requests with review. Its log has the type and the place of each error.
+          runbook: deploy/docs/operate/troubleshooting.md#fix-refused-permit-requests
+      - alert: AcpPermitQuotaNearlyFull
+        expr: acp_permit_quota_used_ratio{quota!="verdict_log"} >= 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The quota {{ $labels.quota }} on node {{ $labels.instance }} is nearly full.
+          description: The quota is {{ $value | humanizePercentage }} full. Run acp doctor to find the agent and the enforcement point.
+          runbook: deploy/docs/operate/troubleshooting.md#fix-refused-permit-requests
+      - alert: AcpVerdictLogFull
+        expr: acp_permit_quota_used_ratio{quota="verdict_log"} >= 0.8 or increase(acp_permit_problems_total{cause="verdicts_dropped"}[15m]) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The verdict log of node {{ $labels.instance }} is full or nearly full.
+          description: A full log drops the oldest verdicts of the largest account before their retention period ends. Permits continue.
+          runbook: deploy/docs/operate/data-retention.md#configure-the-verdict-log
+      - alert: AcpVerdictsNotCommitted
+        expr: acp_uncommitted_verdict_age_seconds > 200
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: Node {{ $labels.instance }} cannot commit its verdicts to the audit log.
+          description: The oldest verdict has waited for {{ $value | humanizeDuration }}. After ten minutes, the node stops signing verdicts.
+          runbook: deploy/docs/operate/troubleshooting.md#unblock-a-voter
+      - alert: AcpClockSetBack
+        expr: acp_protocol_clock_lead_seconds > 5
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The clock of node {{ $labels.instance }} was set back.
+          description: The node's protocol clock is still {{ $value | humanizeDuration }} ahead. Restart the node.
+          runbook: deploy/docs/operate/troubleshooting.md#recover-from-wrong-clocks

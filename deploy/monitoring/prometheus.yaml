@@ -11,7 +11,7 @@ scrape_configs:
     static_configs:
       - targets: ["a.example:9101", "b.example:9101", "c.example:9101", "d.example:9101"]
         labels: {cluster: agent-consensus}
-  # The --metrics addresses of `acp service publish` on node hosts and `acp service follow` on agent hosts.
+  # The --metrics addresses of `acp service publish` on node hosts and `acp sidecar` on agent hosts.
   - job_name: agent-consensus-list
     static_configs:
       - targets: ["a.example:9102", "b.example:9102", "agents-1.example:9102"]

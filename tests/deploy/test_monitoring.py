@@ -44,7 +44,7 @@ def exported_labels() -> dict[str, set[str]]:
     ProcessCollector(registry=registry)
     follower = StatusListSync(make_genesis())
     follower.sources["a"] = Progress(StatusListSource())
-    registry.register(StatusListMetrics({"gate": follower}))
+    registry.register(StatusListMetrics({"gate": follower}.copy))
     samples = [sample for metric in (*node_metrics(snapshot()), *registry.collect()) for sample in metric.samples]
     return {sample.name: set(sample.labels) for sample in samples} | {"up": set()}
 
@@ -171,6 +171,30 @@ CASES: Final[dict[str, tuple[Series, Series]]] = {
     "AcpEvidenceMissing": (
         per_node("acp_missing_evidence_age_seconds", "0x27 30+60x9", ("a",)),
         per_node("acp_missing_evidence_age_seconds", "2x60"),
+    ),
+    "AcpPermitRequestsRefused": (
+        per_node("acp_permit_problems_total", "0+5x60", cause="queue_quota"),
+        per_node("acp_permit_problems_total", "0+5x60", cause="invalid_request"),
+    ),
+    "AcpPolicyFailing": (
+        per_node("acp_permit_problems_total", "0+5x60", cause="policy_failed"),
+        per_node("acp_permit_problems_total", "0x10 1x50", cause="policy_failed"),
+    ),
+    "AcpPermitQuotaNearlyFull": (
+        per_node("acp_permit_quota_used_ratio", "0.9x60", quota="account_pending_calls"),
+        per_node("acp_permit_quota_used_ratio", "0.5x60", quota="account_pending_calls"),
+    ),
+    "AcpVerdictLogFull": (
+        per_node("acp_permit_problems_total", "0x20 100x40", cause="verdicts_dropped"),
+        per_node("acp_permit_quota_used_ratio", "0.5x60", quota="verdict_log"),
+    ),
+    "AcpVerdictsNotCommitted": (
+        per_node("acp_uncommitted_verdict_age_seconds", "0x22 60+60x9"),
+        per_node("acp_uncommitted_verdict_age_seconds", "59x60"),
+    ),
+    "AcpClockSetBack": (
+        per_node("acp_protocol_clock_lead_seconds", "0x20 3600-30x40"),
+        per_node("acp_protocol_clock_lead_seconds", "0x60"),
     ),
     "AcpNodeStatusListStale": (node_status_list_age_series("5x28 31x9"), node_status_list_age_series("17x60")),
     "AcpUnconfirmedExecution": (executions("0x20 2x40", "1x60"), executions("0x26 2x40", "1x60")),

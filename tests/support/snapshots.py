@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from replication.api.messages import ClusterStatus, Counters, Summary, VoterState
+from replication.api.messages import ClusterStatus, Counters, PermitHealth, QuotaUsage, Summary, VoterState
 from replication.crypto.pki import create_ca
 from replication.node.counters import RpcMetrics, Totals
 from replication.node.metrics import Snapshot
@@ -61,4 +61,5 @@ def snapshot(own: Summary | None = None, **changes: Any) -> Snapshot:
         rpcs=calls,
         disk_free_bytes=10**11,
         awaiting_vote=[(60_000, 120_000), (10_000, 140_000)],
+        permits=PermitHealth((QuotaUsage("verdict_log", 300, 1000),)),
     )

@@ -18,6 +18,7 @@ from typing import Final
 from msgspec import Raw
 
 from acp_harness.simulation.host import Environment, Host
+from acp_harness.simulation.pending_calls import WITHDRAWAL_KEY, SimulatedCalls
 from replication._util.codec import encode
 from replication.consensus.model import VoteValue
 from replication.errors import PeerError, VerificationError
@@ -27,7 +28,14 @@ from replication.node.core.restrictions import RestrictionLookup
 from replication.permits.collector import PendingCalls, VerdictCollector
 from replication.policy.engine import PolicyResult
 from replication.schema.epochs import Epoch, Voter
-from replication.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue, read_request
+from replication.schema.permits import (
+    PermitRequest,
+    PermitVerdict,
+    SignedVerdicts,
+    VerdictValue,
+    read_request,
+    withdrawal_hash,
+)
 from replication.verify.permits import verify_permit
 
 POLICY_RESULTS: Final = {
@@ -55,6 +63,7 @@ class SimulatedEnforcer:
         self._rng = random.Random(f"enforcer/{world.scenario.seed}")
         self._calls = PendingCalls(self._cluster)
         self._numbers = count()
+        self._pending = SimulatedCalls(world)
         self._evaluators: dict[tuple[str, int], PermitEvaluator] = {}
         self._running: set[str] = set()
         """The agents whose quarantine has been proposed but not yet committed."""
@@ -81,6 +90,7 @@ class SimulatedEnforcer:
 
     def committed(self, host: Host) -> None:
         """Request a permit for each newly quarantined agent, while other voters may still lack the block."""
+        self._pending.committed(host)
         for agent in sorted(filter(host.store.state.blocking_hold, self._running)):
             self._running.remove(agent)
             self._world.engine.fired["permits: requested after a quarantine"] += 1
@@ -90,7 +100,11 @@ class SimulatedEnforcer:
         """Return a new permit request, timestamped with a correct voter's clock."""
         now_ms = self._world.correct[0].local_ms()
         empty = Raw(b"{}")
-        return PermitRequest(self._cluster, "enforcer", agent, tool, empty, empty, f"c{next(self._numbers)}", now_ms)
+        call_id = f"c{next(self._numbers)}"
+        withdrawal = withdrawal_hash(WITHDRAWAL_KEY)
+        return PermitRequest(
+            self._cluster, "enforcer", agent, tool, empty, empty, call_id, now_ms, withdrawal=withdrawal
+        )
 
     def ask(self, request: PermitRequest, *, has_hold: bool = False) -> None:
         """Send a permit request to all voters. Each running voter returns a verdict in its next turn."""
@@ -122,10 +136,10 @@ class SimulatedEnforcer:
         request = read_request(raw)
         choice = POLICY_RESULTS.get(request.tool)
         objection = evaluator.precheck(request, [AGENT_PREFIX], now_ms, core.application.epoch.rules.max_clock_skew_ms)
-        verdict: tuple[VerdictValue, str] = (
-            (VerdictValue.DENY, objection) if objection else evaluator.verdict(request, choice, now_ms)
-        )
-        return SignedVerdicts.by(host.key, self._cluster, (PermitVerdict.to(request, next(self._numbers), *verdict),))
+        judgment = objection or evaluator.verdict(request, choice, now_ms)
+        verdict = PermitVerdict.to(request, next(self._numbers), *judgment)
+        core.local_voter.verdicts.record(request, verdict)
+        return SignedVerdicts.by(host.key, self._cluster, (verdict,))
 
     def receive_verdicts(self, voter: Voter, raw: bytes) -> None:
         """Process a voter's verdicts, and count an invalid response as a denial.
@@ -143,6 +157,8 @@ class SimulatedEnforcer:
         outcome = collector.outcome or VerdictValue.DENY
         self.outcomes[request.tool, outcome] += 1
         engine.fired[f"permits: {outcome}"] += 1
+        if outcome == VerdictValue.REVIEW and self._world.scenario.suspects:
+            self._pending.submit(collector.permit())
         if outcome != VerdictValue.ALLOW:
             return
         if has_hold or request.tool != "read":

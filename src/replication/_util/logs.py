@@ -3,6 +3,8 @@
 A message can contain untrusted text, such as a target or an error from a peer. Every value with special characters is
 quoted as JSON, so that an attacker cannot forge a log line or control a terminal.
 
+A traceback has the types of its exceptions, but not their text, which can quote the arguments of a tool call.
+
 Events that are logged during an RPC include its ID as ``call=…``. The error that the client receives contains the same
 ID.
 """
@@ -11,9 +13,11 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import re
 import sys
 import time
+import traceback
 from contextvars import ContextVar
 from typing import Final, TextIO
 
@@ -48,12 +52,39 @@ class LineFormatter(logging.Formatter):
         if call_id := CALL_ID.get():
             parts["call"] = call_id
         parts["msg"] = record.getMessage()
-        if record.exc_info:
-            parts["error"] = self.formatException(record.exc_info)
+        if record.exc_info and record.exc_info[1] is not None:
+            parts["error"] = _traceback_without_text(record.exc_info[1])
+            if record.name == "asyncio":  # Its messages quote the exception and the arguments of callbacks.
+                parts["msg"] = re.split(r"[(\n]", parts["msg"])[0]
         if self._log_format == "json":
             return json.dumps(parts)
         plain = _PLAIN.fullmatch
         return " ".join(f"{key}={value if plain(value) else json.dumps(value)}" for key, value in parts.items())
+
+
+def describe(error: BaseException) -> str:
+    """Return the type of an exception and the place that raised it, but not its text, which can quote any value."""
+    frames = traceback.extract_tb(error.__traceback__, limit=-1)
+    return type(error).__name__ + "".join(f" at {frame.filename}:{frame.lineno} in {frame.name}" for frame in frames)
+
+
+def _traceback_without_text(error: BaseException) -> str:
+    """Format an exception and its causes like Python does, with the types of the exceptions but not their text."""
+    chain: list[BaseException] = []
+    cause: BaseException | None = error
+    while cause is not None and cause not in chain:
+        chain.append(cause)
+        cause = cause.__cause__ or cause.__context__
+    return "\n".join(
+        f"Traceback (most recent call last):\n{''.join(traceback.format_tb(item.__traceback__))}{_type_of(item)}"
+        for item in reversed(chain)
+    )
+
+
+def _type_of(error: BaseException) -> str:
+    if isinstance(error, OSError) and isinstance(error.errno, int):
+        return f"{type(error).__name__}: {os.strerror(error.errno)}"
+    return type(error).__name__
 
 
 def configure_logging(level: str, node: str, stream: TextIO | None = None, log_format: str = "text") -> None:

@@ -44,6 +44,10 @@ class RateLimiter:
         self.reserve(name, now, count)
         return True
 
+    def is_exhausted(self, name: str, now: float) -> bool:
+        """Return whether `name` has used more than its budget."""
+        return self._due.get(name, now) > now
+
     def refund(self, name: str) -> None:
         """Give one unit back to the budget of `name`."""
         if name in self._due:

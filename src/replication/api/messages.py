@@ -20,6 +20,7 @@ from replication.consensus.model import Decision as Decision
 from replication.consensus.model import ProposalStatus as ProposalStatus
 from replication.consensus.model import VoteValue as VoteValue
 from replication.schema.records import TallyCause, Text
+from replication.schema.restrictions import Restriction as Restriction
 
 T = TypeVar("T")
 
@@ -99,6 +100,8 @@ class TallyInfo(Struct, frozen=True):
     entry: int
     requested_by: str = ""
     """For a proposal that was closed early: the client that requested the close, as reported by the proposer."""
+    blocked_by: str = ""
+    """For a pending call that a hold closed: the ID of the quarantine or terminate proposal."""
 
 
 class ReceiptInfo(Struct, frozen=True):
@@ -135,6 +138,7 @@ class HoldInfo(Struct, frozen=True):
     action: Literal["quarantine", "terminate", "restrict"]
     target: str
     pending: bool
+    restriction: Restriction | None = None
 
 
 class Holds(Struct, frozen=True):
@@ -200,6 +204,10 @@ class ProposalInfo(Struct, frozen=True):
     """For an open release: the holds that its approval would end."""
     remaining: tuple[HoldInfo, ...] = ()
     """For an open release: the other holds on its target and on the target's parents. Lists omit them."""
+    restriction: Restriction | None = None
+    """For a restrict: the patterns of the tools to `deny` and to `review`."""
+    tool: str = ""
+    """For an open permit proposal: the name of the tool. Unlike the evidence, it is included in lists."""
 
     def __post_init__(self) -> None:
         if (self.status is ProposalStatus.OPEN) != (self.decision is Decision.PENDING):
@@ -365,15 +373,57 @@ class VerdictPage(Struct, frozen=True):
     next: Number
 
 
+class QuotaUsage(Struct, frozen=True):
+    """The use of one permit quota on a node. `enforcer` and `account` are empty if they do not apply."""
+
+    quota: str
+    used: Number
+    limit: Annotated[int, Meta(ge=1)]
+    enforcer: str = ""
+    account: str = ""
+
+
+class PermitProblem(Struct, frozen=True):
+    """How often a node recently had one problem with permit requests, and the account that was affected last."""
+
+    cause: str
+    count: Number
+    enforcer: str = ""
+    account: str = ""
+
+
+class PermitHealth(Struct, frozen=True):
+    """The state of a node's permit service."""
+
+    quotas: tuple[QuotaUsage, ...] = ()
+    """The fullest instance of each quota."""
+    problems: tuple[PermitProblem, ...] = ()
+    """The problems of about the last five minutes."""
+    uncommitted_ms: Number = 0
+    """The age of the oldest verdict whose Merkle root is not in the audit log."""
+    clock_lead_ms: Number = 0
+    """How far the node's protocol clock is ahead of its host's clock, after the host's clock was set back."""
+
+
+class PermitProbe(Struct, frozen=True):
+    """A voter's unverified `SignedVerdicts` on a probe, in canonical JSON, and the state of its permit service."""
+
+    verdicts: bytes
+    health: PermitHealth
+
+
 class ApprovalStatus(Struct, frozen=True):
     """The status of a request for human approval of a tool call.
 
-    `certificate` is empty while pending.
+    `proposal_id` is empty if the call has no proposal, and `certificate` is empty until a proposal has ended. The
+    decision `NO_QUORUM` means that the call was withdrawn, expired or was closed by a hold. `reason` explains such an
+    end, or why a pending call has no proposal yet.
     """
 
-    proposal_id: ProposalId
+    proposal_id: Annotated[str, Meta(pattern=r"\A(?:prop-(?:[0-9]{4}|[1-9][0-9]{4,14}))?\Z")]
     decision: Decision
-    certificate: str
+    certificate: str = ""
+    reason: Text = ""
 
 
 class ChainVerification(Struct, frozen=True):
@@ -586,6 +636,7 @@ class ProposeRequest(Request[ProposalInfo], frozen=True):
     salt: Annotated[str, Meta(pattern=r"\A(?:[0-9a-f]{32})?\Z")] = ""
     seen: Number | None = None
     default_seen: Number | None = None
+    restriction: Restriction | None = None
 
 
 class CastVoteRequest(Request[ProposalInfo], frozen=True):
@@ -728,6 +779,20 @@ class RequestApprovalRequest(Request[ApprovalStatus], frozen=True):
     """A request for human approval of a tool call. `permit` contains, in canonical JSON, the verdicts that need it."""
 
     permit: Annotated[bytes, Meta(max_length=256 * 1024)]
+
+
+class WithdrawApprovalRequest(Request[ApprovalStatus], frozen=True):
+    """A request to withdraw a pending tool call. `key` is the preimage of the permit request's withdrawal hash."""
+
+    permit: Annotated[bytes, Meta(max_length=256 * 1024)]
+    key: Annotated[str, Meta(pattern=r"\A[!-~]{1,128}\Z")]
+
+
+class ProbePermitRequest(Request[PermitProbe], frozen=True):
+    """A request to pass a probe through the clock check, the policy, the verdict log and the signature."""
+
+    nonce: Name
+    requested_ms: Number
 
 
 class ListVerdictsRequest(Request[VerdictPage], frozen=True):

@@ -29,6 +29,7 @@ from replication.api.messages import (
     ListProposalsRequest,
     ListVerdictsRequest,
     ListVotersRequest,
+    ProbePermitRequest,
     ProposeRequest,
     RecordExecutionRequest,
     ReportExecutionRequest,
@@ -38,6 +39,7 @@ from replication.api.messages import (
     SubmitStatementRequest,
     VerifyChainRequest,
     WatchRequest,
+    WithdrawApprovalRequest,
 )
 from replication.crypto.roles import Role
 from replication.v1 import api_pb2
@@ -85,11 +87,13 @@ _ROLES: Final[Mapping[type[Any], frozenset[Role]]] = {
     ListEntriesRequest: READERS,
     GetHeadRequest: READERS,
     ListEpochsRequest: READERS,
-    GetStatusListFileRequest: READERS,
+    GetStatusListFileRequest: READERS | ENFORCERS,  # Every agent host has a copy of the status list.
     VerifyChainRequest: READERS,
     ExportChainRequest: READERS,
     RequestApprovalRequest: ENFORCERS,
+    WithdrawApprovalRequest: ENFORCERS,
     ListVerdictsRequest: READERS,
+    ProbePermitRequest: READERS,  # A probe authorizes nothing.
     GetStatusRequest: READERS,
     ListVotersRequest: READERS,
     ListApproversRequest: READERS,

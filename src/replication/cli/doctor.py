@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 import shutil
 import socket
 import stat
@@ -19,17 +20,20 @@ from replication._util.addresses import split_address
 from replication._util.escape import shell_quote
 from replication._util.limits import MAX_PAGE_SIZE
 from replication.admin.doctor import Finding, Observations, Severity, diagnose, prefixes_to_compare
-from replication.api.messages import ClusterStatus
+from replication.admin.doctor_permits import ProbeResult, check_probe, diagnose_permits
+from replication.api.messages import ClusterStatus, ProbePermitRequest, VoterInfo
 from replication.cli.main import ExitCode
 from replication.cli.options import ConnectionOptions
 from replication.cli.output import CommandResult, note, table
 from replication.client import Client, ClientConfig, Endpoint
+from replication.client.status import merge
 from replication.crypto.pki import expiry
 from replication.errors import RemoteError, ReplicationError, ResponseError, UsageError, VerificationError
 from replication.gate.cache import StatusListCache
 from replication.gate.sources import DirectorySource, StatusListSource, WebSource
 from replication.gate.sync import Progress, StatusListSync
 from replication.schema.genesis import Genesis
+from replication.schema.permits import probe_request
 from replication.schema.records import AuditEventType
 
 SURVEY_SECONDS = 3.0
@@ -59,7 +63,8 @@ def doctor(
     """Diagnose cluster problems and suggest fixes.
 
     The command checks node connectivity, the quorum, audit log consistency, clocks, TLS certificates, published status
-    lists, and the key permissions and free disk space in --dir. It exits with code 4 if it finds a problem.
+    lists, permit quotas, and the key permissions and free disk space in --dir. It also requests a probe permit, which
+    authorizes nothing, from each voter. It exits with code 4 if it finds a problem.
 
     Examples:
         acp doctor --dir cluster
@@ -72,14 +77,38 @@ def doctor(
     observations = collect_observations(config, min(SURVEY_SECONDS, options.timeout))
     findings = [
         *diagnose(observations),
+        *_check_permits(config, observations, options.timeout),
         *asyncio.run(_check_status_lists(config.genesis, sources)),
         *_check_local_files(options.directory),
     ]
+    findings.sort(key=lambda finding: finding.severity is not Severity.CRITICAL)
     if not findings:
         return CommandResult([], messages=f"No problems found. {len(observations.statuses)} nodes responded.")
     rows = [(finding.severity, finding.subject, finding.message, finding.advice) for finding in findings]
     columns = ("severity", "subject", "problem", "fix")
     return CommandResult(findings, table("Findings", columns, rows), code=ExitCode.CONFLICT)
+
+
+def _check_permits(config: ClientConfig, observed: Observations, seconds: float) -> list[Finding]:
+    """Request a probe permit from each voter that is online, and wait up to `seconds` for the verdicts."""
+    if not observed.statuses:
+        return []
+    cluster = merge(observed.statuses).status
+    voters = () if observed.membership is None else observed.membership.voters
+
+    def probe(voter: VoterInfo) -> ProbeResult:
+        now_ms = time.time_ns() // 1_000_000
+        request = probe_request(observed.cluster_id or cluster.cluster_id, secrets.token_hex(16), now_ms)
+        try:
+            response = client.call(ProbePermitRequest(request.call_id, now_ms), node=voter.id)
+        except ReplicationError as error:
+            return ProbeResult(str(error))
+        return check_probe(request, response, voter.public_key)
+
+    online = [voter for voter in voters if voter.id in observed.statuses]
+    with Client(config, rounds=1, timeout_seconds=seconds) as client, ThreadPoolExecutor(len(online) or 1) as threads:
+        probes = {voter.id: result for voter, result in zip(online, threads.map(probe, online), strict=True)}
+    return list(diagnose_permits(probes, cluster.commit_quorum))
 
 
 async def _check_status_lists(genesis: Genesis | None, sources: Sequence[StatusListSource]) -> list[Finding]:

@@ -23,8 +23,9 @@ from replication.errors import CallerError, ReplicationError
 from replication.permits.audit import audit_permits
 from replication.schema.genesis import Genesis
 from replication.schema.permits import Permit, PermitVerdict, VerdictValue
-from replication.schema.voting_rules import MAX_PERMIT_TTL_MS
+from replication.schema.records import TallyCause
 from replication.ui.html import moment
+from replication.ui.text.calls import render_agent, render_name
 from replication.verify import EpochChain, verify_certificate
 from replication.verify.errors import read
 from replication.verify.permits import (
@@ -32,7 +33,6 @@ from replication.verify.permits import (
     LogStatus,
     PermitAudit,
     epochs_of,
-    requests_proposed,
     verify_audit,
 )
 
@@ -101,7 +101,7 @@ def permits(
     if reviewed := [item.verdict for item in verdicts if item.verdict.value == VerdictValue.REVIEW]:
         try:
             with options.open() as client:
-                certificates, waiting = _fetch_decisions(client, config.genesis, reviewed)
+                certificates, waiting = _fetch_decisions(client, reviewed)
             audit = structs.replace(audit, certificates=certificates)
         except ReplicationError as error:
             problems["approver decisions"] = str(error)
@@ -137,30 +137,23 @@ def latest_calls(verdicts: list[AuditedVerdict], count: int, min_voters: int) ->
     return [item for item in verdicts if item.verdict.subject in selected or item.status in faulty]
 
 
-def _fetch_decisions(
-    client: Client, genesis: Genesis, reviewed: list[PermitVerdict]
-) -> tuple[tuple[str, ...], dict[str, str]]:
+def _fetch_decisions(client: Client, reviewed: list[PermitVerdict]) -> tuple[tuple[str, ...], dict[str, str]]:
     """Fetch the outcomes of tool calls that needed human review.
 
     Returns:
         The decision certificates of the decided calls, and a status text for each pending call by request digest.
     """
-    decided = dict[tuple[str, Decision], str]()
+    requests = {verdict.request for verdict in reviewed}
+    certificates = list[str]()
     waiting = dict[str, str]()
-    agents = {verdict.agent for verdict in reviewed}
-    times = [verdict.requested_ms for verdict in reviewed]
-    earliest = min(times) - genesis.epoch.rules.approved_permit_ttl_ms
-    latest = max(times) + 2 * MAX_PERMIT_TTL_MS
     for proposal in client.list_proposals():
-        is_in_range = proposal.created_ms <= latest and not 0 < proposal.decided_ms < earliest
-        if proposal.action == "permit" and proposal.target in agents and is_in_range:
-            evidence = client.get_proposal(proposal.id).evidence
-            requests = requests_proposed(genesis.cluster, proposal.target, evidence, reviewed)
-            if proposal.decision is Decision.PENDING:
-                waiting |= dict.fromkeys(requests, f"{proposal.id} pending")
-            elif requests:  # keep one proposal per outcome, because a voter can propose any number of copies of a call
-                decided.setdefault((min(requests), proposal.decision), proposal.id)
-    return tuple(client.certificate(proposal_id).text for proposal_id in decided.values()), waiting
+        if proposal.action != "permit" or proposal.request_id not in requests:
+            continue
+        if proposal.decision is Decision.PENDING:
+            waiting[proposal.request_id] = f"{proposal.id} pending"
+        else:
+            certificates.append(client.certificate(proposal.id).text)
+    return tuple(certificates), waiting
 
 
 def proven_decisions(
@@ -173,8 +166,8 @@ def proven_decisions(
     Raises:
         VerificationError: A decision certificate is invalid.
     """
-    decisions = defaultdict[str, list[str]](list)
-    reviewed = [item.verdict for item in verdicts if item.verdict.value == VerdictValue.REVIEW]
+    decisions = dict[str, str]()
+    reviewed = {item.verdict.request for item in verdicts if item.verdict.value == VerdictValue.REVIEW}
     epochs = epochs_of(audit, genesis, known)
     for report in (verify_certificate(text, genesis, epochs) for text in audit.certificates):
         if report.action != "permit":
@@ -183,11 +176,11 @@ def proven_decisions(
         names = " ".join(
             voter for votes in (report.votes, report.approvals) for voter in sorted(votes) if votes[voter] == side
         )
-        for request in requests_proposed(genesis.cluster, report.target, report.evidence, reviewed):
-            decisions[request].append(
-                f"{report.proposal_id} {report.decision.replace('_', ' ')}{names and f' by {names}'}"
-            )
-    return {request: "; ".join(outcomes) for request, outcomes in decisions.items()}
+        is_canceled = report.cause in (TallyCause.WITHDRAWN, TallyCause.BLOCKED)
+        outcome = report.cause.value if is_canceled else report.decision.replace("_", " ")
+        if report.request_id in reviewed:
+            decisions[report.request_id] = f"{report.proposal_id} {outcome}{names and f' by {names}'}"
+    return decisions
 
 
 def audit_report(
@@ -207,7 +200,18 @@ def audit_report(
     counts = Counter(item.status for item in verdicts)
     summary = ", ".join(f"{count} {status}" for status, count in counts.items())
     pending_note = " Pending verdicts are committed within about a minute." if counts[LogStatus.PENDING] else ""
-    columns = ("requested", "agent", "tool", "allow", "review", "deny", "review result", "audit status", "reason")
+    columns = (
+        "requested",
+        "tool",
+        "agent",
+        "allow",
+        "review",
+        "deny",
+        "error",
+        "review result",
+        "audit status",
+        "reason",
+    )
     return CommandResult(
         {"verdicts": verdicts, "problems": dict(problems), "decisions": decided},
         table("", columns, [_row(call_verdicts, decided) for call_verdicts in calls.values()]),
@@ -223,15 +227,15 @@ def _row(verdicts: list[AuditedVerdict], decided: Mapping[str, str]) -> tuple[ob
     call = verdicts[0].verdict
     voters_by_value = (
         " ".join(item.voter for item in verdicts if item.verdict.value == value)
-        for value in (VerdictValue.ALLOW, VerdictValue.REVIEW, VerdictValue.DENY)
+        for value in (VerdictValue.ALLOW, VerdictValue.REVIEW, VerdictValue.DENY, VerdictValue.ERROR)
     )
     is_uniform = {item.status for item in verdicts} in ({LogStatus.COMMITTED}, {LogStatus.PENDING})
     proof = verdicts[0].status if is_uniform else [f"{item.voter} {item.status}" for item in verdicts]
     reasons = sorted({item.verdict.reason for item in verdicts} - {""})
     return (
         moment(call.requested_ms),
-        call.agent,
-        call.tool,
+        render_name(call.tool),
+        render_agent(call.agent),
         *voters_by_value,
         decided.get(call.request, ""),
         proof,

@@ -19,7 +19,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from http import HTTPStatus
 from types import SimpleNamespace
 from typing import Final
@@ -35,12 +35,14 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
 from replication._util.listener import Connection, HttpResponse, SingleRequestProtocol
 from replication._util.version import package_version
-from replication.api.messages import ClusterStatus, Summary, VoterState
+from replication.api.messages import ClusterStatus, PermitHealth, Summary, VoterState
 from replication.consensus import VoteValue
 from replication.crypto import keys
 from replication.crypto.pki import expiry
+from replication.node.core.permit_evaluator import Problem
 from replication.node.counters import INSTRUMENTED_METRICS, MetricDescription, MetricType, RpcMetrics, Totals
 from replication.node.peers import SendQueue
+from replication.schema.permits import VerdictValue
 
 FINAL_STATES: Final = ("approved", "rejected", "no_quorum", "expired")
 """The values of the `decision` label, which are also the names of the counts in `Summary`."""
@@ -57,6 +59,9 @@ class Snapshot:
         certificates: The TLS certificates in PEM format, by the value of the `certificate` label.
         queues: The send queue of each peer.
         awaiting_vote: The start and the deadline, in milliseconds, of each open proposal that lacks this voter's vote.
+        permits: The fullest instance of each permit quota.
+        verdicts: The number of verdicts since the process started, by value.
+        permit_problems: The number of problems with permit requests since the process started, by cause.
     """
 
     status: ClusterStatus
@@ -71,6 +76,13 @@ class Snapshot:
     rpcs: RpcMetrics
     disk_free_bytes: int
     awaiting_vote: Sequence[tuple[int, int]] = ()
+    permits: PermitHealth = field(default_factory=PermitHealth)
+    verdicts: Counter[str] = field(default_factory=Counter)
+    permit_problems: Counter[str] = field(default_factory=Counter)
+
+    def quota_used(self, quota: str) -> int:
+        """Return the amount that is in use of a permit quota."""
+        return next((usage.used for usage in self.permits.quotas if usage.quota == quota), 0)
 
     @property
     def peers(self) -> list[VoterState]:
@@ -264,6 +276,51 @@ _SNAPSHOT_METRICS: Final = (
         "acp_equivocation_proofs_total",
         "The number of equivocation proofs committed since the process started.",
         lambda node: node.counters.equivocations,
+    ),
+    # Permits
+    _counter(
+        "acp_permit_verdicts_total",
+        "The number of verdicts that this voter has signed since the process started: allow, deny, review or error.",
+        lambda node: {value.value: node.verdicts[value] for value in VerdictValue},
+        label="value",
+    ),
+    _counter(
+        "acp_permit_problems_total",
+        "The number of problems with permit requests since the process started. The causes invalid_request, "
+        "clock_skew, queue_quota, cpu_quota, denial_quota and policy_overloaded count `error` verdicts. policy_failed "
+        "counts exceptions, crashes and timeouts of the policy. verdicts_dropped counts the verdicts that the full "
+        "verdict log dropped before their retention period ended.",
+        lambda node: {cause.value: node.permit_problems[cause] for cause in Problem},
+        label="cause",
+    ),
+    _gauge(
+        "acp_permit_quota_used_ratio",
+        "The used fraction of the fullest instance of each permit quota: account_queue, enforcer_queue, "
+        "account_denials, account_pending_calls, enforcer_pending_calls, cluster_pending_calls or verdict_log. "
+        "`acp doctor` names the agent and the enforcement point.",
+        lambda node: {usage.quota: usage.used / usage.limit for usage in node.permits.quotas},
+        label="quota",
+    ),
+    _gauge(
+        "acp_pending_calls",
+        "The number of tool calls that have an open proposal and wait for approvers.",
+        lambda node: node.quota_used("cluster_pending_calls"),
+    ),
+    _gauge(
+        "acp_verdict_log_bytes",
+        "The space in the verdict log that counts against `permits.max_log_mib`.",
+        lambda node: node.quota_used("verdict_log"),
+    ),
+    _gauge(
+        "acp_uncommitted_verdict_age_seconds",
+        "The age of this voter's oldest verdict whose Merkle root is not in the audit log yet, or 0. At 600 seconds, "
+        "the voter stops signing verdicts.",
+        lambda node: node.permits.uncommitted_ms / 1000,
+    ),
+    _gauge(
+        "acp_protocol_clock_lead_seconds",
+        "How far the node's protocol clock, which never goes backward, is ahead of its host's clock.",
+        lambda node: node.permits.clock_lead_ms / 1000,
     ),
     # Status list
     _gauge(

@@ -20,7 +20,8 @@ wait or are rejected without affecting other callers.
 | Long computations | One per caller, in rotation | Further computations wait (`Account`) |
 | Policy time | Fair queuing by proposer | Further evaluations wait (`policy_queue`) |
 
-Additional limits apply to peers: see `core.inbox`, `rpc.peer_service` and `ordering.limits`.
+Permit requests have their own quotas: see `permit_quotas`. Additional limits apply to peers:
+see `core.inbox`, `rpc.peer_service` and `ordering.limits`.
 
 Responses have these maximum sizes:
 

@@ -10,6 +10,7 @@ import re
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import accumulate
+from operator import eq
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from replication._util.limits import truncate_text
@@ -40,8 +41,9 @@ VARIABLES: Final = (
         "evidence",
         "map(string, dyn)",
         "The data attached to the proposal, which is untrusted. For a tool call, it has the keys `tool`, "
-        "`arguments`, `context`, `enforcer`, `call_id` and `audience`, and in `refusals` the number of the agent's "
-        "recent calls that this voter denied.",
+        "`arguments`, `context`, `enforcer`, `call_id` and `audience`, and in `refusals` the number of recent "
+        "calls that this voter denied to the agent's account, which includes its sub-agents. "
+        "`encoded_arguments` has the arguments with their Python types.",
     ),
     Variable(
         "proposer",
@@ -53,8 +55,14 @@ VARIABLES: Final = (
     Variable(
         "released_holds",
         "list(map(string, dyn))",
-        "The holds that a `release` would end, each with the keys `proposal_id`, `action` and `pending`. Empty for "
-        "other actions. The list comes from the audit log, not from the proposer.",
+        "The holds that a `release` would end, each with the keys `proposal_id`, `action`, `pending`, `deny` and "
+        "`review`. Empty for other actions. The list comes from the audit log, not from the proposer.",
+    ),
+    Variable(
+        "restriction",
+        "map(string, list(string))",
+        "The tool patterns of a proposed `restrict`, under the keys `deny` and `review`. Both lists are empty for "
+        "other actions.",
     ),
 )
 """The variables that CEL conditions can read. All are plain data; none is callable."""
@@ -81,6 +89,9 @@ _LINEAR: Final = frozenset((
 
 _SELECTION: Final = re.compile(r"evidence(?:\.(\w+)\b(?!\s*[(/]))?", re.ASCII)
 """A pattern for each use of `evidence`, which captures the selected key unless a call or comment follows it."""
+
+_ARGUMENT_PATH: Final = re.compile(r"\bevidence\b((?: \. \w+\b(?! \())*)")
+"""A pattern on space-separated tokens that captures the keys that each use of `evidence` selects."""
 
 _LOOP: Final = rf"\. (?:{'|'.join(_MACROS)}) \("
 _MAY_HIDE_ERRORS: Final = re.compile(rf"[|&]|{_LOOP}")
@@ -155,6 +166,14 @@ class Expression:
             return self._program.execute(context)
         except BaseException as error:
             _translate(error)
+
+    def may_read_argument(self, path: tuple[str, ...]) -> bool:
+        """Return whether the expression may read the tool argument at `path`, a part of it, or a value around it."""
+        for selection in _ARGUMENT_PATH.findall(" ".join(_tokens(self.source))):
+            keys = selection.split(" . ")[1:]
+            if keys[:1] == ["encoded_arguments"] or all(map(eq, keys, ("arguments", *path))):
+                return True
+        return False
 
     def is_broken(self, context: cel.Context) -> bool:
         """Return whether the expression may have failed for a reason other than a missing key.

@@ -16,19 +16,25 @@ from __future__ import annotations
 import importlib
 import inspect
 import logging
+import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypedDict
+from typing import TYPE_CHECKING, Any, Final, NotRequired, TypedDict
 
 from replication._util.codec import from_builtins
 from replication._util.files import read_file
 from replication._util.limits import MAX_TEXT, truncate_text
+from replication._util.logs import describe
+from replication._util.ratelimit import RateLimiter
 from replication._util.toml import read_toml
 from replication.consensus import VoteValue
+from replication.consensus.approval import PERMIT
 from replication.errors import OperatorError
 from replication.policy.cel import Expression, ExpressionError, short_text
 from replication.policy.settings import PolicyKind
+from replication.schema.restrictions import Restriction
+from replication.schema.values import ValuePath, plain_view
 
 if TYPE_CHECKING:
     import cel
@@ -37,6 +43,10 @@ if TYPE_CHECKING:
 MAX_POLICY_BYTES: Final = 256 * 1024
 MAX_RULES: Final = 256
 DENY_CACHE_SECONDS: Final = 60
+
+ERROR_LOG_INTERVAL_SECONDS: Final = 10.0
+"""The sustained interval between log lines about the policy errors of one proposer."""
+ERROR_LOG_BURST: Final = 10
 
 _VOTES: Final = (*(value.value for value in VoteValue), "none")
 _log = logging.getLogger(__name__)
@@ -54,11 +64,14 @@ class ReleasedHold(TypedDict):
     """A hold that a proposed release would end.
 
     `action` is quarantine, terminate or restrict. `pending` is true for a proposed hold that is still being voted on.
+    `deny` and `review` are the tool patterns of a restrict, and are empty for other holds.
     """
 
     proposal_id: str
     action: str
     pending: bool
+    deny: NotRequired[Sequence[str]]
+    review: NotRequired[Sequence[str]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +88,8 @@ class PolicyInput:
     """The JSON object attached to the proposal. Treat it as untrusted input.
 
     For a tool call, it has the keys `tool`, `arguments`, `context`, `enforcer`, `call_id` and `audience`, and in
-    `refusals` the number of the agent's recent calls that this voter denied.
+    `refusals` the number of recent calls that this voter denied to the agent's account. `arguments` has plain
+    values, and `encoded_arguments` has the same values with their Python types.
     """
     critical: bool
     """Whether the action needs a supermajority and approvals from a commit quorum."""
@@ -90,9 +104,25 @@ class PolicyInput:
     released_holds: Sequence[ReleasedHold] = ()
     """The holds that a release would end, or an empty sequence for other actions.
 
-    Each hold has the keys `proposal_id`, `action` and `pending`. The list comes from the audit log, whereas the
-    evidence is only the proposer's claim.
+    Each hold has the keys `proposal_id`, `action`, `pending`, `deny` and `review`. The list comes from the audit log,
+    whereas the evidence is only the proposer's claim.
     """
+    restriction: Mapping[str, Sequence[str]] = field(default_factory=lambda: tool_patterns(None))
+    """The tool patterns of a proposed restrict, under the keys `deny` and `review`. They are empty otherwise."""
+
+
+def tool_patterns(restriction: Restriction | None) -> dict[str, Sequence[str]]:
+    """Return the value of `PolicyInput.restriction` for a proposal's restriction."""
+    restriction = restriction or Restriction()
+    return {"deny": list(restriction.deny), "review": list(restriction.review)}
+
+
+def released_hold(proposal_id: str, action: str, pending: bool, restriction: Restriction | None) -> ReleasedHold:
+    """Return the item of `PolicyInput.released_holds` that describes a hold."""
+    patterns = tool_patterns(restriction)
+    return ReleasedHold(
+        proposal_id=proposal_id, action=action, pending=pending, deny=patterns["deny"], review=patterns["review"]
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +142,11 @@ class PolicyResult:
 
     It applies to calls with the same agent, tool and arguments.
     """
+    allow_opaque: bool = False
+    """Whether an approval also allows a tool call with an opaque argument, such as a secret or a very large value.
+
+    Otherwise the voter sends such a call to review.
+    """
 
     def __post_init__(self) -> None:
         if type(self.deny_cache_seconds) is not int or not 0 <= self.deny_cache_seconds <= 86_400:
@@ -126,11 +161,14 @@ class Diagnostic:
 
     `rule` counts from 1, and is None for the whole policy. `missing` is true if the evidence only lacks a key, which is
     normal when a policy handles several kinds of evidence. It is false for errors that the policy's author should fix.
+
+    `message` can quote the evidence, so only `acp policy test` shows it. The node logs `summary`, which never does.
     """
 
     rule: int | None
     message: str
     missing: bool = False
+    summary: str = field(default="could not be evaluated", compare=False)
 
     def __str__(self) -> str:
         return f"rule {self.rule}: {self.message}" if self.rule is not None else self.message
@@ -141,16 +179,23 @@ class Evaluation:
     """The outcome of evaluating a policy once.
 
     `result` is None if the policy casts no vote. `rule` is the number of the deciding rule, or None for the default.
+    `is_lost` is true if the worker process crashed, timed out or could not start.
     """
 
     result: PolicyResult | None
     rule: int | None = None
     diagnostics: tuple[Diagnostic, ...] = ()
+    is_lost: bool = field(default=False, compare=False)
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the policy failed as a whole, as opposed to one of its rules."""
+        return any(diagnostic.rule is None and not diagnostic.missing for diagnostic in self.diagnostics[:1])
 
 
-def failed_evaluation(problem: str) -> Evaluation:
-    """Return the evaluation of a policy that failed as a whole and therefore casts no vote."""
-    return Evaluation(None, diagnostics=(Diagnostic(None, problem),))
+def failed_evaluation(problem: str, summary: str) -> Evaluation:
+    """Return the evaluation of a policy that failed as a whole and therefore casts no vote. See `Diagnostic`."""
+    return Evaluation(None, diagnostics=(Diagnostic(None, problem, summary=summary),))
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,8 +208,12 @@ class _RuleVote:
     """The explanation that is stored in the audit log with the vote. Required unless `vote` is "none"."""
     deny_cache_seconds: int = DENY_CACHE_SECONDS
     """The time for which a denied tool call stays denied without a new evaluation, from 0 to 86,400 seconds."""
+    allow_opaque: bool = False
+    """Whether "approve" also allows a tool call with an opaque argument, such as a secret or a very large value."""
 
     def __post_init__(self) -> None:
+        if self.allow_opaque and self.vote != "approve":
+            raise ValueError(f'allow_opaque applies only to vote = "approve", not to {self.vote!r:.80}')
         if self.vote not in _VOTES:
             raise ValueError(f"vote must be one of {', '.join(_VOTES)}, not {self.vote!r:.80}")
         if len(self.reason) > MAX_TEXT:
@@ -174,7 +223,9 @@ class _RuleVote:
 
     @property
     def result(self) -> PolicyResult | None:
-        return None if self.vote == "none" else PolicyResult(VoteValue(self.vote), self.reason, self.deny_cache_seconds)
+        if self.vote == "none":
+            return None
+        return PolicyResult(VoteValue(self.vote), self.reason, self.deny_cache_seconds, self.allow_opaque)
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,7 +254,7 @@ class CelPolicy:
     A rule that cannot be evaluated does not match and is reported. If that rule would have withheld approval, no later
     rule may approve either, so that evidence which breaks a check gains nothing. A missing evidence key is not such an
     error, because rules for other kinds of evidence routinely hit one. Inside a loop it is an error, because it may
-    hide others (`Expression.is_broken`).
+    hide others (`Expression.is_broken`). A rule that reads an opaque tool argument counts as failed too.
     """
 
     kind: Final = PolicyKind.CEL
@@ -214,6 +265,8 @@ class CelPolicy:
         import cel
 
         self._context = cel.Context
+        self._shared_context = cel.Context()
+        self._shared_strings: dict[str, str] = {}
         self._rules = rules
         self._default = default
         self.rules = tuple(when.source for when, _ in rules)
@@ -226,14 +279,24 @@ class CelPolicy:
 
     def evaluate(self, policy_input: PolicyInput) -> Evaluation:
         """Evaluate the rules in order and return the first match, failing closed on errors."""
+        policy_input, opaque = _with_plain_arguments(policy_input)
+        return self.evaluate_plain(policy_input, policy_input.evidence, opaque)
+
+    def evaluate_plain(
+        self, policy_input: PolicyInput, evidence: Mapping[str, Any], opaque: frozenset[ValuePath] = frozenset()
+    ) -> Evaluation:
+        """Evaluate the rules with `evidence` in place of the input's own. Tool arguments must be in the plain view."""
         # Passing a value to the engine costs more than evaluating a rule, so pass only the values that rules read.
         values = {name: getattr(policy_input, name) for name in self._variables}
-        if self._keys and "evidence" in values:
-            values["evidence"] = {key: policy_input.evidence[key] for key in self._keys if key in policy_input.evidence}
+        if "evidence" in values:
+            values["evidence"] = (
+                {key: evidence[key] for key in self._keys if key in evidence} if self._keys else evidence
+            )
         try:
-            context = self._context(values)
+            context = self._context_with(values)
         except Exception as error:
-            return failed_evaluation(f"the evidence cannot be converted to CEL values: {short_text(error)}")
+            summary = "the evidence cannot be converted to CEL values"
+            return failed_evaluation(f"{summary}: {short_text(error)}", summary)
         diagnostics: list[Diagnostic] = []
         failed_checks: list[tuple[int, Expression]] = []
         rule = None
@@ -253,7 +316,45 @@ class CelPolicy:
                 message = f"approval withheld because the earlier rule {number} could not be evaluated"
                 diagnostics.append(Diagnostic(rule, message))
                 chosen = None
+        if opaque and _approves(chosen) and (blind := self._first_blind_rule(rule, values, opaque)):
+            message = f"approval withheld because the earlier rule {blind} reads an opaque argument"
+            diagnostics.append(Diagnostic(rule, message, missing=True))
+            chosen = None
         return Evaluation(chosen, rule, tuple(diagnostics))
+
+    def _context_with(self, values: Mapping[str, Any]) -> cel.Context:
+        """Set every variable in the shared CEL context. A string is costly to convert, and seldom changes."""
+        for name, value in values.items():
+            if name not in self._shared_strings or self._shared_strings[name] != value:
+                self._shared_strings.pop(name, None)
+                self._shared_context.add_variable(name, value)
+                if type(value) is str:
+                    self._shared_strings[name] = value
+        return self._shared_context
+
+    def _first_blind_rule(self, deciding: int | None, values: dict[str, Any], opaque: frozenset[ValuePath]) -> int:
+        """Return the number of the first earlier rule that an opaque argument may have evaded, or 0.
+
+        A comparison with a digest is false without being an error. A rule that mentions an opaque argument is therefore
+        cleared only if it is false whatever the arguments are, for example because it concerns another tool.
+        """
+        evidence = {**values.get("evidence", {}), "arguments": None, "encoded_arguments": None}
+        without_arguments = self._context({**values, "evidence": evidence})
+        for number, (when, result) in enumerate(self._rules[: None if deciding is None else deciding - 1], 1):
+            is_suspect = not _approves(result) and any(map(when.may_read_argument, opaque))
+            if is_suspect and _evaluate(number, when, without_arguments) != (False, None):
+                return number
+        return 0
+
+
+def _with_plain_arguments(policy_input: PolicyInput) -> tuple[PolicyInput, frozenset[ValuePath]]:
+    """Return the input with the plain view of a tool call's arguments, and the paths of the opaque arguments."""
+    if policy_input.action != PERMIT or "arguments" not in policy_input.evidence:
+        return policy_input, frozenset()
+    encoded = policy_input.evidence["arguments"]
+    view = plain_view(encoded)
+    evidence = {**policy_input.evidence, "arguments": view.arguments, "encoded_arguments": encoded}
+    return replace(policy_input, evidence=evidence), view.opaque
 
 
 def _approves(result: PolicyResult | None) -> bool:
@@ -282,13 +383,13 @@ class PythonPolicy:
     def evaluate(self, policy_input: PolicyInput) -> Evaluation:
         """Call the policy function and convert its return value or exception to an evaluation."""
         try:
-            result = self._function(policy_input)
+            result = self._function(_with_plain_arguments(policy_input)[0])
         except BaseException as error:  # including SystemExit, to avoid restarting the worker
-            return failed_evaluation(f"raised {type(error).__name__}: {short_text(error)}")
+            return failed_evaluation(f"raised {type(error).__name__}: {short_text(error)}", f"raised {describe(error)}")
         try:
             return Evaluation(_to_result(result))
         except ValueError as error:
-            return failed_evaluation(str(error))
+            return failed_evaluation(str(error), f"returned an unsupported {type(result).__name__}")
 
 
 def load_python_policy(entry: str) -> PythonPolicy:
@@ -369,9 +470,8 @@ def _evaluate(number: int, when: Expression, context: cel.Context) -> tuple[bool
     except ExpressionError as error:
         return False, Diagnostic(number, short_text(error))
     if not isinstance(result, bool):
-        return False, Diagnostic(
-            number, f"the condition returned {type(result).__name__} {short_text(result)}, not true or false"
-        )
+        summary = f"the condition returned {type(result).__name__}"
+        return False, Diagnostic(number, f"{summary} {short_text(result)}, not true or false", summary=summary)
     return result, None
 
 
@@ -384,7 +484,7 @@ def _to_result(result: object) -> PolicyResult | None:
         value: object = result.value  # the operator's code may ignore the type annotations
         reason: object = result.reason
         if isinstance(value, VoteValue) and isinstance(reason, str):
-            return PolicyResult(value, truncate_text(reason), result.deny_cache_seconds)
+            return PolicyResult(value, truncate_text(reason), result.deny_cache_seconds, result.allow_opaque is True)
     if result is None or (isinstance(result, str) and result == "none"):
         return None
     if isinstance(result, str) and result in _VOTES:  # includes VoteValue members
@@ -397,19 +497,36 @@ def _to_result(result: object) -> PolicyResult | None:
     )
 
 
-def log_evaluation_errors(origin: str, policy_input: PolicyInput, evaluation: Evaluation) -> None:
-    """Log the errors of a policy evaluation as a single line.
+class PolicyErrorLog:
+    """The log of one policy's errors. It has a rate limit for each proposer, and never quotes the evidence.
 
-    Malicious evidence therefore cannot flood the log by making many rules fail.
+    Args:
+        origin: The policy's file or function.
     """
-    errors = [diagnostic for diagnostic in evaluation.diagnostics if not diagnostic.missing]
-    if errors:
+
+    def __init__(self, origin: str) -> None:
+        """Create the error log of a policy."""
+        self._origin = origin
+        self._limiter = RateLimiter(1 / ERROR_LOG_INTERVAL_SECONDS, ERROR_LOG_BURST)
+        self._omitted = 0
+
+    def add(self, policy_input: PolicyInput, evaluation: Evaluation) -> None:
+        """Log the errors of one evaluation as a single line."""
+        errors = [diagnostic for diagnostic in evaluation.diagnostics if not diagnostic.missing]
+        if not errors:
+            return
+        if not self._limiter.try_acquire(policy_input.proposer, time.monotonic()):
+            self._omitted += 1
+            return
         _log.warning(
-            "policy %s on %s of %s proposed by %s: %s%s",
-            origin,
+            "policy %s on %s of %s proposed by %s: %s%s%s%s; run `acp policy test` for details",
+            self._origin,
             short_text(policy_input.action),
             short_text(policy_input.target),
             short_text(policy_input.proposer),
-            errors[0],
+            "" if errors[0].rule is None else f"rule {errors[0].rule}: ",
+            errors[0].summary,
             f" (and {len(errors) - 1} more)" if len(errors) > 1 else "",
+            f"; {self._omitted} earlier evaluations with errors were not logged" if self._omitted else "",
         )
+        self._omitted = 0

@@ -19,6 +19,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Final
@@ -26,6 +27,7 @@ from typing import Any, Final
 from msgspec import convert
 from msgspec.json import Decoder, encode
 
+from replication.consensus.approval import PERMIT
 from replication.policy.engine import (
     CelPolicy,
     Evaluation,
@@ -58,9 +60,10 @@ MAX_LINE_BYTES: Final = 4 * 1024 * 1024
 INLINE_RULE_CHARACTERS: Final = 4096
 """The maximum total length of the conditions that `InlineRules` evaluates."""
 INLINE_INPUT_BYTES: Final = 2048
-"""The maximum encoded size of a policy input that `InlineRules` evaluates."""
+"""The maximum size of the target and the encoded evidence that `InlineRules` evaluates."""
 
 _read_input: Final = Decoder(PolicyInput).decode
+_read_evidence: Final = Decoder(dict[str, Any]).decode
 _read_inputs: Final = Decoder(list[PolicyInput]).decode
 
 
@@ -75,8 +78,15 @@ class InlineRules:
 
         The evaluation is the same as the worker process would return.
         """
-        line = encode(policy_input)  # decoded as in the worker, so that both see the same values
-        return self._policy.evaluate(_read_input(line)) if len(line) <= INLINE_INPUT_BYTES else None
+        text = encode(policy_input.evidence)  # decoded as in the worker, so that both see the same values
+        if len(text) + len(policy_input.target) > INLINE_INPUT_BYTES:
+            return None
+        if policy_input.action != PERMIT or b'"$' in text:
+            return self._policy.evaluate(_read_input(encode(policy_input)))
+        evidence = _read_evidence(text)  # Arguments without tags are their own plain view.
+        if "arguments" in evidence:
+            evidence["encoded_arguments"] = evidence["arguments"]
+        return self._policy.evaluate_plain(policy_input, evidence)
 
 
 class PolicyProcess:
@@ -166,7 +176,7 @@ class PolicyProcess:
                         break
         except PolicyError as error:  # the policy loaded earlier, but fails on restart
             problem = str(error)
-        return [*evaluations, failed_evaluation(problem)] if problem else evaluations
+        return [*evaluations, replace(failed_evaluation(problem, problem), is_lost=True)] if problem else evaluations
 
     async def _send_batch(self, policy_inputs: Sequence[PolicyInput]) -> tuple[list[Evaluation], str]:
         """Evaluate a batch of inputs in the worker process.

@@ -19,7 +19,7 @@ from enum import StrEnum
 from hashlib import sha256
 from typing import Annotated, Any, Final
 
-from msgspec import Meta, Raw
+from msgspec import Meta, MsgspecError, Raw, Struct, json
 
 from replication._util.codec import (
     CanonicalStruct,
@@ -34,14 +34,25 @@ from replication._util.codec import (
     encode,
     signing_input,
 )
-from replication._util.escape import printable
 from replication.consensus.canonical import MAX_EVIDENCE_DEPTH, is_text, parse_canonical
 from replication.consensus.families import AGENT_FORM, MAX_PARTS, is_agent
 from replication.crypto.keys import Signer, verify
 from replication.crypto.merkle import Tree, root_from_path
-from replication.errors import CanonicalJSONError, PermitDeniedError
+from replication.errors import CanonicalJSONError
 from replication.schema.epochs import MAX_VOTERS
-from replication.schema.records import MAX_ITEMS, Leaf, Signature
+from replication.schema.records import (
+    MAX_BATCH_PATH,
+    MAX_ITEMS,
+    MAX_REASON,
+    MAX_TOOL_LENGTH,
+    CarriedVerdict,
+    Leaf,
+    PendingCall,
+    Proposal,
+    Signature,
+    Tool,
+    WithdrawalHash,
+)
 
 MAX_REQUEST_BYTES: Final = 60 * 1024
 """The maximum size of a permit request, which must fit into a proposal's evidence if it goes to approvers."""
@@ -49,17 +60,17 @@ MAX_REQUEST_BYTES: Final = 60 * 1024
 MAX_BATCH_BYTES: Final = 128 * 1024
 """The maximum size of one message of permit requests, which a node processes without yielding."""
 
-MAX_REASON: Final = 200
-"""The maximum length of a verdict's reason, in characters. Reasons are stored for weeks and shown to models."""
-
 MAX_UNCOMMITTED_VERDICT_MS: Final = 600_000
 """The age in milliseconds of an uncommitted verdict at which a voter stops signing new verdicts."""
 
-MAX_TOOL_LENGTH: Final = 256
-"""The maximum length of a tool's name, in characters. `tool_name` shortens longer names."""
+PROBE_NAME: Final = "acp-doctor"
+"""The enforcement point and the agent that a probe names."""
 
-Tool = Annotated[str, Meta(min_length=1, max_length=MAX_TOOL_LENGTH)]
+PROBE_PASSED: Final = "the probe passed; it authorizes nothing"
+"""The reason of the `deny` verdict on a probe that met no problem."""
+
 Agent = Annotated[str, Meta(max_length=256)]
+_ProposalId = Annotated[str, Meta(pattern=r"\A(prop-[0-9]{1,16})?\Z")]
 MerklePath = Annotated[tuple[Digest, ...], Meta(max_length=53)]
 
 
@@ -120,8 +131,8 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
     requested_ms: Number
     audience: Name | None = None
     fixed_parts: Annotated[int, Meta(ge=1, le=MAX_PARTS)] = 1
-    withdrawal: Annotated[str, Meta(pattern=r"\A([0-9a-f]{32})?\Z")] = ""
-    previous: Annotated[str, Meta(pattern=r"\A(prop-[0-9]{1,16})?\Z")] = ""
+    withdrawal: WithdrawalHash = ""
+    previous: _ProposalId = ""
 
     @property
     def account(self) -> str:
@@ -142,9 +153,9 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
     def evidence(self) -> dict[str, Any]:
         """The tool call as it is presented to policies and approvers.
 
-        The request time is omitted, so that a retry finds the same proposal.
+        A `permit` proposal contains the other fields of the request (see `proposed_request`).
         """
-        return {
+        evidence = {
             "enforcer": self.enforcer,
             "tool": self.tool,
             "arguments": self.arguments,
@@ -152,6 +163,9 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
             "call_id": self.call_id,
             "audience": self.audience,
         }
+        if self.previous:
+            evidence["previous"] = self.previous
+        return evidence
 
     @property
     def call(self) -> str:
@@ -173,14 +187,35 @@ def read_request(raw: bytes) -> PermitRequest:
     Raises:
         MalformedError: The request is invalid, or has arguments that two JSON parsers could read differently.
     """
+    request = read_envelope(raw)
+    check_contents(request)
+    return request
+
+
+def read_envelope(raw: bytes) -> PermitRequest:
+    """Decode a permit request without the costly `check_contents`, so that a node can check its quotas first.
+
+    Raises:
+        MalformedError: A field other than the arguments and the context is invalid.
+    """
     if len(raw) > MAX_REQUEST_BYTES:
         raise MalformedError(f"a permit request must be at most {MAX_REQUEST_BYTES} bytes, got {len(raw)}")
     request = decode(raw, PermitRequest)
     if not is_agent(request.agent):
         raise MalformedError(f"the agent must be {AGENT_FORM}, not {request.agent!r:.80}")
+    vars(request)["line"] = raw  # `decode` has checked that this is the encoding.
+    return request
+
+
+def check_contents(request: PermitRequest) -> None:
+    """Raise `MalformedError` unless a request's arguments and context are the canonical JSON of objects."""
     read_object(bytes(request.arguments))
     read_object(bytes(request.context))
-    return request
+
+
+def probe_request(cluster: str, nonce: str, requested_ms: int) -> PermitRequest:
+    """Return the request with which `acp doctor` tests a voter. Its verdict is always `deny` or `error`."""
+    return PermitRequest(cluster, PROBE_NAME, PROBE_NAME, "acp.probe", Raw(b"{}"), Raw(b"{}"), nonce, requested_ms)
 
 
 def read_object(raw: bytes) -> dict[str, Any]:
@@ -282,6 +317,88 @@ class VerdictProof(CanonicalStruct, frozen=True):
         return verify(public_key, self.signature, VerdictBatch(cluster, root.hex(), self.size).message)
 
 
+def carry(proof: VerdictProof) -> CarriedVerdict | None:
+    """Return a verdict in the form that a proposal carries, or None if no proposal can carry it."""
+    verdict = proof.verdict
+    if verdict.value not in (VerdictValue.ALLOW, VerdictValue.REVIEW) or len(proof.path) > MAX_BATCH_PATH:
+        return None
+    return CarriedVerdict(
+        verdict.number,
+        "allow" if verdict.value == VerdictValue.ALLOW else "review",
+        verdict.reason,
+        verdict.state_ms,
+        proof.index,
+        proof.size,
+        proof.path,
+        proof.signature,
+    )
+
+
+def carried_proofs(proposal: Proposal, call: PendingCall) -> dict[str, VerdictProof]:
+    """Restore the verdicts that a `permit` proposal carries, by voter.
+
+    A restored verdict verifies only if it names the proposal's request ID, enforcement point, agent, tool and time.
+    """
+    subject = proposal.request_id, proposal.requested_by, proposal.target, call.tool, call.requested_ms
+    return {
+        voter: VerdictProof(
+            PermitVerdict(carried.number, *subject, VerdictValue(carried.value), carried.reason, carried.state_ms),
+            carried.index,
+            carried.size,
+            carried.path,
+            carried.signature,
+        )
+        for voter, carried in call.verdicts.items()
+    }
+
+
+class _CallEvidence(Struct, frozen=True):
+    """The fields of a permit request that only the evidence of its proposal contains."""
+
+    arguments: Raw
+    context: Raw
+    call_id: Name
+    audience: Name | None
+    previous: _ProposalId = ""
+
+
+_decode_call_evidence: Final = json.Decoder(_CallEvidence).decode
+
+
+def proposed_request(proposal: Proposal, evidence: bytes, cluster: str) -> PermitRequest:
+    """Rebuild the permit request from a `permit` proposal and its evidence.
+
+    The caller must compare the request's digest with the proposal's `request_id`.
+
+    Raises:
+        MalformedError: The proposal has no call, or `evidence` is not exactly the evidence of the rebuilt request.
+    """
+    call = proposal.call
+    if call is None:
+        raise MalformedError("the proposal contains no pending call")
+    try:
+        shown = _decode_call_evidence(evidence)
+    except (MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise MalformedError("the evidence does not describe a tool call") from error
+    request = PermitRequest(
+        cluster=cluster,
+        enforcer=proposal.requested_by,
+        agent=proposal.target,
+        tool=call.tool,
+        arguments=shown.arguments,
+        context=shown.context,
+        call_id=shown.call_id,
+        requested_ms=call.requested_ms,
+        audience=shown.audience,
+        fixed_parts=call.fixed_parts,
+        withdrawal=call.withdrawal,
+        previous=shown.previous,
+    )
+    if encode(request.evidence) != evidence:
+        raise MalformedError("the evidence shows something other than the proposed tool call")
+    return request
+
+
 class SignedVerdicts(TaggedStruct, frozen=True, tag="signedverdicts"):
     """A batch of one voter's verdicts under a single signature."""
 
@@ -329,18 +446,13 @@ class Permit(TaggedStruct, frozen=True, tag="permit"):
 
     @property
     def arguments(self) -> dict[str, Any]:
-        """The tool arguments that the voters evaluated. Call the tool with exactly these arguments."""
+        """The tool arguments as the voters received them. Values that JSON lacks are in their tagged form."""
         return read_object(bytes(self.request.arguments))
 
     @property
     def text(self) -> str:
         """The permit as one line of canonical JSON, to send to its audience or to save for `acp permits --check`."""
         return encode(self).decode()
-
-
-def permit_denied(agent: str, tool: str, reason: object) -> PermitDeniedError:
-    """Create the error that reports a denied tool call."""
-    return PermitDeniedError(printable(f"{agent} may not call {tool}: {reason}"))
 
 
 def summarize_reasons(reasons: Mapping[str, str]) -> str:

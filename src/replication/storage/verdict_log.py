@@ -3,19 +3,28 @@
 The log is divided into segments of consecutive verdict numbers. The newest segment is open. Older segments are sealed,
 and their RFC 6962 Merkle roots are committed to the audit log (`records.VerdictRoot`).
 
+Within a segment, the verdicts of each account form a Merkle subtree, and the roots of the subtrees are the leaves of
+the segment's tree. A subtree is stored with its own path to the segment's root. The log can therefore drop the verdicts
+of one account, and still prove all other verdicts.
+
 A verdict is written before it is sent, but is synced only when its segment is sealed. Killing the process loses
-nothing. A power failure can lose the end of the open segment, whose root is then marked as `interrupted`.
+nothing. A power failure can lose verdicts of the open segment, whose root is then marked as `interrupted`.
+
+New verdicts go to a plain file beside the database, the tail, and move into the database in chunks. One write to that
+file takes a tenth of the time of an SQLite transaction.
 """
 
 from __future__ import annotations
 
+import os
 import sqlite3
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import reduce
-from itertools import islice
+from itertools import groupby, islice
+from operator import itemgetter
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -24,7 +33,7 @@ from replication.consensus.families import covers
 from replication.consensus.model import EVERY_TARGET
 from replication.crypto.merkle import Tree, leaf_hash, node_hash
 from replication.errors import StorageError
-from replication.schema.permits import MAX_UNCOMMITTED_VERDICT_MS, MerklePath, PermitVerdict
+from replication.schema.permits import MAX_UNCOMMITTED_VERDICT_MS, MerkleStep, PermitVerdict
 
 MAX_VERDICTS_PER_SEARCH: Final = 200_000
 """The number of scanned verdicts after which a search ends its page at the next segment boundary.
@@ -32,8 +41,26 @@ MAX_VERDICTS_PER_SEARCH: Final = 200_000
 Scanning this many verdicts takes a fraction of a second.
 """
 
-MAX_BATCHES_PER_DROP: Final = 64
-"""The maximum number of batches that one `drop_oldest` call deletes, which takes a few milliseconds."""
+CHUNK_BYTES: Final = 128 * 1024
+"""The size of the tail at which its verdicts move into the database, which takes about a millisecond."""
+
+DROP_BYTES: Final = 256 * 1024
+"""The number of bytes that one `trim` call drops in addition to twice the bytes appended since the previous call."""
+
+MAX_SUBTREES: Final = 1024
+"""The number of an enforcement point's accounts that get their own subtree in one segment.
+
+Further accounts share the subtree of the account `*`, which bounds the memory of the open segment.
+"""
+
+ROW_BYTES: Final = 128
+"""The space that a row of verdicts is charged for its keys and index entries."""
+
+SUBTREE_BYTES: Final = 1024
+"""The space that a subtree is charged for its Merkle path, its names and its share of the segment's row."""
+
+RESERVED_NUMBERS: Final = 2**26
+"""The numbers that a segment reserves if they are ahead of the clock. No node signs this many verdicts in a minute."""
 
 REJECTED_ENTRY: Final = -1
 """The placeholder sequence number of a segment whose root the cluster permanently rejected."""
@@ -41,20 +68,38 @@ REJECTED_ENTRY: Final = -1
 _TABLES: Final = """
 PRAGMA journal_mode = WAL;
 PRAGMA synchronous = NORMAL;
-CREATE TABLE IF NOT EXISTS batches (first INTEGER PRIMARY KEY, time_ms INTEGER, enforcer TEXT, lines BLOB);
+PRAGMA journal_size_limit = 8388608;
 CREATE TABLE IF NOT EXISTS segments (first INTEGER PRIMARY KEY, size INTEGER, root TEXT, interrupted INTEGER,
     began_ms INTEGER, ended_ms INTEGER, entry INTEGER);
 CREATE INDEX IF NOT EXISTS unrecorded ON segments (first) WHERE entry IS NULL;
-CREATE TABLE IF NOT EXISTS usage (enforcer TEXT PRIMARY KEY, bytes INTEGER) WITHOUT ROWID;
+
+-- A subtree is identified by the number of its first verdict. `proof` is NULL while the subtree is being dropped.
+CREATE TABLE IF NOT EXISTS subtrees (first INTEGER PRIMARY KEY, segment INTEGER, enforcer TEXT, account TEXT,
+    size INTEGER, proof BLOB);
+CREATE INDEX IF NOT EXISTS subtrees_by_account ON subtrees (enforcer, account);
+CREATE INDEX IF NOT EXISTS dropping ON subtrees (first) WHERE proof IS NULL;
+
+-- One row has the records of one subtree in one chunk. A chunk is identified by the number of its first verdict.
+CREATE TABLE IF NOT EXISTS verdicts (first INTEGER PRIMARY KEY, chunk INTEGER, subtree INTEGER, enforcer TEXT,
+    records BLOB);
+CREATE INDEX IF NOT EXISTS verdicts_by_subtree ON verdicts (subtree);
+
+-- The space that the sealed verdicts of each account take.
+CREATE TABLE IF NOT EXISTS usage (enforcer TEXT, account TEXT, bytes INTEGER, PRIMARY KEY (enforcer, account))
+    WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS usage_by_size ON usage (enforcer, bytes);
+
+CREATE TABLE IF NOT EXISTS marks (name TEXT PRIMARY KEY, number INTEGER) WITHOUT ROWID;
 """
-_SEALED_END: Final = "SELECT coalesce((SELECT first + size FROM segments ORDER BY first DESC LIMIT 1), 0)"
-_ADD_USAGE: Final = (
-    "INSERT INTO usage VALUES (?, ?) ON CONFLICT (enforcer) DO UPDATE SET bytes = bytes + excluded.bytes"
-)
+_SEALED_END: Final = "SELECT coalesce((SELECT number FROM marks WHERE name = 'sealed'), 0)"
+_SET_MARK: Final = "INSERT OR REPLACE INTO marks VALUES (?, ?)"
+_ADD_USAGE: Final = "INSERT INTO usage VALUES (?, ?, ?) ON CONFLICT DO UPDATE SET bytes = bytes + excluded.bytes"
+_RECORD: Final = b"%d\t%b\t%b\n"
+"""The stored form of a verdict: its time, its account and its canonical JSON, none of which contains a raw tab."""
 
 
 class Segment(NamedTuple):
-    """A finished range of consecutive verdicts in the verdict log, with their Merkle root.
+    """A finished range of verdict numbers in the verdict log, with the Merkle root of its verdicts.
 
     `entry` is the sequence number of its committed root, or None until then.
     """
@@ -68,67 +113,152 @@ class Segment(NamedTuple):
     entry: int | None = None
 
 
-@dataclass
+class _SealedSubtree(NamedTuple):
+    first: int
+    segment: int
+    enforcer: str
+    account: str
+    size: int
+
+
+@dataclass(slots=True, eq=False)
+class _OpenSubtree:
+    """The verdicts of one account in the open segment."""
+
+    first: int
+    enforcer: str
+    account: str
+    size: int = 0
+    charged_bytes: int = SUBTREE_BYTES
+    peaks: list[bytes] = field(default_factory=list)
+    """The roots of the complete Merkle trees so far, largest first, which suffice for the root (RFC 9162, 2.1.2)."""
+
+    def add(self, node: bytes) -> None:
+        merges = self.size
+        self.size += 1
+        while merges & 1:
+            node = node_hash(self.peaks.pop(), node)
+            merges >>= 1
+        self.peaks.append(node)
+
+    @property
+    def root(self) -> bytes:
+        return reduce(lambda right, left: node_hash(left, right), reversed(self.peaks))
+
+
+@dataclass(slots=True)
 class _OpenSegment:
     first: int
+    end: int
     began_ms: int
     ended_ms: int = 0
-    size: int = 0
-    usage: Counter[str] = field(default_factory=Counter)
-    peaks: list[bytes] = field(default_factory=list)
-    """The roots of the segment's complete subtrees, largest first, which suffice to compute its root (RFC 9162, 2.1.2).
-    """
+    charged_bytes: int = 0
+    subtrees: dict[str, dict[str, _OpenSubtree]] = field(default_factory=dict)
+    """The subtrees by enforcement point and account."""
 
-    def add(self, enforcer: str, leaves: Iterable[bytes], length: int, now_ms: int) -> None:
-        self.usage[enforcer] += length
-        self.ended_ms = now_ms
-        for node in leaves:
-            merges = self.size
-            self.size += 1
-            while merges & 1:
-                node = node_hash(self.peaks.pop(), node)
-                merges >>= 1
-            self.peaks.append(node)
+    def subtree(self, enforcer: str, account: str, number: int) -> _OpenSubtree:
+        """Return the subtree of an account. A new subtree starts with the verdict `number`."""
+        by_account = self.subtrees.setdefault(enforcer, {})
+        if account not in by_account and len(by_account) >= MAX_SUBTREES:
+            account = EVERY_TARGET
+        if account not in by_account:
+            by_account[account] = _OpenSubtree(number, enforcer, account)
+            self.charged_bytes += SUBTREE_BYTES
+        return by_account[account]
+
+    def charge(self, subtree: _OpenSubtree, length: int) -> None:
+        subtree.charged_bytes += length
+        self.charged_bytes += length
 
 
 class VerdictLog:
     """A voter's verdict log, stored in the file at `path`.
 
     The file is created if it does not exist. Every method raises `StorageError` if the file cannot be used.
+
+    Attributes:
+        unrecorded: The sealed segments whose roots are not committed yet, oldest first.
     """
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._open: _OpenSegment | None = None
+        self._chunk: dict[_OpenSubtree, tuple[int, list[bytes]]] = {}
+        """The records that are only in the tail, and the number of the first one, by subtree."""
+        self._tail_bytes = 0
+        self._appended_bytes = 0
         with _guarded(path):
             path.touch(0o600)
             self._connection = sqlite3.connect(path)
             self._connection.executescript(_TABLES)
-            self._end: int = self._connection.execute(_SEALED_END).fetchone()[0]
-            self._usage = Counter[str](dict(self._connection.execute("SELECT * FROM usage")))
-            self._total = self._usage.total()
-            self.unrecorded = [Segment(*row) for row in self._connection.execute(
-                "SELECT * FROM segments WHERE entry IS NULL ORDER BY first"
-            )]  # fmt: skip
-            """The sealed segments whose roots are not committed yet, oldest first."""
-            unsealed = self._connection.execute("SELECT * FROM batches WHERE first >= ? ORDER BY first", (self._end,))
-            for first, time_ms, enforcer, lines in unsealed:
-                self._add_to_open_segment(first, enforcer, map(leaf_hash, lines.split(b"\n")), len(lines), time_ms)
-        self.seal(interrupted=True)
+            query = self._connection.execute
+            self._end: int = query(_SEALED_END).fetchone()[0]
+            self._usage = Counter[str](dict(query("SELECT enforcer, sum(bytes) FROM usage GROUP BY enforcer")))
+            self.unrecorded = [Segment(*row) for row in query("SELECT * FROM segments WHERE entry IS NULL ORDER BY 1")]
+            tail = path.with_name(f"{path.name}-tail")
+            tail.touch(0o600)
+            self._tail = tail.open("r+b", buffering=0)
+            self._recover()
+            self.seal(interrupted=True)
+            self._tail.truncate(0)
+            self._end = query("SELECT coalesce(max(number), 0) FROM marks").fetchone()[0]
+
+    def _recover(self) -> None:
+        """Rebuild the segment that was open when the process was killed."""
+        rows = self._connection.execute(
+            "SELECT enforcer, records FROM verdicts WHERE first >= ? ORDER BY first", (self._end,)
+        )
+        for enforcer, records in rows:
+            for record in records.splitlines():
+                subtree, segment = self._recover_record(enforcer, record)
+            segment.charge(subtree, ROW_BYTES + len(records))
+        end = self._end if self._open is None else self._open.end
+        with suppress(ValueError, MalformedError):  # A power failure can leave any bytes at the end of the tail.
+            for line in self._tail.readall().splitlines():
+                enforcer, _, record = line.partition(b"\t")
+                if (number := decode(_line_of(record), PermitVerdict).number) >= end:
+                    subtree, _ = self._recover_record(enforcer.decode(), record)
+                    self._chunk.setdefault(subtree, (number, []))[1].append(record + b"\n")
+                    end = number + 1
+
+    def _recover_record(self, enforcer: str, record: bytes) -> tuple[_OpenSubtree, _OpenSegment]:
+        time_ms, account, line = record.split(b"\t")
+        number = decode(line, PermitVerdict).number
+        segment = self._open or _OpenSegment(number, number, int(time_ms))
+        segment.end = max(segment.end, number + 1)
+        segment.ended_ms = max(segment.ended_ms, int(time_ms))
+        subtree = segment.subtree(enforcer, account.decode(), number)
+        subtree.add(leaf_hash(line))
+        self._open = segment
+        return subtree, segment
 
     def close(self) -> None:
         """Finish the current segment of verdicts and close the file.
 
         The segment's root is committed after the next startup.
         """
-        with closing(self._connection):
+        with closing(self._connection), self._tail:
             self.seal()
+
+    @property
+    def open_since_ms(self) -> int | None:
+        """The time of the first verdict in the open segment, or None if no segment is open."""
+        return None if self._open is None else self._open.began_ms
+
+    @property
+    def open_bytes(self) -> int:
+        """The space that the open segment takes in the database."""
+        return 0 if self._open is None else self._open.charged_bytes
+
+    @property
+    def sealed_bytes(self) -> int:
+        """The space that the sealed segments take."""
+        return self._usage.total()
 
     @property
     def unrecorded_since_ms(self) -> int | None:
         """The time of the oldest verdict whose Merkle root is not yet in the audit log, or None."""
-        oldest = self.unrecorded[0] if self.unrecorded else self._open
-        return None if oldest is None else oldest.began_ms
+        return self.unrecorded[0].began_ms if self.unrecorded else self.open_since_ms
 
     def is_overdue(self, now_ms: int) -> bool:
         """Return whether the voter has gone too long without committing its verdicts to the audit log.
@@ -138,13 +268,7 @@ class VerdictLog:
         since_ms = self.unrecorded_since_ms
         return since_ms is not None and now_ms - since_ms > MAX_UNCOMMITTED_VERDICT_MS
 
-    def has_room(self, enforcer: str, max_bytes: int) -> bool:
-        """Return whether an enforcement point is within its disk quota in the verdict log.
-
-        The quota is three times the log's remaining free space, which always leaves room for other enforcement points
-        (dynamic thresholds, Choudhury and Hahne, 1998).
-        """
-        return self._usage[enforcer] < 3 * (max_bytes - self._total)
+    # ---------------------------------------------------------------------------------------------------------- writing
 
     def next_number(self, now_ms: int, recorded_end: int) -> int:
         """Return the number for the next verdict.
@@ -152,29 +276,75 @@ class VerdictLog:
         `recorded_end` is the number after the voter's last committed verdict.
         """
         if self._open is not None:
-            return self._open.first + self._open.size
+            return self._open.end
         # A segment starts at the current time in microseconds. Continuing from the file could reuse a number after a
         # power failure or disk loss, and two verdicts with the same number prove that the voter equivocated.
         return max(1000 * now_ms, self._end, recorded_end)
 
-    def append(self, enforcer: str, verdicts: Sequence[PermitVerdict], now_ms: int) -> None:
-        """Write verdicts to the log, and count their size against an enforcement point's disk quota.
+    def append(self, enforcer: str, accounts: Sequence[str], verdicts: Sequence[PermitVerdict], now_ms: int) -> None:
+        """Write verdicts to the log.
 
-        The verdicts must be numbered consecutively from `next_number`.
+        Args:
+            enforcer: The enforcement point that is charged for the space.
+            accounts: The account within that enforcement point of each verdict.
+            verdicts: The verdicts, numbered consecutively from `next_number`.
+            now_ms: The current time.
         """
-        first = verdicts[0].number
-        lines = b"\n".join(verdict.line for verdict in verdicts)
-        with _guarded(self._path), self._connection:
-            self._connection.execute("INSERT INTO batches VALUES (?, ?, ?, ?)", (first, now_ms, enforcer, lines))
-        self._add_to_open_segment(first, enforcer, (verdict.leaf for verdict in verdicts), len(lines), now_ms)
+        segment = self._open or self._begin_segment(verdicts[0].number, now_ms)
+        records = [
+            _RECORD % (now_ms, account.encode(), verdict.line)
+            for account, verdict in zip(accounts, verdicts, strict=True)
+        ]
+        prefix = enforcer.encode() + b"\t"
+        self._write_tail(prefix + prefix.join(records))
+        current = None
+        for account, verdict, record in zip(accounts, verdicts, records, strict=True):
+            if account != current:
+                current = account
+                subtree = segment.subtree(enforcer, account, verdict.number)
+                _, chunk_records = self._chunk.setdefault(subtree, (verdict.number, []))
+            subtree.add(verdict.leaf)
+            chunk_records.append(record)
+        segment.end = verdicts[-1].number + 1
+        segment.began_ms = min(segment.began_ms, now_ms)  # The clock may have been set back.
+        segment.ended_ms = max(segment.ended_ms, now_ms)
+        self._open = segment
+        if self._tail_bytes >= CHUNK_BYTES:
+            self.flush()
 
-    def _add_to_open_segment(
-        self, first: int, enforcer: str, leaves: Iterable[bytes], length: int, now_ms: int
-    ) -> None:
-        self._open = self._open or _OpenSegment(first, now_ms)
-        self._open.add(enforcer, leaves, length, now_ms)
-        self._usage[enforcer] += length
-        self._total += length
+    def _begin_segment(self, first: int, now_ms: int) -> _OpenSegment:
+        if first > 1000 * now_ms:  # The clock was set back, so it would not keep a restart from reusing these numbers.
+            with self._synced_transaction():
+                self._connection.execute(_SET_MARK, ("reserved", first + RESERVED_NUMBERS))
+        return _OpenSegment(first, first, now_ms)
+
+    def _write_tail(self, data: bytes) -> None:
+        written = 0
+        try:
+            while written < len(data):
+                written += os.pwrite(self._tail.fileno(), data[written:], self._tail_bytes + written)
+        except OSError as error:
+            raise _unusable(self._path, error) from error
+        self._tail_bytes += written
+
+    def flush(self) -> None:
+        """Move the verdicts in the tail into the database, where `search` finds them."""
+        if self._open is None or not self._chunk:
+            return
+        chunk = min(first for first, _ in self._chunk.values())
+        rows = {
+            subtree: (first, chunk, subtree.first, subtree.enforcer, b"".join(records))
+            for subtree, (first, records) in self._chunk.items()
+        }
+        with _guarded(self._path):
+            with self._connection:
+                self._connection.executemany("INSERT INTO verdicts VALUES (?, ?, ?, ?, ?)", rows.values())
+            for subtree, (*_, records) in rows.items():
+                self._open.charge(subtree, ROW_BYTES + len(records))
+                self._appended_bytes += ROW_BYTES + len(records)
+            self._chunk.clear()
+            self._tail.truncate(0)
+            self._tail_bytes = 0
 
     def seal(self, *, interrupted: bool = False) -> None:
         """Finish the current segment of verdicts, compute its Merkle root, and sync it to disk.
@@ -185,17 +355,34 @@ class VerdictLog:
         current = self._open
         if current is None:
             return
-        root = reduce(lambda right, left: node_hash(left, right), reversed(current.peaks))
-        segment = Segment(current.first, current.size, root.hex(), interrupted, current.began_ms, current.ended_ms)
+        self.flush()
+        subtrees = [subtree for by_account in current.subtrees.values() for subtree in by_account.values()]
+        tree = Tree([leaf_hash(subtree.root) for subtree in subtrees])
+        size = current.end - current.first
+        segment = Segment(current.first, size, tree.root.hex(), interrupted, current.began_ms, current.ended_ms)
+        with self._synced_transaction():
+            execute = self._connection.execute
+            execute("INSERT INTO segments VALUES (?, ?, ?, ?, ?, ?, ?)", segment)
+            execute(_SET_MARK, ("sealed", current.end))
+            for index, (subtree, path) in enumerate(zip(subtrees, tree.hex_paths(), strict=True)):
+                row = _SealedSubtree(subtree.first, current.first, subtree.enforcer, subtree.account, subtree.size)
+                proof = encode(MerkleStep(index, len(subtrees), path))
+                execute("INSERT INTO subtrees VALUES (?, ?, ?, ?, ?, ?)", (*row, proof))
+                execute(_ADD_USAGE, (subtree.enforcer, subtree.account, subtree.charged_bytes))
+        for subtree in subtrees:
+            self._usage[subtree.enforcer] += subtree.charged_bytes
+        self._appended_bytes += SUBTREE_BYTES * len(subtrees)
+        self.unrecorded.append(segment)
+        self._open = None
+        self._end = current.end
+
+    @contextmanager
+    def _synced_transaction(self) -> Iterator[None]:
         with _guarded(self._path):
             self._connection.execute("PRAGMA synchronous = FULL")
             with self._connection:
-                self._connection.execute("INSERT INTO segments VALUES (?, ?, ?, ?, ?, ?, ?)", segment)
-                self._connection.executemany(_ADD_USAGE, current.usage.items())
+                yield
             self._connection.execute("PRAGMA synchronous = NORMAL")
-        self.unrecorded.append(segment)
-        self._open = None
-        self._end = current.first + current.size
 
     def mark_recorded(self, entry: int) -> None:
         """Record which audit entry contains the Merkle root of the oldest pending segment.
@@ -207,32 +394,85 @@ class VerdictLog:
                 "UPDATE segments SET entry = ? WHERE first = ?", (entry, self.unrecorded.pop(0).first)
             )
 
-    def oldest_recorded(self) -> Segment | None:
-        """Return the segment of verdicts that is next in line for deletion, or None.
+    # --------------------------------------------------------------------------------------------------------- dropping
 
-        This is the oldest segment whose Merkle root the cluster has committed or rejected.
-        """
+    def largest_account(self) -> tuple[str, str] | None:
+        """Return the enforcement point with the most sealed verdicts and its largest account, or None."""
+        if not self._usage:
+            return None
+        enforcer = max(self._usage, key=self._usage.__getitem__)
         with _guarded(self._path):
-            row = self._connection.execute(
-                "SELECT * FROM segments WHERE entry NOT NULL ORDER BY first LIMIT 1"
-            ).fetchone()
-        return None if row is None else Segment(*row)
+            query = "SELECT account FROM usage WHERE enforcer = ? ORDER BY bytes DESC LIMIT 1"
+            return enforcer, self._connection.execute(query, (enforcer,)).fetchone()[0]
 
-    def drop_oldest(self, segment: Segment) -> None:
-        """Delete a limited number of verdicts from the oldest segment of the log.
+    def trim(self, max_sealed_bytes: int, expired_ms: int) -> tuple[bool, Counter[tuple[str, str]]]:
+        """Delete some of the verdicts that have expired or that exceed the size limit.
 
-        `segment` must come from `oldest_recorded`. The segment itself is deleted once it is empty.
+        Only verdicts whose root the cluster has committed or rejected are deleted. While the sealed segments exceed
+        `max_sealed_bytes`, the `largest_account` loses its oldest verdicts. No other account loses verdicts in its
+        place, even if the verdicts of that account are not committed yet.
+
+        One call deletes more than was appended since the previous call, so deletion keeps up with any rate.
+
+        Args:
+            max_sealed_bytes: The size limit of the sealed segments.
+            expired_ms: The time up to which segments have expired.
+
+        Returns:
+            Whether more verdicts may be ready for deletion, and the number of verdicts that were dropped before they
+            expired, by enforcement point and account.
         """
+        dropped = Counter[tuple[str, str]]()
+        budget = DROP_BYTES + 2 * self._appended_bytes
+        self._appended_bytes = 0
         with _guarded(self._path), self._connection:
-            query = "SELECT first, enforcer, length(lines) FROM batches WHERE first < ? ORDER BY first LIMIT ?"
-            batches = self._connection.execute(query, (segment.first + segment.size, MAX_BATCHES_PER_DROP)).fetchall()
-            for first, enforcer, length in batches:
-                self._connection.execute("DELETE FROM batches WHERE first = ?", (first,))
-                self._connection.execute(_ADD_USAGE, (enforcer, -length))
-                self._usage[enforcer] -= length
-                self._total -= length
-            if len(batches) < MAX_BATCHES_PER_DROP:
-                self._connection.execute("DELETE FROM segments WHERE first = ?", (segment.first,))
+            while budget > 0:
+                subtree = self._unfinished() or self._expired(expired_ms)
+                if subtree is None and self.sealed_bytes > max_sealed_bytes and (subtree := self._oldest_of_largest()):
+                    dropped[subtree.enforcer, subtree.account] += subtree.size
+                if subtree is None:
+                    return False, dropped
+                budget -= self._drop(subtree, budget)
+        return True, dropped
+
+    def _unfinished(self) -> _SealedSubtree | None:
+        return self._first_subtree("proof IS NULL")
+
+    def _expired(self, expired_ms: int) -> _SealedSubtree | None:
+        oldest = self._connection.execute("SELECT entry, ended_ms FROM segments ORDER BY first LIMIT 1").fetchone()
+        has_expired = oldest is not None and oldest[0] is not None and oldest[1] <= expired_ms
+        return self._first_subtree("true") if has_expired else None
+
+    def _oldest_of_largest(self) -> _SealedSubtree | None:
+        subtree = self._first_subtree("enforcer = ? AND account = ?", *self.largest_account() or ("", ""))
+        is_recorded = subtree is not None and (not self.unrecorded or subtree.segment < self.unrecorded[0].first)
+        return subtree if is_recorded else None
+
+    def _first_subtree(self, condition: str, *parameters: object) -> _SealedSubtree | None:
+        query = f"SELECT first, segment, enforcer, account, size FROM subtrees WHERE {condition} ORDER BY first LIMIT 1"  # noqa: S608  # The conditions are constants.
+        row = self._connection.execute(query, parameters).fetchone()
+        return None if row is None else _SealedSubtree(*row)
+
+    def _drop(self, subtree: _SealedSubtree, budget: int) -> int:
+        """Delete about `budget` bytes of a subtree, which `search` no longer returns, and return the bytes freed."""
+        execute = self._connection.execute
+        freed = 0
+        query = "SELECT first, length(records) FROM verdicts WHERE subtree = ? LIMIT 1"
+        while (row := execute(query, (subtree.first,)).fetchone()) and freed < budget:
+            execute("DELETE FROM verdicts WHERE first = ?", row[:1])
+            freed += ROW_BYTES + row[1]
+        if row:
+            execute("UPDATE subtrees SET proof = NULL WHERE first = ?", (subtree.first,))
+        else:
+            freed += SUBTREE_BYTES
+            execute("DELETE FROM subtrees WHERE first = ?", (subtree.first,))
+            following = execute("SELECT segment FROM subtrees WHERE first >= ? LIMIT 1", (subtree.segment,)).fetchone()
+            if following != (subtree.segment,):
+                execute("DELETE FROM segments WHERE first = ?", (subtree.segment,))
+        execute(_ADD_USAGE, (subtree.enforcer, subtree.account, -freed))
+        execute("DELETE FROM usage WHERE enforcer = ? AND bytes <= 0", (subtree.enforcer,))
+        self._usage -= Counter({subtree.enforcer: freed})
+        return freed
 
 
 class VerdictQuery(NamedTuple):
@@ -255,16 +495,18 @@ class VerdictQuery(NamedTuple):
     tool: str = ""
 
 
-Matches = tuple[tuple[PermitVerdict, MerklePath], ...]
+Matches = tuple[tuple[PermitVerdict, tuple[MerkleStep, ...]], ...]
 
 
 def search(path: Path, query: VerdictQuery) -> tuple[list[tuple[int | None, Matches]], int]:
     """Return one page of matching verdicts, newest first. This function is safe to call from any thread.
 
+    The search covers the verdicts up to the last `VerdictLog.flush`.
+
     Returns:
         The page, and the `before` value for the next page, which is 0 after the last page. For each segment, the page
         contains the audit sequence number of its root (None if it has none) and the matching verdicts with their Merkle
-        paths.
+        proofs.
 
     Raises:
         StorageError: The file cannot be read.
@@ -281,54 +523,74 @@ def search(path: Path, query: VerdictQuery) -> tuple[list[tuple[int | None, Matc
             (query.before, query.since_ms, query.until_ms),
         ).fetchall()
         for first, size, entry in [(sealed_end, 0, None), *sealed]:
-            verdicts = list(
-                islice(_matching(connection, first, first + size if size else query.before, query), remaining)
-            )
-            if verdicts and entry in (None, REJECTED_ENTRY):
-                page.append((None, tuple((verdict, ()) for verdict in verdicts)))
-            elif verdicts:
-                page.append((entry, _with_paths(connection, first, size, verdicts)))
-            remaining -= len(verdicts)
+            matches = list(islice(_matching(connection, first, first + size if size else 2**53, query), remaining))
+            if matches and entry in (None, REJECTED_ENTRY):
+                page.append((None, tuple((verdict, ()) for verdict, _ in matches)))
+            elif matches:
+                page.append((entry, _with_proofs(connection, matches)))
+            remaining -= len(matches)
             scanned += max(size, MAX_VERDICTS_PER_SEARCH // 1000)
             if not remaining or scanned >= MAX_VERDICTS_PER_SEARCH:
-                return page, first if remaining else verdicts[-1].number
+                return page, first if remaining else matches[-1][0].number
     return page, 0
 
 
-def _matching(connection: sqlite3.Connection, first: int, end: int, query: VerdictQuery) -> Iterator[PermitVerdict]:
+def _matching(
+    connection: sqlite3.Connection, first: int, end: int, query: VerdictQuery
+) -> Iterator[tuple[PermitVerdict, int]]:
+    """Yield the matching verdicts of one segment, newest first, each with the ID of its subtree."""
     agent = b'"agent":' + (b"" if query.agent == EVERY_TARGET else encode(query.agent)[:-1])
     tool = b'"tool":' + (encode(query.tool) if query.tool else b"")
-    batches = connection.execute(
-        "SELECT lines FROM batches WHERE first >= ? AND first < ? AND time_ms BETWEEN ? AND ? AND instr(lines, ?) "
-        "AND instr(lines, ?) ORDER BY first DESC",
-        (first, min(end, query.before), query.since_ms, query.until_ms, agent, tool),
-    )
-    for (lines,) in batches:
-        for line in reversed(lines.split(b"\n")):
-            if agent in line and tool in line:
-                verdict = decode(line, PermitVerdict)
-                if verdict.number < query.before and covers(query.agent, verdict.agent):
-                    yield verdict
-
-
-def _with_paths(connection: sqlite3.Connection, first: int, size: int, verdicts: Sequence[PermitVerdict]) -> Matches:
     rows = connection.execute(
-        "SELECT lines FROM batches WHERE first >= ? AND first < ? ORDER BY first", (first, first + size)
+        "SELECT chunk, subtree, records FROM verdicts WHERE first >= ? AND first < ? AND instr(records, ?) "
+        "AND instr(records, ?) AND subtree NOT IN (SELECT first FROM subtrees WHERE proof IS NULL) ORDER BY first DESC",
+        (first, min(end, query.before), agent, tool),
     )
-    leaves = [leaf_hash(line) for (lines,) in rows for line in lines.split(b"\n")]
-    if len(leaves) < size:  # The segment has expired and is being deleted.
-        return ()
-    tree = Tree(leaves)
-    return tuple((verdict, tuple(map(bytes.hex, tree.path(verdict.number - first)))) for verdict in verdicts)
+    for _, chunk in groupby(rows, itemgetter(0)):
+        candidates = [
+            (decode(_line_of(record), PermitVerdict), subtree)
+            for _, subtree, records in chunk
+            for record in records.splitlines()
+            if agent in record and tool in record and query.since_ms <= _time_of(record) <= query.until_ms
+        ]
+        for verdict, subtree in sorted(candidates, key=lambda candidate: -candidate[0].number):
+            if verdict.number < query.before and covers(query.agent, verdict.agent):
+                yield verdict, subtree
+
+
+def _with_proofs(connection: sqlite3.Connection, matches: Sequence[tuple[PermitVerdict, int]]) -> Matches:
+    proofs: dict[int, tuple[MerkleStep, ...]] = {}
+    for subtree, group in groupby(sorted(matches, key=itemgetter(1)), itemgetter(1)):
+        rows = connection.execute("SELECT records FROM verdicts WHERE subtree = ? ORDER BY first", (subtree,))
+        leaves = [leaf_hash(_line_of(record)) for (records,) in rows for record in records.splitlines()]
+        tree = Tree(leaves)
+        indexes = {leaf: index for index, leaf in enumerate(leaves)}
+        (proof,) = connection.execute("SELECT proof FROM subtrees WHERE first = ?", (subtree,)).fetchone()
+        for verdict, _ in group:
+            index = indexes[verdict.leaf]
+            in_subtree = MerkleStep(index, len(leaves), tuple(map(bytes.hex, tree.path(index))))
+            proofs[verdict.number] = in_subtree, decode(proof, MerkleStep)
+    return tuple((verdict, proofs[verdict.number]) for verdict, _ in matches)
+
+
+def _line_of(record: bytes) -> bytes:
+    return record.rpartition(b"\t")[2]
+
+
+def _time_of(record: bytes) -> int:
+    return int(record.partition(b"\t")[0])
 
 
 @contextmanager
 def _guarded(path: Path) -> Iterator[None]:
     try:
         yield
-    except (sqlite3.Error, OSError, MalformedError) as error:
-        raise StorageError(
-            f"{path} cannot be used: {error}. Check the disk. If the file is damaged, stop the node and move "
-            "the file away. The node then starts a new verdict log, and the other voters keep their own "
-            "verdicts."
-        ) from error
+    except (sqlite3.Error, OSError, MalformedError, ValueError) as error:
+        raise _unusable(path, error) from error
+
+
+def _unusable(path: Path, error: Exception) -> StorageError:
+    return StorageError(
+        f"{path} cannot be used: {error}. Check the disk. If the file is damaged, stop the node and move the file "
+        "away. The node then starts a new verdict log, and the other voters keep their own verdicts."
+    )

@@ -145,6 +145,10 @@ class _TallyCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TallyCause
     """An approved release canceled the proposed hold."""
     TALLY_CAUSE_SUPERSEDED: _TallyCause.ValueType  # 6
     """Another decision made the proposal obsolete."""
+    TALLY_CAUSE_WITHDRAWN: _TallyCause.ValueType  # 7
+    """The enforcement point withdrew the tool call."""
+    TALLY_CAUSE_BLOCKED: _TallyCause.ValueType  # 8
+    """An approved quarantine or terminate closed the tool call."""
 
 class TallyCause(_TallyCause, metaclass=_TallyCauseEnumTypeWrapper):
     """The reason why voting on a proposal ended."""
@@ -163,6 +167,10 @@ TALLY_CAUSE_RELEASED: TallyCause.ValueType  # 5
 """An approved release canceled the proposed hold."""
 TALLY_CAUSE_SUPERSEDED: TallyCause.ValueType  # 6
 """Another decision made the proposal obsolete."""
+TALLY_CAUSE_WITHDRAWN: TallyCause.ValueType  # 7
+"""The enforcement point withdrew the tool call."""
+TALLY_CAUSE_BLOCKED: TallyCause.ValueType  # 8
+"""An approved quarantine or terminate closed the tool call."""
 Global___TallyCause: _TypeAlias = TallyCause  # noqa: Y015
 
 class _ExecutionOutcome:
@@ -206,7 +214,7 @@ class _HoldActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_HoldAction
     HOLD_ACTION_TERMINATE: _HoldAction.ValueType  # 2
     """The agent may not run, and executors shut it down."""
     HOLD_ACTION_RESTRICT: _HoldAction.ValueType  # 3
-    """The agent may run within the restrictions that the proposal's evidence describes."""
+    """The agent may run within the proposal's restriction."""
 
 class HoldAction(_HoldAction, metaclass=_HoldActionEnumTypeWrapper):
     """The kind of a hold on an agent."""
@@ -218,7 +226,7 @@ HOLD_ACTION_QUARANTINE: HoldAction.ValueType  # 1
 HOLD_ACTION_TERMINATE: HoldAction.ValueType  # 2
 """The agent may not run, and executors shut it down."""
 HOLD_ACTION_RESTRICT: HoldAction.ValueType  # 3
-"""The agent may run within the restrictions that the proposal's evidence describes."""
+"""The agent may run within the proposal's restriction."""
 Global___HoldAction: _TypeAlias = HoldAction  # noqa: Y015
 
 class _LogLevel:
@@ -269,6 +277,7 @@ class ProposeRequest(_message.Message):
     SALT_FIELD_NUMBER: _builtins.int
     SEEN_FIELD_NUMBER: _builtins.int
     DEFAULT_SEEN_FIELD_NUMBER: _builtins.int
+    RESTRICTION_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """The idempotency key: 1 to 64 characters from A-Z, a-z, 0-9, ".", "_" and "-". Repeating a request with the same ID
     and content returns the first result, at any node. Reusing the ID for different content is rejected.
@@ -302,6 +311,10 @@ class ProposeRequest(_message.Message):
     """
     default_seen: _builtins.int
     """For a release only: the value to use for `seen` if this request has not been committed before."""
+    @_builtins.property
+    def restriction(self) -> Global___Restriction:
+        """For a restrict only, and required for it: the tools to deny and to review."""
+
     def __init__(
         self,
         *,
@@ -315,10 +328,11 @@ class ProposeRequest(_message.Message):
         salt: _builtins.str = ...,
         seen: _builtins.int | None = ...,
         default_seen: _builtins.int | None = ...,
+        restriction: Global___Restriction | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_default_seen", b"_default_seen", "_expiry_ms", b"_expiry_ms", "_seen", b"_seen", "_window_ms", b"_window_ms", "default_seen", b"default_seen", "expiry_ms", b"expiry_ms", "seen", b"seen", "window_ms", b"window_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_default_seen", b"_default_seen", "_expiry_ms", b"_expiry_ms", "_seen", b"_seen", "_window_ms", b"_window_ms", "default_seen", b"default_seen", "expiry_ms", b"expiry_ms", "restriction", b"restriction", "seen", b"seen", "window_ms", b"window_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_default_seen", b"_default_seen", "_expiry_ms", b"_expiry_ms", "_seen", b"_seen", "_window_ms", b"_window_ms", "action", b"action", "default_seen", b"default_seen", "evidence_json", b"evidence_json", "expiry_ms", b"expiry_ms", "request_id", b"request_id", "salt", b"salt", "seen", b"seen", "target", b"target", "wait_for_decision", b"wait_for_decision", "window_ms", b"window_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_default_seen", b"_default_seen", "_expiry_ms", b"_expiry_ms", "_seen", b"_seen", "_window_ms", b"_window_ms", "action", b"action", "default_seen", b"default_seen", "evidence_json", b"evidence_json", "expiry_ms", b"expiry_ms", "request_id", b"request_id", "restriction", b"restriction", "salt", b"salt", "seen", b"seen", "target", b"target", "wait_for_decision", b"wait_for_decision", "window_ms", b"window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__default_seen: _TypeAlias = _typing.Literal["default_seen"]  # noqa: Y015
     _WhichOneofArgType__default_seen: _TypeAlias = _typing.Literal["_default_seen", b"_default_seen"]  # noqa: Y015
@@ -338,6 +352,38 @@ class ProposeRequest(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__window_ms) -> _WhichOneofReturnType__window_ms | None: ...
 
 Global___ProposeRequest: _TypeAlias = ProposeRequest  # noqa: Y015
+
+@_typing.final
+class Restriction(_message.Message):
+    """The limits that a restrict places on an agent and its sub-agents. A pattern matches a tool's whole name, and "*"
+    matches any text. A restriction has 1 to 32 patterns.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DENY_FIELD_NUMBER: _builtins.int
+    REVIEW_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def deny(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The patterns of the tools that the agent may not call."""
+
+    @_builtins.property
+    def review(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The patterns of the tools that the agent may call only after approvers have approved the call."""
+
+    def __init__(
+        self,
+        *,
+        deny: _abc.Iterable[_builtins.str] | None = ...,
+        review: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deny", b"deny", "review", b"review"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Restriction: _TypeAlias = Restriction  # noqa: Y015
 
 @_typing.final
 class CastVoteRequest(_message.Message):
@@ -525,11 +571,15 @@ class ListProposalsRequest(_message.Message):
     BEFORE_FIELD_NUMBER: _builtins.int
     SEARCH_FIELD_NUMBER: _builtins.int
     status: Global___ProposalStatus.ValueType
-    """The status to filter by. Omit it to list all proposals."""
+    """The status to filter by. Omit it to list all proposals, oldest first. A list of open proposals has the pending tool
+    calls after all other proposals.
+    """
     page_size: _builtins.int
     """The maximum number of proposals to return, up to 500. 0 selects the default of 100."""
     after: _builtins.int
-    """The number of the proposal after which the page starts."""
+    """The position after which the page starts: 0, or the `next` of the previous page. Except in a list of open
+    proposals, the position is a proposal number.
+    """
     unconfirmed: _builtins.bool
     """Whether to list only proposals that await execution: approved, not yet executed successfully, and not superseded by
     a later decision about the same target.
@@ -742,6 +792,8 @@ class ProposalInfo(_message.Message):
     SEEN_FIELD_NUMBER: _builtins.int
     ENDS_FIELD_NUMBER: _builtins.int
     REMAINING_FIELD_NUMBER: _builtins.int
+    RESTRICTION_FIELD_NUMBER: _builtins.int
+    TOOL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The ID of the proposal. IDs follow the order of the audit log: prop-0001, prop-0002, and so on."""
     proposer_id: _builtins.str
@@ -776,6 +828,8 @@ class ProposalInfo(_message.Message):
     """The sequence number of the audit entry that contains the signed proposal."""
     seen: _builtins.int
     """For a release: the highest proposal number whose hold on the target the release ends."""
+    tool: _builtins.str
+    """For an open permit proposal: the name of the tool. Unlike the evidence, it is included in lists."""
     @_builtins.property
     def votes(self) -> _containers.RepeatedCompositeFieldContainer[Global___VoteInfo]:
         """The committed votes. Lists include them only for open proposals."""
@@ -804,6 +858,10 @@ class ProposalInfo(_message.Message):
     def remaining(self) -> _containers.RepeatedCompositeFieldContainer[Global___HoldInfo]:
         """For an open release: the other holds on its target, and the holds on the target's parents. Lists omit them."""
 
+    @_builtins.property
+    def restriction(self) -> Global___Restriction:
+        """For a restrict: the tools to deny and to review."""
+
     def __init__(
         self,
         *,
@@ -830,10 +888,12 @@ class ProposalInfo(_message.Message):
         seen: _builtins.int = ...,
         ends: _abc.Iterable[Global___HoldInfo] | None = ...,
         remaining: _abc.Iterable[Global___HoldInfo] | None = ...,
+        restriction: Global___Restriction | None = ...,
+        tool: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["tally", b"tally"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["restriction", b"restriction", "tally", b"tally"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "approvals", b"approvals", "closes_ms", b"closes_ms", "created_ms", b"created_ms", "decided_ms", b"decided_ms", "decision", b"decision", "digest", b"digest", "ends", b"ends", "entry", b"entry", "evidence_json", b"evidence_json", "expires_ms", b"expires_ms", "id", b"id", "missing", b"missing", "proposer_id", b"proposer_id", "receipts", b"receipts", "remaining", b"remaining", "request_id", b"request_id", "requested_by", b"requested_by", "seen", b"seen", "status", b"status", "tally", b"tally", "target", b"target", "votes", b"votes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "approvals", b"approvals", "closes_ms", b"closes_ms", "created_ms", b"created_ms", "decided_ms", b"decided_ms", "decision", b"decision", "digest", b"digest", "ends", b"ends", "entry", b"entry", "evidence_json", b"evidence_json", "expires_ms", b"expires_ms", "id", b"id", "missing", b"missing", "proposer_id", b"proposer_id", "receipts", b"receipts", "remaining", b"remaining", "request_id", b"request_id", "requested_by", b"requested_by", "restriction", b"restriction", "seen", b"seen", "status", b"status", "tally", b"tally", "target", b"target", "tool", b"tool", "votes", b"votes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -849,6 +909,7 @@ class HoldInfo(_message.Message):
     ACTION_FIELD_NUMBER: _builtins.int
     TARGET_FIELD_NUMBER: _builtins.int
     PENDING_FIELD_NUMBER: _builtins.int
+    RESTRICTION_FIELD_NUMBER: _builtins.int
     proposal_id: _builtins.str
     """The ID of the proposal that creates the hold."""
     action: Global___HoldAction.ValueType
@@ -857,6 +918,10 @@ class HoldInfo(_message.Message):
     """The agent that the hold applies to, or "*" for every agent."""
     pending: _builtins.bool
     """True while the proposal is still being voted on, and false once the hold is in force."""
+    @_builtins.property
+    def restriction(self) -> Global___Restriction:
+        """For a restrict: the tools to deny and to review."""
+
     def __init__(
         self,
         *,
@@ -864,10 +929,11 @@ class HoldInfo(_message.Message):
         action: Global___HoldAction.ValueType = ...,
         target: _builtins.str = ...,
         pending: _builtins.bool = ...,
+        restriction: Global___Restriction | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["restriction", b"restriction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "pending", b"pending", "proposal_id", b"proposal_id", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "pending", b"pending", "proposal_id", b"proposal_id", "restriction", b"restriction", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1005,6 +1071,7 @@ class TallyInfo(_message.Message):
     CAUSE_FIELD_NUMBER: _builtins.int
     ENTRY_FIELD_NUMBER: _builtins.int
     REQUESTED_BY_FIELD_NUMBER: _builtins.int
+    BLOCKED_BY_FIELD_NUMBER: _builtins.int
     decision: Global___Decision.ValueType
     """The result of voting."""
     approve_count: _builtins.int
@@ -1033,6 +1100,8 @@ class TallyInfo(_message.Message):
     """The sequence number of the audit entry that contains the tally."""
     requested_by: _builtins.str
     """For a proposal that was closed early: the client that requested the close, as reported by the proposer."""
+    blocked_by: _builtins.str
+    """For a pending call that a hold closed: the ID of the quarantine or terminate proposal."""
     def __init__(
         self,
         *,
@@ -1050,10 +1119,11 @@ class TallyInfo(_message.Message):
         cause: Global___TallyCause.ValueType = ...,
         entry: _builtins.int = ...,
         requested_by: _builtins.str = ...,
+        blocked_by: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abstain_count", b"abstain_count", "approve_count", b"approve_count", "approve_weight", b"approve_weight", "cause", b"cause", "decision", b"decision", "entry", b"entry", "is_critical", b"is_critical", "quorum_met", b"quorum_met", "quorum_required", b"quorum_required", "reject_count", b"reject_count", "reject_weight", b"reject_weight", "requested_by", b"requested_by", "threshold_used", b"threshold_used", "total_voters", b"total_voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abstain_count", b"abstain_count", "approve_count", b"approve_count", "approve_weight", b"approve_weight", "blocked_by", b"blocked_by", "cause", b"cause", "decision", b"decision", "entry", b"entry", "is_critical", b"is_critical", "quorum_met", b"quorum_met", "quorum_required", b"quorum_required", "reject_count", b"reject_count", "reject_weight", b"reject_weight", "requested_by", b"requested_by", "threshold_used", b"threshold_used", "total_voters", b"total_voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2473,34 +2543,228 @@ class RequestApprovalRequest(_message.Message):
 Global___RequestApprovalRequest: _TypeAlias = RequestApprovalRequest  # noqa: Y015
 
 @_typing.final
+class WithdrawApprovalRequest(_message.Message):
+    """A request to withdraw a tool call that waits for human approval."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PERMIT_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    permit: _builtins.bytes
+    """The `permit` record that was sent in the `RequestApprovalRequest`."""
+    key: _builtins.str
+    """The preimage of the `withdrawal` hash in the permit request: 1 to 128 printable ASCII characters without spaces."""
+    def __init__(
+        self,
+        *,
+        permit: _builtins.bytes = ...,
+        key: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "permit", b"permit"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WithdrawApprovalRequest: _TypeAlias = WithdrawApprovalRequest  # noqa: Y015
+
+@_typing.final
 class ApprovalStatus(_message.Message):
-    """The status of the proposal that requests human approval of a tool call."""
+    """The status of a tool call that needs human approval."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     PROPOSAL_ID_FIELD_NUMBER: _builtins.int
     DECISION_FIELD_NUMBER: _builtins.int
     CERTIFICATE_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
     proposal_id: _builtins.str
-    """The ID of the proposal."""
+    """The ID of the proposal, or empty if the call has no proposal."""
     decision: Global___Decision.ValueType
-    """The result of voting on the proposal."""
+    """The result of voting. `DECISION_NO_QUORUM` means that the call was withdrawn, expired or was closed by a hold."""
     certificate: _builtins.str
-    """The decision certificate, or empty while the decision is pending."""
+    """The decision certificate, or empty until a proposal has ended."""
+    reason: _builtins.str
+    """Why the call ended without a decision, or why a pending call has no proposal yet."""
     def __init__(
         self,
         *,
         proposal_id: _builtins.str = ...,
         decision: Global___Decision.ValueType = ...,
         certificate: _builtins.str = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "decision", b"decision", "proposal_id", b"proposal_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "decision", b"decision", "proposal_id", b"proposal_id", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ApprovalStatus: _TypeAlias = ApprovalStatus  # noqa: Y015
+
+@_typing.final
+class ProbePermitRequest(_message.Message):
+    """A request to test whether a voter can answer permit requests."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NONCE_FIELD_NUMBER: _builtins.int
+    REQUESTED_MS_FIELD_NUMBER: _builtins.int
+    nonce: _builtins.str
+    """A random ID, which becomes the `call_id` of the probe."""
+    requested_ms: _builtins.int
+    """The caller's current time."""
+    def __init__(
+        self,
+        *,
+        nonce: _builtins.str = ...,
+        requested_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["nonce", b"nonce", "requested_ms", b"requested_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ProbePermitRequest: _TypeAlias = ProbePermitRequest  # noqa: Y015
+
+@_typing.final
+class PermitProbe(_message.Message):
+    """A voter's verdict on a probe, and the state of its permit service."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VERDICTS_FIELD_NUMBER: _builtins.int
+    HEALTH_FIELD_NUMBER: _builtins.int
+    verdicts: _builtins.bytes
+    """The `signedverdicts` record in canonical JSON."""
+    @_builtins.property
+    def health(self) -> Global___PermitHealth:
+        """The node's permit quotas and recent problems."""
+
+    def __init__(
+        self,
+        *,
+        verdicts: _builtins.bytes = ...,
+        health: Global___PermitHealth | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["health", b"health"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["health", b"health", "verdicts", b"verdicts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PermitProbe: _TypeAlias = PermitProbe  # noqa: Y015
+
+@_typing.final
+class PermitHealth(_message.Message):
+    """The state of a node's permit service."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    QUOTAS_FIELD_NUMBER: _builtins.int
+    PROBLEMS_FIELD_NUMBER: _builtins.int
+    UNCOMMITTED_MS_FIELD_NUMBER: _builtins.int
+    CLOCK_LEAD_MS_FIELD_NUMBER: _builtins.int
+    uncommitted_ms: _builtins.int
+    """The age of the oldest verdict whose Merkle root is not in the audit log, or 0."""
+    clock_lead_ms: _builtins.int
+    """How far the node's protocol clock is ahead of its host's clock, after the host's clock was set back."""
+    @_builtins.property
+    def quotas(self) -> _containers.RepeatedCompositeFieldContainer[Global___QuotaUsage]:
+        """The fullest instance of each quota."""
+
+    @_builtins.property
+    def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___PermitProblem]:
+        """The problems of about the last five minutes."""
+
+    def __init__(
+        self,
+        *,
+        quotas: _abc.Iterable[Global___QuotaUsage] | None = ...,
+        problems: _abc.Iterable[Global___PermitProblem] | None = ...,
+        uncommitted_ms: _builtins.int = ...,
+        clock_lead_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_lead_ms", b"clock_lead_ms", "problems", b"problems", "quotas", b"quotas", "uncommitted_ms", b"uncommitted_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PermitHealth: _TypeAlias = PermitHealth  # noqa: Y015
+
+@_typing.final
+class QuotaUsage(_message.Message):
+    """The use of one permit quota."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    QUOTA_FIELD_NUMBER: _builtins.int
+    USED_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    ENFORCER_FIELD_NUMBER: _builtins.int
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    quota: _builtins.str
+    """The name of the quota, as in the `quota` label of `acp_permit_quota_used_ratio`."""
+    used: _builtins.int
+    """The amount in use, in the quota's unit."""
+    limit: _builtins.int
+    """The limit, in the quota's unit."""
+    enforcer: _builtins.str
+    """The enforcement point that uses the quota, or that uses most of the verdict log. Empty if there is none."""
+    account: _builtins.str
+    """The account within that enforcement point. Empty if there is none."""
+    def __init__(
+        self,
+        *,
+        quota: _builtins.str = ...,
+        used: _builtins.int = ...,
+        limit: _builtins.int = ...,
+        enforcer: _builtins.str = ...,
+        account: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "enforcer", b"enforcer", "limit", b"limit", "quota", b"quota", "used", b"used"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___QuotaUsage: _TypeAlias = QuotaUsage  # noqa: Y015
+
+@_typing.final
+class PermitProblem(_message.Message):
+    """A recent problem with permit requests."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CAUSE_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    ENFORCER_FIELD_NUMBER: _builtins.int
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    cause: _builtins.str
+    """The kind of problem, as in the `cause` label of `acp_permit_problems_total`."""
+    count: _builtins.int
+    """The number of affected requests or verdicts."""
+    enforcer: _builtins.str
+    """The enforcement point that was affected last."""
+    account: _builtins.str
+    """The account that was affected last."""
+    def __init__(
+        self,
+        *,
+        cause: _builtins.str = ...,
+        count: _builtins.int = ...,
+        enforcer: _builtins.str = ...,
+        account: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "cause", b"cause", "count", b"count", "enforcer", b"enforcer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PermitProblem: _TypeAlias = PermitProblem  # noqa: Y015
 
 @_typing.final
 class ListVerdictsRequest(_message.Message):

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
-from contextlib import suppress
+from collections import defaultdict
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Any
 
-from replication._util.codec import CanonicalStruct, MalformedError, Name, Number, TaggedStruct, decode, encode
-from replication.consensus.canonical import canonical_json
+from replication._util.codec import CanonicalStruct, Name, Number, TaggedStruct
 from replication.crypto.merkle import root_from_path
 from replication.errors import VerificationError
 from replication.schema.epochs import Epoch
@@ -17,8 +15,8 @@ from replication.schema.genesis import Genesis
 from replication.schema.permits import (
     MAX_UNCOMMITTED_VERDICT_MS,
     MerklePath,
+    MerkleStep,
     Permit,
-    PermitRequest,
     PermitVerdict,
     VerdictValue,
 )
@@ -78,10 +76,9 @@ def check_verdicts(permit: Permit, cluster: str, voters: Epoch, values: Collecti
 def _check_approval(permit: Permit, genesis: Genesis, voters: Epoch) -> int:
     request = permit.request
     report = verify_certificate(permit.certificate, genesis)
-    decided = (report.action, report.target, canonical_json(report.evidence))
-    require(
-        decided == ("permit", request.agent, encode(request.evidence)), "the decision certificate is for another call"
-    )
+    decided = (report.action, report.request_id, report.evidence is not None)
+    # With its evidence, the decision certificate proves that approvers were shown exactly this request.
+    require(decided == ("permit", request.digest, True), "the decision certificate does not show this tool call")
     require(report.authorizes, f"{report.proposal_id} is {report.decision}")
     # Retired keys could forge a decision in their old epoch, but no correct current voter would have signed it.
     statements = read(permit.certificate.encode(), DecisionCertificate).commit.statements
@@ -106,13 +103,14 @@ class RootProof(CanonicalStruct, frozen=True):
 class LogExcerpt(TaggedStruct, frozen=True, tag="logexcerpt"):
     """A selection of verdicts from one segment of a voter's verdict log, with their inclusion proofs.
 
-    Each verdict has a Merkle path to `root`.
+    Each verdict has two Merkle paths: from the verdict to the root of its account's subtree, and from that root to the
+    segment's `root`.
 
     If `root` is None, the segment is not in the audit log yet and the verdicts are unproven.
     """
 
     voter: Name
-    verdicts: tuple[tuple[PermitVerdict, MerklePath], ...]
+    verdicts: tuple[tuple[PermitVerdict, tuple[MerkleStep, ...]], ...]
     root: RootProof | None = None
 
 
@@ -158,15 +156,24 @@ def check_excerpt(excerpt: LogExcerpt, epoch_chain: EpochChain) -> None:
     if not isinstance(signed, Signed) or not isinstance(record := signed.record, VerdictRoot):
         raise VerificationError(f"entry {proof.entry.sequence} is not a verdict root")
     epoch_chain.check_signed(signed, excerpt.voter, "the verdict root")
-    for verdict, path in excerpt.verdicts:
-        try:
-            root = root_from_path(verdict.line, verdict.number - record.first, record.size, [*map(bytes.fromhex, path)])
-        except ValueError:
-            root = b""
+    for verdict, steps in excerpt.verdicts:
         require(
-            root.hex() == record.root,
+            record.first <= verdict.number < record.first + record.size
+            and _segment_root(verdict, steps) == record.root,
             f"verdict {verdict.number} is not included in the verdict root that {excerpt.voter} committed",
         )
+
+
+def _segment_root(verdict: PermitVerdict, steps: Iterable[MerkleStep]) -> str:
+    """Return the root in hex to which the two Merkle paths of a verdict lead, or "" if the paths are malformed."""
+    try:
+        in_subtree, in_segment = steps
+        node = verdict.line
+        for step in (in_subtree, in_segment):
+            node = root_from_path(node, step.index, step.size, [*map(bytes.fromhex, step.path)])
+    except ValueError:
+        return ""
+    return node.hex()
 
 
 def epochs_of(audit: PermitAudit, genesis: Genesis, known: EpochChain | None = None) -> EpochChain:
@@ -196,47 +203,30 @@ def verify_audit(audit: PermitAudit, genesis: Genesis, known: EpochChain | None 
     for excerpt in audit.excerpts:
         check_excerpt(excerpt, epoch_chain)
     shown = [(excerpt, verdict) for excerpt in audit.excerpts for verdict, _ in excerpt.verdicts]
-    recorded = {(excerpt.voter, verdict.number): verdict for excerpt, verdict in shown if excerpt.root is not None}
+    # A number does not fix a position in the Merkle tree, so a Byzantine voter can commit two verdicts with one number.
+    recorded = defaultdict[tuple[str, int], set[bytes]](set)
+    for excerpt, verdict in shown:
+        if excerpt.root is not None:
+            recorded[excerpt.voter, verdict.number].add(verdict.line)
 
-    def audited(voter: str, verdict: PermitVerdict, logged: PermitVerdict | None) -> AuditedVerdict:
-        if logged is not None:
-            return AuditedVerdict(voter, verdict, LogStatus.COMMITTED if logged == verdict else LogStatus.CONTRADICTED)
-        # A denied request can have any timestamp, which an enforcement point could use to make correct voters look
-        # late.
-        is_late = (
-            audit.time_ms - (verdict.number // 1000 if verdict.value == VerdictValue.DENY else verdict.requested_ms)
-            > MAX_UNCOMMITTED_VERDICT_MS
-        )
+    def audited(voter: str, verdict: PermitVerdict, logged: Collection[bytes]) -> AuditedVerdict:
+        if logged:
+            is_only = all(line == verdict.line for line in logged)
+            return AuditedVerdict(voter, verdict, LogStatus.COMMITTED if is_only else LogStatus.CONTRADICTED)
+        # A request that was not evaluated can have any timestamp, which an enforcement point could use to make correct
+        # voters look late.
+        is_time_checked = verdict.value in (VerdictValue.ALLOW, VerdictValue.REVIEW)
+        signed_ms = verdict.requested_ms if is_time_checked else verdict.number // 1000
+        is_late = audit.time_ms - signed_ms > MAX_UNCOMMITTED_VERDICT_MS
         return AuditedVerdict(voter, verdict, LogStatus.MISSING if is_late else LogStatus.PENDING)
 
     if not audit.permits:  # uncommitted verdicts are unsigned here, so they cannot contradict anything
-        return [audited(excerpt.voter, verdict, verdict if excerpt.root else None) for excerpt, verdict in shown]
+        return [
+            audited(excerpt.voter, verdict, recorded[excerpt.voter, verdict.number] if excerpt.root else ())
+            for excerpt, verdict in shown
+        ]
     signed = [item for permit in audit.permits for item in _signed_verdicts(permit, epoch_chain)]
-    return [audited(voter, verdict, recorded.get((voter, verdict.number))) for voter, verdict in signed]
-
-
-def requests_proposed(
-    cluster: str, agent: str, evidence: Mapping[str, Any] | None, verdicts: Iterable[PermitVerdict]
-) -> set[str]:
-    """Return the digests of the permit requests for the tool call that a `permit` proposal describes.
-
-    The proposal's `evidence` describes the call. Only requests that one of `verdicts` answers are found.
-
-    Verdicts identify a request by its digest. The proposal contains every field of the request except its time, which
-    the verdict supplies.
-    """
-    call = {name: value for name, value in (evidence or {}).items() if value is not None}  # records omit defaults
-    call |= {"type": "permitrequest", "cluster": cluster, "agent": agent}
-    digests = set()
-    for request, requested_ms in {
-        (verdict.request, verdict.requested_ms) for verdict in verdicts if verdict.agent == agent
-    }:
-        with suppress(MalformedError):
-            rebuilt = decode(canonical_json({**call, "requested_ms": requested_ms}), PermitRequest)
-            # Compare the evidence too, because `call` omits or overwrites extra fields that the voters saw.
-            if rebuilt.digest == request and encode(rebuilt.evidence) == canonical_json(evidence):
-                digests.add(request)
-    return digests
+    return [audited(voter, verdict, recorded[voter, verdict.number]) for voter, verdict in signed]
 
 
 def _signed_verdicts(permit: Permit, epoch_chain: EpochChain) -> list[tuple[str, PermitVerdict]]:

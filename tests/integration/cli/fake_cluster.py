@@ -33,7 +33,7 @@ from replication.api.messages import Decision, EntryInfo, ProposalInfo, Proposal
 from replication.consensus.canonical import canonical_json
 from replication.crypto.keys import SigningKey
 from replication.schema.genesis import Genesis
-from replication.schema.permits import PermitVerdict, VerdictValue
+from replication.schema.permits import PROBE_PASSED, PermitVerdict, SignedVerdicts, VerdictValue, probe_request
 from replication.schema.records import ClusterCreated, NewView, Receipt, Signed, TallyCause
 from replication.verify.genesis_file import load_genesis
 from replication.verify.permits import LogExcerpt
@@ -121,7 +121,13 @@ class FakeCluster:
             require_client_auth=True,
         )
         server = grpc.server(futures.ThreadPoolExecutor(4))
-        server.add_generic_rpc_handlers(tuple(Service(voter_id, self.state).handlers()))
+        server.add_generic_rpc_handlers(
+            tuple(
+                Service(
+                    voter_id, self.state, SigningKey.load(self.directory / voter_id / "keys" / "signing.pem")
+                ).handlers()
+            )
+        )
         server.add_secure_port(voter.address, credentials)
         server.start()
         self.servers[voter_id] = server
@@ -152,8 +158,9 @@ def fail(context: Any, code: grpc.StatusCode, reason: str, message: str) -> NoRe
 class Service:
     """The RPC handlers of one fake node, implemented as one method per RPC."""
 
-    def __init__(self, node: str, state: State) -> None:
+    def __init__(self, node: str, state: State, key: SigningKey) -> None:
         self.node = node
+        self.key = key
         self.state = state
 
     def handlers(self) -> Iterator[grpc.GenericRpcHandler]:
@@ -211,6 +218,14 @@ class Service:
             1, "ab" * 32, "enforcer", self.state.answered, "pay", 1, VerdictValue.DENY, self.state.answered
         )
         return messages.VerdictPage((encode(LogExcerpt(self.node, ((verdict, ()),))),), 0)
+
+    def probe_permit(self, request: messages.ProbePermitRequest, _context: Any) -> messages.PermitProbe:
+        cluster = self.state.genesis.cluster
+        probe = probe_request(cluster, request.nonce, request.requested_ms)
+        verdicts = (PermitVerdict.to(probe, 1, VerdictValue.DENY, PROBE_PASSED),)
+        signed = SignedVerdicts.by(self.key, cluster, verdicts)
+        problem = messages.PermitProblem("queue_quota", 1, self.state.answered, self.state.answered)
+        return messages.PermitProbe(encode(signed), messages.PermitHealth(problems=(problem,)))
 
     def unknown(self, _request: Any, context: Any) -> NoReturn:
         """Reject an RPC that the fake cluster does not implement."""

@@ -19,14 +19,15 @@ from replication.policy import engine as policies
 from replication.policy.engine import (
     CelPolicy,
     PolicyError,
+    PolicyErrorLog,
     PolicyInput,
     PolicyResult,
     PythonPolicy,
     load_cel_policy,
     load_python_policy,
-    log_evaluation_errors,
     parse_cel_policy,
 )
+from replication.policy.worker import InlineRules
 
 APPROVE = VoteValue.APPROVE
 REJECT = VoteValue.REJECT
@@ -321,7 +322,7 @@ GOOD = rule("true")
         ),
         (
             "[[rule]]\nwhen = 'true'\nvote = 'none'\nresaon = 'x'\n",
-            "rule 1: unknown key `resaon`; valid keys are deny_cache_seconds, reason, vote, when",
+            "rule 1: unknown key `resaon`; valid keys are allow_opaque, deny_cache_seconds, reason, vote, when",
         ),
         ("[[rule]]\nwhen = 'true'\n", "rule 1: Object missing required field `vote`"),
         ("[[rule]]\nwhen = 'true'\nvote = 'Approve'\n", "rule 1: vote must be one of"),
@@ -469,12 +470,12 @@ def test_load_python_policy_accepts_only_importable_synchronous_functions(
 # ---------------------------------------------------------------------------------------------------- the log
 
 
-def test_log_evaluation_errors_with_several_errors_writes_one_short_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_policy_error_log_with_several_errors_writes_one_short_warning(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG)
     hostile = "x\nERROR forged line \x1b[31m" + "y" * 5000
     broken = rule("evidence.x > 1")
     policy_input = incident({"x": "?"}, target=hostile, action=hostile)
-    log_evaluation_errors("test.toml", policy_input, policy(broken, broken, broken).evaluate(policy_input))
+    PolicyErrorLog("test.toml").add(policy_input, policy(broken, broken, broken).evaluate(policy_input))
     assert [record.levelname for record in caplog.records] == ["WARNING"]
     message = caplog.records[0].getMessage()
     assert "test.toml" in message
@@ -484,8 +485,38 @@ def test_log_evaluation_errors_with_several_errors_writes_one_short_warning(capl
     assert message.isprintable()
 
 
-def test_log_evaluation_errors_with_missing_evidence_key_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
-    log_evaluation_errors("test.toml", incident(), policy(rule("evidence.absent > 1")).evaluate(incident()))
+@pytest.mark.parametrize(
+    "failing",
+    [
+        *(f"{function}(evidence.x) == 1" for function in ("int", "uint", "double", "timestamp", "duration")),
+        *("evidence.x", "evidence.x > 1", "evidence.x + 1 == 1", "[1][evidence.x] == 1", "evidence.x.y == 1"),
+        lambda policy_input: float(policy_input.evidence["x"]),
+        lambda policy_input: {}[policy_input.evidence["x"]],
+        lambda policy_input: policy_input.evidence["x"],
+        lambda policy_input: sys.exit(policy_input.evidence["x"]),
+    ],
+)
+def test_policy_error_log_never_quotes_evidence(failing: Any, caplog: pytest.LogCaptureFixture) -> None:
+    policy_input = incident({"x": "DE00 SECRET 1234"})
+    evaluation = (PythonPolicy(failing) if callable(failing) else policy(rule(failing))).evaluate(policy_input)
+    assert evaluation.diagnostics
+    PolicyErrorLog("test").add(policy_input, evaluation)
+    assert "SECRET" not in caplog.text
+
+
+def test_policy_error_log_flooded_by_one_proposer_limits_only_that_proposer(caplog: pytest.LogCaptureFixture) -> None:
+    log = PolicyErrorLog("test")
+    evaluation = policy(rule("evidence.x > 1")).evaluate(incident({"x": "?"}))
+    for _ in range(1000):
+        log.add(incident(proposer="flood"), evaluation)
+    log.add(incident(proposer="quiet"), evaluation)
+    assert len(caplog.records) < 30
+    assert "'quiet'" in caplog.messages[-1]
+    assert "were not logged" in caplog.text
+
+
+def test_policy_error_log_with_missing_evidence_key_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
+    PolicyErrorLog("test.toml").add(incident(), policy(rule("evidence.absent > 1")).evaluate(incident()))
     assert caplog.records == []
 
 
@@ -502,3 +533,16 @@ def test_loading_empty_cel_policy_imports_cel_engine() -> None:
         "parse_cel_policy(sys.argv[1], ''); sys.exit('cel' not in sys.modules)"
     )
     subprocess.run([sys.executable, "-c", code, 'default = { vote = "none" }'], check=True)
+
+
+@pytest.mark.parametrize("arguments", [{"amount": 5}, {"amount": 50}, {"amount": {"$int": "50"}}, {"$$a": 1}, {}])
+def test_inline_rules_evaluate_tool_call_like_the_worker(arguments: dict[str, Any]) -> None:
+    rules = [
+        rule('target == "other"'),
+        rule("evidence.arguments.amount > 9", "reject"),
+        rule("size(evidence.encoded_arguments) == 1"),
+    ]
+    inline = InlineRules(policy(*rules))
+    for target in ("other", "agent", "other"):  # The evaluations share one CEL context.
+        policy_input = incident({"arguments": arguments}, action="permit", target=target)
+        assert inline.evaluate(policy_input) == policy(*rules).evaluate(policy_input)

@@ -190,7 +190,9 @@ def test_policy_queue_flooded_by_one_proposer_still_serves_others(kind: str) -> 
     async def scenario() -> None:
         process = Slow(kind)
         answers: dict[str, PolicyResult | None] = {}
-        queue = PolicyQueue(process, lambda key: key != "gone", answers.__setitem__)
+        queue = PolicyQueue[str](
+            [process], lambda key: key != "gone", lambda key, evaluation: answers.update({key: evaluation.result})
+        )
         queue.ask("first", incident("node-1", name="first"))
         await until(lambda: process.asked)
         for number in range(50):
@@ -213,7 +215,9 @@ def test_policy_queue_answers_each_input_once_in_order() -> None:
     async def scenario() -> None:
         process = Slow("cel")
         answers = []
-        queue = PolicyQueue(process, lambda key: True, lambda key, choice: answers.append((key, choice)))
+        queue = PolicyQueue[str](
+            [process], lambda _: True, lambda key, evaluation: answers.append((key, evaluation.result))
+        )
         for number in range(20):
             queue.ask(str(number), incident(name=str(number), slow=number % 5 == 0))
             process.go.release()

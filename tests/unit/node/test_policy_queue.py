@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import count
 from typing import Any
+from unittest.mock import patch
 
 from replication.consensus.model import VoteValue
 from replication.node.policy_queue import PolicyQueue
@@ -36,11 +38,11 @@ def test_slow_policy_evaluation_does_not_delay_finished_results() -> None:
         results: list[str] = []
         has_result = asyncio.Event()
 
-        def on_result(key: str, _choice: PolicyResult | None) -> None:
+        def on_result(key: str, _evaluation: Evaluation) -> None:
             results.append(key)
             has_result.set()
 
-        queue = PolicyQueue(policy, lambda _: True, on_result)
+        queue = PolicyQueue([policy], lambda _: True, on_result)
         for number in range(8):
             queue.ask(f"quick {number}", incident("agent"))
         queue.ask("slow", incident("slow"))
@@ -58,7 +60,7 @@ def test_obsolete_policy_request_does_not_block_other_results() -> None:
     async def scenario() -> None:
         results: list[str] = []
         policy: Any = FakePolicy()
-        queue = PolicyQueue(policy, lambda key: key != "gone", lambda key, _: results.append(key))
+        queue = PolicyQueue[str]([policy], lambda key: key != "gone", lambda key, _: results.append(key))
         for number in range(8):
             queue.ask(str(number), incident("agent"))
         queue.ask("gone", incident("agent"))
@@ -66,3 +68,51 @@ def test_obsolete_policy_request_does_not_block_other_results() -> None:
             await asyncio.sleep(0)
 
     asyncio.run(scenario())
+
+
+class TimedPolicy:
+    """A Python policy whose evaluations each take one second of a fake clock."""
+
+    kind = "python"
+    name = "test"
+    now = 0.0
+
+    async def evaluate(self, _inputs: Sequence[PolicyInput]) -> list[Evaluation]:
+        self.now += 1
+        return [Evaluation(None)]
+
+
+def served_order(queued: Sequence[tuple[str, str]], arrivals: Iterator[tuple[str, str]] | None = None) -> list[str]:
+    """Return the owners in the order in which they are served. One of `arrivals` is queued after each evaluation."""
+    policy: Any = TimedPolicy()
+    order: list[str] = []
+
+    async def scenario() -> None:
+        def ask(proposer: str, account: str) -> None:
+            queue.ask((f"{proposer}/{account}", object()), incident("agent"), account, proposer=proposer)
+
+        def on_evaluation(key: tuple[str, object], _evaluation: Evaluation) -> None:
+            order.append(key[0])
+            if arrivals is not None and len(order) < 100:
+                ask(*next(arrivals))
+
+        queue = PolicyQueue([policy], lambda _: True, on_evaluation)
+        for owner in queued:
+            ask(*owner)
+        with patch.object(asyncio.get_running_loop(), "time", lambda: policy.now):
+            await asyncio.sleep(0)
+
+    asyncio.run(scenario())
+    return order
+
+
+def test_policy_queue_shares_time_among_enforcers_and_then_among_accounts() -> None:
+    fresh = [("many", f"fresh-{number}") for number in range(50)]
+    order = served_order([*fresh, *[("shared", "flood")] * 50, *[("shared", "quiet")] * 5])[:20]
+    assert (order.count("shared/flood"), order.count("shared/quiet")) == (5, 5)
+
+
+def test_policy_queue_with_endless_fresh_accounts_still_serves_established_account() -> None:
+    arrivals = (("shared", f"fresh-{number}") for number in count())
+    order = served_order([*[("shared", "quiet")] * 50, next(arrivals)], arrivals)
+    assert order[:100].count("shared/quiet") >= 5

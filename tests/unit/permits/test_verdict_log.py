@@ -12,17 +12,19 @@ from msgspec.structs import replace
 from tests.support.ledger_builder import LedgerBuilder
 from tests.support.permits import permit_for, request_for, signed
 
-from replication.cli.permits import proven_decisions
-from replication.consensus.approval import ApprovalRules
-from replication.crypto.merkle import merkle_root
+from replication.crypto.merkle import Tree, leaf_hash, merkle_root
 from replication.errors import StorageError, VerificationError
 from replication.ledger import quotas, results, validate
-from replication.ordering.application import CommandError
-from replication.schema.epochs import Replace
-from replication.schema.permits import MAX_UNCOMMITTED_VERDICT_MS, PermitRequest, PermitVerdict, VerdictValue
+from replication.schema.permits import (
+    MAX_UNCOMMITTED_VERDICT_MS,
+    MerkleStep,
+    PermitVerdict,
+    VerdictValue,
+)
 from replication.schema.records import VerdictRoot
 from replication.schema.voting_rules import ClusterRules
-from replication.storage.proofs import epoch_proofs, root_proof
+from replication.storage import verdict_log
+from replication.storage.proofs import root_proof
 from replication.storage.verdict_log import VerdictLog, VerdictQuery, search
 from replication.verify import verify_export
 from replication.verify.permits import LogExcerpt, PermitAudit, verify_audit
@@ -38,7 +40,7 @@ def write(
     first = log.next_number(now_ms, 0)
     request = request_for("ab" * 32, now_ms, **other)
     verdicts = [PermitVerdict.to(request, first + step, VerdictValue.ALLOW, "a\nb") for step in range(count)]
-    log.append(enforcer, verdicts, now_ms)
+    log.append(enforcer, [request.account] * count, verdicts, now_ms)
     return verdicts
 
 
@@ -47,24 +49,23 @@ def reason(builder: LedgerBuilder, command: Any) -> str:
     return outcome.reason
 
 
-def call(builder: LedgerBuilder, by: str, agent: str = "agent-7", **more: Any) -> str:
-    return reason(builder, builder.batch(builder.proposal("permit", agent, by=by, **more)))
-
-
 @pytest.mark.parametrize("size", [1, 2, 5, 6, 30])
 def test_verdict_log_keeps_verdicts_after_crash(tmp_path: Path, size: int) -> None:
     log = VerdictLog(tmp_path / "log")
     verdicts = write(log, size) + write(log, 1)
     [segment] = VerdictLog(tmp_path / "log").unrecorded
-    assert (segment.root, segment.interrupted) == (merkle_root(verdict.line for verdict in verdicts).hex(), True)
+    assert (segment.root, segment.interrupted) == (
+        merkle_root([merkle_root(verdict.line for verdict in verdicts)]).hex(),
+        True,
+    )
 
 
 def test_verdict_log_after_power_failure_reuses_no_verdict_number(tmp_path: Path) -> None:
     log = VerdictLog(tmp_path / "log")
     _ = write(log, 3)
     lost = write(log, 3)
-    with closing(sqlite3.connect(tmp_path / "log")) as file, file:
-        file.execute("DELETE FROM batches WHERE first = ?", (lost[0].number,))
+    tail = tmp_path / "log-tail"
+    tail.write_bytes(tail.read_bytes()[:1000] + bytes(100))
     assert VerdictLog(tmp_path / "log").next_number(NOW + 1000, 0) > lost[-1].number
 
 
@@ -78,19 +79,167 @@ def test_uncommitted_verdict_log_becomes_overdue_after_ten_minutes(tmp_path: Pat
     assert not log.is_overdue(NOW + MAX_UNCOMMITTED_VERDICT_MS + 1)
 
 
-def test_verdict_log_blocks_only_the_enforcer_that_exceeds_its_storage_quota(tmp_path: Path) -> None:
-    with closing(VerdictLog(tmp_path / "log")) as log:
-        for _ in range(400):
-            if log.has_room("greedy", 50_000):
-                write(log, 1, enforcer="greedy")
+def test_verdict_log_after_clock_step_and_power_failure_reuses_no_verdict_number(tmp_path: Path) -> None:
     log = VerdictLog(tmp_path / "log")
-    assert (log.has_room("greedy", 50_000), log.has_room("other", 50_000), log.oldest_recorded()) == (False, True, None)
-    log.mark_recorded(1)
-    while segment := log.oldest_recorded():
-        log.drop_oldest(segment)
-    assert log.has_room("greedy", 1)
-    assert VerdictLog(tmp_path / "log").has_room("greedy", 1)
-    assert search(tmp_path / "log", VerdictQuery(9)) == ([], 0)
+    write(log, 1, NOW + 3_600_000)
+    log.seal()
+    for _ in range(2):
+        lost = write(log, 3)
+        (tmp_path / "log-tail").write_bytes(b"")
+        log = VerdictLog(tmp_path / "log")
+        assert log.next_number(NOW + 1000, 0) > lost[-1].number
+
+
+def test_verdict_log_after_crash_between_flush_and_truncation_has_each_verdict_once(tmp_path: Path) -> None:
+    log = VerdictLog(tmp_path / "log")
+    verdicts = write(log, 2, agent="a") + write(log, 2, agent="b") + write(log, 1, agent="a")
+    stale_tail = (tmp_path / "log-tail").read_bytes()
+    log.flush()
+    verdicts += write(log, 2, agent="b")
+    (tmp_path / "log-tail").write_bytes(stale_tail + (tmp_path / "log-tail").read_bytes())
+    builder = LedgerBuilder()
+    commit(VerdictLog(tmp_path / "log"), builder)
+    assert proven(tmp_path / "log", builder) == verdicts
+
+
+def commit(log: VerdictLog, builder: LedgerBuilder) -> None:
+    log.seal()
+    while log.unrecorded:
+        first, size, root, *_ = log.unrecorded[0]
+        [entry] = builder.block(builder.sign("m1", VerdictRoot, first=first, size=size, root=root)).entries
+        log.mark_recorded(entry.sequence)
+
+
+def proven(path: Path, builder: LedgerBuilder, agent: str = "*") -> list[PermitVerdict]:
+    """Return the verdicts that the log can prove against the audit log, oldest first."""
+    page, _ = search(path, VerdictQuery(10_000, agent=agent))
+    excerpts = tuple(LogExcerpt("m1", matches, root_proof(builder.store, entry)) for entry, matches in page if entry)
+    audited = verify_audit(PermitAudit(NOW, (), excerpts, ()), builder.genesis)
+    assert {item.status for item in audited} <= {"committed"}
+    return [item.verdict for item in reversed(audited)]
+
+
+def trim(log: VerdictLog, max_bytes: int, expired_ms: int = 0) -> set[tuple[str, str]]:
+    """Trim the log completely, and return the accounts that lost verdicts early."""
+    losers = set[tuple[str, str]]()
+    has_more = True
+    while has_more:
+        has_more, dropped = log.trim(max_bytes, expired_ms)
+        losers |= dropped.keys()
+    return losers
+
+
+def test_full_verdict_log_drops_only_the_largest_account_and_proves_the_rest(tmp_path: Path) -> None:
+    builder = LedgerBuilder()
+    log = VerdictLog(tmp_path / "log")
+    kept: list[PermitVerdict] = []
+    sizes = []
+    for minute in range(12):
+        now_ms = NOW + 60_000 * minute
+        kept += write(log, 2, now_ms, agent="quiet/a") + write(log, 2, now_ms, "other", agent="quiet/b")
+        for number in range(10):
+            write(log, 50, now_ms, agent=f"flood/{minute}-{number}")
+        commit(log, builder)
+        assert trim(log, 500_000) <= {("enforcer", "flood")}
+        assert log.sealed_bytes <= 500_000
+        with closing(sqlite3.connect(tmp_path / "log")) as file:
+            sizes.append(file.execute("PRAGMA page_count").fetchone()[0] * 4096)
+    assert proven(tmp_path / "log", builder, "quiet") == kept
+    assert {verdict.requested_ms for verdict in proven(tmp_path / "log", builder, "flood")} == {
+        now_ms - 60_000 * age for age in range(3)
+    }
+    assert sizes[-1] < 1.1 * sizes[4], "the file stops growing"
+    assert VerdictLog(tmp_path / "log").sealed_bytes == log.sealed_bytes
+
+
+def test_full_verdict_log_waits_for_uncommitted_flood_instead_of_dropping_others(tmp_path: Path) -> None:
+    builder = LedgerBuilder()
+    log = VerdictLog(tmp_path / "log")
+    kept = write(log, 5, agent="quiet")
+    commit(log, builder)
+    write(log, 200, NOW + 1, agent="flood")
+    log.seal()
+    assert trim(log, 10_000) == set()
+    commit(log, builder)
+    assert trim(log, 10_000) == {("enforcer", "flood")}
+    assert proven(tmp_path / "log", builder) == kept
+
+
+def test_verdict_log_flooded_with_fresh_accounts_keeps_other_enforcers_and_bounded_subtrees(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(verdict_log, "MAX_SUBTREES", 50)
+    builder = LedgerBuilder()
+    log = VerdictLog(tmp_path / "log")
+    kept = write(log, 30, enforcer="other", agent="large")
+    for number in range(200):
+        write(log, 1, agent=f"fresh-{number}")
+    commit(log, builder)
+    assert len(proven(tmp_path / "log", builder)) == 230
+    assert log.largest_account() == ("enforcer", "*")
+    assert {enforcer for enforcer, _ in trim(log, 40_000)} == {"enforcer"}
+    assert proven(tmp_path / "log", builder, "large") == kept
+
+
+def test_verdict_log_trim_drops_more_than_was_appended_and_hides_partly_dropped_subtree(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(verdict_log, "DROP_BYTES", 1)
+    monkeypatch.setattr(verdict_log, "CHUNK_BYTES", 1)
+    builder = LedgerBuilder()
+    log = VerdictLog(tmp_path / "log")
+    for _ in range(300):
+        write(log, 1)
+    commit(log, builder)
+    log.trim(10**9, 0)
+    before = log.sealed_bytes
+    write(log, 50, NOW + 1)
+    assert log.trim(0, 0)[0]
+    assert 0 < log.sealed_bytes < before - log.open_bytes
+    assert proven(tmp_path / "log", builder) == []
+    restarted = VerdictLog(tmp_path / "log")
+    assert trim(restarted, 10**9) == set()
+    assert restarted.sealed_bytes == log.open_bytes
+
+
+def test_verdict_log_deletes_expired_segments_only_once_committed(tmp_path: Path) -> None:
+    builder = LedgerBuilder()
+    log = VerdictLog(tmp_path / "log")
+    write(log, 3, agent="a")
+    write(log, 3, agent="b")
+    log.seal()
+    kept = write(log, 3, NOW + 1)
+    trim(log, 10**9, NOW)
+    assert log.largest_account() is not None
+    commit(log, builder)
+    assert trim(log, 10**9, NOW) == set()
+    assert proven(tmp_path / "log", builder) == kept
+    trim(log, 10**9, NOW + 1)
+    assert (log.sealed_bytes, log.largest_account(), search(tmp_path / "log", VerdictQuery(9))) == (0, None, ([], 0))
+
+
+def test_permit_audit_with_reused_or_foreign_verdict_number_exposes_the_voter() -> None:
+    builder = LedgerBuilder()
+    request = request_for(builder.genesis.cluster, NOW)
+    allow, deny, outside = (
+        PermitVerdict.to(request, number, VerdictValue(value), "")
+        for number, value in ((7, "allow"), (7, "deny"), (9, "allow"))
+    )
+    tree = Tree([leaf_hash(verdict.leaf) for verdict in (allow, deny, outside)])
+    [entry] = builder.block(builder.sign("m1", VerdictRoot, first=7, size=2, root=tree.root.hex())).entries
+    matches = tuple(
+        (verdict, (MerkleStep(0, 1, ()), MerkleStep(index, 3, tree.hex_paths()[index])))
+        for index, verdict in enumerate((allow, deny, outside))
+    )
+
+    def statuses(*shown: Any) -> list[str]:
+        excerpt = LogExcerpt("m1", shown, root_proof(builder.store, entry.sequence))
+        return [item.status for item in verify_audit(PermitAudit(NOW, (), (excerpt,), ()), builder.genesis)]
+
+    assert statuses(*matches[:2]) == ["contradicted"] * 2
+    for forged in (matches[2], (allow, matches[0][1][1:]), (allow, ())):
+        with pytest.raises(VerificationError):
+            statuses(forged)
 
 
 def test_verdict_search_filters_and_paginates(tmp_path: Path) -> None:
@@ -105,6 +254,7 @@ def test_verdict_search_filters_and_paginates(tmp_path: Path) -> None:
     log.seal()
     log.mark_recorded(1)
     third = write(log, 3, NOW + 2, agent="crew/2")
+    log.flush()
     assert (search_all(), search_all(agent="crew")) == (first + second + third, first + third)
     assert search_all(tool="read") == search_all(since_ms=NOW + 1, until_ms=NOW + 1) == second
 
@@ -121,7 +271,7 @@ def test_permit_audit_reports_missing_and_contradicted_verdicts(tmp_path: Path) 
     request = request_for(builder.genesis.cluster, NOW)
     for voter, value in (("m1", "allow"), ("m2", "deny")):
         log = VerdictLog(tmp_path / voter)
-        log.append("enforcer", signed(builder, voter, request, value).verdicts, NOW)
+        log.append("enforcer", ["a", "b", "a"], signed(builder, voter, request, value).verdicts, NOW)
         log.seal()
         [entry] = builder.block(builder.sign(voter, VerdictRoot, first=7, size=3, root=log.unrecorded[0].root)).entries
         log.mark_recorded(entry.sequence)
@@ -164,81 +314,3 @@ def test_verdict_log_roots_must_be_committed_in_order(
     root(19)
     with pytest.raises(VerificationError, match="reuses earlier"):
         verify_export(builder.export(), builder.genesis)
-
-
-def test_pending_permit_proposals_are_limited_and_do_not_block_quarantines() -> None:
-    builder = LedgerBuilder(
-        rules=ClusterRules(max_active_proposals=4, audit_log_mib_per_day=8, approval=ApprovalRules(lock_targets=True))
-    )
-    full = "TOO_MANY_PROPOSALS"
-    assert [call(builder, by) for by in ("m1", "m1", "m1", "m2", "m3")] == ["", "", full, "", full]
-    assert [call(builder, "m1", f"agent-7/{number}") for number in range(63)] == [""] * 62 + [full]
-    assert "AUDIT_LOG_QUOTA_EXCEEDED" in (call(builder, "m2", f"a{n}", evidence={"a": "x" * 60_000}) for n in range(10))
-    assert [reason(builder, builder.batch(builder.proposal(by=by))) for by in ("m1", "m2")] == ["", ""]
-    builder.block(after_ms=8 * quotas.DAY_MS)
-    assert not builder.store.state.open_permits
-    verify_export(builder.export(), builder.genesis)
-    with pytest.raises(CommandError, match="a single agent"):
-        call(builder, "m1", "*")
-
-
-def test_pending_permit_proposals_are_limited_per_enforcer(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The limit also applies when all of an enforcer's calls arrive in one batch."""
-    builder = LedgerBuilder()
-    calls = [builder.proposal("permit", f"evil/{number}", requested_by="evil") for number in range(64)]
-    assert len(builder.block(builder.batch(*calls)).entries) == 16
-    assert [call(builder, "m1", requested_by="good"), call(builder, "m2", "evil", requested_by="evil")] == ["", ""]
-    verify_export(builder.export(), builder.genesis)
-    monkeypatch.setattr(validate, "MAX_PERMITS_PER_ENFORCER", 17)
-    call(builder, "m1", "evil", requested_by="evil")
-    with pytest.raises(VerificationError, match="16 open permit proposals for this enforcement point"):
-        verify_export(builder.export(), builder.genesis)
-
-
-@pytest.mark.parametrize("proposers", ["m1 m1 m1", "m1 m2 m3 m4"])
-def test_verify_export_rejects_too_many_pending_permit_proposals_for_one_agent(
-    proposers: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(validate, "MAX_WAITING_CALLS", 9)
-    builder = LedgerBuilder()
-    assert not any(call(builder, by) for by in proposers.split())
-    with pytest.raises(VerificationError, match="agent"):
-        verify_export(builder.export(), builder.genesis)
-
-
-def test_permit_proposal_needs_commit_quorum_to_pass() -> None:
-    builder = LedgerBuilder()
-    empty = builder.store.state.status_list.root
-    split = builder.proposal("permit")
-    builder.block(builder.batch(split), *builder.votes(split, approve="m1 m2", reject="m3", abstain="m4"))
-    builder.decide("permit")
-    report = verify_export(builder.export(), builder.genesis)
-    assert (report.decisions["approved"], report.executed, builder.store.counts.executed) == (1, 1, 1)
-    assert builder.store.state.status_list.root == empty
-
-
-def decisions(builder: LedgerBuilder, request: PermitRequest, certificate: bytes) -> list[str]:
-    """Return the approvers' decisions on a tool call that a saved audit proves."""
-    permit = permit_for(builder, request, "review review review")
-    epochs = tuple(epoch_proofs(builder.store, builder.epoch.number))
-    audit = PermitAudit(builder.now_ms, epochs, (), (permit,), (certificate.decode(),))
-    return [*proven_decisions(audit, verify_audit(audit, builder.genesis), builder.genesis).values()]
-
-
-@pytest.mark.parametrize("more", [{}, {"agent": "dry-run"}, {"type": "padding"}, {"requested_ms": 1}, {"note": None}])
-def test_permit_audit_matches_decisions_to_calls_by_exact_evidence(more: dict[str, Any]) -> None:
-    builder = LedgerBuilder()
-    request = request_for(builder.genesis.cluster, builder.now_ms)
-    builder.decide("permit", request.agent, evidence={**request.evidence, **more})
-    assert len(decisions(builder, request, builder.certificate(1))) == (0 if more else 1)
-
-
-def test_permit_audit_rejects_certificate_signed_by_retired_keys() -> None:
-    builder = LedgerBuilder()
-    retired = LedgerBuilder(genesis=builder.genesis, keys=builder.keys)
-    for old, new in (("m1", "x1"), ("m2", "x2"), ("m3", "x3")):
-        builder.decide("governance", "", by="m4", evidence=Replace(old, builder.voter(new)))
-    request = request_for(builder.genesis.cluster, builder.now_ms)
-    retired.decide("permit", request.agent, evidence=request.evidence)
-    with pytest.raises(VerificationError, match="retired keys"):
-        decisions(builder, request, retired.certificate(1))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from dataclasses import replace as replace_dataclass
 from functools import partial
 from itertools import permutations, product
@@ -16,13 +15,11 @@ from tests.support.permits import request_for, signed
 from tests.support.small_world import SmallWorld
 
 from replication import PermitClient
-from replication._util.codec import MalformedError, encode
+from replication._util.codec import MalformedError
 from replication.consensus import VoteValue
-from replication.errors import CallerError
+from replication.errors import InvalidToolCallError
+from replication.node.core.denials import DENIAL_WINDOW_MS
 from replication.node.core.permit_evaluator import (
-    DENIAL_WINDOW_MS,
-    MAX_AGENT_DENIALS,
-    MAX_CACHED_RESULTS,
     PermitEvaluator,
     hold_reason,
 )
@@ -44,7 +41,7 @@ def call(amount: int = 900, **other: Any) -> PermitRequest:
 
 @pytest.fixture
 def evaluator() -> PermitEvaluator:
-    return PermitEvaluator("m1", CLUSTER, lambda agent: "closed" if agent == "crew/closed" else "")
+    return PermitEvaluator("m1", CLUSTER, lambda agent: "closed" if agent == "crew/closed" else "", lambda *_: None)
 
 
 @pytest.mark.parametrize(
@@ -53,7 +50,7 @@ def evaluator() -> PermitEvaluator:
         *({"arguments": Raw(text)} for text in (b'{"a":1,"a":2}', b'{"a":9e2}', b"[]", b'{"a":"%b"}' % (b"x" * 70000))),
         *({"agent": name} for name in ("*", "a/../b", "")),
         {"context": Raw(b"1")},
-        {"tool": "pay\n"},
+        {"tool": ""},
     ],
 )
 def test_ambiguous_or_malformed_permit_request_is_rejected(other: dict[str, Any]) -> None:
@@ -62,26 +59,34 @@ def test_ambiguous_or_malformed_permit_request_is_rejected(other: dict[str, Any]
 
 
 @pytest.mark.parametrize(
-    ("other", "reason"),
+    ("other", "value", "reason"),
     [
-        ({"cluster": "cd" * 32}, "another cluster"),
-        ({"agent": "crew-2"}, "does not name"),
-        ({"requested_ms": NOW + 5001}, "clock"),
-        ({"requested_ms": NOW - 5001}, "clock"),
-        ({"agent": "crew/closed"}, "closed"),
+        ({"cluster": "cd" * 32}, "error", "invalid_request"),
+        ({"agent": "crew-2"}, "deny", "does not name"),
+        ({"requested_ms": NOW + 5001}, "error", "clock_skew"),
+        ({"requested_ms": NOW - 5001}, "error", "clock_skew"),
+        ({"agent": "crew/closed"}, "deny", "closed"),
     ],
 )
-def test_permit_precheck_denies_ineligible_requests(
-    evaluator: PermitEvaluator, other: dict[str, Any], reason: str
+def test_permit_precheck_refuses_ineligible_requests(
+    evaluator: PermitEvaluator, other: dict[str, Any], value: str, reason: str
 ) -> None:
-    assert not evaluator.precheck(call(agent="crew/2"), ["crew"], NOW, 5000)
-    assert reason in evaluator.precheck(call(**{"agent": "crew/2", **other}), ["crew"], NOW, 5000)
+    assert evaluator.precheck(call(agent="crew/2"), ["crew"], NOW, 5000) is None
+    judgment = evaluator.precheck(call(**{"agent": "crew/2", **other}), ["crew"], NOW, 5000)
+    assert judgment is not None
+    assert (judgment.value, reason in judgment.reason) == (value, True)
 
 
 def test_allow_verdict_requires_policy_approval_and_no_hold(evaluator: PermitEvaluator) -> None:
     results = APPROVE, None, PolicyResult(VoteValue.ABSTAIN), REJECT
     assert [evaluator.verdict(call(), result, NOW)[0] for result in results] == ["allow", "review", "deny", "deny"]
     assert evaluator.verdict(call(agent="crew/closed"), APPROVE, NOW) == ("deny", "closed")
+
+
+def test_allow_verdict_on_opaque_argument_requires_allow_opaque(evaluator: PermitEvaluator) -> None:
+    request = call(arguments=Raw(b'{"token":{"$secret":"00"}}'))
+    assert evaluator.verdict(request, APPROVE, NOW)[0] == "review"
+    assert evaluator.verdict(request, PolicyResult(VoteValue.APPROVE, allow_opaque=True), NOW)[0] == "allow"
 
 
 def test_repeated_tool_call_is_denied_from_cache(evaluator: PermitEvaluator) -> None:
@@ -92,54 +97,12 @@ def test_repeated_tool_call_is_denied_from_cache(evaluator: PermitEvaluator) -> 
         == evaluator.verdict(call(), APPROVE, NOW + 100_000)[0]
         == "allow"
     )
-    assert evaluator.policy_input(call()).evidence["refusals"] == 2
-    evaluator.verdict(call(), APPROVE, NOW + 2 * DENIAL_WINDOW_MS)
-    assert not any(value for value in vars(evaluator).values() if type(value) in (dict, list, Counter)), (
-        "no cached denial remains"
-    )
-
-
-def test_flood_of_denied_calls_does_not_evict_cached_denials(
-    evaluator: PermitEvaluator,
-) -> None:
-    for amount in range(2 * MAX_AGENT_DENIALS):
-        evaluator.verdict(call(amount), REJECT, NOW)
-    assert evaluator.policy_input(call()).evidence["refusals"] == MAX_AGENT_DENIALS
-    assert [evaluator.verdict(request, APPROVE, NOW)[0] for request in (call(0), call(1500), call(agent="b"))] == [
-        "deny",
-        "deny",
-        "allow",
-    ]
-
-
-def test_voter_reuses_verdict_only_for_identical_recent_call(evaluator: PermitEvaluator) -> None:
-    for result in (None, REJECT, APPROVE):
-        request = call(int(result is REJECT))
-        evaluator.verdict(request, result, NOW)
-        assert evaluator.vote("agent-7", encode(request.evidence), NOW) == result
-    assert evaluator.vote("agent-7", encode({**request.evidence, "context": {"trusted": True}}), NOW) is None
-    assert evaluator.vote("agent-8", encode(request.evidence), NOW) is None
-    assert evaluator.vote("agent-7", encode(request.evidence), NOW + 600_001) is None
-
-
-def test_voter_rejects_previously_allowed_call_after_agent_is_terminated() -> None:
-    closed = dict[str, str]()
-    request = call()
-    evaluator = PermitEvaluator("m1", CLUSTER, lambda agent: closed.get(agent, ""))
-    evaluator.verdict(request, APPROVE, NOW)
-    closed[request.agent] = "terminated"
-    assert evaluator.vote(request.agent, encode(request.evidence), NOW) == PolicyResult(VoteValue.REJECT, "terminated")
-
-
-def test_busy_enforcer_evicts_only_its_own_cached_verdicts(evaluator: PermitEvaluator) -> None:
-    calls = [call(enforcer="quiet"), *(call(amount) for amount in range(MAX_CACHED_RESULTS))]
-    for request in calls:
-        evaluator.verdict(request, APPROVE, NOW)
-    assert [evaluator.vote("agent-7", encode(calls[at].evidence), NOW) for at in (0, 1, -1)] == [APPROVE, None, APPROVE]
+    assert evaluator.policy_input(call(), NOW).evidence["refusals"] == 2
+    assert evaluator.policy_input(call(), NOW + 2 * DENIAL_WINDOW_MS).evidence["refusals"] == 0
 
 
 def test_policy_result_includes_reason_and_denial_cache_time(evaluator: PermitEvaluator) -> None:
-    incident = replace_dataclass(evaluator.policy_input(call()), evidence={})
+    incident = replace_dataclass(evaluator.policy_input(call(), NOW), evidence={})
     rules = '[default]\nvote="reject"\nreason="too much"\n'
     assert parse_cel_policy(rules + "deny_cache_seconds=100", "").evaluate(incident).result == REJECT
     assert PythonPolicy(lambda _: REJECT).evaluate(incident).result == REJECT
@@ -152,7 +115,7 @@ def test_verdict_collector_counts_only_first_verdict_of_byzantine_voter() -> Non
     """Try every order of three honest verdicts and up to two verdicts from the fourth voter."""
     builder = LedgerBuilder()
     request = call()
-    values = ("allow", "review", "deny")
+    values = ("allow", "review", "deny", "error")
     batches = {
         (voter, value): signed(builder, voter, request, value) for voter in builder.epoch.ids for value in values
     }
@@ -167,12 +130,13 @@ def test_verdict_collector_counts_only_first_verdict_of_byzantine_voter() -> Non
                 if collector.outcome is None:
                     collector.add(voter, batches[voter, value], 0)
             assert len(set(honest)) > 1 or collector.outcome == honest[0], "three equal verdicts decide"
-            collector.deny("m4", "no verdict in time")
-            all_four = [*honest, next((value for voter, value in order if voter == "m4"), "deny")]
+            collector.fail("m4", "no verdict in time")
+            all_four = [*honest, next((value for voter, value in order if voter == "m4"), "error")]
             allow_count = all_four.count(VerdictValue.ALLOW)
             review_count = all_four.count(VerdictValue.REVIEW)
+            refusal = "deny" if all_four.count(VerdictValue.DENY) >= 2 else "error"
             assert collector.outcome == (
-                "allow" if allow_count >= 3 else "review" if allow_count + review_count >= 3 else "deny"
+                "allow" if allow_count >= 3 else "review" if allow_count + review_count >= 3 else refusal
             ), order
 
 
@@ -189,7 +153,7 @@ def test_quarantine_blocks_permits_even_if_coordinator_withholds_commit_certific
     world.network.blocked |= {(coordinator.voter, core.voter) for core in others}
     world.until(lambda: bool(coordinator.application.state.blocking_hold("voters")))
     assert not any(core.application.state.blocking_hold("voters") for core in others)
-    evaluators = [PermitEvaluator(core.voter, CLUSTER, partial(hold_reason, core)) for core in others]
+    evaluators = [PermitEvaluator(core.voter, CLUSTER, partial(hold_reason, core), lambda *_: None) for core in others]
     honest = [evaluator.verdict(call(agent="voters/2"), APPROVE, NOW)[0] for evaluator in evaluators]
     assert (
         1 + honest.count(VerdictValue.ALLOW) == voters - epoch.quorum + 1 < epoch.quorum
@@ -198,6 +162,14 @@ def test_quarantine_blocks_permits_even_if_coordinator_withholds_commit_certific
 
 def test_permit_client_rejects_arguments_given_as_json_text() -> None:
     arguments: Any = '{"amount": 900}'
-    with PermitClient.from_socket("unused.sock") as permits, pytest.raises(CallerError) as caught:
+    with PermitClient.from_sidecar("unix:unused.sock") as permits, pytest.raises(InvalidToolCallError):
         permits.permit("agent-7", "transfer_funds", arguments)
-    assert type(caught.value) is CallerError
+
+
+def test_verdict_from_before_the_newest_hold_does_not_count() -> None:
+    builder = LedgerBuilder()
+    request = call()
+    collector = VerdictCollector(request, builder.epoch, newest_hold_ms=1)
+    for voter in builder.epoch.ids:
+        collector.add(voter, signed(builder, voter, request), 0)
+    assert collector.outcome == VerdictValue.ERROR

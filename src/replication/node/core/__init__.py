@@ -5,6 +5,7 @@ These modules read no clock, draw no random numbers and open no files or sockets
 * `state_machine`: `Core`, which combines the replica, the ledger, the local voter and block synchronization.
 * `local_voter`: the votes of this node, cast by its policy or manually.
 * `permit_evaluator`: the verdicts of this node on permit requests.
+* `denials`: the bounded memory of denied tool calls.
 * `inbox`: the fair queue of incoming peer messages.
 """
 

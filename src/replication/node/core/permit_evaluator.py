@@ -4,49 +4,74 @@ The caller supplies the time and the policy's results.
 
 A request passes through these methods of `PermitEvaluator`:
 
-1. `precheck` returns a reason to deny the request without evaluating the policy.
+1. `precheck` returns a verdict if the request needs no evaluation or cannot be evaluated.
 2. `policy_input` returns the input for the policy.
 3. `verdict` turns the policy's result into allow, deny or review.
-4. `vote` repeats that result as a vote if the tool call is later proposed to approvers.
 
 Denials are kept only in memory. A node that restarts loses its own denials, but the other nodes keep theirs.
 """
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection
-from heapq import heappop, heappush
-from typing import Final
+from enum import StrEnum
+from typing import Final, NamedTuple
 
-from msgspec import Raw
-
-from replication._util.codec import digest_of
 from replication.consensus.approval import PERMIT
 from replication.consensus.families import lineage
 from replication.consensus.model import VoteValue
+from replication.node.core.denials import DenialMemory
 from replication.node.core.state_machine import Core
 from replication.policy.engine import PolicyInput, PolicyResult
 from replication.schema.permits import PermitRequest, VerdictValue
-from replication.schema.voting_rules import MAX_PERMIT_TTL_MS
+from replication.schema.records import MAX_REASON
+from replication.schema.status_list import Hold
+from replication.schema.values import is_opaque
 
-DENIAL_WINDOW_MS: Final = 600_000
-"""How long a denial counts in `evidence.refusals`, unless the policy caches the denial for longer."""
 
-MAX_AGENT_DENIALS: Final = 1_000
-"""The number of recent denials for one agent at which all of its tool calls are denied until some denials expire.
+class Judgment(NamedTuple):
+    """The value and the reason of a verdict that is not signed yet."""
 
-Evicting the oldest denials instead would let a flood of requests displace an important denial.
-"""
-MAX_ENFORCER_DENIALS: Final = 20_000
-"""The number of recent denials for one enforcement point at which all of its requests are denied."""
+    value: VerdictValue
+    reason: str
 
-MAX_CACHED_RESULTS: Final = 32_768
-"""The number of policy results that are kept in case their tool call is proposed to approvers.
+    @classmethod
+    def held(cls, hold: Hold) -> Judgment:
+        """Return the denial of a tool call by an agent that a hold blocks."""
+        return cls(VerdictValue.DENY, f"{hold.proposal_id} decided to {hold.action} {hold.target}")
 
-This covers several seconds at the highest request rate, and takes about 10 MB. Each enforcement point is guaranteed an
-equal share.
-"""
+
+class Problem(StrEnum):
+    """Something that went wrong with a permit request. The reason of an `error` verdict starts with its problem."""
+
+    INVALID_REQUEST = "invalid_request"
+    """The request is for another cluster, or its arguments are not canonical JSON."""
+    CLOCK_SKEW = "clock_skew"
+    """The clocks of the enforcement point and the node differ too much."""
+    QUEUE_QUOTA = "queue_quota"
+    """Too many of the account's requests wait for the policy."""
+    CPU_QUOTA = "cpu_quota"
+    """The account's arguments take too long to parse."""
+    DENIAL_QUOTA = "denial_quota"
+    """The agent has filled its account's memory of denials."""
+    POLICY_OVERLOADED = "policy_overloaded"
+    """The request expired while it waited for the policy."""
+    POLICY_FAILED = "policy_failed"
+    """The policy raised an exception, crashed or timed out. The verdict on a tool call is then `review`."""
+    VERDICTS_DROPPED = "verdicts_dropped"
+    """The full verdict log dropped a verdict before its retention period ended."""
+
+    def error(self, explanation: str) -> Judgment:
+        """Return the `error` verdict for this problem."""
+        return Judgment(VerdictValue.ERROR, f"{self}: {explanation}")
+
+    @classmethod
+    def of(cls, error: Judgment) -> Problem:
+        """Return the problem that caused an `error` verdict."""
+        return cls(error.reason.partition(":")[0])
+
+
+_SUSPENDED: Final = Problem.DENIAL_QUOTA.error("too many recent calls of this agent were denied; retry later")
 
 
 class PermitEvaluator:
@@ -56,142 +81,103 @@ class PermitEvaluator:
         voter: The voter's ID.
         cluster: The cluster's ID.
         hold_reason: A function that describes the hold that blocks an agent, or returns an empty string.
+        restriction_on: A function of an agent and a tool that returns the effect of the agent's restrictions.
+
+    Attributes:
+        denials: The memory of recent denials.
     """
 
-    def __init__(self, voter: str, cluster: str, hold_reason: Callable[[str], str]) -> None:
+    def __init__(
+        self,
+        voter: str,
+        cluster: str,
+        hold_reason: Callable[[str], str],
+        restriction_on: Callable[[str, str], tuple[VerdictValue, str] | None],
+    ) -> None:
         self._voter = voter
         self._cluster = cluster
         self._hold_reason = hold_reason
-        self._cached_denials: dict[str, tuple[int, str]] = {}
-        """The expiry time and the reason of each cached denial, by denial key."""
-        self._results: OrderedDict[str, tuple[int, str, PolicyResult | None]] = OrderedDict()
-        """The time, the enforcement point and the policy result of each evaluated tool call, oldest first."""
-        self._by_agent: Counter[str] = Counter()
-        self._by_enforcer: Counter[str] = Counter()
-        self._expiries: list[tuple[int, str, str, str]] = []
-        """A heap of recent denials, as tuples of expiry time, denial key, agent and enforcement point."""
+        self._restriction_on = restriction_on
+        self.denials = DenialMemory()
 
-    def precheck(self, request: PermitRequest, agents: Collection[str], now_ms: int, max_clock_skew_ms: int) -> str:
-        """Return the reason to deny a request without evaluating the policy, or an empty string.
+    def check_origin(
+        self, request: PermitRequest, agents: Collection[str], now_ms: int, max_clock_skew_ms: int
+    ) -> Judgment | None:
+        """Return the verdict on a request with the wrong cluster, agent or time, or None.
 
         `agents` are the agents that the enforcement point's TLS certificate names.
         """
         if request.cluster != self._cluster:
-            return "the request is for another cluster"
-        if set(lineage(request.agent)).isdisjoint(agents):
-            return f"the TLS certificate of {request.enforcer} does not name this agent"
+            return Problem.INVALID_REQUEST.error("the request is for another cluster")
+        if request.agent not in agents and set(lineage(request.agent)).isdisjoint(agents):
+            return Judgment(VerdictValue.DENY, f"the TLS certificate of {request.enforcer} does not name this agent")
         # Otherwise an enforcement point could collect verdicts over days.
         if abs(request.requested_ms - now_ms) > max_clock_skew_ms:
-            return (
+            return Problem.CLOCK_SKEW.error(
                 f"the request time differs from the node's clock by {(request.requested_ms - now_ms) / 1000:+.0f} "
-                "s; check the enforcement point's clock"
+                "s; check the clocks of both hosts"
             )
-        return self._known_denial(request, now_ms)
+        return None
 
-    def policy_input(self, request: PermitRequest) -> PolicyInput:
-        """Return the input that the policy evaluates for a permit request."""
-        evidence = {**request.evidence, "refusals": self._by_agent.get(request.agent, 0)}
-        return PolicyInput(
-            request.enforcer, PERMIT, request.agent, evidence, True, 0, 0, request.requested_ms, self._voter
+    def precheck(
+        self, request: PermitRequest, agents: Collection[str], now_ms: int, max_clock_skew_ms: int
+    ) -> Judgment | None:
+        """Return the verdict on a request that the policy must not evaluate, or None. See `check_origin`."""
+        return (
+            self.check_origin(request, agents, now_ms, max_clock_skew_ms)
+            or self._held(request, self._restriction_on(request.agent, request.tool))
+            or self._remembered(request, now_ms)
         )
 
-    def verdict(self, request: PermitRequest, choice: PolicyResult | None, now_ms: int) -> tuple[VerdictValue, str]:
+    def policy_input(self, request: PermitRequest, now_ms: int) -> PolicyInput:
+        """Return the input that the policy evaluates for a permit request."""
+        return call_input(request, self._voter, self.denials.count(request, now_ms))
+
+    def verdict(self, request: PermitRequest, choice: PolicyResult | None, now_ms: int) -> Judgment:
         """Turn the policy's result for a permit request into a verdict and a reason.
 
         The caller must sign the verdict before it processes other input.
         """
         # During the evaluation, the agent may have been quarantined, or an identical call may have been denied.
-        if reason := self._known_denial(request, now_ms):
-            return VerdictValue.DENY, reason
-        call = request.call
-        self._results[call] = now_ms, request.enforcer, choice
-        self._results.move_to_end(call)
-        if len(self._results) > MAX_CACHED_RESULTS:
-            self._evict_results(now_ms)
+        restricted = self._restriction_on(request.agent, request.tool)
+        if known := self._held(request, restricted) or self._remembered(request, now_ms):
+            return known
+        judgment = self._policy_verdict(request, choice, now_ms)
+        # Votes derive from the signed verdict, so the policy's allow cannot approve a call that needs a review.
+        return judgment if restricted is None or judgment.value is VerdictValue.DENY else Judgment(*restricted)
+
+    def _policy_verdict(self, request: PermitRequest, choice: PolicyResult | None, now_ms: int) -> Judgment:
         if choice is None:
-            return VerdictValue.REVIEW, ""
+            return Judgment(VerdictValue.REVIEW, "")
         if choice.value is VoteValue.APPROVE:
-            return VerdictValue.ALLOW, choice.reason
+            if not choice.allow_opaque and is_opaque(bytes(request.arguments)):
+                return Judgment(VerdictValue.REVIEW, "an argument is opaque, and the policy does not set allow_opaque")
+            return Judgment(VerdictValue.ALLOW, choice.reason)
         reason = choice.reason or f"the policy returned {choice.value.value}"
         if choice.value is VoteValue.REJECT:
-            self._cached_denials[_denial_key(request)] = now_ms + 1000 * choice.deny_cache_seconds, reason
-            self._count_denial(request, now_ms + max(1000 * choice.deny_cache_seconds, DENIAL_WINDOW_MS))
-        return VerdictValue.DENY, reason
+            self.denials.add(request, now_ms, reason[:MAX_REASON], 1000 * choice.deny_cache_seconds)
+        return Judgment(VerdictValue.DENY, reason)
 
-    def vote(self, agent: str, evidence: bytes, now_ms: int) -> PolicyResult | None:
-        """Return this voter's vote on a proposal to permit a tool call.
+    def _held(self, request: PermitRequest, restricted: tuple[VerdictValue, str] | None) -> Judgment | None:
+        """Return the denial that a hold causes, or None. Such a denial is not counted against the agent."""
+        if reason := self._hold_reason(request.agent):
+            return Judgment(VerdictValue.DENY, reason)
+        return Judgment(*restricted) if restricted is not None and restricted[0] is VerdictValue.DENY else None
 
-        None leaves the vote to human approvers.
-
-        The vote repeats the cached policy result, and the policy is not evaluated again. Otherwise a proposer could
-        forge the enforcement point and the context, or retry a denied call until a language model allows it.
-        """
-        decided_ms, _, choice = self._results.get(digest_of((agent, Raw(evidence))), (0, "", None))
-        if choice is None or now_ms - decided_ms > MAX_PERMIT_TTL_MS:
+    def _remembered(self, request: PermitRequest, now_ms: int) -> Judgment | None:
+        """Return the verdict that earlier denials cause, or None. A retry of a denied call counts as another denial."""
+        if not self.denials.knows(request):
             return None
-        reason = self._hold_reason(agent)  # A hold may have been placed since the verdict.
-        return PolicyResult(VoteValue.REJECT, reason) if reason else choice
+        if reason := self.denials.cached_reason(request, now_ms):
+            self.denials.add(request, now_ms)
+            return Judgment(VerdictValue.DENY, reason)
+        return _SUSPENDED if self.denials.is_suspended(request, now_ms) else None
 
-    def _evict_results(self, now_ms: int) -> None:
-        """Shrink the cache of policy results.
 
-        Expired results are evicted. An enforcement point that uses more than its equal share of the cache also loses
-        its oldest results.
-
-        This frees at least a quarter of the cache.
-        """
-        since_ms = now_ms - MAX_PERMIT_TTL_MS
-        live_counts = Counter(enforcer for decided_ms, enforcer, _ in self._results.values() if decided_ms >= since_ms)
-        share = 3 * MAX_CACHED_RESULTS // (4 * len(live_counts))
-        for call, (decided_ms, enforcer, _) in list(self._results.items()):
-            if decided_ms < since_ms:
-                del self._results[call]
-            elif live_counts[enforcer] > share:
-                del self._results[call]
-                live_counts[enforcer] -= 1
-
-    def _known_denial(self, request: PermitRequest, now_ms: int) -> str:
-        """Return the reason to deny a tool call because of a hold or earlier denials, or an empty string.
-
-        A retry of a denied call counts as another denial.
-        """
-        if not self._expiries:  # Fast path: there are no recent denials.
-            return self._hold_reason(request.agent)
-        self._expire_denials(now_ms)
-        if reason := self._blanket_denial(request):
-            return reason
-        if reason := self._cached_denial(request, now_ms):
-            self._count_denial(request, now_ms + DENIAL_WINDOW_MS)
-        return reason
-
-    def _blanket_denial(self, request: PermitRequest) -> str:
-        if (
-            self._by_agent[request.agent] >= MAX_AGENT_DENIALS
-            or self._by_enforcer[request.enforcer] >= MAX_ENFORCER_DENIALS
-        ):
-            return "too many recent calls from this agent or its enforcement point were denied"
-        return self._hold_reason(request.agent)
-
-    def _cached_denial(self, request: PermitRequest, now_ms: int) -> str:
-        if request.agent not in self._by_agent:  # Fast path that avoids hashing the request.
-            return ""
-        until_ms, reason = self._cached_denials.get(_denial_key(request), (0, ""))
-        return reason if now_ms < until_ms else ""
-
-    def _count_denial(self, request: PermitRequest, until_ms: int) -> None:
-        self._by_agent[request.agent] += 1
-        self._by_enforcer[request.enforcer] += 1
-        heappush(self._expiries, (until_ms, _denial_key(request), request.agent, request.enforcer))
-
-    def _expire_denials(self, now_ms: int) -> None:
-        while self._expiries and self._expiries[0][0] <= now_ms:
-            _, call, agent, enforcer = heappop(self._expiries)
-            if call in self._cached_denials and self._cached_denials[call][0] <= now_ms:
-                del self._cached_denials[call]
-            for counts, name in ((self._by_agent, agent), (self._by_enforcer, enforcer)):
-                counts[name] -= 1
-                if not counts[name]:
-                    del counts[name]
+def call_input(request: PermitRequest, voter: str, refusals: int) -> PolicyInput:
+    """Return the policy input for a permit request. `refusals` is the number of the agent's recent denials."""
+    evidence = {**request.evidence, "refusals": refusals}
+    return PolicyInput(request.enforcer, PERMIT, request.agent, evidence, True, 0, 0, request.requested_ms, voter)
 
 
 def hold_reason(core: Core, agent: str) -> str:
@@ -206,12 +192,4 @@ def hold_reason(core: Core, agent: str) -> str:
         NotSigningError: The node has not yet recovered which blocks it has signed.
     """
     hold = core.blocking_hold(agent)
-    return "" if hold is None else f"{hold.proposal_id} decided to {hold.action} {hold.target}"
-
-
-def _denial_key(request: PermitRequest) -> str:
-    """Return the key under which the denial of a tool call is cached.
-
-    The key covers the agent, the tool and the arguments. It ignores the call's ID, time and context.
-    """
-    return digest_of((request.agent, request.tool, request.arguments))
+    return "" if hold is None else Judgment.held(hold).reason

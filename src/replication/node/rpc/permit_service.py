@@ -1,9 +1,9 @@
-"""The node's side of permits: request streams from enforcement points, approval requests, and the verdict log.
+"""The node's side of permits: request streams from enforcement points, probes, and the verdict log.
 
-`replication.schema.permits` defines the formats. Verdicts bypass the driver, because they read the core's state but
-never change it. They use separate policy processes, so that a vote on a quarantine never waits behind the suspect
-agent's tool calls. Simple CEL rules run inline and need no process. Nothing is started or written before the first
-request.
+`replication.schema.permits` defines the formats, and `node.permit_quotas` the limits. Verdicts bypass the driver,
+because they read the core's state but never change it. They use separate policy processes, so that a vote on a
+quarantine never waits behind the suspect agent's tool calls. Simple CEL rules run inline and need no process. Nothing
+is started or written before the first request.
 """
 
 from __future__ import annotations
@@ -11,453 +11,506 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Collection
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
-from functools import cache, cached_property, partial
-from itertools import count
-from typing import Final
+from functools import lru_cache, partial
+from typing import Any, Final
 
 from google.protobuf.message import DecodeError
-from msgspec import Raw
 
-from replication._util.codec import decode, digest_of, encode
-from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_INTEGER, parse_proposal_id
+from replication._util.codec import MalformedError, encode
 from replication._util.ratelimit import RateLimiter
 from replication.api import messages as api_messages
-from replication.consensus.approval import PERMIT
-from replication.consensus.model import EVERY_TARGET, Decision
-from replication.crypto.roles import Identity
-from replication.errors import VerificationError
-from replication.ledger.quotas import DAY_MS, quota_used_until_ms
-from replication.ledger.results import Outcome, Reason
-from replication.ledger.state import FinishedProposal
-from replication.ledger.validate import check_proposal
+from replication.api.messages import QuotaUsage
+from replication.consensus.families import covers
+from replication.consensus.model import EVERY_TARGET
+from replication.ledger.state import State
+from replication.node import permit_quotas
 from replication.node.core import NotSigningError
-from replication.node.core.permit_evaluator import PermitEvaluator, hold_reason
+from replication.node.core.denials import MAX_ACCOUNT_DENIALS
+from replication.node.core.permit_evaluator import Judgment, PermitEvaluator, Problem, hold_reason
+from replication.node.core.restrictions import RestrictionLookup
 from replication.node.directory import CheckedNodeDirectory
 from replication.node.driver import Driver
+from replication.node.permit_quotas import REQUEST_OVERHEAD_BYTES, EnforcerQuota, ProblemCounter
 from replication.node.policy_queue import PolicyQueue
 from replication.node.quotas import CALLER
 from replication.node.rpc.caller import Caller, Context, caller_of
 from replication.node.rpc.status import RequestRejectedError, RpcReason, field_error
-from replication.ordering.mempool import MempoolFullError
-from replication.policy.engine import PolicyInput, PolicyResult, log_evaluation_errors
-from replication.policy.worker import InlineRules, PolicyProcess
+from replication.node.verdict_keeper import VerdictKeeper, host_time_ms
+from replication.policy.engine import Evaluation
+from replication.policy.worker import INLINE_INPUT_BYTES, InlineRules, PolicyProcess
 from replication.schema.permits import (
     MAX_BATCH_BYTES,
-    MAX_UNCOMMITTED_VERDICT_MS,
-    Permit,
+    PROBE_NAME,
+    PROBE_PASSED,
     PermitRequest,
     PermitVerdict,
     SignedVerdicts,
     VerdictValue,
-    read_request,
+    check_contents,
+    probe_request,
+    read_envelope,
 )
-from replication.schema.records import MAX_ITEMS, Disclosure, Proposal, VerdictRoot
-from replication.storage.database import Store
-from replication.storage.proofs import decision_certificate, root_proof
-from replication.storage.verdict_log import REJECTED_ENTRY, Segment, VerdictLog, VerdictQuery, search
+from replication.schema.records import MAX_ITEMS
 from replication.v1.api_pb2 import RequestPermitsRequest, RequestPermitsResponse
-from replication.verify.permits import LogExcerpt, check_verdicts
-
-LOG_FILE: Final = "verdicts.db"
-
-MAX_UNANSWERED_BYTES: Final = 512 * 1024
-"""The total size of unanswered requests above which the node stops reading a stream."""
-
-ENFORCER_CPU_SHARE: Final = 0.25
-"""The fraction of the node's time that reading and inline evaluation may take for one enforcement point."""
 
 INLINE_SECONDS: Final = 0.01
 """The CPU time for one message after which its remaining requests are sent to the policy process."""
 
-RETRY_SECONDS: Final = 5.0
+MESSAGE_MS: Final = 0.1
+"""The CPU time that gRPC spends on one message."""
+
+MIN_CHARGE_MS: Final = 2.0
+"""The CPU time that a stream accumulates before its enforcement point is charged, which keeps the accounting cheap."""
+
+FREE_SECONDS: Final = 0.0002
+"""The CPU time per message that an account's parsing or inline rules may take without a charge."""
+
+BURST_MS: Final = 250
+"""The CPU time that an enforcement point or an account may use at once."""
+
+MAX_PAUSE_SECONDS: Final = 5.0
+
+MAX_CACHED_AGENTS: Final = 4096
+
+PROBES: Final = "acp doctor"
+"""The name that all probes are charged to. It contains a space, so it is not the name of an enforcement point."""
+
+_NO_POLICY: Final = Evaluation(None)
+_INVALID: Final = Problem.INVALID_REQUEST.error("the arguments or the context are not a JSON object in canonical form")
+_TOO_EXPENSIVE: Final = Problem.CPU_QUOTA.error("the agent's requests take too much of the node's time; retry later")
+_QUEUE_FULL: Final = Problem.QUEUE_QUOTA.error("too many of the agent's requests wait for the policy; retry later")
+_OVERLOADED: Final = Problem.POLICY_OVERLOADED.error("the request expired while it waited for the policy")
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, slots=True)
 class _Stream:
-    """The state of one request stream from an enforcement point."""
+    """The state of one request stream.
 
-    enforcer: Identity
-    evaluated: list[tuple[PermitRequest, PolicyResult | str | None]] = field(default_factory=list)
-    """The requests that are ready for a verdict, each with the policy's result or the reason for a denial."""
+    Attributes:
+        owner: The name that the stream is charged to: its enforcement point, or `PROBES`.
+        agents: The agents that the TLS certificate names.
+        prober: The caller, if the stream carries a probe.
+        ready: The requests that are ready for a verdict, each with its account and its evaluation or judgment.
+        queued: The requests that are waiting for the policy or being evaluated.
+        cpu_ms: The CPU time that has not been charged to the owner yet.
+    """
+
+    owner: str
+    agents: Collection[str]
+    quota: EnforcerQuota[_QueuedRequest]
+    prober: str = ""
+    ready: list[tuple[PermitRequest, str, Evaluation | Judgment]] = field(default_factory=list)
+    queued: dict[_QueuedRequest, None] = field(default_factory=dict)
     unanswered_bytes: int = 0
+    cpu_ms: float = MIN_CHARGE_MS  # A new stream is charged at once, so reopening a stream evades no pause.
     changed: asyncio.Event = field(default_factory=asyncio.Event)
-    has_room: asyncio.Event = field(default_factory=asyncio.Event)
 
-    def add(self, request: PermitRequest, evaluation: PolicyResult | str | None) -> None:
-        self.evaluated.append((request, evaluation))
-        self.changed.set()
+
+@dataclass(eq=False, slots=True)
+class _QueuedRequest:
+    stream: _Stream
+    request: PermitRequest
+    account: str
 
 
 class PermitService:
     """The gRPC service that answers permit requests.
 
-    The server must run `maintain_log` as a background task, and call `stop` at shutdown.
+    The server must run `log.maintain` as a background task, and call `stop` at shutdown.
+
+    Attributes:
+        log: The verdict log.
+        problems: The counts of errors, policy failures and dropped verdicts.
+        verdict_counts: The number of verdicts since the process started, by value. Probes are not counted.
     """
 
     def __init__(self, checked: CheckedNodeDirectory, driver: Driver) -> None:
         config = checked.config
-        self._settings = config.permits
-        self._path = checked.node_dir.data / LOG_FILE
+        self.problems = ProblemCounter()
+        self.verdict_counts = Counter[str]()
+        self.log = VerdictKeeper(checked, driver, self.problems)
         self._key = checked.signing_key
         self._driver = driver
         self._core = driver.core
         self._cluster = checked.genesis.cluster
-        self._hold_reason = cache(partial(hold_reason, driver.core))  # Cleared by `_begin_turn`.
-        self._evaluator = PermitEvaluator(config.id, self._cluster, self._hold_reason)
+        self._states: list[State] = []
+        """The states whose holds are cached. `_begin_turn` clears the cache when they change."""
+        self._hold_reason = lru_cache(MAX_CACHED_AGENTS)(partial(hold_reason, driver.core))
+        self._restriction_on = lru_cache(MAX_CACHED_AGENTS)(RestrictionLookup(driver.core))
+        self._evaluator = PermitEvaluator(config.id, self._cluster, self._hold_reason, self._restriction_on)
         self._policies = [
             PolicyProcess(config.policy, checked.node_dir.path, timeout_seconds=config.permits.timeout_seconds)
             for _ in range(config.permits.workers if config.policy.runs_in_worker else 0)
         ]
-        self._load = Counter(
-            {PolicyQueue(policy, self._should_evaluate, self._on_evaluated): 0 for policy in self._policies}
-        )
-        self._evaluating: dict[str, tuple[_Stream, PermitRequest, PolicyQueue]] = {}
-        self._keys = map(str, count())
-        self._readers: dict[_Stream, asyncio.Task[None]] = {}
-        self._reading_ms = RateLimiter(1000 * ENFORCER_CPU_SHARE, 250, RETRY_SECONDS)
-        self._verdict_logged = asyncio.Event()
-        self._searching = asyncio.Lock()
-        self._approval_locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
-        self._growth = RateLimiter(1 / 8, DAY_MS // 8000)
-        """Each enforcement point's use of this voter's daily audit log quota, in seconds of quota. Each may use an
-        eighth.
-        """
-
-    @cached_property
-    def _log(self) -> VerdictLog:
-        return VerdictLog(self._path)
+        self._inline: InlineRules | None = None
+        self._queue = PolicyQueue(self._policies, self._should_evaluate, self._on_evaluation)
+        self._quotas = defaultdict[str, EnforcerQuota[_QueuedRequest]](EnforcerQuota)
+        self._handlers: dict[_Stream, asyncio.Task[Any] | None] = {}
+        self._is_stopping = False
+        self._enforcer_ms = RateLimiter(1000 * permit_quotas.ENFORCER_CPU_SHARE, BURST_MS, MAX_PAUSE_SECONDS)
+        self._parsing_ms = RateLimiter(1000 * permit_quotas.ACCOUNT_CPU_SHARE, BURST_MS // 2, MAX_PAUSE_SECONDS)
+        self._inline_ms = RateLimiter(1000 * permit_quotas.ACCOUNT_INLINE_SHARE, BURST_MS // 2, MAX_PAUSE_SECONDS)
+        self._probes = RateLimiter(1, 20, MAX_PAUSE_SECONDS)
+        driver.on_hold = self._clear_family
 
     async def stop(self) -> None:
         """End all streams and policy processes, and close the verdict log."""
-        for reader in self._readers.values():
-            reader.cancel()
-        for queue in self._load:
-            queue.close()
+        self._is_stopping = True
+        for handler in filter(None, self._handlers.values()):
+            handler.cancel()
+        self._queue.close()
         for policy in self._policies:
             await policy.end()
-        if "_log" in vars(self):
-            self._log.close()
+        self.log.close()
 
-    # -------------------------------------------------------------------------------------------------------- answering
+    # ---------------------------------------------------------------------------------------------------------- streams
 
     async def request_permits(self, messages: AsyncIterator[bytes], context: Context) -> AsyncIterator[bytes]:
         """Stream verdicts on permit requests as they complete, so that a slow request does not delay others."""
-        stream = _Stream(caller_of(context).identity)
-        reader = asyncio.create_task(self._read(stream, messages))
-        self._readers[stream] = reader
-        reader.add_done_callback(lambda _: stream.changed.set())
+        identity = caller_of(context).identity
+        stream = _Stream(identity.name, identity.agents, self._quotas[identity.name])
         try:
-            while not reader.cancelled():
-                if stream.evaluated:
-                    yield RequestPermitsResponse(verdicts=encode(self._sign(stream))).SerializeToString()
-                elif reader.done() and (reader.exception() or not stream.unanswered_bytes):
-                    await reader
-                    return
+            async with aclosing(self._serve(stream, messages)) as batches:
+                async for verdicts in batches:
+                    yield RequestPermitsResponse(verdicts=verdicts).SerializeToString()
+        except asyncio.CancelledError:
+            if not self._is_stopping:  # At shutdown, the stream ends normally.
+                raise
+
+    async def _serve(self, stream: _Stream, messages: AsyncIterator[bytes]) -> AsyncGenerator[bytes]:
+        """Yield the encoded `SignedVerdicts` for the requests in `messages`.
+
+        While no request waits for a policy process, one task reads, evaluates, signs and responds.
+        """
+        receiving: asyncio.Task[bool] | None = None
+        is_open = not self._is_stopping
+        self._handlers[stream] = asyncio.current_task()
+        try:
+            if self._policies and self._inline is None:
+                self._inline = await asyncio.to_thread(lambda: self._policies[0].inline)
+            while is_open or stream.ready or stream.queued:
+                if stream.ready:
+                    yield self._sign(stream)
+                elif receiving is None and not stream.queued:
+                    is_open = await self._receive(stream, messages)
+                elif receiving is None and is_open:
+                    receiving = asyncio.create_task(self._receive(stream, messages))
+                    receiving.add_done_callback(lambda _: stream.changed.set())
+                elif receiving is not None and receiving.done():
+                    is_open = receiving.result()
+                    receiving = None
                 else:
                     stream.changed.clear()
                     await stream.changed.wait()
         finally:
-            self._readers.pop(stream).cancel()
+            if receiving is not None and not receiving.cancel() and not receiving.cancelled():
+                receiving.exception()  # The stream has ended, so the error has no recipient.
+            self._release(stream)
 
-    async def _read(self, stream: _Stream, messages: AsyncIterator[bytes]) -> None:
-        inline = await asyncio.to_thread(lambda: self._policies[0].inline) if self._policies else None
-        async for message in messages:
-            started = time.thread_time()
-            try:
-                self._submit(stream, message, inline)
-            finally:
-                spent_ms = 1000 * (time.thread_time() - started) + 0.1  # Plus gRPC's overhead per message.
-                if pause := self._reading_ms.reserve(stream.enforcer.name, time.monotonic(), spent_ms):
-                    await asyncio.sleep(pause)
-            while stream.unanswered_bytes > MAX_UNANSWERED_BYTES:
-                stream.has_room.clear()
-                await stream.has_room.wait()
+    def _release(self, stream: _Stream) -> None:
+        """Free everything that an ended stream holds. A running evaluation stays charged until it finishes."""
+        del self._handlers[stream]
+        for queued in list(stream.queued):
+            self._withdraw(queued, _OVERLOADED)
+        stream.ready.clear()
+        stream.quota.answered(stream.unanswered_bytes)
+        self._enforcer_ms.reserve(stream.owner, time.monotonic(), stream.cpu_ms)
 
-    def _submit(self, stream: _Stream, message: bytes, inline: InlineRules | None) -> None:
+    async def _receive(self, stream: _Stream, messages: AsyncIterator[bytes]) -> bool:
+        """Read one message once the stream's owner is within its quotas. Return False if the stream has ended."""
+        if stream.cpu_ms >= MIN_CHARGE_MS:
+            pause = self._enforcer_ms.reserve(stream.owner, time.monotonic(), stream.cpu_ms)
+            stream.cpu_ms = 0.0
+            if pause:
+                await asyncio.sleep(pause)
+        await stream.quota.wait_for_room()
+        message = await anext(messages, None)
+        if message is None:
+            return False
+        started = time.thread_time()
+        try:
+            self._submit(stream, message, started + INLINE_SECONDS)
+        finally:
+            stream.cpu_ms += 1000 * (time.thread_time() - started) + MESSAGE_MS
+        return True
+
+    # ------------------------------------------------------------------------------------------------------- evaluation
+
+    def _submit(self, stream: _Stream, message: bytes, inline_until: float) -> None:
         """Start the evaluation of the permit requests in one message."""
-        now_ms = self._begin_turn(stream.enforcer.name)
-        bound_ms = self._core.application.epoch.rules.max_clock_skew_ms
-        inline_until = time.thread_time() + INLINE_SECONDS
-        for request in _requests_in(message):
-            _check_enforcer(request, stream.enforcer)
-            stream.unanswered_bytes += len(request.line)
-            denial = self._evaluator.precheck(request, stream.enforcer.agents, now_ms, bound_ms)
-            if denial or not self._policies:
-                stream.add(request, denial or None)
-                continue
-            policy_input = self._evaluator.policy_input(request)
-            if inline and time.thread_time() < inline_until and (evaluation := inline.evaluate(policy_input)):
-                log_evaluation_errors(self._policies[0].name, policy_input, evaluation)
-                stream.add(request, evaluation.result)
+        now_ms = self._begin_turn()
+        by_account: dict[str, list[PermitRequest]] = {}
+        requests = _requests_in(message, PROBE_NAME if stream.prober else stream.owner)
+        for request in requests:
+            by_account.setdefault(stream.prober or request.account, []).append(request)
+        size = sum(map(_size_of, requests))
+        stream.unanswered_bytes += size
+        stream.quota.unanswered_bytes += size
+        for account, group in by_account.items():
+            name = f"{stream.owner}/{account}"
+            now = time.monotonic()
+            started = time.thread_time()
+            admitted = self._admit(stream, account, group, now_ms, self._parsing_ms.is_exhausted(name, now))
+            parsed = time.thread_time()
+            if parsed - started > FREE_SECONDS:
+                self._parsing_ms.reserve(name, now, 1000 * (parsed - started))
+            may_inline = parsed < inline_until and not self._inline_ms.is_exhausted(name, now)
+            self._evaluate(stream, account, admitted, now_ms, inline_until if may_inline else 0.0)
+            if may_inline and (seconds := time.thread_time() - parsed) > FREE_SECONDS:
+                self._inline_ms.reserve(name, now, 1000 * seconds)
+
+    def _admit(
+        self, stream: _Stream, account: str, requests: list[PermitRequest], now_ms: int, is_exhausted: bool
+    ) -> list[PermitRequest]:
+        """Return the requests of one account that need the policy, and make the others ready for their verdicts."""
+        max_skew_ms = self._core.application.epoch.rules.max_clock_skew_ms
+        admitted = []
+        for request in requests:
+            if stream.prober:
+                judgment = self._evaluator.check_origin(request, stream.agents, now_ms, max_skew_ms)
             else:
-                self._queue(stream, request, policy_input)
+                judgment = self._evaluator.precheck(request, stream.agents, now_ms, max_skew_ms)
+            judgment = judgment or (_TOO_EXPENSIVE if is_exhausted else _check_contents(request))
+            if judgment is None:
+                admitted.append(request)
+            else:
+                stream.ready.append((request, account, judgment))
+        return admitted
 
-    def _queue(self, stream: _Stream, request: PermitRequest, policy_input: PolicyInput) -> None:
-        key = next(self._keys)
-        queue = min(self._load, key=self._load.__getitem__)
-        self._evaluating[key] = stream, request, queue
-        self._load[queue] += 1
-        queue.ask(key, policy_input)
+    def _evaluate(
+        self, stream: _Stream, account: str, requests: list[PermitRequest], now_ms: int, inline_until: float
+    ) -> None:
+        """Evaluate requests inline until the thread's CPU time reaches `inline_until`, and queue the others."""
+        if not self._policies:
+            stream.ready += [(request, account, _NO_POLICY) for request in requests]
+            return
+        inline = self._inline if inline_until else None
+        for number, request in enumerate(requests, 1):
+            policy_input = self._evaluator.policy_input(request, now_ms)
+            if inline is not None and (evaluation := inline.evaluate(policy_input)):
+                if evaluation.diagnostics:
+                    self._queue.errors.add(policy_input, evaluation)
+                stream.ready.append((request, account, evaluation))
+                if not number % 8 and time.thread_time() > inline_until:
+                    inline = None
+            elif stream.quota.enqueue(account, queued := _QueuedRequest(stream, request, account), _size_of(request)):
+                stream.queued[queued] = None
+                self._queue.ask(queued, policy_input, account, proposer=stream.owner)
+                self._enforce_queue_quota(queued)
+            else:
+                stream.ready.append((request, account, _QUEUE_FULL))
 
-    def _should_evaluate(self, key: str) -> bool:
-        """Return whether to evaluate a queued request. Deny the request if it expired or its stream closed."""
-        stream, request, _ = self._evaluating[key]
-        if stream in self._readers and not self._has_expired(request):
+    def _enforce_queue_quota(self, newest: _QueuedRequest) -> None:
+        """Make room for a new request at the expense of the largest account, which may be the request's own."""
+        while (excess := newest.stream.quota.excess()) is not None:
+            if not self._withdraw(excess, _QUEUE_FULL) and not self._withdraw(newest, _QUEUE_FULL):
+                return
+
+    def _withdraw(self, queued: _QueuedRequest, judgment: Judgment) -> bool:
+        """Answer a request without the policy. Return False if its evaluation has already started."""
+        is_waiting = self._queue.discard(queued)
+        if is_waiting:
+            self._on_evaluation(queued, judgment)
+        return is_waiting
+
+    def _should_evaluate(self, queued: _QueuedRequest) -> bool:
+        """Return whether to evaluate a queued request. Answer it with an error if it expired or its stream ended."""
+        expires_ms = queued.request.requested_ms + self._core.application.epoch.rules.permit_ttl_ms
+        if queued.stream in self._handlers and host_time_ms() <= expires_ms:
             return True
-        self._on_evaluated(key, "the policy is overloaded")
+        self._on_evaluation(queued, _OVERLOADED)
         return False
 
-    def _on_evaluated(self, key: str, evaluation: PolicyResult | str | None) -> None:
-        stream, request, queue = self._evaluating.pop(key)
-        self._load[queue] -= 1
-        stream.add(request, evaluation)
+    def _on_evaluation(self, queued: _QueuedRequest, outcome: Evaluation | Judgment) -> None:
+        stream = queued.stream
+        del stream.queued[queued]
+        stream.quota.dequeue(queued.account, queued)
+        stream.ready.append((queued.request, queued.account, outcome))
+        stream.changed.set()
 
-    def _sign(self, stream: _Stream) -> SignedVerdicts:
-        """Return the signed verdicts for a stream's evaluated permit requests.
+    def _clear_family(self, family: str) -> None:
+        """Release the quotas that a family of agents uses, after a hold has blocked the family."""
+        self._evaluator.denials.clear(family)
+        state = self._core.application.state
+        for queued in [queued for stream in self._handlers if not stream.prober for queued in stream.queued]:
+            agent = queued.request.agent
+            if covers(family, agent) and (hold := state.blocking_hold(agent)):
+                self._withdraw(queued, Judgment.held(hold))
+
+    # ---------------------------------------------------------------------------------------------------------- signing
+
+    def _sign(self, stream: _Stream) -> bytes:
+        """Return the encoded `SignedVerdicts` for a stream's evaluated permit requests.
 
         Each verdict is numbered and written to the verdict log before it is signed.
 
         This method must not yield to the event loop, so that no COMMIT is signed between the check for holds and the
         signature.
         """
-        now_ms = self._begin_turn(stream.enforcer.name)
-        verdicts = []
-        recorded_end, _ = self._core.application.state.verdict_log_ends.get(self._core.voter, (0, 0))
-        batch = stream.evaluated[:MAX_ITEMS]
-        stream.evaluated = stream.evaluated[MAX_ITEMS:]
-        for number, (request, evaluation) in enumerate(batch, self._log.next_number(now_ms, recorded_end)):
-            if isinstance(evaluation, str):
-                verdicts.append(PermitVerdict.to(request, number, VerdictValue.DENY, evaluation))
-            else:
-                verdicts.append(
-                    PermitVerdict.to(request, number, *self._evaluator.verdict(request, evaluation, now_ms))
-                )
-            stream.unanswered_bytes -= len(request.line)
-        self._log.append(stream.enforcer.name, verdicts, now_ms)
-        self._verdict_logged.set()
-        stream.has_room.set()
-        return SignedVerdicts.by(self._key, self._cluster, tuple(verdicts))
+        started = time.thread_time()
+        now_ms = self._begin_turn()
+        state_ms = self._states[-1].time_ms
+        batch = stream.ready[:MAX_ITEMS]
+        del stream.ready[:MAX_ITEMS]
+        judge = self._judge_probe if stream.prober else self._judge
+        verdicts = tuple([
+            PermitVerdict.to(request, number, *judge(request, outcome, now_ms), state_ms)
+            for number, (request, _, outcome) in enumerate(batch, self.log.next_number(now_ms))
+        ])  # fmt: skip
+        self.log.append(stream.owner, [account for _, account, _ in batch], verdicts, now_ms)
+        size = 0
+        for (request, _, _), verdict in zip(batch, verdicts, strict=True):
+            size += _size_of(request)
+            if not stream.prober:
+                self._core.local_voter.verdicts.record(request, verdict)
+                self.verdict_counts[verdict.value] += 1
+        stream.unanswered_bytes -= size
+        stream.quota.answered(size)
+        signed = encode(SignedVerdicts.by(self._key, self._cluster, verdicts))
+        stream.cpu_ms += 1000 * (time.thread_time() - started)
+        return signed
 
-    def _begin_turn(self, enforcer: str) -> int:
-        """Check that this node may sign verdicts for an enforcement point, and return the current time.
+    def _judge(self, request: PermitRequest, outcome: Evaluation | Judgment, now_ms: int) -> Judgment:
+        if isinstance(outcome, Evaluation):
+            if outcome.diagnostics and outcome.has_failed:
+                self.problems.add(Problem.POLICY_FAILED, request.enforcer, request.account)
+            started = time.thread_time() if len(request.line) > INLINE_INPUT_BYTES else 0.0
+            outcome = self._evaluator.verdict(request, outcome.result, now_ms)
+            if started:  # The check for opaque values parses the arguments again.
+                spent_ms = 1000 * (time.thread_time() - started)
+                self._parsing_ms.reserve(f"{request.enforcer}/{request.account}", time.monotonic(), spent_ms)
+        if outcome.value is VerdictValue.ERROR:
+            self.problems.add(Problem.of(outcome), request.enforcer, request.account)
+        return outcome
+
+    def _judge_probe(self, request: PermitRequest, outcome: Evaluation | Judgment, _now_ms: int) -> Judgment:
+        """Return the verdict on a probe, which is never `allow` or `review`, whatever the policy returned.
+
+        An exception in the policy does not fail the probe, because the policy need not expect the probe's tool.
+        """
+        if not isinstance(outcome, Evaluation):
+            return outcome
+        if outcome.is_lost:
+            return Problem.POLICY_FAILED.error(f"the policy {outcome.diagnostics[0].summary}")
+        if reason := self._hold_reason(EVERY_TARGET):
+            return Judgment(VerdictValue.DENY, f"all agents are blocked: {reason}")
+        restricted = self._restriction_on(EVERY_TARGET, request.tool)
+        if restricted is not None and restricted[0] is VerdictValue.DENY:
+            return Judgment(*restricted)
+        return Judgment(VerdictValue.DENY, PROBE_PASSED)
+
+    def _begin_turn(self) -> int:
+        """Check that this node may sign verdicts, and return the current time.
 
         The result is valid only until the caller yields to the event loop.
 
         Raises:
             NotSigningError: The node is not signing, or its verdicts have been uncommitted for too long.
-            RequestRejectedError: The enforcement point has used up its share of the verdict log.
         """
-        now_ms = self._driver.clock()
-        self._hold_reason.cache_clear()
-        if self._log.is_overdue(now_ms):
-            minutes = MAX_UNCOMMITTED_VERDICT_MS // 60_000
-            raise NotSigningError(
-                f"The node has been unable to commit its verdicts for {minutes} minutes. Run `acp doctor` to find "
-                "the cause."
-            )
-        if reason := self._core.replica.signing_disabled_reason:  # The node may have lost its COMMIT for a quarantine.
-            raise NotSigningError(f"The node is not signing: {reason}")
-        if not self._log.has_room(enforcer, self._settings.max_log_mib * 2**20):
-            message = (
-                f"{enforcer} has used up its share of the verdict log. Increase permits.max_log_mib or reduce "
-                "permits.retention_days in the node's config.toml."
-            )
-            raise RequestRejectedError(Reason.AUDIT_LOG_QUOTA_EXCEEDED, message)
+        now_ms = host_time_ms()
+        self.log.require_committed(now_ms)
+        try:
+            states = self._core.possible_states()
+        except NotSigningError as error:  # The node may have lost its COMMIT for a quarantine.
+            reason = self._core.replica.signing_disabled_reason or error
+            raise NotSigningError(f"The node is not signing: {reason}") from error
+        if not self._states or states[0] is not self._states[0] or states[-1] is not self._states[-1]:
+            self._states = states
+            self._hold_reason.cache_clear()
+            self._restriction_on.cache_clear()
         return now_ms
 
-    def _has_expired(self, request: PermitRequest) -> bool:
-        return self._driver.clock() > request.requested_ms + self._core.application.epoch.rules.permit_ttl_ms
+    # ------------------------------------------------------------------------------------------------------ diagnostics
 
-    # ------------------------------------------------------------------------------------------------------- approvers
+    async def probe_permit(
+        self, rpc_request: api_messages.ProbePermitRequest, caller: Caller
+    ) -> api_messages.PermitProbe:
+        """Pass a probe through the path of a permit request, and return its verdict with the node's permit health."""
+        request = probe_request(self._cluster, rpc_request.nonce, rpc_request.requested_ms)
 
-    async def request_approval(
-        self, rpc_request: api_messages.RequestApprovalRequest, caller: Caller
-    ) -> api_messages.ApprovalStatus:
-        """Create a proposal that asks human approvers to permit a tool call, and return its status.
+        async def one_message() -> AsyncIterator[bytes]:
+            yield RequestPermitsRequest(requests=[request.line]).SerializeToString()
 
-        If any voter has already proposed the tool call, return the status of that proposal instead.
-        """
-        permit = decode(rpc_request.permit, Permit)
-        request = read_request(permit.request.line)
-        _check_enforcer(request, caller.identity)
-        proposal, disclosure = self._proposal_for(request)
+        if not self._probes.try_acquire(caller.identity.uri, time.monotonic()):
+            raise RequestRejectedError(RpcReason.TOO_MANY_CALLS, "A caller may request one probe per second.")
+        stream = _Stream(PROBES, (PROBE_NAME,), self._quotas[PROBES], caller.identity.name)
+        async with CALLER.get().computing:
+            verdicts = [batch async for batch in self._serve(stream, one_message())]
+        return api_messages.PermitProbe(b"".join(verdicts), self.health())
 
-        async def order() -> Outcome:
-            known = await self._driver.read(lambda _: self._admit(permit, proposal))
-            return known or await self._driver.ask(lambda ticket, _: self._core.propose(ticket, proposal, disclosure))
-
-        # One proposal at a time, even if the enforcement point disconnects. A submitted proposal cannot be taken back,
-        # and many of them would fill this voter's share of the mempool.
-        turn = self._approval_locks[request.enforcer]
-        await turn.acquire()
-        ordering = asyncio.create_task(order())
-        ordering.add_done_callback(lambda _: turn.release())
-        outcome = await asyncio.shield(ordering)
-        if not outcome.accepted:
-            raise RequestRejectedError(outcome.reason, outcome.message)
-        return await self._driver.read(lambda store: _approval_request(store, proposal.request_id, outcome.proposal_id))
-
-    def vote_on_proposal(self, agent: str, evidence: bytes, now_ms: int) -> PolicyResult | None:
-        """Return this voter's vote on a proposal to permit a tool call.
-
-        None leaves the vote to human approvers.
-
-        The result is also None while the node cannot determine which agents are blocked.
-        """
-        self._hold_reason.cache_clear()
-        with suppress(NotSigningError):
-            return self._evaluator.vote(agent, evidence, now_ms)
-        return None
-
-    def _proposal_for(self, request: PermitRequest) -> tuple[Proposal, Disclosure]:
-        """Build the proposal that asks human approvers to permit a tool call, and its evidence.
-
-        The request ID and the salt are derived from the tool call, so that every voter finds the same proposal, even
-        after a restart.
-        """
-        rules = self._core.application.epoch.rules
-        call = request.call
-        disclosure = Disclosure(Raw(encode(request.evidence)), digest_of(("salt", call))[:32])
-        proposal = Proposal(
-            proposer=self._core.voter,
-            request_id=digest_of(("id", call))[:60],
-            action=PERMIT,
-            target=request.agent,
-            evidence=disclosure.salted,
-            window_ms=rules.window_ms(PERMIT),
-            expiry_ms=rules.expiry_ms(PERMIT),
-            created_ms=self._driver.clock(),
-            requested_by=request.enforcer,
+    def health(self) -> api_messages.PermitHealth:
+        """Return the fullest instance of each quota, and the recent problems."""
+        usage = [*self._queue_usage(), *self._denial_usage(), *self._pending_usage(), self.log.usage()]
+        fullest = {item.quota: item for item in sorted(usage, key=lambda item: item.used / item.limit)}
+        return api_messages.PermitHealth(
+            quotas=tuple(fullest[quota] for quota in sorted(fullest)),
+            problems=self.problems.recent(),
+            uncommitted_ms=self.log.uncommitted_ms(),
+            clock_lead_ms=max(self._driver.clock() - host_time_ms(), 0),
         )
-        return proposal, disclosure
 
-    def _admit(self, permit: Permit, proposal: Proposal) -> Outcome | None:
-        """Check whether a request for human approval must be submitted as a new proposal.
+    def _queue_usage(self) -> list[QuotaUsage]:
+        usage = []
+        for enforcer, quota in {"": EnforcerQuota[_QueuedRequest](), **self._quotas}.items():
+            account, used = quota.largest_account()
+            usage.append(QuotaUsage("enforcer_queue", quota.queued_bytes, permit_quotas.MAX_ENFORCER_BYTES, enforcer))
+            usage.append(QuotaUsage("account_queue", used, permit_quotas.MAX_ACCOUNT_BYTES, enforcer, account))
+        return usage
 
-        Return None if it must be submitted. Otherwise return the outcome that is already known for the proposal.
+    def _denial_usage(self) -> list[QuotaUsage]:
+        accounts = self._evaluator.denials.usage(host_time_ms())
+        enforcer, account, used = max(accounts, key=lambda item: item[2], default=("", "", 0))
+        return [QuotaUsage("account_denials", used, MAX_ACCOUNT_DENIALS, enforcer, account)]
 
-        Raises:
-            RequestRejectedError: The permit is invalid or expired, or the enforcement point has exceeded its quota.
-        """
-        state = self._core.application.state.at(proposal.created_ms)
-        enforcer = permit.request.enforcer
-        if (outcome := check_proposal(state, proposal).outcome) is not None:
-            return outcome
-        try:
-            check_verdicts(permit, self._cluster, state.epoch, (VerdictValue.ALLOW, VerdictValue.REVIEW))
-        except VerificationError as error:
-            raise field_error("permit", f"does not qualify for review by approvers: {error}") from error
-        if self._has_expired(permit.request):
-            raise field_error("permit", "has expired. Request a new permit.")
-        used_ms = quota_used_until_ms(state, proposal) - max(
-            state.time_ms, state.quota_used_until_ms.get(self._core.voter, 0)
+    def _pending_usage(self) -> list[QuotaUsage]:
+        state = self._core.application.state
+        rules = state.epoch.rules
+        levels = (
+            ("cluster_pending_calls", rules.max_pending_calls),
+            ("enforcer_pending_calls", rules.max_pending_calls_per_enforcer),
+            ("account_pending_calls", rules.max_pending_calls_per_account),
         )
-        if not self._growth.try_acquire(enforcer, time.monotonic(), used_ms / 1000):
-            raise RequestRejectedError(
-                Reason.AUDIT_LOG_QUOTA_EXCEEDED,
-                f"{enforcer} has exceeded its daily quota of approval requests. Retry later.",
-            )
-        return None
-
-    # ---------------------------------------------------------------------------------------------------------- the log
-
-    async def maintain_log(self) -> None:
-        """Run the background maintenance of the verdict log until canceled.
-
-        This task commits the Merkle root of each segment to the audit log, and deletes expired segments.
-
-        Raises:
-            StorageError: The verdict log cannot be read or written.
-        """
-        if not self._path.exists():
-            await self._verdict_logged.wait()
-        log = self._log
-        clock = self._driver.clock
-        while True:
-            self._verdict_logged.clear()
-            oldest = log.oldest_recorded()
-            since_ms = log.unrecorded_since_ms
-            drop_ms = MAX_INTEGER if oldest is None else oldest.ended_ms + self._settings.retention_days * DAY_MS
-            if log.unrecorded:
-                await self._commit_segment(log.unrecorded[0])
-            elif since_ms is not None and clock() >= since_ms + 1000 * self._settings.commit_interval_seconds:
-                log.seal()
-            elif oldest is not None and clock() >= drop_ms:
-                log.drop_oldest(oldest)
-                await asyncio.sleep(0.01)  # Let other tasks run.
-            elif since_ms is not None:
-                await asyncio.sleep(self._settings.commit_interval_seconds - (clock() - since_ms) / 1000)
-            else:
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(self._verdict_logged.wait(), (drop_ms - clock()) / 1000)
-
-    async def _commit_segment(self, segment: Segment) -> None:
-        def root(epoch: int) -> VerdictRoot:
-            return VerdictRoot(
-                self._cluster, epoch, segment.first, segment.size, segment.root, bool(segment.interrupted)
-            )
-
-        with suppress(NotSigningError, MempoolFullError):
-            outcome = await self._driver.ask(
-                lambda ticket, now: self._core.submit_record(ticket, root, now), needs_quorum=False
-            )
-            if outcome.accepted or outcome.reason == Reason.VERDICTS_OUT_OF_ORDER:
-                return self._log.mark_recorded(outcome.entry if outcome.accepted else REJECTED_ENTRY)
-        return await asyncio.sleep(RETRY_SECONDS)
+        usage = [QuotaUsage(quota, 0, limit) for quota, limit in levels]
+        for owner, used in state.pending_calls.items():
+            quota, limit = levels[len(owner)]
+            usage.append(QuotaUsage(quota, used, limit, *owner))
+        return usage
 
     async def list_verdicts(
         self, rpc_request: api_messages.ListVerdictsRequest, _caller: Caller
     ) -> api_messages.VerdictPage:
-        """Return a page of this voter's verdicts on permit requests, newest first.
-
-        A verdict comes with an inclusion proof once the Merkle root of its segment is in the audit log.
-        """
-        if not self._path.exists():
-            return api_messages.VerdictPage((), 0)
-        limit = min(rpc_request.page_size or DEFAULT_PAGE_SIZE, DEFAULT_PAGE_SIZE)
-        ends = rpc_request.until_ms or MAX_INTEGER
-        query = VerdictQuery(
-            limit,
-            rpc_request.before or MAX_INTEGER,
-            rpc_request.since_ms,
-            ends,
-            rpc_request.agent or EVERY_TARGET,
-            rpc_request.tool,
-        )
-        async with CALLER.get().computing, self._searching:
-            searching = asyncio.ensure_future(asyncio.to_thread(search, self._path, query))
-            try:
-                page, before = await asyncio.shield(searching)
-            finally:
-                await asyncio.wait({searching})  # A canceled call must not let a second search thread start.
-        excerpts = []
-        for entry, verdicts in page:
-            root = await self._driver.read(partial(root_proof, sequence=entry)) if entry else None
-            excerpts.append(encode(LogExcerpt(self._core.voter, verdicts, root)))
-        return api_messages.VerdictPage(tuple(excerpts), before)
+        """Return a page of this voter's verdicts on permit requests, newest first."""
+        return await self.log.page(rpc_request)
 
 
-def _requests_in(message: bytes) -> list[PermitRequest]:
-    with suppress(DecodeError):
-        if len(message) <= MAX_BATCH_BYTES:
-            return [read_request(raw) for raw in RequestPermitsRequest.FromString(message).requests]
-    raise field_error("requests", f"must be sent in a RequestPermitsRequest of at most {MAX_BATCH_BYTES} bytes")
+def _size_of(request: PermitRequest) -> int:
+    return len(request.line) + REQUEST_OVERHEAD_BYTES
 
 
-def _check_enforcer(request: PermitRequest, enforcer: Identity) -> None:
-    if request.enforcer != enforcer.name:
-        raise RequestRejectedError(
-            RpcReason.ROLE_NOT_ALLOWED,
-            f"The TLS certificate of {enforcer.name} cannot request permits as {request.enforcer}",
-        )
+def _requests_in(message: bytes, enforcer: str) -> list[PermitRequest]:
+    """Decode the requests in a message from an enforcement point, without parsing their arguments."""
+    requests = None
+    if len(message) <= MAX_BATCH_BYTES:
+        with suppress(DecodeError):
+            requests = [read_envelope(raw) for raw in RequestPermitsRequest.FromString(message).requests]
+    if requests is None:
+        raise field_error("requests", f"must be sent in a RequestPermitsRequest of at most {MAX_BATCH_BYTES} bytes")
+    for request in requests:
+        if request.enforcer != enforcer:
+            raise RequestRejectedError(
+                RpcReason.ROLE_NOT_ALLOWED,
+                f"The TLS certificate of {enforcer} cannot request permits as {request.enforcer}",
+            )
+    return requests
 
 
-def _approval_request(store: Store, request_id: str, proposal_id: str) -> api_messages.ApprovalStatus:
-    known = next((candidate for candidate in store.state.requested(request_id) if candidate.id == proposal_id), None)
-    if not isinstance(known, FinishedProposal):
-        return api_messages.ApprovalStatus(proposal_id, Decision.PENDING, "")
-    certificate = decision_certificate(store, parse_proposal_id(proposal_id)) or b""
-    return api_messages.ApprovalStatus(proposal_id, known.decision, certificate.decode())
+def _check_contents(request: PermitRequest) -> Judgment | None:
+    """Return an error for invalid arguments, which must not end a stream that other agents share."""
+    try:
+        check_contents(request)
+    except MalformedError:  # Its text can quote an argument.
+        return _INVALID
+    return None

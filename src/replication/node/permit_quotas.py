@@ -1,0 +1,162 @@
+"""The quotas of permit requests, which have two levels: the enforcement point, and each account within it.
+
+The enforcement point is the name in a TLS certificate, however many streams it opens. An account is the agent name
+that the enforcement point fixed (`PermitRequest.account`), together with all of its sub-agents.
+
+| Resource | Enforcement point | Account |
+|---|---|---|
+| Requests in the policy queue | `MAX_ENFORCER_BYTES`: the largest account gets errors | `MAX_ACCOUNT_BYTES`: errors |
+| Unanswered requests | `MAX_UNANSWERED_BYTES`: its streams are not read | |
+| The node's CPU time | `ENFORCER_CPU_SHARE`: its streams are paused | `ACCOUNT_CPU_SHARE`: errors |
+| Policy time | Fair queuing (`policy_queue`) | Fair queuing |
+| Remembered denials | The largest accounts forget (`core.denials`) | The agent that filled it gets errors |
+| Verdict log | The largest loses verdicts (`storage.verdict_log`) | The largest loses verdicts |
+
+An error is an `error` verdict on one request. Only the limits of a whole enforcement point stop the reading of a
+stream, and one account reaches its own limits first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter, deque
+from collections.abc import Hashable
+from dataclasses import dataclass, field
+from typing import Final, Generic, TypeVar
+
+from replication.api.messages import PermitProblem
+
+Key = TypeVar("Key", bound=Hashable)
+
+MAX_ACCOUNT_BYTES: Final = 2 * 2**20
+"""The size of one account's requests that may wait for the policy: about 1,500 typical or 33 maximal requests."""
+
+MAX_ENFORCER_BYTES: Final = 8 * 2**20
+"""The size of one enforcement point's requests that may wait for the policy."""
+
+MAX_UNANSWERED_BYTES: Final = MAX_ENFORCER_BYTES + 2 * 2**20
+"""The size of one enforcement point's unanswered requests above which the node reads none of its streams.
+
+This exceeds `MAX_ENFORCER_BYTES`, so only an enforcement point that does not read its verdicts reaches the limit.
+"""
+
+REQUEST_OVERHEAD_BYTES: Final = 1024
+"""The memory that a queued request takes in addition to its text."""
+
+ACCOUNT_OVERHEAD_BYTES: Final = 4096
+"""The charge for an account with queued requests, which limits the accounts that the scheduler must compare."""
+
+ENFORCER_CPU_SHARE: Final = 0.5
+"""The fraction of the node's time that one enforcement point's requests may take, from parsing to signing."""
+
+ACCOUNT_CPU_SHARE: Final = 0.2
+"""The fraction of the node's time that parsing the arguments of one account may take.
+
+Parsing is a small part of the cost of an ordinary request. Ordinary load therefore meets `ENFORCER_CPU_SHARE` first,
+and is slowed down instead of refused.
+"""
+
+ACCOUNT_INLINE_SHARE: Final = 0.3
+"""The fraction of the node's time that inline CEL rules may take for one account. Further requests are queued."""
+
+RECENT_SECONDS: Final = 300
+"""How long `acp doctor` reports a problem after its last occurrence."""
+
+
+@dataclass(slots=True)
+class _Account(Generic[Key]):
+    used_bytes: int = ACCOUNT_OVERHEAD_BYTES
+    requests: dict[Key, int] = field(default_factory=dict)
+    """The size of each queued request, oldest first."""
+
+
+class EnforcerQuota(Generic[Key]):
+    """The memory that the requests of one enforcement point take, across all of its streams.
+
+    Attributes:
+        queued_bytes: The size of the requests that are waiting for the policy or being evaluated.
+        unanswered_bytes: The size of all requests that were received and have no verdict yet.
+    """
+
+    def __init__(self) -> None:
+        self.queued_bytes = 0
+        self.unanswered_bytes = 0
+        self._accounts: dict[str, _Account[Key]] = {}
+        self._has_room = asyncio.Event()
+
+    async def wait_for_room(self) -> None:
+        """Wait until another message may be read."""
+        while self.unanswered_bytes > MAX_UNANSWERED_BYTES:
+            self._has_room.clear()
+            await self._has_room.wait()
+
+    def answered(self, size: int) -> None:
+        """Stop counting requests that have a verdict or whose stream has ended."""
+        self.unanswered_bytes -= size
+        self._has_room.set()
+
+    def enqueue(self, account: str, key: Key, size: int) -> bool:
+        """Charge an account for a request that waits for the policy. Return False if the account is full."""
+        if account not in self._accounts:
+            self._accounts[account] = _Account()
+            self.queued_bytes += ACCOUNT_OVERHEAD_BYTES
+        usage = self._accounts[account]
+        if usage.used_bytes + size > MAX_ACCOUNT_BYTES:
+            return False
+        usage.requests[key] = size
+        usage.used_bytes += size
+        self.queued_bytes += size
+        return True
+
+    def dequeue(self, account: str, key: Key) -> None:
+        """Release the charge for a request that no longer waits for the policy."""
+        usage = self._accounts[account]
+        size = usage.requests.pop(key)
+        usage.used_bytes -= size
+        self.queued_bytes -= size
+        if not usage.requests:
+            del self._accounts[account]
+            self.queued_bytes -= ACCOUNT_OVERHEAD_BYTES
+
+    def excess(self) -> Key | None:
+        """Return the newest request of the largest account if the enforcement point is over its quota, or None.
+
+        This is longest queue drop (Suter and others, 1998). Among equal accounts, the newest account loses.
+        """
+        if self.queued_bytes <= MAX_ENFORCER_BYTES:
+            return None
+        return next(reversed(max(reversed(self._accounts.values()), key=lambda usage: usage.used_bytes).requests))
+
+    def largest_account(self) -> tuple[str, int]:
+        """Return the name and the queued bytes of the largest account, or an empty name and 0."""
+        sizes = ((name, usage.used_bytes) for name, usage in self._accounts.items())
+        return max(sizes, key=lambda item: item[1], default=("", 0))
+
+
+class ProblemCounter:
+    """Counts the problems of a node's permit service by cause, for the metrics and for `acp doctor`.
+
+    Attributes:
+        totals: The number of occurrences of each cause since the process started.
+    """
+
+    def __init__(self) -> None:
+        self.totals = Counter[str]()
+        self._minutes = deque[tuple[int, Counter[str]]](maxlen=RECENT_SECONDS // 60 + 1)
+        self._owners: dict[str, tuple[str, str]] = {}
+
+    def add(self, cause: str, enforcer: str, account: str, count: int = 1) -> None:
+        """Count a problem that affected an account."""
+        minute = int(time.monotonic() // 60)
+        if not self._minutes or self._minutes[-1][0] != minute:
+            self._minutes.append((minute, Counter()))
+        self._minutes[-1][1][cause] += count
+        self.totals[cause] += count
+        self._owners[cause] = enforcer, account
+
+    def recent(self) -> tuple[PermitProblem, ...]:
+        """Return the problems of about the last `RECENT_SECONDS`, each with the account that it last affected."""
+        first_minute = (time.monotonic() - RECENT_SECONDS) // 60
+        counts = sum((counts for minute, counts in self._minutes if minute >= first_minute), Counter[str]())
+        return tuple(PermitProblem(cause, count, *self._owners[cause]) for cause, count in sorted(counts.items()))

@@ -1,0 +1,30 @@
+"""A Python policy whose behavior a test selects with the tool's name."""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+
+from replication.policy.engine import PolicyInput
+
+_planned_crashes: list[None] = []
+
+
+def decide(policy_input: PolicyInput) -> str:
+    """Approve every proposal and every tool call, except for the tools that this function names."""
+    arguments = policy_input.evidence.get("arguments", {})
+    if _planned_crashes:
+        os._exit(1)
+    match policy_input.evidence.get("tool"):
+        case "block":  # Creates a file, and returns when the test deletes the file.
+            (marker := Path(arguments["path"])).touch()
+            while marker.exists():
+                time.sleep(0.01)
+        case "convert":
+            float(arguments["text"])
+        case "crash_next":
+            _planned_crashes.append(None)
+        case "forbidden":
+            return "reject"
+    return "approve"

@@ -1,0 +1,166 @@
+"""The two levels of a node's permit quotas: remembered denials, queued bytes, and what `acp doctor` reports."""
+
+from __future__ import annotations
+
+import io
+import logging
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+from tests.support.permits import request_for
+
+from replication._util.codec import encode
+from replication._util.logs import LineFormatter
+from replication.admin.doctor_permits import ProbeResult, check_probe, diagnose_permits
+from replication.api.messages import PermitHealth, PermitProbe, PermitProblem, QuotaUsage
+from replication.consensus import VoteValue
+from replication.crypto.keys import SigningKey
+from replication.node.core import denials
+from replication.node.core.permit_evaluator import PermitEvaluator
+from replication.node.permit_quotas import MAX_ENFORCER_BYTES, EnforcerQuota
+from replication.policy.engine import PolicyResult
+from replication.schema.permits import PROBE_PASSED, PermitVerdict, SignedVerdicts, VerdictValue, probe_request
+
+CLUSTER = "ab" * 32
+NOW = 10**12
+APPROVE = PolicyResult(VoteValue.APPROVE)
+REJECT = PolicyResult(VoteValue.REJECT, "too much", 3600)
+
+
+@pytest.fixture
+def evaluator(monkeypatch: pytest.MonkeyPatch) -> PermitEvaluator:
+    monkeypatch.setattr(denials, "MAX_ACCOUNT_DENIALS", 40)
+    monkeypatch.setattr(denials, "MAX_ENFORCER_DENIALS", 400)
+    return PermitEvaluator("m1", CLUSTER, lambda _: "", lambda *_: None)
+
+
+def judge(evaluator: PermitEvaluator, agent: str, amount: int, result: PolicyResult = APPROVE, **more: Any) -> str:
+    now_ms = more.pop("now_ms", NOW)
+    return evaluator.verdict(request_for(CLUSTER, now_ms, amount, agent=agent, **more), result, now_ms).value
+
+
+def remembered(evaluator: PermitEvaluator) -> int:
+    return sum(account.size for accounts in evaluator.denials._accounts.values() for account in accounts.values())
+
+
+@pytest.mark.parametrize(
+    ("flooder", "unaffected"),
+    [
+        (lambda _: "crew/a", ["crew", "crew/b", "crew/a/child"]),
+        (lambda number: f"crew/a/{number}", ["crew", "crew/a", "crew/b"]),
+        (lambda number: f"crew/a/{number // 50}/{number % 2}", ["crew", "crew/a", "crew/b"]),
+        (lambda number: f"crew/{number}", ["crew"]),
+        (lambda _: "crew", ["crew/b"]),
+    ],
+)
+def test_denial_flood_suspends_only_the_flooder_and_allows_no_denied_call(
+    evaluator: PermitEvaluator, flooder: Callable[[int], str], unaffected: list[str]
+) -> None:
+    judge(evaluator, "neighbor", 0, REJECT)
+    for number in range(1500):
+        judge(evaluator, flooder(number), number, REJECT)
+    assert remembered(evaluator) < 100
+    assert "allow" not in {judge(evaluator, flooder(number), number) for number in range(1500)}
+    assert judge(evaluator, flooder(0), 9999) == "error"
+    assert {judge(evaluator, agent, 9999) for agent in (*unaffected, "neighbor")} == {"allow"}
+    assert judge(evaluator, "neighbor", 0) == "deny"
+    assert judge(evaluator, flooder(0), 9999, enforcer="other") == "allow"
+    assert judge(evaluator, flooder(0), 0, now_ms=NOW + 3_600_000) == "allow"
+
+
+def test_denial_flood_from_fresh_accounts_is_bounded_and_locks_out_no_neighbor(evaluator: PermitEvaluator) -> None:
+    judge(evaluator, "quiet", 0, REJECT, enforcer="other")
+    for number in range(3000):
+        judge(evaluator, f"fresh-{number}", 0, REJECT)
+        assert number % 100 or remembered(evaluator) <= 401
+    assert [judge(evaluator, "neighbor", 0), judge(evaluator, "quiet", 0, enforcer="other")] == ["allow", "deny"]
+
+
+def test_denial_floods_of_many_accounts_do_not_displace_denial_of_small_account(evaluator: PermitEvaluator) -> None:
+    judge(evaluator, "quiet", 0, REJECT)
+    for number in range(1500):
+        judge(evaluator, f"flood-{number % 50}", number, REJECT)
+    assert [judge(evaluator, "quiet", 0), judge(evaluator, "quiet", 1)] == ["deny", "allow"]
+
+
+def test_refusals_count_per_account_whatever_the_sub_agent_name(evaluator: PermitEvaluator) -> None:
+    def refusals(agent: str, fixed_parts: int) -> Any:
+        request = request_for(CLUSTER, NOW, agent=agent, fixed_parts=fixed_parts)
+        return evaluator.policy_input(request, NOW).evidence["refusals"]
+
+    for number in range(3):
+        judge(evaluator, f"team/a/{number}", 0, REJECT, fixed_parts=2)
+    assert [refusals("team/a/fresh", 2), refusals("team/b", 2)] == [3, 0]
+
+
+@pytest.mark.parametrize("family", ["crew/a", "crew", "*"])
+def test_hold_clears_denials_of_its_family_only(evaluator: PermitEvaluator, family: str) -> None:
+    judge(evaluator, "crew/b", 0, REJECT)
+    for number in range(100):
+        judge(evaluator, "crew/a", number, REJECT)
+    evaluator.denials.clear(family)
+    assert judge(evaluator, "crew/a", 0) == "allow"
+    assert judge(evaluator, "crew/b", 0) == ("deny" if family == "crew/a" else "allow")
+
+
+def test_enforcer_quota_when_full_names_newest_request_of_largest_account() -> None:
+    quota = EnforcerQuota[tuple[str, int]]()
+    queued = [("largest", number) for number in range(40) if quota.enqueue("largest", ("largest", number), 60_000)]
+    assert len(queued) < 40
+    while quota.excess() is None:
+        queued.append((f"fresh-{len(queued)}", 0))
+        assert quota.enqueue(queued[-1][0], queued[-1], 60_000)
+    assert quota.queued_bytes > MAX_ENFORCER_BYTES
+    assert quota.excess() == max(key for key in queued if key[0] == "largest")
+    for key in queued:
+        quota.dequeue(key[0], key)
+    assert (quota.queued_bytes, quota.largest_account()) == (0, ("", 0))
+
+
+def test_check_probe_accepts_only_the_voters_signature_on_this_probe() -> None:
+    key = SigningKey.generate()
+    request = probe_request(CLUSTER, "nonce", NOW)
+
+    def failure(signer: SigningKey = key, nonce: str = "nonce", reason: str = PROBE_PASSED) -> str:
+        verdict = PermitVerdict.to(replace(request, call_id=nonce), 1, VerdictValue.DENY, reason)
+        response = PermitProbe(encode(SignedVerdicts.by(signer, CLUSTER, (verdict,))), PermitHealth())
+        return check_probe(request, response, key.public_key).failure
+
+    assert not failure()
+    assert all([failure(SigningKey.generate()), failure(nonce="old"), failure(reason=""), failure(reason="late")])
+    assert check_probe(request, PermitProbe(b"", PermitHealth()), key.public_key).failure
+
+
+@pytest.mark.parametrize(
+    ("probe", "severities"),
+    [
+        (ProbeResult("", PermitHealth((QuotaUsage("verdict_log", 79, 100),), uncommitted_ms=61_000)), []),
+        (ProbeResult("", PermitHealth((QuotaUsage("account_pending_calls", 8, 10),))), ["warning"]),
+        (ProbeResult("", PermitHealth(problems=(PermitProblem("verdicts_dropped", 1),))), ["warning"]),
+        (ProbeResult("", PermitHealth(uncommitted_ms=300_000)), ["warning"]),
+        (ProbeResult("", PermitHealth(clock_lead_ms=60_000)), ["warning"]),
+        (ProbeResult("the node is not signing"), ["critical", "warning"]),
+    ],
+)
+def test_diagnose_permits_reports_each_problem(probe: ProbeResult, severities: list[str]) -> None:
+    probes = {"a": ProbeResult(""), "b": ProbeResult(""), "c": probe}
+    assert [finding.severity for finding in diagnose_permits(probes, 3)] == severities
+
+
+@pytest.mark.parametrize("logger", ["replication.node", "asyncio"])
+def test_logged_exception_has_its_type_and_place_but_not_its_text(logger: str) -> None:
+    value = "DE00 SECRET 1234"
+    handler = logging.StreamHandler(stream := io.StringIO())
+    handler.setFormatter(LineFormatter("node-1"))
+    try:
+        try:
+            float(value)
+        except ValueError as error:
+            raise KeyError(value) from error
+    except KeyError as error:
+        message = f"Task exception was never retrieved\nfuture: {error!r}" if logger == "asyncio" else "failed"
+        handler.emit(logging.LogRecord(logger, logging.ERROR, "", 0, message, (), (KeyError, error, None)))
+    assert "SECRET" not in stream.getvalue()
+    assert all(text in stream.getvalue() for text in ("ValueError", "KeyError", "test_quotas.py"))
