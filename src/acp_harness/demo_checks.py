@@ -122,7 +122,8 @@ class DemoRun:
             self._permits.append(count.permit())
             detail = f"{count.outcome}, in {1000 * (time.time() - start_time):.1f} ms"
         except PermitError as error:
-            detail = f"{'denied' if isinstance(error, PermitDeniedError) else 'unavailable'}: {str(error).rpartition(': ')[2]}"
+            outcome = "denied" if isinstance(error, PermitDeniedError) else "unavailable"
+            detail = f"{outcome}: {str(error).rpartition(': ')[2]}"
         return Check((count.outcome == "allow") == (call.expect == "approve"), f"permit request: {call.name}", detail)
 
     async def _check_permits(self) -> Check:

@@ -36,7 +36,10 @@ from replication.crypto.merkle import merkle_root
 from replication.crypto.roles import Role
 from replication.gate.gate import Gate
 from replication.node.directory import NodeDirectory
-from replication.permits.client import PermitClient, PermitEnforcer, ToolCall
+from replication.permits.calls import ToolCall
+from replication.permits.client import PermitClient
+from replication.permits.enforcer import PermitEnforcer
+from replication.permits.values import encode_arguments
 from replication.policy.settings import PolicyKind, PolicySettings
 
 KEY = SigningKey(bytes(32))
@@ -138,7 +141,8 @@ async def compare(title: str, seconds: float, *sides: Sequence[Request]) -> None
 async def measure(cluster: Cluster, ports: dict[str, int], seconds: float) -> None:
     enforcers = [real_enforcer(cluster, f"host-{number}") for number in range(64)]
     baseline = [baseline_enforcer(cluster, ports)]
-    real = [partial(enforcer.admit, "agent-7", ToolCall("pay", ARGUMENTS)) for enforcer in enforcers]
+    call = ToolCall(agent="agent-7", tool="pay", arguments=encode_arguments(ARGUMENTS))
+    real = [partial(enforcer.admit, call) for enforcer in enforcers]
     print(f"{'p50 and rate':32} {'baseline':>21} {'PermitEnforcer':>21} {'ratios':>13}")
     await compare("one enforcer, one call", seconds, baseline, real[:1])
     await compare("one enforcer, 64 calls", seconds, baseline * 64, real[:1] * 64)

@@ -20,8 +20,6 @@ from typing import Any, NoReturn
 
 import grpc
 import pytest
-from mcp import Client as McpClient
-from mcp.server.mcpserver import MCPServer
 from tests.support.permits import approvers_decide, bank_cluster, request_for, running_sidecar
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, error_details, until
 
@@ -33,9 +31,14 @@ from replication.cli.main import ExitCode
 from replication.client import ClientConfig
 from replication.crypto.keys import SigningKey
 from replication.crypto.roles import Role
-from replication.errors import PermitDeniedError, PermitPendingError, RemoteError
+from replication.errors import (
+    InvalidToolCallError,
+    PermitDeniedError,
+    PermitPendingError,
+    PermitUnavailableError,
+    RemoteError,
+)
 from replication.gate.gate import Gate
-from replication.integrations.mcp import PERMIT_KEY, GateExtension
 from replication.node.directory import NodeDirectory
 from replication.permits.client import PermitClient
 from replication.schema.permits import Permit, PermitRequest, PermitVerdict, SignedVerdicts, read_request
@@ -51,7 +54,7 @@ pytestmark = pytest.mark.cluster
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with bank_cluster(tmp_path_factory.mktemp("bank")) as bank:
+    with bank_cluster(tmp_path_factory.mktemp("bank"), rules=ClusterRules(max_pending_calls_per_account=3)) as bank:
         yield bank
 
 
@@ -90,15 +93,18 @@ def request_verdicts(channel: Any, *lines: bytes) -> SignedVerdicts:
     return decode(RequestPermitsResponse.FromString(first).verdicts, SignedVerdicts)
 
 
-def test_permit_is_redeemable_only_once_and_only_for_its_own_call(
-    cluster: Cluster, permits: PermitClient, gateway: Path
-) -> None:
-    with PermitClient.from_socket(f"{gateway}") as remote:
+def test_permit_is_redeemable_only_once_and_only_for_its_own_call(cluster: Cluster, permits: PermitClient) -> None:
+    with (
+        running_sidecar(cluster) as sidecar,
+        PermitClient.from_sidecar(sidecar.address, sidecar.token("bank", is_gateway=True)) as remote,
+    ):
         for requester, bank in ((permits, remote), (remote, permits)):
             with raises_denied("agent-7 may not call pay: node-.*: too much"):
                 requester.permit("agent-7", "pay", HUGE)
-            with raises_denied("may not call"):
-                requester.permit("agent-7", "pay", {"amount": object()})
+            audiences: Any = {"audience": "shop"}, {}
+            for options in audiences:
+                with raises_denied("audience is not enforcer"):
+                    bank.redeem(requester.permit("agent-7", "pay", SMALL, **options).text, "agent-7", "pay", SMALL)
             text = requester.permit("agent-7", "pay", SMALL, audience="enforcer").text
             for other in (("agent-7", "pay", HUGE), ("agent-8", "pay", SMALL), ("agent-7", "lend", SMALL)):
                 with raises_denied("different tool call"):
@@ -107,41 +113,42 @@ def test_permit_is_redeemable_only_once_and_only_for_its_own_call(
             for presented, message in ((text, "already been redeemed"), ("", "invalid permit")):
                 with raises_denied(message):
                     requester.redeem(presented, "agent-7", "pay", SMALL)
+    text = permits.permit("doomed", "pay", SMALL, audience="enforcer").text
+    cluster.decide("doomed")
+    until(lambda: not permits.check("doomed").allowed)
+    with raises_denied("quarantine"):
+        permits.redeem(text, "doomed", "pay", SMALL)
 
 
 def test_malformed_permit_request_does_not_fail_its_batch(
     permits: PermitClient,
 ) -> None:
     async def many() -> list[Any]:
-        calls = (permits.apermit("many", "pay" if n else "p y", {"amount": n, "a": "x" * 2000}) for n in range(300))
+        calls = (permits.apermit("many", "pay" if n else "", {"amount": n, "a": "x" * 2000}) for n in range(300))
         return await asyncio.gather(*calls, return_exceptions=True)
 
     bad, *given = asyncio.run(many())
-    assert isinstance(bad, PermitDeniedError)
+    assert isinstance(bad, InvalidToolCallError)
     assert [permit.arguments["amount"] for permit in given] == list(range(1, 300))
     assert max(proof.size for permit in given for proof in permit.verdicts.values()) > 1
 
 
-def test_review_of_tool_call_survives_enforcement_point_restart(
-    cluster: Cluster, permits: PermitClient, gateway: Path
+def test_permit_audit_shows_and_proves_the_decisions_on_reviewed_calls(
+    cluster: Cluster, permits: PermitClient, tmp_path: Path
 ) -> None:
-    with PermitClient.from_socket(f"{gateway}") as before:
-        for call_id in "abca":
-            with pytest.raises(PermitPendingError, match="prop-"):
-                before.permit("patient", "pay", LARGE, call_id=call_id, wait=False)
-        with raises_denied("too many tool calls of this agent"):
-            before.permit("patient", "pay", LARGE, wait=False)
-    assert "allow patient to call pay once" in cluster.acp("proposal", "inbox").out
+    for key in "abca":
+        with pytest.raises(PermitPendingError, match="prop-"):
+            permits.permit("patient", "pay", LARGE, idempotency_key=key, wait=False)
+    cluster.settle()
+    assert ") once for patient" in cluster.acp("proposal", "inbox").out
     approvers_decide(cluster, "patient")
-    assert permits.permit("patient", "pay", LARGE, call_id="a").certificate
-    with raises_denied("already been redeemed"):
-        permits.permit("patient", "pay", LARGE, call_id="a")
+    assert permits.permit("patient", "pay", LARGE, idempotency_key="a").certificate
     cluster.settle()
     approvers_decide(cluster, "patient", "reject")
     with raises_denied("was rejected, I looked at it"):
-        permits.permit("patient", "pay", LARGE, call_id="b")
+        permits.permit("patient", "pay", LARGE, idempotency_key="b")
     cluster.settle()
-    proofs = gateway.with_name("proofs.json")
+    proofs = tmp_path / "proofs.json"
     shown = cluster.acp("permits", "--agent", "patient", "-o", str(proofs), "--json").json["decisions"].values()
     approved, rejected, waiting = (decision.split(" ", 1)[1] for decision in sorted(set(shown)))
     assert (approved, waiting) == ("approved by node-1 node-2 node-3", "pending")
@@ -156,35 +163,13 @@ def test_call_allowed_by_two_voters_needs_only_one_manual_approval(cluster: Clus
     def approvals() -> int:
         return len(client.get_proposal(waiting.value.proposal_id, node="node-1").votes)
 
-    options: Any = {"context": {"trusted": True}, "call_id": "a"}
+    options: Any = {"context": {"trusted": True}, "idempotency_key": "a"}
     with pytest.raises(PermitPendingError) as waiting:
         permits.permit("trusted", "pay", LARGE, wait=False, **options)
     with cluster.client() as client:
         until(lambda: approvals() == 2, "the two voters that allowed the call have approved it")
         client.vote(waiting.value.proposal_id, "approve", node="node-1")
     assert permits.permit("trusted", "pay", LARGE, **options).certificate
-
-
-def test_late_proposal_withdrawal_restarts_tool_call_review(tmp_path: Path) -> None:
-    """A late withdrawal by the proposing voter must not deny the call."""
-
-    def waiting() -> str:
-        with pytest.raises(PermitPendingError) as pending:
-            requester.permit("agent-7", "pay", LARGE, call_id="a", wait=False)
-        return pending.value.proposal_id
-
-    rules = ClusterRules(permit_ttl_ms=6_000)
-    with (
-        bank_cluster(tmp_path, rules=rules) as bank,
-        PermitClient.from_directory(bank.directory) as requester,
-        bank.client() as client,
-    ):
-        first = until(waiting, "the call is under review")
-        bank.settle()
-        proposal = client.get_proposal(first)
-        until(lambda: time.time() * 1000 > proposal.created_ms + rules.permit_ttl_ms, "the verdicts have expired")
-        client.close_proposal(first, node=proposal.proposer_id)
-        until(lambda: waiting() not in ("", first), "the call is under review again")
 
 
 def test_tls_certificate_limits_enforcement_point_to_listed_agents(cluster: Cluster, tmp_path: Path) -> None:
@@ -210,7 +195,10 @@ def test_tls_certificate_limits_enforcement_point_to_listed_agents(cluster: Clus
             host.permit("crew 70", "pay", SMALL)
         permit = host.permit("crew 7/helper", "pay", SMALL)
     assert permit.request.enforcer == "host-1"
-    with as_enforcer(cluster) as channel, pytest.raises(grpc.RpcError, match="cannot request permits as host-1"):
+    with (
+        as_enforcer(cluster) as channel,
+        pytest.raises(grpc.RpcError, match="cannot submit or withdraw calls of host-1"),
+    ):
         request_approval(channel, permit)
 
 
@@ -219,27 +207,7 @@ def request_approval(channel: Any, permit: Permit) -> None:
     channel.unary_unary(methods.CALLS[api_messages.RequestApprovalRequest].path)(message, timeout=60)
 
 
-def test_node_rejects_unjustified_or_excessive_review_requests(cluster: Cluster) -> None:
-    with (
-        as_enforcer(cluster, "node-2") as two,
-        as_enforcer(cluster, "node-3") as three,
-        as_enforcer(cluster, "node-4") as four,
-    ):
-
-        def send(agent: str, amount: int = 2000) -> None:
-            call = request(cluster, amount, agent=agent)
-            channels = {"node-2": two, "node-3": three, "node-4": four}
-            request_approval(
-                four,
-                Permit(
-                    call, {node: request_verdicts(channel, call.line).proof(0) for node, channel in channels.items()}
-                ),
-            )
-
-        with pytest.raises(grpc.RpcError, match="does not qualify for review"):
-            send("swarm", 9000)
-        with pytest.raises(grpc.RpcError, match="too many tool calls from enforcement point enforcer"):
-            any(map(send, (f"swarm/{number}" for number in range(17))))
+def test_operator_cannot_propose_a_permit(cluster: Cluster) -> None:
     with cluster.client() as client, pytest.raises(RemoteError, match="cannot be permit"):
         client.propose("permit", "agent-7")
 
@@ -249,9 +217,10 @@ def test_voter_checks_request_without_trusting_enforcement_point(cluster: Cluste
         assert request_verdicts(channel, request(cluster, agent="rogue/2").line).verdicts[0].value == "allow"
         cluster.decide("rogue", node="node-1")
         request_verdicts(channel, *(request(cluster).line for _ in range(300)))
-        for other, fragment in (({"agent": "rogue/2"}, "quarantine rogue"), ({"requested_ms": 2**53 - 1}, "clock")):
+        cases: Any = ({"agent": "rogue/2"}, "deny", "quarantine rogue"), ({"requested_ms": 2**53 - 1}, "error", "clock")
+        for other, value, fragment in cases:
             [verdict] = request_verdicts(channel, request(cluster, 1, **other).line).verdicts
-            assert (verdict.value, fragment in verdict.reason) == ("deny", True)
+            assert (verdict.value, fragment in verdict.reason) == (value, True)
         for lines in ([b"{}"], [request(cluster).line] * 1000, [request(cluster, enforcer="other").line]):
             with pytest.raises(grpc.RpcError) as error:
                 request_verdicts(channel, *lines)
@@ -282,40 +251,6 @@ def test_gateway_allows_only_unambiguous_requests_that_voters_permit(permits: Pe
     assert [verdict(good, f"X-Acp-Permit: {shown}\r\n")[:3] for _ in range(2)] == ["200", "403"]
 
 
-def test_mcp_server_requests_or_redeems_permit_before_running_tool(cluster: Cluster, permits: PermitClient) -> None:
-    paid: list[int] = []
-    options: Any = {"server": lambda: server, "permits": permits, "require_permit": {"p*"}, "context": {"site": "bank"}}
-    server: MCPServer = MCPServer(
-        "bank", extensions=[GateExtension(Gate.from_directory(cluster.directory), lambda _: "agent-7", **options)]
-    )
-
-    @server.tool()
-    def pay(amount: int = 9000, abroad: bool = False, to: list[str] | str = "") -> None:
-        paid.append(amount)
-
-    def permit_metadata(site: str, **other: Any) -> Any:
-        arguments = {**SMALL, "abroad": False, "to": "", **other}
-        return {
-            PERMIT_KEY: permits.permit("agent-7", "pay", arguments, audience="enforcer", context={"site": site}).text
-        }
-
-    async def errors(*calls: tuple[Any, Any]) -> list[bool]:
-        async with McpClient(server) as client:
-            return [(await client.call_tool("pay", arguments, meta=meta)).is_error for arguments, meta in calls]
-
-    good = permit_metadata("bank")
-    packed = {**SMALL, "to": '["eve"]'}
-    calls = (SMALL, None), (HUGE, None), (HUGE, good), (SMALL, good), (SMALL, good)
-    assert asyncio.run(errors(*calls)) == [False, True, True, False, True]
-    tricks: Any = (
-        ({}, None),
-        ({**SMALL, "abroad": "yes"}, None),
-        (SMALL, permit_metadata("toy")),
-        (packed, permit_metadata("bank", to='["eve"]')),
-    )
-    assert (all(asyncio.run(errors(*tricks))), paid) == (True, [900, 900])
-
-
 def test_javascript_examples_get_permit_and_report_denial(
     cluster: Cluster, gateway: Path, not_run: Callable[[str], NoReturn]
 ) -> None:
@@ -336,7 +271,7 @@ def test_permit_audit_survives_loss_of_one_verdict_log(cluster: Cluster, permits
     cluster.signal("node-4", signal.SIGSTOP)  # A permit does not wait for a slow voter.
     (kept := tmp_path / "permits").write_text(permits.permit("audited", "pay", SMALL).text)
     cluster.kill("node-2", "node-3", "node-4")
-    with raises_denied("node-"):
+    with pytest.raises(PermitUnavailableError, match="node-"):
         permits.permit("agent-7", "pay", SMALL)
     for file in cluster.node_dir("node-3").glob("data/verdicts.db*"):
         file.unlink()
@@ -410,20 +345,20 @@ def test_byzantine_voter_can_neither_grant_nor_block_permit(cluster: Cluster, mo
                 cluster.settle(3)
                 assert client.get_proposal(waiting.value.proposal_id, node="node-2").target == decision
             monkeypatch.setattr(
-                "replication.permits.transport.APPROVAL_REQUEST_SECONDS", 3600
+                "replication.permits.approvals.APPROVAL_REQUEST_SECONDS", 3600
             )  # The client must not wait for this timeout.
             decision = "silent"
             while decision not in exercised:  # The client tries node-1 first only if its verdict arrived early.
                 pending = permits.apermit(f"agent-{secrets.token_hex(4)}", "pay", LARGE, wait=False)
                 with pytest.raises(PermitPendingError, match="prop-"):
                     asyncio.run(asyncio.wait_for(pending, WAIT_SECONDS))
-            # An agent can have only three calls under review.
-            for expected in (*[PermitPendingError] * 3, PermitDeniedError):
-                with pytest.raises(expected):
+            for _ in range(4):
+                with pytest.raises(PermitPendingError) as waiting:
                     asyncio.run(asyncio.wait_for(permits.apermit("eager", "pay", LARGE, wait=False), WAIT_SECONDS))
+            assert not waiting.value.proposal_id, "the last call is queued"
             cluster.kill("node-4")
             behavior = "forged"
-            with raises_denied("signature of the verdict batch is invalid"):
+            with pytest.raises(PermitUnavailableError, match="signature of the verdict batch is invalid"):
                 permits.permit("agent-7", "pay", SMALL)
     finally:
         is_over.set()

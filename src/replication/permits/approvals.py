@@ -7,7 +7,7 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
-from msgspec import structs
+from msgspec import Struct, structs
 
 from replication._util.codec import decode, encode
 from replication.api import messages
@@ -34,8 +34,8 @@ class Review:
     """The status of a call that needs human approval.
 
     Attributes:
-        decision: `PENDING`, `APPROVED`, `REJECTED`, or `NO_QUORUM` for a call that ended without a decision. None if too
-            few voters responded.
+        decision: `PENDING`, `APPROVED`, `REJECTED`, or `NO_QUORUM` for a call that ended without a decision. None if
+            too few voters responded.
         proposal_id: The call's proposal, or an empty string if it has none.
         permit: The permit with its verified decision certificate, if the call is approved.
         reasons: Each voter's reason for rejecting the call, or for ending it, or the error of the request to it.
@@ -66,7 +66,7 @@ class Approvals:
         """Withdraw a call from the approvers, and return its status."""
         return await self._ask(messages.WithdrawApprovalRequest(encode(permit), key), permit, voters)
 
-    async def _ask(self, rpc_request: object, permit: Permit, voters: Epoch) -> Review:
+    async def _ask(self, rpc_request: Struct, permit: Permit, voters: Epoch) -> Review:
         async def call_voter(voter: Voter) -> ApprovalStatus:
             endpoint = Endpoint(voter.address, voter.id)
             status: ApprovalStatus = await self._transport.call_once(endpoint, rpc_request, APPROVAL_REQUEST_SECONDS)

@@ -297,7 +297,8 @@ class PermitClient:
         if local is None or (evaluation := self._begin(local, call)) is None:
             return await self._arun(self._follow, call, wait_seconds, None)
         await local.transport.collect(evaluation.collector)
-        return local.finish(evaluation) or await self._arun(self._follow, call, wait_seconds, evaluation)
+        permit = local.finish(evaluation)
+        return await self._arun(self._follow, call, wait_seconds, evaluation) if permit is None else permit
 
     def withdraw_call(self, call: ToolCall) -> None:
         """Withdraw a call that is already encoded. This method is for integrations."""

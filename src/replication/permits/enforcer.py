@@ -36,7 +36,6 @@ from replication._util.codec import MalformedError, decode
 from replication.api.messages import Decision
 from replication.client.config import ClientConfig
 from replication.client.transport import Transport
-from replication.consensus.approval import PERMIT
 from replication.consensus.families import AGENT_FORM, is_agent
 from replication.crypto.pki import identity_from_certificate
 from replication.errors import (
@@ -63,7 +62,7 @@ from replication.schema.permits import (
     tool_name,
     withdrawal_hash,
 )
-from replication.schema.voting_rules import MAX_LIFETIME_MS, ClusterRules
+from replication.schema.voting_rules import ClusterRules
 from replication.verify.errors import require
 
 T = TypeVar("T")
@@ -107,6 +106,7 @@ class PermitEnforcer:
         config = ClientConfig.from_directory(directory, "enforcer")
         config.check()
         self.gate = gate
+        self.directory = Path(directory).resolve()
         self._name = identity_from_certificate(config.certificate).name
         self._cluster = gate.genesis.cluster
         self._connections = Transport(replace(config, discover_voters=False))  # The status list provides the voters.
@@ -166,6 +166,18 @@ class PermitEnforcer:
                     evaluation = None
                 if stored is not None and (permit := await self._await_approval(call, stored, deadline)) is not None:
                     return permit
+
+    async def is_approved(self, call: ToolCall) -> bool:
+        """Return whether `admit` would find an approval for a call. The result authorizes nothing.
+
+        Raises:
+            PermitUnavailableError: The store or the status list cannot be read.
+        """
+        with _failing_closed(call):
+            stored = await self._stored(self._store.find, call.key) if self._may_be_stored(call) else None
+            if stored is None or stored.permit is None:
+                return False
+            return (await self._look_up(stored, stored.permit)).permit is not None
 
     async def withdraw(self, call: ToolCall) -> None:
         """Withdraw a call if it is pending. The call can then never be redeemed, even if no voter is reachable.
@@ -305,7 +317,8 @@ class PermitEnforcer:
             if review.permit is not None:
                 return await self._use_approval(call, stored, review.permit)
             if review.decision in (Decision.REJECTED, Decision.NO_QUORUM):
-                return await self._end(call, stored, review)
+                await self._end(call, stored, review)
+                return None
             if review.decision is None and not may_wait:
                 detail = summarize_reasons(review.reasons) or "the voters disagree on its status"
                 raise _error(PermitUnavailableError, call, detail, review.reasons, stored.proposal_id)
@@ -413,8 +426,8 @@ class PermitEnforcer:
 
 def _lifetime_ms(rules: ClusterRules) -> int:
     """Return the longest time for which a call can be queued, then pending, and then redeemable."""
-    window_ms = rules.window_ms(PERMIT) or rules.expiry_ms(PERMIT) or MAX_LIFETIME_MS
-    return 2 * window_ms + max(rules.approved_permit_ttl_ms, rules.permit_ttl_ms) + 2 * rules.max_clock_skew_ms
+    redeemable_ms = max(rules.approved_permit_ttl_ms, rules.permit_ttl_ms)
+    return 2 * (rules.call_submission_ms + rules.max_clock_skew_ms) + redeemable_ms
 
 
 @contextmanager

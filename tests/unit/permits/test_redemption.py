@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import shutil
+import sqlite3
+from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -9,93 +13,142 @@ import pytest
 from msgspec import Raw
 from msgspec.structs import replace
 from tests.support.ledger_builder import LedgerBuilder
-from tests.support.permits import permit_for, request_for
+from tests.support.permits import permit_for
 from tests.support.status_lists import build_status_list_files, write_status_list
 
-from replication.errors import AgentBlockedError, VerificationError
+from replication.errors import OperatorError, VerificationError
 from replication.gate.gate import Gate
-from replication.permits import client
-from replication.permits.client import RedemptionStore
+from replication.permits import store as store_module
+from replication.permits.redemption import check_permit
+from replication.permits.store import KEEP_FINISHED_MS, MAX_QUEUED_CALLS, STORE_FILE, CallState, CallStore, StoredCall
 from replication.schema.epochs import Replace
-from replication.schema.permits import Permit, PermitRequest
+from replication.schema.permits import Permit, PermitRequest, VerdictValue
+
+KEEP_MS = 4 * 3_600_000
 
 
 class Bank(LedgerBuilder):
-    """A cluster with an enforcement point named "bank", which shares its clock and restarts before each redemption."""
+    """A cluster with an enforcement point that shares its clock and restarts before each redemption."""
 
     directory: Path
 
-    def store_after_restart(self) -> RedemptionStore:
-        write_status_list(build_status_list_files(self), self.directory / "gate")
-        return RedemptionStore("bank", Gate(self.genesis, self.directory / "gate"), self.directory / "taken.db")
+    def store_after_restart(self) -> CallStore:
+        return CallStore(self.directory / STORE_FILE)
 
-    def request(self, **other: Any) -> PermitRequest:
+    def new_request(self, **other: Any) -> PermitRequest:
         self.now_ms += 1
-        return request_for(self.genesis.cluster, self.now_ms, **{"audience": "bank", **other})
+        return self.request(other.pop("agent", "agent-7"), audience="bank", **other)
 
-    def permit(self, granted_by: str, action: str = "permit", reject: bool = False, **other: Any) -> Permit:
-        request = self.request(**other)
-        if granted_by == "rules":
-            return permit_for(self, request)
-        self.decide(action, evidence=request.evidence, reject=reject)
-        return Permit(request, {}, self.certificate(self.store.state.proposals).decode())
+    def permit(self, granted_by: str, **other: Any) -> Permit:
+        request = self.new_request(**other)
+        if granted_by == "policies":
+            return self.reviewed(request, **dict.fromkeys(self.epoch.ids, VerdictValue.ALLOW))
+        return self.approved_permit(request)
+
+    def redeem(self, permit: Permit, keep_ms: int = KEEP_MS) -> None:
+        write_status_list(build_status_list_files(self), self.directory / "gate")
+        gate = Gate(self.genesis, self.directory / "gate")
+        _, expires_ms = check_permit(permit, self.genesis, gate.voters(), gate.check("agent-7"), self.now_ms)
+        self.store_after_restart().redeem(permit, expires_ms, keep_ms)
 
     def assert_rejects(self, permit: Permit, message: str) -> None:
-        with pytest.raises((VerificationError, AgentBlockedError), match=message):
-            self.store_after_restart().redeem(permit)
+        with pytest.raises((VerificationError, OperatorError), match=message):
+            self.redeem(permit)
+
+    def pending(self, key: str = "key", agent: str = "agent-7") -> StoredCall:
+        request = self.new_request(agent=agent)
+        return StoredCall(key, request.digest, Permit(request, {}), "secret", self.now_ms + KEEP_MS)
 
 
 @pytest.fixture
 def bank(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fast_signatures: None) -> Bank:
     bank = Bank()
     bank.directory = tmp_path
-    monkeypatch.setattr(client, "_now_ms", lambda: bank.now_ms)
+    monkeypatch.setattr(store_module, "now_ms", lambda: bank.now_ms)
     bank.store_after_restart()
     return bank
 
 
-both_permit_kinds = pytest.mark.parametrize("granted_by", ["rules", "review"])
+def back_up(directory: Path) -> Callable[[], None]:
+    """Copy the store's files, and return a function that restores them in place with their timestamps."""
+    backup = directory / "backup"
+    backup.mkdir()
+    for file in directory.glob(f"{STORE_FILE}*"):
+        shutil.copy2(file, backup)
+
+    def restore() -> None:
+        for file in backup.iterdir():
+            shutil.copy2(file, directory)
+
+    return restore
+
+
+both_permit_kinds = pytest.mark.parametrize("granted_by", ["policies", "approvers"])
 
 
 @both_permit_kinds
 def test_permit_is_redeemed_only_once_despite_restart_or_lost_store(bank: Bank, granted_by: str) -> None:
     permit = bank.permit(granted_by)
-    bank.store_after_restart().redeem(permit)
-    bank.assert_rejects(permit, "already been redeemed")
-    bank.assert_rejects(
-        replace(permit, request=replace(permit.request, requested_ms=1)), "already been redeemed|0 voters"
-    )
-    bank.assert_rejects(bank.permit("review", call_id=permit.request.call_id), "already been redeemed")
-    (bank.directory / "taken.db").unlink()
+    bank.redeem(permit)
+    bank.assert_rejects(permit, "has already been redeemed")
+    bank.assert_rejects(replace(permit, request=replace(permit.request, requested_ms=1)), "does not show this tool call|0 voters")
+    (bank.directory / STORE_FILE).unlink()
     bank.assert_rejects(permit, "may already have been redeemed")
 
 
 @both_permit_kinds
-def test_redeem_rejects_permit_for_different_call_or_audience(bank: Bank, granted_by: str) -> None:
+def test_restored_store_does_not_accept_a_used_permit(bank: Bank, granted_by: str) -> None:
     permit = bank.permit(granted_by)
-    for other in ({"arguments": Raw(b'{"amount":9000}')}, {"agent": "b"}, {"tool": "t"}, {"call_id": "again"}):
-        bank.assert_rejects(replace(permit, request=replace(permit.request, **other)), "0 voters|another call")
-    for audience in ("shop", None):
-        theirs = bank.permit(granted_by, audience=audience)
-        bank.assert_rejects(theirs, "audience is not bank")
-        bank.assert_rejects(replace(theirs, request=replace(theirs.request, audience="bank")), "0 voters|another call")
+    restore = back_up(bank.directory)
+    bank.redeem(permit)
+    restore()
+    for _ in range(2):
+        bank.assert_rejects(permit, "may already have been redeemed")
+    bank.redeem(bank.permit(granted_by))
 
 
-@pytest.mark.parametrize(("granted_by", "life_ms"), [("rules", 30_000), ("review", 3_600_000)])
+def test_redeemed_permit_that_a_voter_later_proposes_is_not_accepted_again(bank: Bank) -> None:
+    permit = bank.permit("policies")
+    bank.redeem(permit)
+    approved = bank.approved_permit(permit.request)
+    bank.assert_rejects(approved, "has already been redeemed")
+    bank.now_ms += 10
+    bank.redeem(bank.permit("policies"), keep_ms=5)
+    with closing(sqlite3.connect(bank.directory / STORE_FILE)) as database:
+        assert database.execute("SELECT count(*) FROM redeemed").fetchone() == (1,)
+    bank.assert_rejects(approved, "may already have been redeemed")
+
+
+@both_permit_kinds
+def test_redeem_rejects_permit_whose_request_was_changed(bank: Bank, granted_by: str) -> None:
+    permit = bank.permit(granted_by)
+    changes: Any = (
+        {"arguments": Raw(b'{"amount":9000}')},
+        {"agent": "b"},
+        {"tool": "t"},
+        {"call_id": "again"},
+        {"audience": "shop"},
+    )
+    for other in changes:
+        bank.assert_rejects(replace(permit, request=replace(permit.request, **other)), "0 voters|does not show this tool call")
+
+
+@pytest.mark.parametrize(("granted_by", "life_ms"), [("policies", 30_000), ("approvers", 3_600_000)])
 def test_redeem_rejects_expired_or_future_permit(bank: Bank, granted_by: str, life_ms: int) -> None:
     permit = bank.permit(granted_by)
     given_ms = bank.now_ms
     for bank.now_ms, message in ((given_ms - 5001, "future"), (given_ms + life_ms + 1, "expired")):
         bank.assert_rejects(permit, message)
     bank.now_ms -= 1
-    bank.store_after_restart().redeem(permit)
+    bank.redeem(permit)
 
 
 @both_permit_kinds
-def test_redeem_rejects_permit_of_quarantined_agent(bank: Bank, granted_by: str) -> None:
+def test_redeem_rejects_permit_with_verdicts_older_than_a_hold(bank: Bank, granted_by: str) -> None:
     permit = bank.permit(granted_by)
-    bank.decide("quarantine")
-    bank.assert_rejects(permit, "quarantine")
+    bank.decide("restrict")
+    bank.assert_rejects(permit, "hold is newer")
+    bank.redeem(bank.permit(granted_by))
 
 
 @both_permit_kinds
@@ -103,14 +156,64 @@ def test_redeem_ignores_signatures_of_replaced_voters(bank: Bank, granted_by: st
     permit = bank.permit(granted_by)
     for old, new in (("m2", "x1"), ("m3", "x2")):
         bank.change(Replace(old, bank.voter(new)))
-    bank.assert_rejects(permit, "1 voters|still voters")
+    bank.assert_rejects(permit, "2 voters|still voters")
 
 
-def test_redeem_rejects_permit_that_the_cluster_did_not_approve_for_this_call(bank: Bank) -> None:
-    for values in ("allow allow", "allow allow review review", "allow allow deny"):
-        bank.assert_rejects(permit_for(bank, bank.request(), values), "2 voters")
-    permit = bank.permit("rules")
+def test_redeem_rejects_permit_that_the_cluster_did_not_approve(bank: Bank) -> None:
+    for values in ("allow allow", "allow allow review review", "allow allow deny", "allow allow error"):
+        bank.assert_rejects(permit_for(bank, bank.new_request(), values), "2 voters")
+    permit = bank.permit("policies")
     bank.assert_rejects(replace(permit, verdicts=dict.fromkeys(bank.epoch.ids, permit.verdicts["m1"])), "1 voters")
-    bank.assert_rejects(bank.permit("rules", cluster="cd" * 32), "another cluster")
-    bank.assert_rejects(bank.permit("review", reject=True), "rejected")
-    bank.assert_rejects(bank.permit("review", action="restrict"), "another call")
+    foreign = replace(bank.new_request(), cluster="cd" * 32)
+    bank.assert_rejects(permit_for(bank, foreign), "another cluster")
+    bank.assert_rejects(bank.approved_permit(bank.new_request(), reject=True), "rejected")
+    bank.decide("escalate")
+    other_decision = bank.certificate(bank.store.state.proposals).decode()
+    bank.assert_rejects(replace(permit, certificate=other_decision), "does not show this tool call")
+
+
+def test_store_lets_only_one_process_use_an_approval(bank: Bank) -> None:
+    first = bank.store_after_restart()
+    second = bank.store_after_restart()
+    call = replace(bank.pending(), proposal_id="prop-0001")
+    assert not second.may_contain(call.key)
+    assert first.add(call) == second.add(bank.pending()) == call
+    assert second.may_contain(call.key)
+    assert [store.finish(call, approved_ms=bank.now_ms) for store in (first, second)] == [True, False]
+    repeat = bank.pending()
+    assert second.add(repeat) == repeat
+    assert not first.finish(call, approved_ms=bank.now_ms), "the old approval does not end the new call"
+
+
+def test_restored_store_does_not_revive_an_approved_call(bank: Bank) -> None:
+    store = bank.store_after_restart()
+    call = replace(bank.pending(), proposal_id="prop-0001")
+    store.add(call)
+    restore = back_up(bank.directory)
+    assert store.finish(call, approved_ms=bank.now_ms)
+    restore()
+    assert not store.finish(call, approved_ms=bank.now_ms)
+
+
+def test_store_erases_arguments_of_finished_call_and_forgets_it_later(bank: Bank) -> None:
+    store = bank.store_after_restart()
+    call = replace(bank.pending(), proposal_id="prop-0001")
+    store.add(call)
+    path = bank.directory / STORE_FILE
+    assert (b"amount" in path.read_bytes(), path.stat().st_mode & 0o777) == (True, 0o600)
+    store.finish(call, {"m1": "no"})
+    rejected = store.find(call.key)
+    assert rejected is not None
+    assert (rejected.state, b"amount" in path.read_bytes()) == (CallState.REJECTED, False)
+    bank.now_ms += KEEP_FINISHED_MS + 1
+    store.add(bank.pending("other"))
+    assert not store.may_contain(call.key)
+
+
+def test_store_limits_queued_calls_for_each_account(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert MAX_QUEUED_CALLS > 2
+    monkeypatch.setattr(store_module, "MAX_QUEUED_CALLS", 2)
+    store = bank.store_after_restart()
+    added = [store.add(bank.pending(agent, agent)) for agent in ("crew/1", "crew/2", "crew/3", "other")]
+    assert [call is not None for call in added] == [True, True, False, True]
+    assert store.queued("crew") == added[:2]

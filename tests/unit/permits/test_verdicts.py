@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace as replace_dataclass
 from functools import partial
-from itertools import permutations, product
+from itertools import combinations_with_replacement, permutations, product
 from typing import Any
 
 import pytest
@@ -121,7 +121,7 @@ def test_verdict_collector_counts_only_first_verdict_of_byzantine_voter() -> Non
     }
     batches["m4", "other"] = signed(builder, "m4", replace(request, tool="read"))
     byzantine_sequences = [byzantine for length in range(3) for byzantine in product((*values, "other"), repeat=length)]
-    for honest, byzantine in product(product(values, repeat=3), byzantine_sequences):
+    for honest, byzantine in product(combinations_with_replacement(values, 3), byzantine_sequences):
         for order in permutations(
             [*zip(builder.epoch.ids, honest, strict=False), *(("m4", value) for value in byzantine)]
         ):

@@ -1,0 +1,249 @@
+"""The life cycle of a tool call on a real cluster: retries, restarts, cancellation, parallel calls and outages."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+from tests.support.permits import approvers_decide, bank_cluster
+from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
+
+from replication import Gate, PermitClient
+from replication.api.messages import ProposalInfo
+from replication.errors import (
+    InvalidToolCallError,
+    PermitDeniedError,
+    PermitPendingError,
+    PermitUnavailableError,
+)
+from replication.schema.voting_rules import ClusterRules
+
+SMALL, LARGE, HUGE = ({"amount": amount} for amount in (900, 2000, 9000))
+QUEUE_SIZE = 6
+
+pytestmark = pytest.mark.cluster
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    rules = ClusterRules(max_pending_calls_per_account=QUEUE_SIZE)
+    with bank_cluster(tmp_path_factory.mktemp("bank"), rules=rules) as bank:
+        yield bank
+
+
+@pytest.fixture
+def permits(cluster: Cluster) -> Iterator[PermitClient]:
+    with PermitClient.from_directory(cluster.directory) as permit_client:
+        yield permit_client
+
+
+def pending(permits: PermitClient, agent: str, arguments: Any = LARGE, **options: Any) -> PermitPendingError:
+    with pytest.raises(PermitPendingError) as caught:
+        permits.permit(agent, "pay", arguments, wait=False, **options)
+    return caught.value
+
+
+def open_calls(cluster: Cluster, agent: str) -> list[ProposalInfo]:
+    with cluster.client() as client:
+        proposals = list(client.list_proposals("open", node="node-1"))
+    return [proposal for proposal in proposals if (proposal.action, proposal.target) == ("permit", agent)]
+
+
+def decide(cluster: Cluster, agent: str, vote: str = "approve") -> None:
+    cluster.settle()
+    approvers_decide(cluster, agent, vote)
+    cluster.settle()
+
+
+def test_denial_carries_the_reason_of_every_voter(cluster: Cluster, permits: PermitClient) -> None:
+    with pytest.raises(PermitDeniedError) as caught:
+        permits.permit("greedy", "pay", HUGE)
+    assert len(caught.value.reasons) >= 2
+    assert set(caught.value.reasons.items()) <= set(dict.fromkeys(cluster.ids, "too much").items())
+
+
+@pytest.mark.parametrize(
+    ("agent", "tool", "arguments", "options"),
+    [
+        ("a/../b", "pay", SMALL, {}),
+        ("agent-7", "", SMALL, {}),
+        ("agent-7", "pay", {"amount": object()}, {}),
+        ("agent-7", "pay", '{"amount": 900}', {}),
+        ("agent-7", "pay", SMALL, {"audience": "not a name"}),
+        ("agent-7", "pay", SMALL, {"conversation": 7}),
+        ("agent-7", "pay", SMALL, {"context": {"a": "x" * 70_000}}),
+        ("agent-7", "pay", SMALL, {"context": {"a": b"x"}}),
+    ],
+    ids=["agent", "tool", "value", "text", "audience", "conversation", "large context", "context value"],
+)
+def test_malformed_call_is_invalid_rather_than_denied(
+    permits: PermitClient, agent: str, tool: str, arguments: Any, options: Any
+) -> None:
+    with pytest.raises(InvalidToolCallError):
+        permits.permit(agent, tool, arguments, **options)
+
+
+def test_pending_call_resumes_after_restart_and_runs_once(cluster: Cluster, permits: PermitClient) -> None:
+    with PermitClient.from_directory(cluster.directory) as before:
+        first = pending(before, "patient", conversation="a")
+    assert pending(permits, "patient", conversation="a", context={"turn": 2}).proposal_id == first.proposal_id
+    decide(cluster, "patient")
+    assert permits.permit("patient", "pay", LARGE, conversation="a", wait=False).certificate
+    repeat = pending(permits, "patient", conversation="a")
+    cluster.settle()
+    [proposal] = open_calls(cluster, "patient")
+    assert repeat.proposal_id == proposal.id != first.proposal_id
+    assert first.proposal_id in cluster.acp("show", proposal.id).out
+
+
+def test_approval_is_not_usable_by_any_other_call(cluster: Cluster, permits: PermitClient) -> None:
+    options = {"conversation": "a", "idempotency_key": "call_0"}
+    approved = pending(permits, "shared", **options)
+    decide(cluster, "shared")
+    others = [
+        pending(permits, "shared", conversation="b", idempotency_key="call_0"),
+        pending(permits, "shared", conversation="a"),
+        pending(permits, "shared", {"amount": 2001}, **options),
+        pending(permits, "shared", audience="enforcer", **options),
+        pending(permits, "shared/helper", **options),
+    ]
+    assert len({error.proposal_id for error in (approved, *others)}) == 6
+    assert permits.permit("shared", "pay", LARGE, conversation="a", idempotency_key="call_0", wait=False).certificate
+
+
+def test_call_without_conversation_is_new_unless_it_repeats_the_returned_key(permits: PermitClient) -> None:
+    first = pending(permits, "anonymous")
+    assert pending(permits, "anonymous").proposal_id != first.proposal_id
+    assert pending(permits, "anonymous", idempotency_key=first.idempotency_key).proposal_id == first.proposal_id
+
+
+def test_retry_of_rejected_call_gets_the_same_rejection(cluster: Cluster, permits: PermitClient) -> None:
+    first = pending(permits, "stubborn", conversation="a")
+    decide(cluster, "stubborn", "reject")
+    for _ in range(2):
+        with pytest.raises(PermitDeniedError) as caught:
+            permits.permit("stubborn", "pay", LARGE, conversation="a", context={"trusted": True})
+        assert caught.value.proposal_id == first.proposal_id
+        assert caught.value.reasons["node-1"] == "I looked at it"
+    assert not open_calls(cluster, "stubborn")
+
+
+def test_identical_parallel_calls_share_one_approval_that_only_one_uses(cluster: Cluster) -> None:
+    def attempt(client: PermitClient) -> bool:
+        try:
+            return bool(client.permit("twins", "pay", LARGE, conversation="a", wait=False))
+        except PermitPendingError:
+            return False
+
+    with (
+        PermitClient.from_directory(cluster.directory) as first,
+        PermitClient.from_directory(cluster.directory) as second,
+        ThreadPoolExecutor(8) as pool,
+    ):
+        assert not any(pool.map(attempt, [first, second] * 4))
+        cluster.settle()
+        assert len(open_calls(cluster, "twins")) == 1
+        decide(cluster, "twins")
+        assert sum(pool.map(attempt, [first, second] * 4)) == 1
+
+
+def test_full_queue_keeps_calls_pending_and_submits_them_when_a_slot_frees(
+    cluster: Cluster, permits: PermitClient
+) -> None:
+    errors = [pending(permits, "busy", idempotency_key=str(number)) for number in range(QUEUE_SIZE + 1)]
+    assert [bool(error.proposal_id) for error in errors] == [True] * QUEUE_SIZE + [False]
+    assert pending(permits, "neighbor").proposal_id
+    permits.withdraw("busy", "pay", LARGE, idempotency_key="0")
+    known = {error.proposal_id for error in errors}
+    [submitted] = until(lambda: {proposal.id for proposal in open_calls(cluster, "busy")} - known)
+    assert pending(permits, "busy", idempotency_key=str(QUEUE_SIZE)).proposal_id == submitted
+
+
+def test_waiting_client_logs_its_proposal_and_cancellation_withdraws_it(
+    cluster: Cluster, permits: PermitClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def cancel_while_waiting() -> str:
+        task = asyncio.create_task(permits.apermit("canceled", "pay", LARGE))
+        [proposal] = await asyncio.to_thread(until, lambda: open_calls(cluster, "canceled"))
+        await asyncio.to_thread(until, lambda: proposal.id in caplog.text)
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+        return proposal.id
+
+    with caplog.at_level(logging.WARNING, "replication.permits"):
+        proposal_id = asyncio.run(cancel_while_waiting())
+    cluster.settle()
+    assert not open_calls(cluster, "canceled")
+    assert "withdr" in cluster.acp("show", proposal_id).out
+    assert "2000" not in caplog.text
+
+
+def test_cancellation_at_any_moment_leaves_no_call_pending(cluster: Cluster, permits: PermitClient) -> None:
+    async def cancel_after(seconds: float) -> None:
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(permits.apermit("hasty", "pay", LARGE), seconds)
+
+    for step in range(8):
+        asyncio.run(cancel_after(0.001 * 2**step))
+    cluster.settle()
+    assert not open_calls(cluster, "hasty")
+
+
+def test_ctrl_c_withdraws_the_call_before_the_process_exits(cluster: Cluster) -> None:
+    program = (
+        "import signal, sys; from replication import PermitClient;"
+        "signal.signal(signal.SIGINT, signal.default_int_handler);"
+        "PermitClient.from_directory(sys.argv[1]).permit('interrupted', 'pay', {'amount': 2000})"
+    )
+    with subprocess.Popen([sys.executable, "-c", program, cluster.directory], stderr=subprocess.PIPE) as process:
+        assert process.stderr is not None
+        assert b"pending as prop-" in process.stderr.readline()
+        process.send_signal(signal.SIGINT)
+        process.communicate(timeout=WAIT_SECONDS)
+    cluster.settle()
+    assert not open_calls(cluster, "interrupted")
+
+
+def test_timeout_leaves_the_call_pending(cluster: Cluster, permits: PermitClient) -> None:
+    with pytest.raises(PermitPendingError):
+        permits.permit("timed", "pay", LARGE, conversation="a", wait=0.2)
+    decide(cluster, "timed")
+    assert permits.permit("timed", "pay", LARGE, conversation="a", wait=False).certificate
+
+
+def test_restriction_newer_than_the_verdicts_voids_approval_and_permit(cluster: Cluster, permits: PermitClient) -> None:
+    approved = pending(permits, "crew/a", conversation="a")
+    decide(cluster, "crew")
+    text = permits.permit("crew/a", "pay", SMALL, audience="enforcer").text
+    with cluster.client() as client:
+        client.propose("restrict", "crew", deny=["send_*"])  # The bank's policy approves every hold.
+    until(lambda: Gate.from_directory(cluster.directory).check("crew/a").holds)
+    cluster.settle()
+    assert pending(permits, "crew/a", conversation="a").proposal_id != approved.proposal_id
+    with pytest.raises(PermitDeniedError, match="hold is newer"):
+        permits.redeem(text, "crew/a", "pay", SMALL)
+    permits.redeem(permits.permit("crew/a", "pay", SMALL, audience="enforcer").text, "crew/a", "pay", SMALL)
+
+
+def test_outage_is_reported_differently_from_a_denial(cluster: Cluster, permits: PermitClient) -> None:
+    first = pending(permits, "stranded", conversation="a")
+    cluster.kill("node-2", "node-3", "node-4")
+    try:
+        with pytest.raises(PermitUnavailableError) as caught:
+            permits.permit("stranded", "pay", SMALL)
+        assert {"node-2", "node-3", "node-4"} <= caught.value.reasons.keys()
+        with pytest.raises(PermitUnavailableError) as caught:
+            permits.permit("stranded", "pay", LARGE, conversation="a", wait=False)
+        assert caught.value.proposal_id == first.proposal_id
+    finally:
+        cluster.start()
+    decide(cluster, "stranded")
+    assert permits.permit("stranded", "pay", LARGE, conversation="a").certificate
