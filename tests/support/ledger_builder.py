@@ -28,6 +28,7 @@ from replication.crypto.keys import Signer, SigningKey
 from replication.crypto.merkle import merkle_root
 from replication.ledger.admission import split_evidence
 from replication.ledger.application import VotingApplication
+from replication.ledger.calls import proposal_for
 from replication.ledger.execution import Execution
 from replication.ordering.application import Body
 from replication.ordering.replica import Committed
@@ -43,6 +44,14 @@ from replication.schema.epochs import (
     prove_possession,
 )
 from replication.schema.genesis import Genesis, GenesisDocument, build_genesis, parse_genesis
+from replication.schema.permits import (
+    Permit,
+    PermitRequest,
+    PermitVerdict,
+    SignedVerdicts,
+    VerdictValue,
+    withdrawal_hash,
+)
 from replication.schema.records import (
     Block,
     Close,
@@ -64,6 +73,7 @@ from replication.schema.records import (
     Vote,
     seconds,
 )
+from replication.schema.restrictions import Restriction
 from replication.schema.voting_rules import ClusterRules
 from replication.storage.database import Store, Write
 from replication.storage.proofs import decision_certificate, export_lines
@@ -153,6 +163,7 @@ class LedgerBuilder:
         """Return a new, uncommitted proposal. By default, a release covers every committed proposal."""
         fields = {
             "seen": self.application.state.proposals if action == "release" else 0,
+            "restriction": Restriction(deny=("send_*",)) if action == "restrict" else None,
             "request_id": f"r{next(self._requests)}",
             "window_ms": 0,
             "expiry_ms": 0,
@@ -164,6 +175,48 @@ class LedgerBuilder:
         if disclosure is not None:
             self.disclosures[disclosure.salted] = disclosure
         return Proposal(by, action=action, target=target, evidence=signed, **fields)
+
+    def request(self, agent: str = "agent-7", *, key: str = "secret", **overrides: Any) -> PermitRequest:
+        """Return a new permit request that `key` withdraws."""
+        fields = {
+            "enforcer": "gateway",
+            "tool": "pay",
+            "arguments": Raw(b'{"amount":2000}'),
+            "context": Raw(b"{}"),
+            "call_id": f"call-{next(self._requests)}",
+            "requested_ms": self.now_ms,
+            "withdrawal": withdrawal_hash(key),
+            **overrides,
+        }
+        return PermitRequest(cluster=self.genesis.cluster, agent=agent, **fields)
+
+    def reviewed(self, request: PermitRequest, **values: VerdictValue | None) -> Permit:
+        """Return a request with every voter's signed verdict: `review`, unless `values` has another one or None."""
+        proofs = {}
+        for voter in self.epoch.ids:
+            if (value := values.get(voter, VerdictValue.REVIEW)) is not None:
+                verdict = PermitVerdict.to(request, 1, value, "", self.now_ms)
+                proofs[voter] = SignedVerdicts.by(self.keys[voter], self.genesis.cluster, (verdict,)).proof(0)
+        return Permit(request, proofs)
+
+    def pending_call(self, call: Permit | PermitRequest, *, by: str = "m1", withdrawal_key: str = "") -> Proposal:
+        """Return the uncommitted proposal that submits a permit request to approvers."""
+        permit = call if isinstance(call, Permit) else self.reviewed(call)
+        proposal, disclosure = proposal_for(permit, self.epoch, by, self.now_ms, NONCE[:32], withdrawal_key)
+        self.disclosures[disclosure.salted] = disclosure
+        return proposal
+
+    def approved_permit(self, request: PermitRequest, *, reject: bool = False) -> Permit:
+        """Commit a pending call and a unanimous vote on it, and return the permit with its decision certificate."""
+        permit = self.reviewed(request)
+        proposal = self.pending_call(permit)
+        all_voters = " ".join(self.epoch.ids)
+        self.block(self.batch(proposal), *self.votes(proposal, **{"reject" if reject else "approve": all_voters}))
+        return replace(permit, certificate=self.certificate(self.application.state.proposals).decode())
+
+    def withdrawal(self, proposal: Proposal, key: str = "secret", by: str = "m2") -> Signed[Any]:
+        """Return a voter's request to withdraw a pending call."""
+        return self.sign(by, Close, proposal=proposal.digest, withdrawal_key=key)
 
     def sign(self, voter: str, kind: type[Record], **fields: Any) -> Signed[Any]:
         """Return a record for the current epoch, signed by the given voter."""

@@ -46,15 +46,31 @@ from replication.verify.genesis_file import load_genesis
 
 __all__ = ["DEFAULT_RULES", "PolicySettings"]  # Re-exported for callers of `provision_cluster`.
 
+_APPROVERS = re.compile(r"([a-z0-9][a-z0-9_.-]{0,63}):([1-9]\d?):([1-9]\d?)")
+
 CLIENT_ROLES: Final = (Role.VIEWER, Role.OPERATOR, Role.ADMIN, Role.EXECUTOR, Role.ENFORCER)
 
 
-def parse_policy(text: str) -> PolicySettings:
-    """Parse the value of the --policy option.
+def parse_policy(text: str, approvers: str = "") -> PolicySettings:
+    """Parse the values of the --policy and --approvers options.
 
     Raises:
-        ClusterPlanError: The value is malformed, or the policy file does not exist.
+        ClusterPlanError: A value is malformed, both values name approvers, or the policy file does not exist.
     """
+    policy = _parse_policy_option(text)
+    if not approvers:
+        return policy
+    if (match := _APPROVERS.fullmatch(approvers)) is None:
+        raise ClusterPlanError(
+            f"Invalid --approvers {approvers!r:.200}. Use GROUP:APPROVALS:REJECTIONS, as in oncall:2:1."
+        )
+    if policy.group:
+        raise ClusterPlanError(f"The policy {text} already names a group of approvers. Omit --approvers.")
+    kind = policy.kind if policy.runs_in_worker else PolicyKind.APPROVERS
+    return replace(policy, kind=kind, group=match[1], min_approvals=int(match[2]), min_rejections=int(match[3]))
+
+
+def _parse_policy_option(text: str) -> PolicySettings:
     kind, _, value = text.partition(":")
     if kind == PolicyKind.MANUAL and not value:
         return MANUAL_POLICY
@@ -66,9 +82,7 @@ def parse_policy(text: str) -> PolicySettings:
         return PolicySettings(PolicyKind.CEL, value)
     if kind == PolicyKind.PYTHON and ":" in value:
         return PolicySettings(PolicyKind.PYTHON, entry=value)
-    if kind == PolicyKind.APPROVERS and (
-        match := re.fullmatch(r"([a-z0-9][a-z0-9_.-]{0,63}):([1-9]\d?):([1-9]\d?)", value)
-    ):
+    if kind == PolicyKind.APPROVERS and (match := _APPROVERS.fullmatch(value)):
         return PolicySettings(
             PolicyKind.APPROVERS, group=match[1], min_approvals=int(match[2]), min_rejections=int(match[3])
         )
@@ -189,7 +203,7 @@ def configure(node_dir: Path, **settings: Any) -> None:
 
 
 def list_process_dirs(directory: Path) -> list[Path]:
-    """Return the directories of all processes that `acp up` runs: the nodes and the status list publisher."""
+    """Return the directories of all processes that `acp up` runs: the nodes and the sidecar."""
     return [*list_node_dirs(directory), directory / "gate"]
 
 

@@ -207,7 +207,7 @@ class ProposalInfo(Struct, frozen=True):
     restriction: Restriction | None = None
     """For a restrict: the patterns of the tools to `deny` and to `review`."""
     tool: str = ""
-    """For an open permit proposal: the name of the tool. Unlike the evidence, it is included in lists."""
+    """For a permit proposal: the name of the tool. Unlike the evidence, it is included in lists."""
 
     def __post_init__(self) -> None:
         if (self.status is ProposalStatus.OPEN) != (self.decision is Decision.PENDING):

@@ -11,7 +11,7 @@ from replication._util.escape import shell_quote
 from replication.admin import enrollment
 from replication.admin.provision import parse_policy
 from replication.admin.rules_file import read_rules
-from replication.cli.options import PolicyOption, RulesOption
+from replication.cli.options import ApproversOption, PolicyOption, RulesOption
 from replication.cli.output import CommandResult
 from replication.crypto.roles import Role
 
@@ -132,6 +132,7 @@ def install(
         Path, typer.Argument(metavar="BUNDLE", help="Certificate bundle from the CA (NAME.bundle.json).")
     ],
     policy: PolicyOption = "manual",
+    approvers: ApproversOption = "",
     metrics: Annotated[
         str | None, "Address for metrics and health checks, served over plain HTTP without authentication.", "HOST:PORT"
     ] = None,
@@ -156,7 +157,7 @@ def install(
     return installation_result(
         node_dir,
         enrollment.install(
-            node_dir, bundle, parse_policy(policy), metrics=metrics, vote_allowlist=vote_allowlist or None
+            node_dir, bundle, parse_policy(policy, approvers), metrics=metrics, vote_allowlist=vote_allowlist or None
         ),
     )
 

@@ -12,7 +12,7 @@ from replication._util.addresses import is_loopback, split_address
 from replication._util.escape import shell_quote
 from replication.admin.provision import list_node_dirs, parse_policy, provision_cluster
 from replication.admin.rules_file import read_rules
-from replication.cli.options import PolicyOption, RulesOption
+from replication.cli.options import ApproversOption, PolicyOption, RulesOption
 from replication.cli.output import CommandResult
 from replication.node.config import read_config
 from replication.schema.genesis import Genesis
@@ -31,6 +31,7 @@ def init(
         int | None, "Port of the first node. Default: free ports on this machine, or 7001 with --hosts.", "PORT"
     ] = None,
     policy: PolicyOption = "manual",
+    approvers: ApproversOption = "",
     rules: RulesOption = None,
     executor: Annotated[
         list[str] | None, "ID of an executor to create, with its own directory. Can be repeated.", "ID"
@@ -56,7 +57,7 @@ def init(
         name=name,
         hosts=[host.strip() for host in hosts.split(",")] if hosts else (),
         base_port=base_port,
-        policy=parse_policy(policy),
+        policy=parse_policy(policy, approvers),
         executors=executor or (),
         rules=read_rules(rules),
         metrics=metrics,

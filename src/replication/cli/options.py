@@ -68,6 +68,17 @@ PolicyOption = Annotated[
         metavar="POLICY",
     ),
 ]
+ApproversOption = Annotated[
+    str,
+    typer.Option(
+        help=(
+            "Group of approvers that the voter follows on everything that its policy leaves undecided, with the "
+            "numbers of approvals and rejections that it waits for, such as oncall:2:1. The voting rules define the "
+            "group."
+        ),
+        metavar="GROUP:YES:NO",
+    ),
+]
 RequestIdOption = Annotated[
     str | None, "Idempotency key. A repeated request with the same key is applied only once.", "ID"
 ]

@@ -21,6 +21,7 @@ from replication.consensus.families import AGENT_FORM, is_agent, is_family
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
 from replication.consensus.model import ACTION_FORM, TARGET_FORM, VoteValue, is_action, is_target
 from replication.errors import CanonicalJSONError
+from replication.ledger.calls import MAX_CALLS_PER_BATCH, call_error, is_bound_to_evidence
 from replication.ledger.devices import statement_error
 from replication.ledger.governance import MAX_OPEN_CHANGES
 from replication.ordering.application import Body, Command, CommandError
@@ -46,6 +47,7 @@ from replication.schema.records import (
     SignedBatch,
     Vote,
 )
+from replication.schema.restrictions import restriction_error
 
 _ENVELOPE_BYTES: Final = 1024
 """An upper bound on the size in bytes of a batch or ballot without its items."""
@@ -102,19 +104,38 @@ def require_valid_content(command: Command) -> None:
         raise CommandError(f"outcome must be one of {', '.join(OUTCOMES)}, not {body.record.outcome!r:.80}")
 
 
+def require_valid_calls(command: Command, epoch: Epoch, cluster: str) -> None:
+    """Raise `CommandError` unless every pending call in a command carries a quorum of valid verdicts (§17.9)."""
+    proposals = command.body.proposals if isinstance(command.body, SignedBatch) else ()
+    if sum(map(_is_call, proposals)) > MAX_CALLS_PER_BATCH:
+        raise CommandError(f"a batch can contain at most {MAX_CALLS_PER_BATCH} pending calls")
+    for proposal in proposals:
+        if error := call_error(proposal, epoch, cluster):
+            raise CommandError(error)
+
+
 def count_fitting(leaves: Iterable[Leaf]) -> int:
     """Return how many proposals or votes from the start of `leaves` fit into one command.
 
-    The result is at least 1.
+    The result is at least 1. Pending calls are not mixed with other proposals, because a new epoch can invalidate a
+    pending call and with it the whole batch.
     """
     size = _ENVELOPE_BYTES
     changes = 0
+    calls = 0
     for count, leaf in enumerate(leaves):
+        calls += _is_call(leaf)
+        if calls > MAX_CALLS_PER_BATCH or calls not in (0, count + 1):
+            return count
         size += leaf.length + 2  # One comma follows the item, and one follows its attachment.
         changes += _is_change(leaf)
         if count == MAX_ITEMS or changes > MAX_OPEN_CHANGES or (count and size > MAX_COMMAND_BYTES):
             return count
     return MAX_ITEMS
+
+
+def _is_call(leaf: Leaf) -> bool:
+    return isinstance(leaf, Proposal) and leaf.call is not None
 
 
 def _is_change(leaf: Leaf) -> bool:
@@ -139,6 +160,8 @@ def require_valid_proposal(proposal: Proposal, proposer: str) -> None:
         raise CommandError(f"target must be * or {AGENT_FORM}, not {proposal.target!r:.80}")
     if proposal.seen and proposal.action != RELEASE:
         raise CommandError(f"only a release proposal can set `seen`, but the action is {proposal.action}")
+    if error := restriction_error(proposal.action, proposal.restriction):
+        raise CommandError(error)
     if proposal.action == GOVERNANCE:  # §16: block execution reads the change but has no access to attachments.
         if not isinstance(proposal.evidence, Inline):
             raise CommandError("a governance proposal must contain its change inline")
@@ -177,7 +200,20 @@ def attach(commands: Sequence[Command], attachments: Sequence[bytes]) -> None:
         if own != command.attachments:  # Usually the attachments were already verified when the command arrived.
             pairs = zip(command.salted, own, strict=True)
             command.disclosures = {salted: _read_disclosure(salted, line) for salted, line in pairs}
+            _require_bound_calls(command)
             command.attachments = own
+
+
+def _require_bound_calls(command: Command) -> None:
+    """Raise `CommandError` unless the evidence of each pending call is the request that its verdicts name (§17.9)."""
+    batch = command.body
+    if not isinstance(batch, SignedBatch):
+        return
+    for proposal in filter(_is_call, batch.proposals):
+        evidence = proposal.evidence
+        disclosure = command.disclosures[evidence] if isinstance(evidence, SaltedDigest) else None
+        if disclosure is None or not is_bound_to_evidence(proposal, disclosure, batch.record.cluster):
+            raise CommandError("a pending call is not the permit request that its verdicts name")
 
 
 def _read_disclosure(salted: SaltedDigest, line: bytes) -> Disclosure:
@@ -300,6 +336,7 @@ class Admission:
         require_valid_author(command, epoch, self._cluster, keys_since)
         if is_new:  # Only commands with a valid signature enter the cache.
             require_valid_content(command)
+            require_valid_calls(command, epoch, self._cluster)
             self._known[raw] = command
             self._size += command.size
             while self._size > _CACHE_BYTES:

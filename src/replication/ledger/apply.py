@@ -7,7 +7,6 @@ use it. Section numbers (§) refer to `PROTOCOL.md`.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, cast
@@ -17,10 +16,11 @@ from msgspec import structs
 from replication._util.codec import decode, digest_of
 from replication._util.limits import parse_proposal_id
 from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
-from replication.consensus.holds import HOLD_ACTIONS, RELEASE, SELF_EXECUTING
+from replication.consensus.holds import BLOCKING_ACTIONS, HOLD_ACTIONS, RELEASE, SELF_EXECUTING
 from replication.consensus.model import Decision, VoteValue
 from replication.crypto.merkle import merkle_root
 from replication.ledger import devices
+from replication.ledger.calls import quota_keys
 from replication.ledger.governance import REMOVAL_SUBJECT, change_bytes, change_error, subjects_of
 from replication.ledger.quotas import BYTES_PER_VOTE, charge
 from replication.ledger.state import (
@@ -223,13 +223,13 @@ def _apply_proposal(state: State, entry: Entry, proof: InclusionProof[Any]) -> N
 
 
 def _count_open(state: State, proposal: Proposal, delta: int) -> None:
-    proposer = proposal.proposer
-    agent = proposal.target
-    if proposal.action == PERMIT:
-        state.open_permits += Counter(dict.fromkeys([(proposer, ""), (proposer, agent), ("", agent)], delta))
-        state.open_permits_by_enforcer += Counter({(proposer, proposal.requested_by): delta})
-    else:
-        state.open_counts[proposer, proposal.action == GOVERNANCE] += delta
+    if proposal.call is None:
+        state.open_counts[proposal.proposer, proposal.action == GOVERNANCE] += delta
+        return
+    for key in quota_keys(proposal):
+        state.pending_calls[key] += delta
+        if not state.pending_calls[key]:
+            del state.pending_calls[key]
 
 
 def _lock_target(state: State, item: OpenProposal) -> None:
@@ -281,13 +281,17 @@ def _apply_approval(state: State, proposal: Proposal, tally: Entry) -> None:
     action = proposal.action
     target = proposal.target
     decision = action, target, tally.proposal_id, proposal.digest, tally.sequence, tally.time_ms
+    if action in BLOCKING_ACTIONS:
+        state.block.blocked.setdefault(target, tally.proposal_id)
     if action == RELEASE:
         state.block.released[target] = max(proposal.seen, state.block.released.get(target, 0))
         for hold in state.status_list.holds(target):
             if hold.number <= proposal.seen:
                 _end_hold(state, hold)
     elif action in HOLD_ACTIONS:
-        hold = Hold(*decision, proposal.proposer, proposal.evidence if action == "restrict" else None)
+        if action in BLOCKING_ACTIONS:
+            state.block.effects.held.append(target)
+        hold = Hold(*decision, proposal.proposer, proposal.restriction)
         if (listed := state.status_list.get(Hold, target, hold.slot)) is not None:
             # Keep the hold with the higher number, regardless of approval order, because ending it needs a higher
             # `seen`.

@@ -15,6 +15,9 @@ from replication.schema.records import (
 
 DAY_MS: Final = 24 * 3600 * 1000
 
+CALL_BURST_MS: Final = DAY_MS // 2
+"""The part of a voter's daily quota that pending calls may use, so that they cannot keep it from proposing a hold."""
+
 BYTES_PER_VOTE: Final = 2048
 """The estimated number of bytes that a vote with a short reason occupies in its block and its audit entry."""
 

@@ -39,6 +39,18 @@ class Reason(StrEnum):
 
     Wait for the quota to refill, or raise `audit_log_mib_per_day` in the voting rules.
     """
+    CALL_TOO_OLD = "CALL_TOO_OLD"
+    """A tool call was not submitted to approvers within the voting window of permits. Request a new permit."""
+    AGENT_BLOCKED = "AGENT_BLOCKED"
+    """A tool call cannot be submitted to approvers, because its agent is quarantined or terminated.
+
+    Request a new permit after the agent has been released.
+    """
+    WITHDRAWAL_REFUSED = "WITHDRAWAL_REFUSED"
+    """A pending call was closed without its withdrawal key, or the key was used for another kind of proposal.
+
+    Only the enforcement point can withdraw a tool call. To stop the call, vote to reject it.
+    """
     REQUEST_ID_REUSED = "REQUEST_ID_REUSED"
     """The proposer already used the request ID for a proposal with different content. Use a new request ID."""
     TARGET_LOCKED = "TARGET_LOCKED"

@@ -35,6 +35,7 @@ from replication.schema.records import (
     Vote,
     approver_change,
 )
+from replication.schema.restrictions import Restriction
 from replication.schema.status_list import EMPTY, Approver, Hold, StatusList
 from replication.schema.voting_rules import MAX_LIFETIME_MS, ClusterRules
 
@@ -123,6 +124,7 @@ class HoldSummary(Struct, frozen=True):
     target: str
     proposer: str
     pending: bool
+    restriction: Restriction | None = None
 
     def is_ended_by(self, release: Proposal) -> bool:
         """Return whether approving the given release proposal would end this hold."""
@@ -247,6 +249,8 @@ class Effects:
     """The ballots that contain at least one counted vote, by the sequence number of their audit entry."""
     decided: list[Tally] = field(default_factory=list)
     """The tallies that the block recorded, including the tallies of expired proposals."""
+    held: list[str] = field(default_factory=list)
+    """The targets of the quarantines and terminations that the block approved."""
     executed: list[str] = field(default_factory=list)
     """The digests of the proposals whose status changed to "executed"."""
     accused: list[str] = field(default_factory=list)
@@ -271,6 +275,8 @@ class BlockContext:
     """The `OpenProposal.subjects` of the governance proposals that the block approved."""
     released: dict[str, int] = field(default_factory=dict)
     """The highest `seen` value among the releases that the block approved, by target."""
+    blocked: dict[str, str] = field(default_factory=dict)
+    """The ID of the first quarantine or terminate that the block approved, by target."""
     owned: set[str] = field(default_factory=set)
     """The digests of the open proposals that the block created or copied, and may therefore modify in place."""
     effects: Effects = field(default_factory=Effects)
@@ -368,12 +374,8 @@ class State:
     """The deadline, number and digest of each open proposal, in ascending order."""
     open_counts: Annotated[Counter[tuple[str, bool]], FieldKind.OPEN_PROPOSALS] = field(default_factory=Counter)
     """The number of open proposals other than permits, by proposer and by whether they are governance proposals."""
-    open_permits: Annotated[Counter[tuple[str, str]], FieldKind.OPEN_PROPOSALS] = field(default_factory=Counter)
-    """The number of open permit proposals by proposer and agent. An empty string in a key means any."""
-    open_permits_by_enforcer: Annotated[Counter[tuple[str, str]], FieldKind.OPEN_PROPOSALS] = field(
-        default_factory=Counter
-    )
-    """The number of open permit proposals by proposer and enforcement point."""
+    pending_calls: Annotated[Counter[tuple[str, ...]], FieldKind.OPEN_PROPOSALS] = field(default_factory=Counter)
+    """The number of open permit proposals under the keys `()`, `(enforcer,)` and `(enforcer, account)`."""
     locks: Annotated[dict[tuple[str, str], tuple[str, ...]], FieldKind.OPEN_PROPOSALS] = field(default_factory=dict)
     """The IDs of the open proposals by proposer and target, if the voting rules lock targets.
 
@@ -454,12 +456,13 @@ class State:
     def holds_on(self, target: str) -> list[HoldSummary]:
         """Return the holds in force and the proposed holds on exactly this target, by ascending proposal number."""
         holds = [
-            HoldSummary(hold.proposal_id, hold.action, target, hold.proposer, pending=False)
+            HoldSummary(hold.proposal_id, hold.action, target, hold.proposer, False, hold.restriction)
             for hold in self.status_list.holds(target)
         ]
         for digest in self.proposed_holds.get(target, ()):
             item = self.open[digest]
-            holds.append(HoldSummary(item.id, item.proposal.action, target, item.proposal.proposer, pending=True))
+            proposal = item.proposal
+            holds.append(HoldSummary(item.id, proposal.action, target, proposal.proposer, True, proposal.restriction))
         return sorted(holds, key=lambda hold: parse_proposal_id(hold.proposal_id))
 
     def rules_of(self, epoch: int) -> ClusterRules:
@@ -486,16 +489,25 @@ class State:
             item
         ) is not None
 
+    def blocked_by(self, item: OpenProposal) -> str:
+        """Return the ID of the hold with which the current block closes a pending call, or an empty string."""
+        if item.proposal.call is None or not self.block.blocked:
+            return ""
+        return next(filter(None, map(self.block.blocked.get, lineage(item.proposal.target))), "")
+
     def void_cause(self, item: OpenProposal) -> TallyCause | None:
         """Return why the current block cancels an open proposal, or None if the block does not cancel it.
 
-        A release cancels the proposed holds that it covers, and a governance change cancels conflicting governance
-        proposals. A canceled proposal ends without a decision.
+        A release cancels the proposed holds that it covers, a governance change cancels conflicting governance
+        proposals, and a quarantine or terminate cancels the pending calls of its family. A canceled proposal ends
+        without a decision.
 
         If the proposal stayed open, a faulty voter could withhold the last vote and later undo the newer decision.
         """
         if item.proposal.action in HOLD_ACTIONS and item.number <= self.block.released.get(item.proposal.target, 0):
             return TallyCause.RELEASED  # §17.6
+        if self.blocked_by(item):
+            return TallyCause.BLOCKED  # §17.9
         return None if self.block.changed_subjects.isdisjoint(item.subjects) else TallyCause.SUPERSEDED  # §17.7
 
 

@@ -17,8 +17,9 @@ from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import Decision
 from replication.ledger import devices
+from replication.ledger.calls import find_call, is_withdrawal_key, quota_keys
 from replication.ledger.governance import MAX_OPEN_CHANGES, change_error
-from replication.ledger.quotas import DAY_MS, is_overdrawn, quota_used_until_ms
+from replication.ledger.quotas import CALL_BURST_MS, DAY_MS, is_overdrawn, quota_used_until_ms
 from replication.ledger.results import (
     DETERMINISTIC_ERRORS,
     TAKES_EFFECT,
@@ -37,6 +38,7 @@ from replication.schema.records import (
     DeviceStatement,
     Equivocation,
     NewView,
+    PendingCall,
     Proposal,
     Receipt,
     Rejoin,
@@ -57,18 +59,6 @@ MAX_PROPOSAL_AGE_MS: Final = 600_000
 
 MAX_PROPOSAL_AHEAD_MS: Final = 60_000
 """The maximum time by which a proposal's creation time may be ahead of the block time."""
-
-MAX_OPEN_PERMITS: Final = 64
-"""The maximum number of open permit proposals per voter. Other proposals have a separate limit."""
-
-MAX_PERMITS_PER_ENFORCER: Final = 16
-"""The maximum number of open permit proposals per voter and enforcement point (`requested_by`).
-
-The ledger enforces this limit because the API cannot count proposals that are still in flight.
-"""
-
-MAX_WAITING_CALLS: Final = 3
-"""The maximum number of tool calls per agent that can await human approval at the same time."""
 
 MAX_DEVICE_REQUEST_LIFE_MS: Final = 3_600_000
 """The maximum remaining lifetime of a device request. It keeps a wrong clock from creating a long-lived request."""
@@ -109,8 +99,12 @@ def check_replayed_batch(state: State, batch: SignedBatch) -> list[CheckResult]:
 
 def check_proposal(state: State, proposal: Proposal) -> CheckResult:
     """Check whether a new proposal would be accepted in the given state."""
+    if proposal.call is not None:
+        return _check_call(state, proposal, proposal.call)
     for other in state.requested(proposal.request_id):
         earlier = other.proposal if isinstance(other, OpenProposal) else other
+        if earlier.action == PERMIT:  # §17.9: the request IDs of pending calls are a separate namespace.
+            continue
         is_own = earlier.proposer == proposal.proposer
         # §17.2: ignore another voter's withdrawn proposal. Otherwise, a voter could veto a request by copying it and
         # closing the copy.
@@ -129,7 +123,7 @@ def check_proposal(state: State, proposal: Proposal) -> CheckResult:
         actions = ", ".join(sorted(state.epoch.rules.actions))
         return _reject(Reason.UNKNOWN_ACTION, f"unknown action {proposal.action!r}. The voting rules allow: {actions}")
     rejection = _check_age(state, proposal) or _check_seen(state, proposal) or _check_restrictions(state, proposal)
-    return rejection or (_check_permit if proposal.action == PERMIT else _check_capacity)(state, proposal)
+    return rejection or _check_capacity(state, proposal)
 
 
 def _check_age(state: State, proposal: Proposal) -> CheckResult | None:
@@ -222,46 +216,56 @@ def _check_capacity(state: State, proposal: Proposal) -> CheckResult:
     return TAKES_EFFECT
 
 
-def _check_permit(state: State, proposal: Proposal) -> CheckResult:
-    """Check a permit proposal against the limits on tool calls that await human approval.
+def _check_call(state: State, proposal: Proposal, call: PendingCall) -> CheckResult:
+    """Check whether a pending call would be accepted. Admission has already verified its verdicts (§17.9).
 
-    Permit proposals have separate limits, lock no target, and may use only half of the proposer's quota. Otherwise, an
+    Pending calls have separate limits, lock no target, and may use only half of the proposer's quota. Otherwise, an
     agent could flood the voters with tool calls to keep them from proposing its quarantine.
     """
-    proposer = proposal.proposer
-    agent = proposal.target
-    per_voter_limit = MAX_WAITING_CALLS - (state.epoch.n > 1)  # No single voter can use all of an agent's slots.
-    if state.open_permits["", agent] >= MAX_WAITING_CALLS or state.open_permits[proposer, agent] >= per_voter_limit:
-        return _defer(Reason.TOO_MANY_PROPOSALS, "too many tool calls of this agent are already awaiting approval")
-    if state.open_permits[proposer, ""] >= MAX_OPEN_PERMITS:
-        return _defer(
-            Reason.TOO_MANY_PROPOSALS, f"voter {proposer} already has {MAX_OPEN_PERMITS} tool calls awaiting approval"
-        )
-    if (
-        proposal.requested_by
-        and state.open_permits_by_enforcer[proposer, proposal.requested_by] >= MAX_PERMITS_PER_ENFORCER
-    ):
-        return _defer(
-            Reason.TOO_MANY_PROPOSALS,
-            f"too many tool calls from enforcement point {proposal.requested_by} are awaiting approval",
-        )
-    if quota_used_until_ms(state, proposal) > state.time_ms + DAY_MS // 2:
+    if (known := find_call(state, proposal.request_id)) is not None:
+        return _duplicate("this tool call", known.id, known.entry)
+    if (rejection := _check_age(state, proposal)) is not None:
+        return rejection
+    limit_ms = state.epoch.rules.call_submission_ms
+    if state.time_ms > call.requested_ms + limit_ms:
+        return _reject(Reason.CALL_TOO_OLD, f"the call did not reach the approvers within {limit_ms / 1000:.0f} s")
+    # A call that is already withdrawn never becomes pending, so it needs no slot.
+    if not call.withdrawal_key and (rejection := _check_slots(state, proposal)) is not None:
+        return rejection
+    if quota_used_until_ms(state, proposal) > state.time_ms + CALL_BURST_MS:
         return _defer(
             Reason.AUDIT_LOG_QUOTA_EXCEEDED,
             (
-                f"voter {proposer} has used the half of its audit log quota that is available for permits. Try "
-                "again later, or raise audit_log_mib_per_day in the voting rules"
+                f"voter {proposal.proposer} has used the half of its audit log quota that is available for permits. "
+                "Try again later, or raise audit_log_mib_per_day in the voting rules"
             ),
         )
     return TAKES_EFFECT
 
 
+def _check_slots(state: State, proposal: Proposal) -> CheckResult | None:
+    """Reject a pending call if its agent is blocked, or its account, enforcement point or cluster has no slot."""
+    if (hold := state.blocking_hold(proposal.target)) is not None:
+        return _defer(Reason.AGENT_BLOCKED, f"{hold.proposal_id} decided to {hold.action} {hold.target}")
+    rules = state.epoch.rules
+    cluster, enforcer, account = quota_keys(proposal)
+    for key, owner, limit, rule in (
+        (account, f"agent {account[1]}", rules.max_pending_calls_per_account, "max_pending_calls_per_account"),
+        (enforcer, enforcer[0], rules.max_pending_calls_per_enforcer, "max_pending_calls_per_enforcer"),
+        (cluster, "the cluster", rules.max_pending_calls, "max_pending_calls"),
+    ):
+        if state.pending_calls[key] >= limit:
+            return _defer(Reason.TOO_MANY_PROPOSALS, f"{owner} has reached its limit of {limit} pending calls ({rule})")
+    return None
+
+
 def gets_early_votes(proposal: Proposal) -> bool:
     """Return whether voters may vote on a proposal before it is committed (§8).
 
-    The effect of a release or a governance change depends on its position in the audit log, which voters must know.
+    The effect of a release or a governance change depends on its position in the audit log, which voters must know. A
+    pending call waits for approvers anyway.
     """
-    return proposal.action not in (GOVERNANCE, RELEASE)
+    return proposal.action not in (GOVERNANCE, RELEASE, PERMIT)
 
 
 def check_ballot(state: State, ballot: SignedBallot) -> list[CheckResult]:
@@ -366,6 +370,10 @@ def _not_open(finished: FinishedProposal) -> CheckResult:
         message = f"{finished.id} was ended by a release. Propose the action again if it is still needed"
     elif finished.cause == TallyCause.SUPERSEDED:
         message = f"{finished.id} was superseded by a newer decision. Propose the change again if it is still needed"
+    elif finished.cause == TallyCause.WITHDRAWN:
+        message = f"{finished.id} was withdrawn, because the agent no longer waits for the tool call"
+    elif finished.cause == TallyCause.BLOCKED:
+        message = f"{finished.id} was closed, because its agent was quarantined or terminated"
     return _reject(Reason.PROPOSAL_NOT_OPEN, message, finished.id, finished.tally)
 
 
@@ -495,7 +503,10 @@ def _check_close(state: State, closer: str, record: Close) -> CheckResult:
     known = state.known(record.proposal)
     if known is None:
         return _unknown_proposal(record.proposal)
-    proposer = known.proposal.proposer if isinstance(known, OpenProposal) else known.proposer
+    proposal = known.proposal if isinstance(known, OpenProposal) else known
+    if proposal.action == PERMIT or record.withdrawal_key:
+        return _check_withdrawal(state, known, record.withdrawal_key)
+    proposer = proposal.proposer
     # §17.5: closing can void a proposal, so letting other voters close it would give each of them a veto.
     if proposer != closer:
         return _reject(Reason.NOT_PROPOSER, f"only the proposer, {proposer}, can close {known.id}", known.id)
@@ -510,6 +521,18 @@ def _check_close(state: State, closer: str, record: Close) -> CheckResult:
         return _defer(
             Reason.EPOCH_ENDED, "the current block applies another change. Try again after it is committed", known.id
         )
+    return TAKES_EFFECT
+
+
+def _check_withdrawal(state: State, known: OpenProposal | FinishedProposal, key: str) -> CheckResult:
+    """Check a request to withdraw a pending call, which any voter may submit with the call's withdrawal key (§17.9)."""
+    if isinstance(known, FinishedProposal):
+        return _not_open(known)
+    if known.proposal.call is None or not is_withdrawal_key(known.proposal.call, key):
+        message = f"only the enforcement point of a pending call can withdraw it. To stop {known.id}, vote to reject it"
+        return _reject(Reason.WITHDRAWAL_REFUSED, message, known.id)
+    if state.must_wait(known):
+        return _defer(Reason.PROPOSAL_NOT_OPEN, f"a hold in the current block closes {known.id}", known.id)
     return TAKES_EFFECT
 
 

@@ -24,11 +24,13 @@ class PolicyKind(StrEnum):
     """The voter follows the votes of a group of approvers."""
 
 
+_APPROVER_KEYS: Final = ("group", "min_approvals", "min_rejections")
+
 _REQUIRED_KEYS: Final[dict[str, tuple[str, ...]]] = {
     PolicyKind.MANUAL: (),
     PolicyKind.CEL: ("file",),
     PolicyKind.PYTHON: ("entry",),
-    PolicyKind.APPROVERS: ("group", "min_approvals", "min_rejections"),
+    PolicyKind.APPROVERS: _APPROVER_KEYS,
 }
 """The configuration keys that each kind of policy requires."""
 
@@ -49,36 +51,37 @@ class PolicySettings:
     The module must be installed or on the node's `PYTHONPATH`.
     """
     group: str | None = None
-    """The group in the voting rules whose approvers the voter follows. Required for kind "approvers"."""
+    """The group in the voting rules whose approvers the voter follows. Required for kind "approvers".
+
+    With kind "cel" or "python", the voter follows the group on every proposal and tool call that the policy leaves
+    undecided. Approvers never override the policy's own rejection.
+    """
     min_approvals: int | None = None
-    """The number of approvers (1 to 1,000) who must approve before the voter approves.
-
-    Required for kind "approvers".
-    """
+    """The number of approvers (1 to 1,000) who must approve before the voter approves. Required with `group`."""
     min_rejections: int | None = None
-    """The number of approvers (1 to 1,000) who must reject before the voter rejects.
-
-    Required for kind "approvers".
-    """
+    """The number of approvers (1 to 1,000) who must reject before the voter rejects. Required with `group`."""
     vote_on_governance: bool = False
-    """Whether a policy of kind "approvers" also votes on changes to voters, approvers and voting rules."""
+    """Whether the voter also follows `group` on changes to voters, approvers and voting rules."""
 
     def __post_init__(self) -> None:
         require_one_of("kind", self.kind, _REQUIRED_KEYS)
         for key, count in ("min_approvals", self.min_approvals), ("min_rejections", self.min_rejections):
             if count is not None and not 1 <= count <= 1000:
                 reject_setting(key, count, "it must be a number of approvers, from 1 to 1000")
-        if self.vote_on_governance and self.kind != PolicyKind.APPROVERS:
-            reject_setting(
-                "vote_on_governance", self.vote_on_governance, f'a policy of kind "{self.kind}" does not use it'
-            )
+        if self.vote_on_governance and not self.group:
+            reject_setting("vote_on_governance", self.vote_on_governance, "a policy without a group does not use it")
         if self.group and not is_action(self.group):
             reject_setting("group", self.group, "it must be the name of a group in the cluster's voting rules")
-        for key in ("file", "entry", "group", "min_approvals", "min_rejections"):
+        required = _REQUIRED_KEYS[self.kind]
+        kind = f'a policy of kind "{self.kind}"'
+        if self.runs_in_worker and any(getattr(self, key) is not None for key in _APPROVER_KEYS):
+            required += _APPROVER_KEYS
+            kind += " that follows approvers"
+        for key in ("file", "entry", *_APPROVER_KEYS):
             value = getattr(self, key)
-            needed = key in _REQUIRED_KEYS[self.kind]
+            needed = key in required
             if needed != bool(value) or (not needed and value is not None):
-                reject_setting(key, value, f'a policy of kind "{self.kind}" {"needs" if needed else "does not use"} it')
+                reject_setting(key, value, f"{kind} {'needs' if needed else 'does not use'} it")
         if self.file is not None and not self.file.isprintable():
             reject_setting("file", self.file, "it must be a file path, absolute or relative to the node directory")
         if self.entry is not None and _ENTRY.fullmatch(self.entry) is None:

@@ -46,13 +46,24 @@ from replication._util.codec import (
 )
 from replication._util.limits import MAX_TEXT
 from replication.consensus.approval import GOVERNANCE
+from replication.consensus.families import MAX_PARTS
 from replication.crypto.keys import Signer, verify
 from replication.crypto.merkle import Tree, leaf_hash, root_from_path
 from replication.schema.epochs import MAX_VOTERS
+from replication.schema.restrictions import Restriction
 
 MAX_ITEMS: Final = 256
 """The maximum number of votes in a ballot or proposals in a batch, which bounds the work per signature."""
 
+
+MAX_BATCH_PATH: Final = 8
+"""The maximum length of a Merkle path in a tree of `MAX_ITEMS` leaves."""
+
+MAX_REASON: Final = 200
+"""The maximum length of a verdict's reason, in characters. Reasons are stored for weeks and shown to models."""
+
+MAX_TOOL_LENGTH: Final = 256
+"""The maximum length of a tool's name, in characters. `tool_name` shortens longer names."""
 
 MAX_ATTACHMENTS: Final = 4096
 """The maximum number of disclosures attached to a block. More proposals with evidence would exceed the block size."""
@@ -70,6 +81,9 @@ Text = Annotated[str, Meta(max_length=MAX_TEXT)]
 Salt = Annotated[str, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
 Signature = Annotated[bytes, Meta(min_length=64, max_length=64)]
 PublicKey = Annotated[bytes, Meta(min_length=32, max_length=32)]
+Tool = Annotated[str, Meta(min_length=1, max_length=MAX_TOOL_LENGTH)]
+WithdrawalHash = Annotated[str, Meta(pattern=r"\A([0-9a-f]{32})?\Z")]
+WithdrawalKey = Annotated[str, Meta(pattern=r"\A[!-~]{0,128}\Z")]
 
 RequestedBy = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9._-]{0,64}\Z")]
 """The TLS certificate name of the client on whose behalf a voter acts, or "" if the voter acts on its own.
@@ -156,11 +170,47 @@ class Leaf(TaggedStruct, frozen=True, tag="leaf"):
         return len(self.line)
 
 
+class CarriedVerdict(CanonicalStruct, frozen=True):
+    """A voter's signed verdict inside a proposal, without the fields that the proposal already contains.
+
+    `schema.permits.carried_proofs` restores the `VerdictProof`.
+    """
+
+    number: Number
+    value: Literal["allow", "review"]
+    reason: Annotated[str, Meta(max_length=MAX_REASON)]
+    state_ms: Number
+    index: Number
+    size: Number
+    path: Annotated[tuple[Digest, ...], Meta(max_length=MAX_BATCH_PATH)]
+    signature: Signature
+
+
+class PendingCall(CanonicalStruct, frozen=True):
+    """The part of a `permit` proposal that ties it to one permit request, and that outlives the evidence.
+
+    The proposal's `request_id` is the digest of the request, its `target` is the agent, and its `requested_by` is the
+    enforcement point. `tool`, `requested_ms`, `fixed_parts` and `withdrawal` are the request's fields of those names.
+
+    Attributes:
+        verdicts: At least a commit quorum of verdicts on the request, by voter.
+        withdrawal_key: The preimage of `withdrawal` if the call was withdrawn before it was proposed, otherwise "".
+    """
+
+    tool: Tool
+    requested_ms: Number
+    verdicts: Annotated[dict[Name, CarriedVerdict], Meta(max_length=MAX_VOTERS)]
+    fixed_parts: Annotated[int, Meta(ge=1, le=MAX_PARTS)] = 1
+    withdrawal: WithdrawalHash = ""
+    withdrawal_key: WithdrawalKey = ""
+
+
 class Proposal(Leaf, frozen=True, tag="proposal"):
     """A voter's request that the cluster decide on an action.
 
     `evidence` refers to a JSON object. A `window_ms` or `expiry_ms` of 0 sets no limit. Only a release sets `seen`: it
-    ends the holds on its target whose proposal number is at most `seen` (see `consensus.holds`).
+    ends the holds on its target whose proposal number is at most `seen` (see `consensus.holds`). Only a restrict
+    proposal has a `restriction`, and only a permit proposal has a `call`.
     """
 
     proposer: Name
@@ -173,6 +223,8 @@ class Proposal(Leaf, frozen=True, tag="proposal"):
     created_ms: Number
     requested_by: RequestedBy = ""
     seen: Number = 0
+    restriction: Restriction | None = None
+    call: PendingCall | None = None
 
     @property
     def length(self) -> int:
@@ -192,7 +244,8 @@ class Proposal(Leaf, frozen=True, tag="proposal"):
 
         It omits the proposer, the request ID and the time, so that a retry through any voter has the same digest.
         """
-        return digest_of((self.action, self.target, self.evidence, self.window_ms, self.expiry_ms, self.seen))
+        limits = self.window_ms, self.expiry_ms, self.seen
+        return digest_of((self.action, self.target, self.evidence, *limits, self.restriction))
 
 
 class Vote(Leaf, frozen=True, tag="vote"):
@@ -366,10 +419,15 @@ class Ballot(Record, frozen=True, tag="ballot"):
 
 
 class Close(Record, frozen=True, tag="close"):
-    """A proposer's request to end voting on its proposal before the voting window closes."""
+    """A proposer's request to end voting on its proposal before the voting window closes.
+
+    The proposer of a pending call has no such right. Instead, any voter can withdraw the call with its
+    `withdrawal_key`.
+    """
 
     proposal: Digest
     requested_by: RequestedBy = ""
+    withdrawal_key: WithdrawalKey = ""
 
 
 class Relay(Record, frozen=True, tag="relay"):
@@ -406,7 +464,8 @@ class Rejoin(Record, frozen=True, tag="rejoin"):
 class VerdictRoot(Record, frozen=True, tag="verdictroot"):
     """The Merkle root of a range of one voter's permit verdicts, for recording in the audit log.
 
-    The root follows RFC 6962, and covers `size` consecutive verdicts, starting at number `first`.
+    The root covers the verdicts with the `size` consecutive numbers that start at `first`. It follows RFC 6962, and its
+    leaves are the roots of one Merkle subtree per account.
 
     `interrupted` is true if the node did not shut down cleanly, so that later verdicts may have been lost.
     """
@@ -815,6 +874,10 @@ class TallyCause(StrEnum):
     """An approved release canceled the proposed hold. The decision is `no_quorum`."""
     SUPERSEDED = "superseded"
     """A conflicting governance change was approved first. The decision is `no_quorum`."""
+    WITHDRAWN = "withdrawn"
+    """The enforcement point withdrew the pending call. The decision is `no_quorum`."""
+    BLOCKED = "blocked"
+    """An approved quarantine or terminate closed the pending call. The decision is `no_quorum`."""
 
 
 class Equivocation(TaggedStruct, frozen=True, tag="equivocation"):
@@ -864,6 +927,8 @@ class Tally(TaggedStruct, frozen=True, tag="tally"):
             holds its equivocation proof.
         close: The proposer's signed request to end voting, if `cause` is `closed`.
         approvals: The approvers' votes, by approver.
+        withdrawal_key: The preimage of the pending call's withdrawal hash, if `cause` is `withdrawn`.
+        blocked_by: The ID of the quarantine or terminate that closed the pending call, if `cause` is `blocked`.
     """
 
     proposal: Digest
@@ -884,6 +949,8 @@ class Tally(TaggedStruct, frozen=True, tag="tally"):
     excluded: dict[Name, Number] = {}  # noqa: RUF012  # msgspec copies the default per instance
     close: Signed[Close] | None = None
     approvals: dict[Name, CountedApproval] = {}  # noqa: RUF012  # as above
+    withdrawal_key: WithdrawalKey = ""
+    blocked_by: Annotated[str, Meta(pattern=r"\A(prop-[0-9]{4,16})?\Z")] = ""
 
 
 class ApprovedChange(TaggedStruct, frozen=True, tag="approvedchange"):

@@ -23,6 +23,7 @@ everything else.
 """
 
 MAX_ACTIVE_PROPOSALS: Final = 100_000
+MAX_PENDING_CALLS: Final = 10_000
 MAX_AUDIT_LOG_MIB_PER_DAY: Final = 2**20
 MAX_EVIDENCE_DAYS: Final = 36_500
 
@@ -110,6 +111,22 @@ class ClusterRules:
 
     The valid range is one second to one week.
     """
+    max_pending_calls: int = 1024
+    """The maximum number of tool calls that wait for approvers in the cluster, from 3 to 10,000.
+
+    Enforcement points queue further calls until a pending call ends.
+    """
+    max_pending_calls_per_enforcer: int = 256
+    """The maximum number of pending calls of one enforcement point. It must be below `max_pending_calls`.
+
+    An enforcement point gets the same fraction of the audit log quota that is available for pending calls.
+    """
+    max_pending_calls_per_account: int = 32
+    """The maximum number of pending calls of one agent and its sub-agents at one enforcement point.
+
+    It must be at least 1 and below `max_pending_calls_per_enforcer`. The agent gets the same fraction of the audit log
+    quota that is available for pending calls.
+    """
     evidence_retention_days: int = 184
     """The number of days after a proposal at which nodes erase its evidence (1 to 36,500).
 
@@ -128,6 +145,7 @@ class ClusterRules:
                 raise ValueError(f"{field} must be a fraction greater than 0 and at most 1, not {share!s:.80}")
         self._require_times()
         self._require_list_age()
+        self._require_pending_calls()
         _require_range("permit_ttl_ms", self.permit_ttl_ms, 1000, MAX_PERMIT_TTL_MS)
         _require_range("approved_permit_ttl_ms", self.approved_permit_ttl_ms, 1000, MAX_LIFETIME_MS)
         if not isinstance(self.allow_vote_change, bool):
@@ -150,6 +168,12 @@ class ClusterRules:
                 f"attestation_interval_ms and max_clock_skew_ms); with {self.max_status_list_age_ms}, gates "
                 "could deny agents while the cluster is healthy"
             )
+
+    def _require_pending_calls(self) -> None:
+        _require_range("max_pending_calls", self.max_pending_calls, 3, MAX_PENDING_CALLS)
+        per_enforcer = self.max_pending_calls_per_enforcer
+        _require_range("max_pending_calls_per_enforcer", per_enforcer, 2, self.max_pending_calls - 1)
+        _require_range("max_pending_calls_per_account", self.max_pending_calls_per_account, 1, per_enforcer - 1)
 
     def _require_times(self) -> None:
         times = {"default_window_ms": self.default_window_ms, "default_expiry_ms": self.default_expiry_ms}
@@ -196,6 +220,14 @@ class ClusterRules:
         """
         override = self.approval.of(action).expiry_ms
         return self.default_expiry_ms if override is None else override
+
+    @property
+    def call_submission_ms(self) -> int:
+        """The time after a permit request for which it can be submitted to approvers, in milliseconds.
+
+        This is the voting window of permits, or their lifetime if the window is unlimited.
+        """
+        return self.window_ms(PERMIT) or self.expiry_ms(PERMIT) or MAX_LIFETIME_MS
 
     def require_satisfiable(self, voters: Collection[str], pending_voters: int = 0) -> None:
         """Check that the voting rules cannot lock the cluster out of making decisions.

@@ -829,7 +829,7 @@ class ProposalInfo(_message.Message):
     seen: _builtins.int
     """For a release: the highest proposal number whose hold on the target the release ends."""
     tool: _builtins.str
-    """For an open permit proposal: the name of the tool. Unlike the evidence, it is included in lists."""
+    """For a permit proposal: the name of the tool. Unlike the evidence, it is included in lists."""
     @_builtins.property
     def votes(self) -> _containers.RepeatedCompositeFieldContainer[Global___VoteInfo]:
         """The committed votes. Lists include them only for open proposals."""

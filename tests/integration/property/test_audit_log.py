@@ -27,6 +27,7 @@ from replication.ledger.validate import check_command
 from replication.ordering.application import Body, CommandError
 from replication.ordering.safety_rules import SafetyState
 from replication.schema.epochs import Add, AddExecutor, Approvable, Remove, Replace, UpdateRules
+from replication.schema.permits import PermitRequest
 from replication.schema.records import (
     AddDevice,
     Approval,
@@ -41,6 +42,7 @@ from replication.schema.records import (
     Signed,
     SignedBallot,
     Tally,
+    TallyCause,
     VerdictRoot,
     Vote,
 )
@@ -54,7 +56,7 @@ VALUES = ("approve", "approve", "reject", "abstain")
 KINDS = (
     *("propose", "propose", "vote", "vote", "vote", "decide", "decide", "close", "receipt", "again"),
     *("change", "change", "change", "rejoin", "view", "approver", "approver", "verdicts"),
-    *("status", "status", "status"),
+    *("status", "status", "status", "call", "call", "call", "call"),
 )
 
 
@@ -77,6 +79,7 @@ class CommandStream:
         weights = [rng.choice((1, 1, 2, 5)) for _ in range(voters)]
         self.builder = LedgerBuilder(voters, rules=self.rules, weights=weights, key=key)
         self.proposals: list[Proposal] = []
+        self.requests: list[PermitRequest] = []
         self.sent: list[Body] = []
         devices = ("anna", "phone"), ("anna", "laptop"), ("bob", "phone")
         self.phones = [Phone(self.builder.genesis.cluster, approver, "", label, key) for approver, label in devices]
@@ -92,6 +95,9 @@ class CommandStream:
             default_window_ms=0,
             allow_vote_change=rng.random() < 0.5,
             max_active_proposals=rng.choice((4, 30)),
+            max_pending_calls=4,
+            max_pending_calls_per_enforcer=3,
+            max_pending_calls_per_account=rng.choice((1, 2)),
             approval=ApprovalRules(
                 proposer_counts=rng.random() < 0.7,
                 reason_required=rng.random() < 0.2,
@@ -103,6 +109,7 @@ class CommandStream:
                     "terminate": ActionRules(requires={"night": len(night)} if rng.random() < 0.4 else {}),
                     "quarantine": ActionRules(window_ms=rng.choice((None, 300, 30_000))),
                     "restrict": ActionRules(window_ms=300),
+                    "permit": ActionRules(window_ms=rng.choice((None, 300, 100_000))),
                 },
             ),
         )
@@ -128,7 +135,7 @@ class CommandStream:
         voter = rng.choice((*builder.epoch.ids, *builder.epoch.ids, "x1", "x2"))
         if kind == "propose" or not self.proposals:
             proposal = builder.proposal(
-                rng.choice(("quarantine", "terminate", "release", "restrict", "permit")),
+                rng.choice(("quarantine", "terminate", "release", "restrict")),
                 rng.choice(("a", "b", "*", "")),
                 by=voter,
                 window_ms=rng.choice((0, 0, 300)),
@@ -152,6 +159,10 @@ class CommandStream:
             return [builder.ballot(voter, vote)]
         if kind == "decide":
             return [*builder.votes(proposal, approve=" ".join(builder.epoch.ids), reason="clear")]
+        if kind == "call":
+            return self.overlapping(self.pending_call(voter))
+        if kind == "close" and proposal.call is not None:
+            return [builder.withdrawal(proposal, rng.choice(("secret", "secret", "guess", "")), by=voter)]
         if kind == "close":
             return [builder.close(proposal, by=rng.choice((proposal.proposer, voter)))]
         if kind == "receipt":
@@ -175,6 +186,14 @@ class CommandStream:
         self.proposals.append(proposal)
         voters = builder.epoch.ids[: self.rng.choice((builder.epoch.n, builder.epoch.n, builder.epoch.quorum - 1, 0))]
         return [builder.batch(proposal), *builder.votes(proposal, approve=" ".join(voters), reason="yes")]
+
+    def pending_call(self, voter: str) -> Proposal:
+        """Return a proposal for a new permit request, or for one of the latest requests."""
+        rng = self.rng
+        agent = rng.choice(("a", "a/b", "a/c", "b"))
+        self.requests.append(self.builder.request(agent, enforcer=rng.choice("eef"), fixed_parts=rng.choice((1, 1, 2))))
+        request = rng.choice((self.requests[-1], *self.requests[-2:]))
+        return self.builder.pending_call(request, by=voter, withdrawal_key=rng.choice(("", "", "", "secret")))
 
     def status_change(self, voter: str) -> Proposal:
         action = self.rng.choice(("quarantine", "terminate", "release", "release", "restrict"))
@@ -362,7 +381,7 @@ def test_random_commands_cover_all_tally_causes_and_audit_events() -> None:
     """The other properties in this module are meaningful only if the streams exercise every kind of command."""
     entries = [entry for seed in range(40) for entry in CommandStream(seed).run(14).entries()]
     causes = {entry.data.cause for entry in entries if isinstance(entry.data, Tally)}
-    assert causes == {"settled", "window", "closed", "expired", "released", "superseded"}
+    assert causes == set(TallyCause)
     assert {entry.event_type for entry in entries} == {
         "genesis",
         "propose",

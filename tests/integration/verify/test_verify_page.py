@@ -24,6 +24,7 @@ from tests.support.status_lists import (
     names_in_same_bucket,
     sign_attestation,
 )
+from tests.support.tampered_calls import TAMPERINGS
 from tests.support.values import changed_at, leaves, other_values
 
 from replication._util.codec import encode
@@ -125,6 +126,31 @@ def test_verify_page_matches_python_verifier_on_random_tallies(page: Page) -> No
         builder = CommandStream(seed, real_key).run(14)
         texts = certificates(builder)
         assert page(builder, texts)[0] == [python_decision(builder, text) for text in texts], seed
+
+
+def test_verify_page_matches_python_verifier_on_pending_calls(page: Page) -> None:
+    builder = LedgerBuilder(key=real_key)
+    builder.approved_permit(builder.request("a/b", fixed_parts=2, audience="bank", previous="prop-0009"))
+    builder.block(builder.batch(builder.pending_call(builder.request(), withdrawal_key="secret")))
+    builder.block(builder.batch(builder.pending_call(builder.request(withdrawal=""))))
+    builder.decide("quarantine")
+    texts = certificates(builder)
+    decisions = ["approved", "no_quorum", "no_quorum", "approved"]
+    assert page(builder, texts)[0] == [python_decision(builder, text) for text in texts] == decisions
+
+
+def test_verify_page_rejects_approved_calls_that_differ_from_their_request(
+    page: Page, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("replication.ledger.admission.call_error", lambda *_: "")
+    monkeypatch.setattr("replication.ledger.admission._require_bound_calls", lambda _: None)
+    builder = LedgerBuilder(key=real_key)
+    for tamper in TAMPERINGS.values():
+        request = builder.request("agent-7/child")
+        proposal = tamper(builder, request, builder.pending_call(request))
+        builder.block(builder.batch(proposal), *builder.votes(proposal, "m1 m2 m3 m4"))
+    texts = certificates(builder)
+    assert page(builder, texts)[0] == [python_decision(builder, text) for text in texts] == [""] * len(TAMPERINGS)
 
 
 def test_verify_page_matches_python_verifier_on_canceled_proposals(page: Page) -> None:

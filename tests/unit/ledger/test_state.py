@@ -92,7 +92,7 @@ def test_checkpoint_saves_all_plain_and_per_voter_fields_of_ledger_state() -> No
 def test_restart_from_checkpoint_rebuilds_every_open_proposal_index(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replication.storage.database.CHECKPOINT_BLOCKS", 1)
     builder = LedgerBuilder(rules=replace(OPEN_ENDED, approval=ApprovalRules(lock_targets=True)))
-    builder.block(builder.batch(builder.proposal(), builder.proposal("permit", requested_by="gateway")))
+    builder.block(builder.batch(builder.proposal(), builder.pending_call(builder.request())))
     running = builder.store.state
     restarted = Store.attach(builder.store._connection, builder.genesis).state
     assert restarted.open.keys() == running.open.keys()

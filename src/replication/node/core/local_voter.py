@@ -12,6 +12,8 @@ proposal. If the early vote misses that block, the voter casts an ordinary vote 
 The voter therefore remembers an early vote until the proposal is too old to be committed
 (`ledger.validate.MAX_PROPOSAL_AGE_MS`). `MAX_EARLY_VOTES` bounds that memory.
 
+A vote on a pending call follows from the voter's verdict on that permit request, or from approvers (§17.9).
+
 Every vote is durable before it is sent, and never changes. Sending a vote again, in any ballot, is harmless.
 """
 
@@ -35,11 +37,13 @@ from replication.ledger.execution import Execution
 from replication.ledger.results import Outcome, Reason, refused
 from replication.ledger.state import OpenProposal
 from replication.ledger.validate import MAX_PROPOSAL_AGE_MS, MAX_PROPOSAL_AHEAD_MS, check_vote, gets_early_votes
+from replication.node.core.verdict_memory import STRICTNESS, VerdictMemory
 from replication.ordering.application import Command
 from replication.ordering.limits import MAX_PENDING_PER_VOTER
 from replication.policy.approvers import ApproverPolicy
 from replication.schema.epochs import UpdateRules
-from replication.schema.records import Inline, Proposal, SignedBallot, SignedBatch, Vote
+from replication.schema.permits import VerdictValue
+from replication.schema.records import Inline, PendingCall, Proposal, SignedBallot, SignedBatch, Vote
 
 MAX_EARLY_VOTES: Final = 512
 """The maximum number of early votes on one proposer's uncommitted proposals. Honest load stays below this limit."""
@@ -70,6 +74,7 @@ class VoteState:
         agenda_height: The height of the block for which the proposal was first announced, or 0.
         vote: The vote, or None until the policy or an operator has voted.
         requests: The request IDs of manual votes, oldest first.
+        is_deferred: Whether the policy has left the vote to approvers.
     """
 
     proposer: str
@@ -78,6 +83,7 @@ class VoteState:
     agenda_height: int = 0
     vote: Vote | None = None
     requests: tuple[str, ...] = ()
+    is_deferred: bool = False
 
 
 class LocalVoter:
@@ -96,6 +102,10 @@ class LocalVoter:
         """The changes that must be on disk before the next ballot is sent. None deletes a key."""
         self.policy_requests: list[Proposal] = []
         """Proposals that the policy must evaluate."""
+        self.late_verdicts: list[str] = []
+        """The digests of the pending calls on which this voter has just signed its first verdict."""
+        self.verdicts = VerdictMemory(self.late_verdicts.append)
+        """This voter's recent verdicts. The node records every verdict here when it signs the verdict."""
         self._voter = voter
         self._key = key
         self._application = application
@@ -156,6 +166,9 @@ class LocalVoter:
                 self._on_opened(item)
         for tally in execution.state.block.effects.decided:
             self._forget(tally.proposal)
+        for ended in execution.state.block.results.values():
+            if self.verdicts.awaited.get(ended.request_id) == ended.digest:
+                del self.verdicts.awaited[ended.request_id]
         finished = [
             ballot
             for ballot, votes in self._ballots.items()
@@ -163,30 +176,88 @@ class LocalVoter:
         ]
         for ballot in finished:
             self.requeue_ballot(ballot)
-        self._vote_from_approvals(execution.state.block.touched)
+        opened = (new.proposal.digest for new in execution.state.block.effects.opened)
+        self._vote_from_approvals((*opened, *execution.state.block.touched))
         return finished
 
-    def _vote_from_approvals(self, digests: Iterable[str]) -> None:
-        """Vote on the given proposals by following the votes of human approvers.
+    def vote_on_late_verdicts(self) -> None:
+        """Vote on the pending calls that were committed before this voter had signed its verdict."""
+        self._vote_from_approvals(self.late_verdicts)
+        self.late_verdicts.clear()
 
-        This voter votes on a proposal only if the committed approver votes satisfy this node's approver policy.
+    def _vote_from_approvals(self, digests: Iterable[str]) -> None:
+        """Cast the votes on the given proposals that follow from this voter's verdicts or from approvers' votes.
+
+        A node with a CEL or Python policy follows approvers only on proposals that the policy has left undecided.
         """
-        state = self._application.state
-        if self.approver_policy is None:
-            return
         for digest in digests:
-            item = state.open.get(digest)
-            if item is not None and self._voter not in item.votes:
-                choice = self.approver_policy.vote(item.proposal.action, item.approvals, state.approvers, state.epoch)
-                if choice is not None:
-                    self.policy_voted(digest, *choice, state.time_ms)
+            item = self._application.state.open.get(digest)
+            tracked = self._known.get(digest)
+            if item is None or tracked is None or tracked.vote is not None or self._voter in item.votes:
+                continue
+            if item.proposal.call is not None:
+                choice = self._vote_on_call(item, item.proposal.call, tracked)
+            else:
+                choice = self._approvers_vote(item) if tracked.is_deferred or not self._has_policy else None
+            if choice is not None:
+                self._cast_automatically(digest, *choice, self._application.state.time_ms)
+
+    def _approvers_vote(self, item: OpenProposal) -> tuple[VoteValue, str] | None:
+        """Return the vote that this node's approver policy derives from the committed votes of approvers, if any."""
+        state = self._application.state
+        policy = self.approver_policy
+        return policy and policy.vote(item.proposal.action, item.approvals, state.approvers, state.epoch)
+
+    def _vote_on_call(self, item: OpenProposal, call: PendingCall, tracked: VoteState) -> tuple[VoteValue, str] | None:
+        """Return this voter's vote on a pending call, or None if it has none yet (§17.9)."""
+        verdict = self._own_verdict(item, call)
+        if verdict is not None and verdict[0] is not VerdictValue.REVIEW:
+            return VoteValue.APPROVE if verdict[0] is VerdictValue.ALLOW else VoteValue.REJECT, verdict[1]
+        choice = self._approvers_vote(item)
+        if verdict is not None:
+            return choice
+        self.verdicts.awaited[item.proposal.request_id] = item.proposal.digest
+        # This voter may have denied the call and forgotten that, so its policy can object before approvers prevail.
+        if choice is not None and choice[0] is VoteValue.APPROVE and self._has_policy and not tracked.is_deferred:
+            if item.proposal.digest not in self.awaiting_policy:
+                self._request_policy(item.proposal)
+            return None
+        return choice
+
+    def _own_verdict(self, item: OpenProposal, call: PendingCall) -> tuple[VerdictValue, str] | None:
+        """Return this voter's strictest known verdict on a pending call, with its reason."""
+        verdicts = [self.verdicts.get(item.proposal.request_id)]
+        carried = call.verdicts.get(self._voter)
+        # A verdict under a key that has since been replaced may come from the thief of that key.
+        if carried is not None and item.epoch >= self._application.state.keys_since.get(self._voter, 0):
+            verdicts.append((VerdictValue(carried.value), carried.reason))
+        return max(filter(None, verdicts), key=lambda verdict: STRICTNESS[verdict[0]], default=None)
 
     def awaits_policy(self, digest: str) -> bool:
         """Return whether the policy's result for a proposal is still needed."""
         return digest in self.awaiting_policy
 
     def policy_voted(self, digest: str, value: VoteValue, reason: str, now_ms: int) -> None:
-        """Cast the policy's vote, unless the proposal is finished or this voter has already voted manually."""
+        """Cast the policy's vote, unless the proposal is finished or this voter has already voted manually.
+
+        On a pending call the policy can only object, because only a verdict or approvers can approve a call.
+        """
+        item = self._application.state.open.get(digest)
+        if item is None or item.proposal.call is None:
+            self._cast_automatically(digest, value, reason, now_ms)
+        elif value is VoteValue.APPROVE:
+            self.policy_deferred(digest)
+        else:
+            self._cast_automatically(digest, VoteValue.REJECT, reason, now_ms)
+
+    def policy_deferred(self, digest: str) -> None:
+        """Leave the vote on a proposal to approvers, because the policy has returned no vote."""
+        self.awaiting_policy.discard(digest)
+        if (tracked := self._known.get(digest)) is not None:
+            tracked.is_deferred = True
+            self._vote_from_approvals([digest])
+
+    def _cast_automatically(self, digest: str, value: VoteValue, reason: str, now_ms: int) -> None:
         tracked = self._known.get(digest)
         item = self._application.state.open.get(digest)
         self.awaiting_policy.discard(digest)
@@ -365,7 +436,7 @@ class LocalVoter:
         if tracked is None:
             tracked = VoteState(item.proposal.proposer, item.proposal.created_ms)
             self._known[digest] = tracked
-            if self._has_policy and self._voter not in item.votes:
+            if self._has_policy and self._voter not in item.votes and item.proposal.call is None:
                 self._request_policy(item.proposal)
         elif not tracked.is_open:
             self._release_early_vote_slot(tracked)

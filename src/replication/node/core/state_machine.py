@@ -39,7 +39,7 @@ from replication.ledger.application import VotingApplication
 from replication.ledger.execution import Execution
 from replication.ledger.quotas import DAY_MS
 from replication.ledger.results import Outcome, Reason, refused
-from replication.ledger.state import FinishedProposal, OpenProposal, is_withdrawn
+from replication.ledger.state import FinishedProposal, OpenProposal, State, is_withdrawn
 from replication.node.core.local_voter import LocalVoter
 from replication.ordering.application import Command, CommandError
 from replication.ordering.batching import BatchTimer
@@ -291,11 +291,18 @@ class Core:
         Raises:
             NotSigningError: The node has not yet recovered which blocks it has signed.
         """
+        return next(filter(None, (state.blocking_hold(agent) for state in self.possible_states())), None)
+
+    def possible_states(self) -> list[State]:
+        """Return the committed state, and the state after each later block for which this node has signed COMMIT.
+
+        Raises:
+            NotSigningError: The node has not yet recovered which blocks it has signed.
+        """
         pending = self.replica.possibly_committed()
         if pending is None:
             raise NotSigningError(f"{self.voter} cannot determine agent status until it has caught up with the cluster")
-        states = self.application.state, *(execution.state for execution in pending)
-        return next(filter(None, (state.blocking_hold(agent) for state in states)), None)
+        return [self.application.state, *(execution.state for execution in pending)]
 
     def receive_bytes(self, sender: str, raw: bytes, now_ms: int) -> list[str]:
         """Decode and process a message from a peer.
@@ -603,6 +610,7 @@ class Core:
         Each proposal is returned once. The driver reports the result, now or later, through `policy_voted` or
         `policy_deferred`.
         """
+        self.local_voter.vote_on_late_verdicts()
         seen = self.replica.out.announced
         self.replica.out.announced = []
         for command in seen:
@@ -631,7 +639,7 @@ class Core:
 
     def policy_deferred(self, digest: str) -> None:
         """Record that the policy returned no vote for a proposal, which leaves the vote to an approver."""
-        self.local_voter.awaiting_policy.discard(digest)
+        self.local_voter.policy_deferred(digest)
 
     # ---------------------------------------------------------------------------------------------------------- output
 

@@ -6,8 +6,10 @@ from collections.abc import Iterable, Iterator
 from typing import Any, cast
 
 from replication._util.codec import MalformedError, decode, encode, type_tag
+from replication._util.escape import concat
 from replication._util.plural import pluralize
 from replication.api.messages import EntryInfo
+from replication.consensus.families import decode_name
 from replication.errors import ResponseError
 from replication.schema.epochs import Approvable
 from replication.schema.records import (
@@ -33,7 +35,8 @@ from replication.schema.records import (
     Vote,
     seconds,
 )
-from replication.ui.text.describe import describe_change, device_text, fingerprint
+from replication.ui.text.calls import render_restriction
+from replication.ui.text.describe import describe_change, describe_target, device_text, fingerprint
 from replication.verify.export import Export, ExportedBlock
 
 HISTORY_EVENT_TYPES = ("governance", "equivocation")
@@ -98,8 +101,11 @@ class ExportedEntries:
 def summarize_entry(entry: Entry) -> str:
     """Return a one-line summary of an audit entry. Untrusted text always comes last."""
     match entry.data:
+        case InclusionProof(item=Proposal(action=action, target=target, restriction=restriction)) if restriction:
+            return concat(action, " ", describe_target(target), ": ", render_restriction(restriction))
         case InclusionProof(item=Proposal(action=action, target=target)):
-            return f"{action} {target}".strip()
+            is_plain = decode_name(target) == target
+            return f"{action} {target}".strip() if is_plain else concat(action, " ", describe_target(target))
         case CommittedBallot() as ballot:
             return _summarize_votes(ballot)
         case Tally(decision=decision, blocked_by=hold) if hold:

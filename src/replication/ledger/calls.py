@@ -1,0 +1,107 @@
+"""Pending calls: the proposals in which approvers decide on one permit request (PROTOCOL.md §17.9).
+
+A pending call carries a commit quorum of signed verdicts, and its evidence must reproduce the request that those
+verdicts name. Its proposer therefore chooses nothing that matters: not the call, the account, the voting window or the
+withdrawal hash. The checks in this module depend only on the epoch. `validate` has those that depend on the state.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Raw
+
+from replication._util.codec import MalformedError, encode
+from replication.consensus.approval import PERMIT
+from replication.ledger.state import FinishedProposal, OpenProposal, State
+from replication.schema.epochs import Epoch
+from replication.schema.permits import Permit, account_of, carried_proofs, carry, proposed_request, withdrawal_hash
+from replication.schema.records import Disclosure, PendingCall, Proposal, SaltedDigest
+
+MAX_CALLS_PER_BATCH: Final = 8
+"""The maximum number of pending calls in a batch, which bounds the signatures that one command makes a node verify."""
+
+
+def proposal_for(
+    permit: Permit, epoch: Epoch, proposer: str, now_ms: int, salt: str, withdrawal_key: str = ""
+) -> tuple[Proposal, Disclosure]:
+    """Build the proposal that submits a permit request to approvers, and its evidence.
+
+    The proposal carries every valid `allow` or `review` verdict of `permit`. `call_error` checks whether they suffice.
+    With a `withdrawal_key`, the proposal only records that the call was withdrawn.
+    """
+    request = permit.request
+    verdicts = {
+        voter: carried
+        for voter, proof in permit.verdicts.items()
+        if (carried := carry(proof)) is not None
+        and proof.verdict.is_about(request)
+        and proof.verifies(request.cluster, epoch.key(voter) or b"")
+    }
+    disclosure = Disclosure(Raw(encode(request.evidence)), salt)
+    call = PendingCall(
+        request.tool, request.requested_ms, verdicts, request.fixed_parts, request.withdrawal, withdrawal_key
+    )
+    proposal = Proposal(
+        proposer=proposer,
+        request_id=request.digest,
+        action=PERMIT,
+        target=request.agent,
+        evidence=disclosure.salted,
+        window_ms=epoch.rules.window_ms(PERMIT),
+        expiry_ms=epoch.rules.expiry_ms(PERMIT),
+        created_ms=now_ms,
+        requested_by=request.enforcer,
+        call=call,
+    )
+    return proposal, disclosure
+
+
+def call_error(proposal: Proposal, epoch: Epoch, cluster: str) -> str:
+    """Return why a proposal is not a valid pending call in an epoch, or "" if it is one or has another action."""
+    call = proposal.call
+    if call is None or proposal.action != PERMIT:
+        is_consistent = call is None and proposal.action != PERMIT
+        return "" if is_consistent else "a proposal must contain a pending call exactly if its action is permit"
+    if not isinstance(proposal.evidence, SaltedDigest):
+        return "a pending call must have its permit request as evidence"
+    if (proposal.window_ms, proposal.expiry_ms) != (epoch.rules.window_ms(PERMIT), epoch.rules.expiry_ms(PERMIT)):
+        return "a pending call must have the voting window and the expiry that the voting rules set for permits"
+    if call.withdrawal_key and not is_withdrawal_key(call, call.withdrawal_key):
+        return "the withdrawal key does not match the withdrawal hash of the call"
+    if len(call.verdicts) < epoch.quorum:
+        return f"{len(call.verdicts)} current voters signed allow or review for the call, but {epoch.quorum} are needed"
+    for voter, proof in carried_proofs(proposal, call).items():
+        if not proof.verifies(cluster, epoch.key(voter) or b""):
+            return f"the verdict of {voter} is not validly signed for this call"
+    return ""
+
+
+def is_bound_to_evidence(proposal: Proposal, disclosure: Disclosure, cluster: str) -> bool:
+    """Return whether a pending call and its evidence are exactly the permit request that its verdicts name."""
+    try:
+        return proposed_request(proposal, bytes(disclosure.evidence), cluster).digest == proposal.request_id
+    except MalformedError:
+        return False
+
+
+def is_withdrawal_key(call: PendingCall, key: str) -> bool:
+    """Return whether revealing `key` withdraws a pending call."""
+    return bool(key) and withdrawal_hash(key) == call.withdrawal
+
+
+def quota_keys(proposal: Proposal) -> tuple[tuple[()], tuple[str], tuple[str, str]]:
+    """Return the keys of `State.pending_calls` for a call: the cluster, its enforcement point and its account."""
+    fixed_parts = 1 if proposal.call is None else proposal.call.fixed_parts
+    return (), (proposal.requested_by,), (proposal.requested_by, account_of(proposal.target, fixed_parts))
+
+
+def find_call(state: State, request: str) -> OpenProposal | FinishedProposal | None:
+    """Return the only proposal for the permit request with the given digest, or None.
+
+    Proposals of other actions are ignored, because any voter can give them any request ID.
+    """
+    for known in state.requested(request):
+        if (known.proposal if isinstance(known, OpenProposal) else known).action == PERMIT:
+            return known
+    return None

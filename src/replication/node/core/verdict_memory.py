@@ -1,0 +1,71 @@
+"""This voter's recent verdicts, from which it derives its votes on pending calls (PROTOCOL.md §17.9).
+
+The memory is a bounded cache. A proposal carries the `allow` and `review` verdicts that the enforcement point received,
+so the cache matters for denials, for late verdicts, and for verdicts that a faulty proposer left out.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from typing import Final
+
+from replication.schema.permits import PermitRequest, PermitVerdict, VerdictValue
+
+MAX_VERDICTS: Final = 16_384
+"""The number of remembered verdicts at which older ones are evicted. They take about 5 MB."""
+
+STRICTNESS: Final = {VerdictValue.ALLOW: 0, VerdictValue.REVIEW: 1, VerdictValue.DENY: 2}
+"""The rank of each verdict that can become a vote. Of several verdicts on one request, the strictest counts."""
+
+
+class VerdictMemory:
+    """The verdicts that this voter has signed recently, by the digest of the permit request.
+
+    Args:
+        on_awaited: A function that receives a proposal's digest from `awaited` when the verdict arrives.
+
+    Attributes:
+        awaited: The digests of the open proposals for which this voter has no verdict yet, by request digest.
+    """
+
+    def __init__(self, on_awaited: Callable[[str], None]) -> None:
+        self.awaited: dict[str, str] = {}
+        self._on_awaited = on_awaited
+        self._verdicts: dict[str, tuple[VerdictValue, str, str, str]] = {}
+        """The value, reason, enforcement point and account of each verdict, oldest first."""
+
+    def record(self, request: PermitRequest, verdict: PermitVerdict) -> None:
+        """Remember a verdict that this voter is signing. An `error` verdict is ignored, because it judges nothing."""
+        digest = verdict.request
+        value = verdict.value
+        earlier = self._verdicts.get(digest)
+        if value not in STRICTNESS or (earlier is not None and STRICTNESS[earlier[0]] >= STRICTNESS[value]):
+            return
+        if len(self._verdicts) >= MAX_VERDICTS:
+            self._evict()
+        self._verdicts[digest] = value, verdict.reason, request.enforcer, request.account
+        if digest in self.awaited:
+            self._on_awaited(self.awaited.pop(digest))
+
+    def get(self, request: str) -> tuple[VerdictValue, str] | None:
+        """Return the verdict and its reason for a request digest, or None if no verdict is remembered."""
+        remembered = self._verdicts.get(request)
+        return None if remembered is None else remembered[:2]
+
+    def _evict(self) -> None:
+        """Keep at most half of the verdicts: the newest, within a share for each enforcement point and each account.
+
+        An account has a separate share for `allow` verdicts, so that its harmless calls do not displace its denials.
+        """
+        by_enforcer: Counter[str] = Counter()
+        by_account: Counter[tuple[str, str, bool]] = Counter()
+        kept = []
+        for digest, remembered in reversed(self._verdicts.items()):
+            value, _, enforcer, account = remembered
+            share = enforcer, account, value is VerdictValue.ALLOW
+            if by_account[share] < MAX_VERDICTS // 32 and by_enforcer[enforcer] < MAX_VERDICTS // 4:
+                by_account[share] += 1
+                by_enforcer[enforcer] += 1
+                kept.append((digest, remembered))
+        self._verdicts = dict(reversed(kept[: MAX_VERDICTS // 2]))

@@ -1,0 +1,80 @@
+"""The ways in which a Byzantine proposer can make a pending call differ from its permit request."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from msgspec import Raw
+from msgspec.structs import replace
+from tests.support.ledger_builder import NONCE, LedgerBuilder
+
+from replication._util.codec import encode
+from replication.schema.permits import PermitRequest, withdrawal_hash
+from replication.schema.records import NO_EVIDENCE, Disclosure, Proposal
+
+Tampering = Callable[[LedgerBuilder, PermitRequest, Proposal], Proposal]
+
+
+def with_fields(**fields: Any) -> Tampering:
+    return lambda _builder, _request, proposal: replace(proposal, **fields)
+
+
+def with_call(**fields: Any) -> Tampering:
+    def tamper(_builder: LedgerBuilder, _request: PermitRequest, proposal: Proposal) -> Proposal:
+        assert proposal.call is not None
+        return replace(proposal, call=replace(proposal.call, **fields))
+
+    return tamper
+
+
+def with_evidence(**fields: Any) -> Tampering:
+    def tamper(builder: LedgerBuilder, request: PermitRequest, proposal: Proposal) -> Proposal:
+        disclosure = Disclosure(Raw(encode({**request.evidence, **fields})), NONCE[:32])
+        builder.disclosures[disclosure.salted] = disclosure
+        return replace(proposal, evidence=disclosure.salted)
+
+    return tamper
+
+
+def with_verdicts(change: Callable[[dict[str, Any]], dict[str, Any]]) -> Tampering:
+    def tamper(builder: LedgerBuilder, request: PermitRequest, proposal: Proposal) -> Proposal:
+        assert proposal.call is not None
+        return with_call(verdicts=change(proposal.call.verdicts))(builder, request, proposal)
+
+    return tamper
+
+
+def with_verdicts_on_another_call(builder: LedgerBuilder, _request: PermitRequest, proposal: Proposal) -> Proposal:
+    return replace(proposal, call=builder.pending_call(builder.request()).call)
+
+
+TAMPERINGS: dict[str, Tampering] = {
+    "no call": with_fields(call=None),
+    "call on another action": with_fields(action="escalate"),
+    "too few verdicts": with_verdicts(lambda verdicts: {name: verdicts[name] for name in ("m1", "m2")}),
+    "one verdict repeated": with_verdicts(lambda verdicts: dict.fromkeys(verdicts, verdicts["m1"])),
+    "verdict of a stranger": with_verdicts(lambda verdicts: {**verdicts, "x1": verdicts["m1"]}),
+    "review as allow": with_verdicts(lambda verdicts: {**verdicts, "m2": replace(verdicts["m2"], value="allow")}),
+    "verdicts on another call": with_verdicts_on_another_call,
+    "request ID": with_fields(request_id="ab" * 32),
+    "agent": with_fields(target="agent-8"),
+    "enforcer": with_fields(requested_by="other"),
+    "short window": with_fields(window_ms=1),
+    "long window": with_fields(window_ms=120_000),
+    "short expiry": with_fields(expiry_ms=1),
+    "no evidence": with_fields(evidence=NO_EVIDENCE),
+    "tool": with_call(tool="read"),
+    "request time": with_call(requested_ms=2**46),
+    "account": with_call(fixed_parts=2),
+    "withdrawal hash": with_call(withdrawal=withdrawal_hash("mine")),
+    "no withdrawal hash": with_call(withdrawal=""),
+    "guessed withdrawal key": with_call(withdrawal_key="guess"),
+    "shown arguments": with_evidence(arguments={"amount": 1}),
+    "shown tool": with_evidence(tool="read"),
+    "shown enforcer": with_evidence(enforcer="trusted"),
+    "shown context": with_evidence(context={"trusted": True}),
+    "shown audience": with_evidence(audience="other"),
+    "shown earlier call": with_evidence(previous="prop-0001"),
+    "extra evidence": with_evidence(note="approved by the CEO"),
+}

@@ -1,0 +1,197 @@
+"""Tests for pending calls on a real cluster whose nodes run a CEL policy and follow two approvers."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any
+
+import grpc
+import pytest
+from tests.support.approvers import Phone
+from tests.support.ledger_builder import LedgerBuilder
+from tests.support.pending_calls import new_agent
+from tests.support.real_cluster import Cluster, error_details, run_acp, running_cluster, until
+
+from replication import PermitClient
+from replication._util.codec import encode
+from replication.api import messages
+from replication.api.convert import from_message, to_message
+from replication.api.messages import ApprovalStatus, Decision, ProposalInfo
+from replication.api.methods import CALLS
+from replication.crypto.keys import SigningKey
+from replication.crypto.roles import Role
+from replication.errors import PermitDeniedError, PermitPendingError
+from replication.node.directory import NodeDirectory
+from replication.schema.permits import Permit
+
+POLICY = """\
+[[rule]]
+when = 'action == "permit" && evidence.tool == "export" && voter == "node-4"'
+vote = "reject"
+reason = "no exports"
+
+[[rule]]
+when = 'action in ["governance", "quarantine"]'
+vote = "approve"
+reason = "routine"
+"""
+RULES = """\
+max_pending_calls_per_account = 10
+max_pending_calls_per_enforcer = 64
+
+[approval.groups]
+oncall = ["@anna", "@bob"]
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    directory = tmp_path_factory.mktemp("pending")
+    (directory / "policy.toml").write_text(POLICY)
+    (directory / "rules.toml").write_text(RULES)
+    options = "--policy", f"cel:{directory / 'policy.toml'}", "--rules", str(directory / "rules.toml")
+    created = run_acp("init", str(directory / "c"), *options, "--approvers", "oncall:2:1")
+    assert created.code == 0, created
+    with running_cluster(directory / "c") as cluster:
+        cluster.start_gate()
+        assert "group oncall" in cluster.acp("doctor").out
+        with cluster.client() as client:
+            for phone in phones(cluster):
+                assert client.propose("governance", phone.approver, phone.enrollment, wait_for_decision=True).approved
+        yield cluster
+        cluster.verify()
+
+
+def phones(cluster: Cluster) -> list[Phone]:
+    return [Phone(cluster.genesis.cluster, name) for name in ("anna", "bob")]
+
+
+def get(cluster: Cluster, proposal_id: str) -> ProposalInfo:
+    cluster.settle()
+    with cluster.client() as client:
+        return client.get_proposal(proposal_id)
+
+
+def approvers_vote(cluster: Cluster, proposal: ProposalInfo, value: str = "approve") -> ProposalInfo:
+    """Submit both approvers' votes, and return the decided proposal."""
+    with cluster.client() as client:
+        for phone in phones(cluster):
+            client.submit_statement(encode(phone.approval(proposal.digest, value)))
+        return until(lambda: current if (current := client.get_proposal(proposal.id)).decided else None)
+
+
+def pending(cluster: Cluster, permits: PermitClient, agent: str, tool: str = "pay") -> ProposalInfo:
+    with pytest.raises(PermitPendingError) as raised:
+        permits.permit(agent, tool, {}, conversation="c", wait=False)
+    return get(cluster, raised.value.proposal_id)
+
+
+def reviewed(cluster: Cluster, agent: str, **fields: Any) -> Permit:
+    """Return a call with `review` verdicts that are signed with the nodes' keys."""
+    keys = {node: SigningKey.load(NodeDirectory(cluster.node_dir(node)).signing_key) for node in cluster.ids}
+    builder = LedgerBuilder(genesis=cluster.genesis, keys=keys)
+    builder.now_ms = time.time_ns() // 1_000_000
+    return builder.reviewed(builder.request(agent, **fields))
+
+
+def rpc(
+    cluster: Cluster, permit: Permit, node: str = "node-1", *, key: str = "", name: str = "gateway"
+) -> ApprovalStatus:
+    """Submit a call to one node, or withdraw the call if `key` is given."""
+    raw = encode(permit)
+    request = messages.WithdrawApprovalRequest(raw, key) if key else messages.RequestApprovalRequest(raw)
+    call = CALLS[type(request)]
+    with cluster.channel(cluster.issue(Role.ENFORCER, name), node) as channel:
+        response = channel.unary_unary(call.path)(
+            to_message(request, call.request_message).SerializeToString(), timeout=60
+        )
+    return from_message(call.response_message.FromString(response), ApprovalStatus)
+
+
+def submitted(cluster: Cluster, permit: Permit, node: str = "node-1") -> str:
+    return until(lambda: rpc(cluster, permit, node).proposal_id)
+
+
+def test_nodes_with_a_policy_follow_approvers_on_calls_and_proposals_left_undecided(cluster: Cluster) -> None:
+    approved, rejected = new_agent(), new_agent()
+    with PermitClient.from_directory(cluster.directory) as permits, cluster.client() as client:
+        assert approvers_vote(cluster, pending(cluster, permits, approved)).approved
+        assert permits.permit(approved, "pay", {}, conversation="c").certificate
+        approvers_vote(cluster, pending(cluster, permits, rejected), "reject")
+        with pytest.raises(PermitDeniedError):
+            permits.permit(rejected, "pay", {}, conversation="c")
+        assert approvers_vote(cluster, get(cluster, client.propose("escalate", approved).id)).approved
+    assert "group oncall" not in cluster.acp("doctor").out
+
+
+def test_node_that_denied_a_call_votes_reject_although_approvers_approve(cluster: Cluster) -> None:
+    with PermitClient.from_directory(cluster.directory) as permits:
+        call = pending(cluster, permits, new_agent(), "export")
+    until(lambda: get(cluster, call.id).vote_of("node-4"))
+    votes = {vote.voter_id: vote.value for vote in approvers_vote(cluster, call).votes}
+    assert votes == {"node-1": "approve", "node-2": "approve", "node-3": "approve", "node-4": "reject"}
+
+
+@pytest.mark.parametrize(("tool", "expected"), [("export", "reject"), ("pay", "approve")])
+def test_node_without_a_verdict_follows_approvers_unless_its_policy_objects(
+    cluster: Cluster, tool: str, expected: str
+) -> None:
+    permit = reviewed(cluster, new_agent(), tool=tool)
+    del permit.verdicts["node-4"]
+    call = get(cluster, submitted(cluster, permit))
+    with cluster.client() as client:
+        client.vote(call.id, "abstain", node="node-3")  # The decision now depends on node-4.
+    decided = approvers_vote(cluster, call)
+    assert decided.approved == (expected == "approve")
+    assert {vote.voter_id: vote.value for vote in decided.votes}["node-4"] == expected
+
+
+def test_call_submitted_to_every_node_has_one_proposal_that_any_node_withdraws(cluster: Cluster) -> None:
+    permit = reviewed(cluster, new_agent())
+    with ThreadPoolExecutor(4) as pool:
+        [proposal_id] = set(pool.map(partial(submitted, cluster, permit), cluster.ids))
+    proposer = get(cluster, proposal_id).proposer_id
+    assert "WITHDRAWAL_REFUSED" in cluster.acp("proposal", "close", proposal_id, "--node", proposer).err
+    with pytest.raises(grpc.RpcError) as raised:
+        rpc(cluster, permit, key="guess")
+    assert error_details(raised.value)[2] == ["key"]
+    with pytest.raises(grpc.RpcError) as raised:
+        rpc(cluster, permit, key="secret", name="another-enforcer")
+    assert error_details(raised.value)[1] == "ROLE_NOT_ALLOWED"
+    other = next(node for node in cluster.ids if node != proposer)
+    assert rpc(cluster, permit, other, key="secret").decision is Decision.NO_QUORUM
+    cluster.settle()
+    assert rpc(cluster, permit, proposer).reason == f"{proposal_id} was withdrawn"
+    assert "withdrew the call" in " ".join(cluster.acp("show", proposal_id).out.split())
+
+
+def test_full_account_queues_only_its_own_calls_until_a_quarantine_closes_them(cluster: Cluster) -> None:
+    agent = new_agent()
+    calls = [reviewed(cluster, f"{agent}/{number}") for number in range(12)]
+    with ThreadPoolExecutor(10) as pool:
+        assert len(set(pool.map(partial(submitted, cluster), calls[:10]))) == 10
+    queued = rpc(cluster, calls[10])
+    assert (queued.decision, queued.proposal_id) == (Decision.PENDING, "")
+    assert "max_pending_calls_per_account" in queued.reason
+    assert rpc(cluster, calls[11], key="secret").decision is Decision.NO_QUORUM
+    bystander = submitted(cluster, reviewed(cluster, new_agent()))
+    hold = cluster.decide(agent)
+    cluster.settle()
+    closed = rpc(cluster, calls[0])
+    for status in closed, rpc(cluster, calls[10]):
+        assert status.decision is Decision.NO_QUORUM
+        assert hold.id in status.reason
+    assert f"closed by {hold.id}" in " ".join(cluster.acp("show", closed.proposal_id).out.split())
+    assert not get(cluster, bystander).decided
+
+
+def test_call_that_is_too_old_or_lacks_a_quorum_of_verdicts_is_never_proposed(cluster: Cluster) -> None:
+    old = reviewed(cluster, new_agent(), requested_ms=1)
+    short = reviewed(cluster, new_agent())
+    del short.verdicts["node-1"], short.verdicts["node-2"]
+    for permit in old, short:
+        status = rpc(cluster, permit)
+        assert (status.decision, status.proposal_id) == (Decision.NO_QUORUM, "")

@@ -1,0 +1,89 @@
+"""Tests that a node shares its turns and its audit log quota fairly among the accounts of an enforcement point."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+from msgspec import Raw
+from tests.support.ledger_builder import LedgerBuilder
+
+from replication._util.codec import encode
+from replication.api.messages import ApprovalStatus, Decision, RequestApprovalRequest
+from replication.ledger.results import Outcome
+from replication.node.driver import NoQuorumError
+from replication.node.rpc.approval_service import MAX_WAITING_CALLS, ApprovalService
+from replication.schema.records import Disclosure, Proposal
+from replication.schema.voting_rules import ClusterRules
+
+pytestmark = pytest.mark.usefixtures("fast_signatures")
+
+
+class LedgerDriver:
+    """A driver for the voter m1 that commits each proposal in a block of its own."""
+
+    def __init__(self, rules: ClusterRules) -> None:
+        self.builder = LedgerBuilder(rules=rules)
+        self.has_quorum = True
+        self.core = SimpleNamespace(
+            voter="m1",
+            genesis=self.builder.genesis,
+            application=self.builder.application,
+            propose=self._commit,
+            can_decide=lambda _: self.has_quorum,
+        )
+        self._service = ApprovalService(cast("Any", self))
+
+    def clock(self) -> int:
+        return self.builder.now_ms
+
+    async def read(self, function: Callable[[Any], Any]) -> Any:
+        return function(self.builder.store)
+
+    async def ask(self, request: Callable[[None, int], Outcome], **_options: bool) -> Outcome:
+        await asyncio.sleep(0)
+        return request(None, self.clock())
+
+    def _commit(self, _ticket: None, proposal: Proposal, disclosure: Disclosure) -> Outcome:
+        self.builder.disclosures[disclosure.salted] = disclosure
+        [[outcome]] = self.builder.block(self.builder.batch(proposal)).outcomes.values()
+        return outcome
+
+    def submit(self, agents: list[str], **fields: Any) -> list[ApprovalStatus]:
+        """Submit one call for each agent, all at the same time."""
+        permits = [self.builder.reviewed(self.builder.request(agent, **fields)) for agent in agents]
+        caller: Any = SimpleNamespace(identity=SimpleNamespace(name="gateway"))
+
+        async def submit_all() -> list[ApprovalStatus]:
+            requests = (RequestApprovalRequest(encode(permit)) for permit in permits)
+            return await asyncio.gather(*(self._service.request_approval(request, caller) for request in requests))
+
+        return asyncio.run(submit_all())
+
+
+def test_call_does_not_wait_behind_the_backlog_of_another_account() -> None:
+    flood = [f"evil/{number}" for number in range(MAX_WAITING_CALLS + 4)]
+    statuses = LedgerDriver(ClusterRules()).submit([*flood, "good"])
+    assert statuses[-1].proposal_id == "prop-0002"
+    assert [(status.decision, status.proposal_id) for status in statuses[-4:-1]] == [(Decision.PENDING, "")] * 3
+
+
+def test_account_that_has_used_its_share_of_the_audit_log_is_queued_alone() -> None:
+    driver = LedgerDriver(ClusterRules(audit_log_mib_per_day=32))
+    large = Raw(encode({"text": "x" * 50_000}))
+    *_, last, other = driver.submit(["evil/a", "evil/b", "evil/c", "evil/d", "good"], arguments=large)
+    assert (last.decision, last.proposal_id) == (Decision.PENDING, "")
+    assert "audit log quota" in last.reason
+    assert other.proposal_id
+    assert driver.submit(["good-2"])[0].proposal_id
+
+
+def test_isolated_node_does_not_report_an_unknown_call_as_expired() -> None:
+    driver = LedgerDriver(ClusterRules())
+    assert driver.submit(["a"], requested_ms=1)[0].decision is Decision.NO_QUORUM
+    driver.has_quorum = False
+    with pytest.raises(NoQuorumError):
+        driver.submit(["a"], requested_ms=1)
