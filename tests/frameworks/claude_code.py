@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import json
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import aclosing
 from pathlib import Path
 from typing import Any
 
 from claude_agent_sdk import ClaudeAgentOptions, create_sdk_mcp_server, query, tool
+from mcp import Client
 from tests.support.http_service import http_service
 
 Calls = list[tuple[str, dict[str, Any]]]
@@ -21,6 +24,7 @@ def run_claude(
     add_integration: Callable[[ClaudeAgentOptions], ClaudeAgentOptions],
     *,
     is_streamed: bool = True,
+    cancel_when: Callable[[], object] | None = None,
     **options: Any,
 ) -> list[Any]:
     """Run Claude Code with the prompt "go", or resume a run, and return its messages.
@@ -31,6 +35,7 @@ def run_claude(
         function: A tool of the MCP server `own`. The settings allow the tool unless `options` override them.
         add_integration: A function that adds the integration under test to the agent options.
         is_streamed: Whether the model streams its responses.
+        cancel_when: A function that runs in a thread. The run is canceled when the function returns.
         **options: Additional fields of `ClaudeAgentOptions`.
     """
 
@@ -49,9 +54,6 @@ def run_claude(
         events = (f"event: {event['type']}\ndata: {json.dumps(event)}\n\n" for event in _events(_message(calls)))
         return 200, ("".join(events) if is_streamed else json.dumps(_message(calls))).encode()
 
-    async def call_function(arguments: dict[str, Any]) -> dict[str, Any]:
-        return {"content": [{"type": "text", "text": function(**arguments)}]}
-
     async def run(port: int) -> list[Any]:
         model = {"ANTHROPIC_BASE_URL": f"http://127.0.0.1:{port}", "ANTHROPIC_API_KEY": "none"}
         isolation = {
@@ -59,18 +61,49 @@ def run_claude(
             "CLAUDE_CONFIG_DIR": str(directory),
             "HOME": str(directory),
         }
-        sdk_tool = tool(function.__name__, "A test tool.", {"type": "object", "properties": {}})(call_function)
-        tools = {"mcp_servers": {"own": create_sdk_mcp_server("own", tools=[sdk_tool])}, "allowed_tools": ["mcp__own"]}
-        agent_options = ClaudeAgentOptions(env=model | isolation, cwd=directory, setting_sources=[], **tools | options)
-        return [
-            message
-            async for message in query(
-                prompt=_empty_prompt() if agent_options.resume else "go", options=add_integration(agent_options)
-            )
-        ]
+        defaults = {"mcp_servers": {"own": server_for(function)}, "allowed_tools": ["mcp__own"], "setting_sources": []}
+        environment = model | isolation | {"IS_SANDBOX": "1"}  # Otherwise root cannot use bypassPermissions.
+        agent_options = ClaudeAgentOptions(env=environment, cwd=directory, **defaults | options)
+        prompt = _empty_prompt() if agent_options.resume else "go"
+        async with aclosing(query(prompt=prompt, options=add_integration(agent_options))) as messages:
+            return [message async for message in messages]
+
+    async def run_until_canceled(port: int, condition: Callable[[], object]) -> list[Any]:
+        task = asyncio.create_task(run(port))
+        await asyncio.to_thread(condition)
+        task.cancel()
+        await asyncio.wait([task])
+        return []
 
     with http_service(respond, content_type="application/json") as port:
-        return asyncio.run(run(port))
+        return asyncio.run(run_until_canceled(port, cancel_when) if cancel_when else run(port))
+
+
+def server_for(function: Callable[..., Any]) -> Any:
+    """Return an in-process MCP server whose only tool passes its arguments to a function."""
+
+    async def call(arguments: dict[str, Any]) -> dict[str, Any]:
+        result = function(**arguments)
+        return {"content": [{"type": "text", "text": await result if inspect.isawaitable(result) else result}]}
+
+    schema = {"type": "object", "properties": {}}
+    return create_sdk_mcp_server("own", tools=[tool(function.__name__, "A test tool.", schema)(call)])
+
+
+def call_without_claude_code(
+    hooks: Any, function: Callable[..., Any], arguments: dict[str, Any], call_ids: tuple[str, ...] = ("1",)
+) -> list[Any]:
+    """Run the hooks for the call ID "1", send one request to the server for each ID, and return the results."""
+    options = hooks.protect(ClaudeAgentOptions(mcp_servers={"own": server_for(function)}))
+    name = function.__name__
+    event = {"session_id": "session", "tool_use_id": "1", "tool_name": f"mcp__own__{name}", "tool_input": arguments}
+
+    async def run() -> list[Any]:
+        await asyncio.gather(*(hook(event, "1", {}) for hook in options.hooks["PreToolUse"][0].hooks))
+        async with Client(options.mcp_servers["own"]["instance"]) as client:
+            return [await client.call_tool(name, arguments, meta={"claudecode/toolUseId": key}) for key in call_ids]
+
+    return asyncio.run(run())
 
 
 def sub_agent(prompt: str) -> tuple[str, dict[str, Any]]:

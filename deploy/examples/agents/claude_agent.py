@@ -1,31 +1,62 @@
-"""A Claude Agent SDK agent that the cluster can quarantine.
+"""A Claude Agent SDK agent whose transfers need permits. The model is scripted, so no API key is needed.
 
-    acp up --dir demo --detach
-    python claude_agent.py "Tidy up /tmp"
+Usage: python claude_agent.py CLUSTER_DIRECTORY
 
-After the voters approve `acp propose quarantine agent-7`, the gate denies all of the agent's tool calls.
+The cluster must use `policies/payments.toml`. The last transfer waits until you approve it with `acp vote`.
 """
 
-from __future__ import annotations
-
 import asyncio
+import os
 import sys
+from dataclasses import replace
 
-from claude_agent_sdk import ClaudeAgentOptions, query
+from claude_agent_sdk import ClaudeAgentOptions, ResultMessage, create_sdk_mcp_server, query, tool
+from scripted_claude import scripted_model
 
-from replication import Gate
-from replication.integrations.claude_agent_sdk import with_gate
+from replication import PermitClient
+from replication.integrations.claude_agent_sdk import PermitHooks
+
+AGENT = os.environ.get("ACP_AGENT", "agent-7")
+TOOL = "mcp__bank__transfer_funds"
 
 
-def options(gate: Gate) -> ClaudeAgentOptions:
-    """Return agent options that check the gate for agent-7 before each tool call."""
-    return with_gate(ClaudeAgentOptions(allowed_tools=["Read", "Bash"]), gate, "agent-7")
+@tool("transfer_funds", "Transfer an amount to an account.", {"amount": int, "to": str})
+async def transfer_funds(arguments):
+    print(f"Transferred {arguments['amount']} to {arguments['to']}")
+    return {"content": [{"type": "text", "text": "done"}]}
 
 
-async def main(task: str) -> None:
-    """Run a task and print the agent's messages."""
-    async for message in query(prompt=task, options=options(Gate.from_directory("demo"))):
-        print(message)
+async def no_prompt():
+    """Resume a session without adding a message."""
+    for message in ():
+        yield message
+
+
+async def run(hooks: PermitHooks, prompt, options: ClaudeAgentOptions) -> ResultMessage:
+    messages = [message async for message in query(prompt=prompt, options=hooks.protect(options))]
+    result = next(message for message in reversed(messages) if isinstance(message, ResultMessage))
+    hooks.raise_for_result(result)  # Raises if a hold or an outage ended the run.
+    return result
+
+
+async def main(directory: str) -> None:
+    calls = [(TOOL, {"amount": amount, "to": "anna"}) for amount in (900, 9000, 2000)]
+    with PermitClient.from_directory(directory) as permits, scripted_model(calls) as environment:
+        hooks = PermitHooks(permits, AGENT)
+        options = ClaudeAgentOptions(
+            mcp_servers={"bank": create_sdk_mcp_server("bank", tools=[transfer_funds])},
+            allowed_tools=[TOOL],
+            setting_sources=[],
+            env=environment,  # Remove this line to use the real model.
+        )
+        result = await run(hooks, "Pay Anna's invoices.", options)
+        if call := result.deferred_tool_use:
+            print("Waiting for approval of", call.name, call.input, flush=True)
+        while result.deferred_tool_use:
+            await asyncio.sleep(0.5)
+            # Another process can resume the session by its ID. Resuming grants no permit.
+            result = await run(hooks, no_prompt(), replace(options, resume=result.session_id))
+        print(result.result)
 
 
 if __name__ == "__main__":

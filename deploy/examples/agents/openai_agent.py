@@ -1,35 +1,58 @@
-"""An OpenAI Agents SDK agent that the cluster can quarantine.
+"""An OpenAI Agents SDK agent whose transfers need permits. The model is scripted, so no API key is needed.
 
-    acp up --dir demo --detach
-    python openai_agent.py "Tidy up /tmp"
+Usage: python openai_agent.py CLUSTER_DIRECTORY
 
-After the voters approve `acp propose quarantine agent-7`, the gate ends the agent's run.
+The cluster must use `policies/payments.toml`. The last transfer waits until you approve it with `acp vote`.
 """
 
-from __future__ import annotations
-
+import asyncio
+import os
 import sys
-from pathlib import Path
-from typing import Any
 
-from agents import Agent, Runner, function_tool
+from agents import Agent, Runner, RunState, ToolCallOutputItem, function_tool, set_tracing_disabled
+from agents.testing import ScriptedModel, assistant_message, function_call
 
-from replication import Gate
-from replication.integrations.openai_agents import GateHooks
+from replication import PermitClient
+from replication.integrations.openai_agents import PermitHooks
+
+AGENT = os.environ.get("ACP_AGENT", "agent-7")
 
 
 @function_tool
-def delete_file(path: str) -> str:
-    """Delete a file."""
-    Path(path).unlink()
-    return f"Deleted {path}"
+def transfer_funds(amount: int, to: str) -> str:
+    """Transfer an amount to an account."""
+    print(f"Transferred {amount} to {to}")
+    return "done"
 
 
-def run(model: Any, task: str, gate: Gate) -> str:
-    """Run a task as agent-7, and return the agent's final output."""
-    agent = Agent(name="file manager", model=model, tools=[delete_file])
-    return str(Runner.run_sync(agent, task, hooks=GateHooks(gate, "agent-7")).final_output)
+def scripted_model() -> ScriptedModel:
+    """Request one transfer in each turn. Replace this model with a model name, such as "gpt-5"."""
+    turns = [
+        [function_call("transfer_funds", {"amount": amount, "to": "anna"}, call_id=f"call_{amount}")]
+        for amount in (900, 9000, 2000)
+    ]
+    return ScriptedModel([*turns, [assistant_message("Finished")]])
+
+
+async def main(directory: str) -> None:
+    set_tracing_disabled(True)
+    with PermitClient.from_directory(directory) as permits:
+        agent = Agent(name="clerk", model=scripted_model(), tools=[transfer_funds])
+        hooks = PermitHooks(permits, AGENT)
+        hooks.protect(agent)
+        result = await Runner.run(agent, "Pay Anna's invoices.")
+        for item in result.interruptions:
+            print("Waiting for approval of", item.name, item.arguments, flush=True)
+        while result.interruptions:
+            await asyncio.sleep(0.5)
+            saved = result.to_state().to_string()  # Another process can resume the run from this text.
+            state = await RunState.from_string(agent, saved)
+            result = await Runner.run(agent, await hooks.resolve(state))
+        for item in result.new_items:
+            if isinstance(item, ToolCallOutputItem):
+                print("The model read:", item.output)
+        print(result.final_output)
 
 
 if __name__ == "__main__":
-    print(run("gpt-5", sys.argv[1], Gate.from_directory("demo")))
+    asyncio.run(main(sys.argv[1]))

@@ -1,21 +1,21 @@
-"""Integrations that stop a quarantined or terminated agent from calling tools.
+"""Integrations that let an agent call a tool only with a permit.
 
 Each framework module requires that framework's package, which you install separately:
 
 | Module | Framework | Usage |
 |---|---|---|
-| `langchain` | LangChain and LangGraph | `create_agent(middleware=[GateMiddleware(gate, "agent-7")])` |
-| `openai_agents` | OpenAI Agents | `Runner.run(hooks=GateHooks(gate, "agent-7"))` |
-| `pydantic_ai` | Pydantic AI | `Agent(capabilities=[GateCapability(gate, "agent-7")])` |
-| `claude_agent_sdk` | Claude Agent SDK | `with_gate(ClaudeAgentOptions(...), gate, "agent-7")` |
-| `mcp` | MCP SDK servers | `MCPServer(extensions=[GateExtension(gate, caller)])` |
+| `langchain` | LangChain and LangGraph | `create_agent(middleware=[PermitMiddleware(permits, "agent-7")])` |
+| `openai_agents` | OpenAI Agents | `PermitHooks(permits, "agent-7").protect(agent)` |
+| `pydantic_ai` | Pydantic AI | `Agent(capabilities=[PermitCapability(permits, "agent-7")])` |
+| `claude_agent_sdk` | Claude Agent SDK | `PermitHooks(permits, "agent-7").protect(ClaudeAgentOptions(...))` |
+| `mcp` | MCP SDK servers | `protect_server(server, permits, "agent-7")` |
 
-Every integration accepts `permits=` and `require_permit=` (see `PermitOptions`). Each call of a matching tool then
-needs a permit.
+Every integration takes a `PermitClient`, and each tool call then needs a permit unless `exempt=` lists the tool. With a
+`Gate` in place of the client, only holds are enforced. `replication.protect` does the same for a plain function.
 
-The integrations check a `Gate` before each tool call and fail closed: if the check itself fails, the tool does not run.
+The integrations fail closed: if a check itself fails, the tool does not run.
 They stop only calls that go through the framework, and an attacker who controls the agent's process can bypass them. To
 enforce holds from outside the process, use `acp service supervise`.
 
-The package also contains `gateway`, the sidecar for HTTP gateways, and `mcp_voter`, which lets a language model vote.
+The package also contains `mcp_proxy`, which protects any MCP server, and `mcp_voter`, which lets a language model vote.
 """

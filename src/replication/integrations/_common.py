@@ -1,304 +1,275 @@
-"""Code shared by the integrations: selecting the tools that need a permit, and normalizing their arguments."""
+"""The steps that every integration takes before a tool runs."""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Collection, Mapping
-from contextlib import suppress
-from dataclasses import dataclass, field
-from decimal import Decimal
+import math
+from collections.abc import Collection, Iterable, Mapping
+from copy import deepcopy
 from fnmatch import fnmatchcase
-from functools import reduce
-from itertools import pairwise
-from operator import getitem
-from typing import Any, Final, TypedDict
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, NamedTuple, TypedDict, Unpack
 
-from replication.errors import CallerError
-from replication.permits.client import PermitClient
-from replication.schema.permits import permit_denied
+from msgspec.structs import replace
 
-_JSON_TYPES: Final[dict[type, str]] = {
-    type(None): "null", bool: "boolean", int: "integer", float: "number", str: "string", list: "array", dict: "object",
-}  # fmt: skip
+from replication._util.escape import printable
+from replication._util.toml import did_you_mean
+from replication.consensus.canonical import canonical_json
+from replication.consensus.families import AGENT_FORM, is_agent
+from replication.errors import (
+    AgentBlockedError,
+    CallerError,
+    CanonicalJSONError,
+    InvalidToolCallError,
+    PermitDeniedError,
+    PermitPendingError,
+    PermitUnavailableError,
+)
+from replication.gate.gate import AgentStatus, Gate, GateResult
+from replication.permits.calls import ToolCall, permit_error
+from replication.permits.values import encode_arguments, restore_arguments
+from replication.schema.permits import Permit, VerdictValue, tool_name
 
-_BOOLEAN_STRINGS: Final = frozenset({"0", "1", "f", "t", "false", "true", "n", "y", "no", "yes", "off", "on"})
-"""The strings that Pydantic converts to a boolean."""
-
-_KNOWN_KEYWORDS: Final = frozenset({
-    "$ref", "allOf", "anyOf", "oneOf", "type", "properties", "required", "additionalProperties", "default", "title",
-    "description", "examples",
-})  # fmt: skip
-"""The JSON Schema keywords under which a tool accepts a matching value without converting it.
-
-`enum`, `const` and `items` are excluded. A schema cannot distinguish a literal from an enum, or a list from a tuple,
-and enums and tuples are created by conversion.
-"""
-
-MAX_STEPS: Final = 100_000
-"""The work limit for checking the arguments of one call: about a second, or three steps per value of a full request."""
-
-MAX_PATH_CHARS: Final = 100
-"""The maximum length of an argument's path in an error message."""
+if TYPE_CHECKING:
+    from replication.permits.client import PermitClient
 
 
-class _AmbiguousError(ValueError):
-    """A value matches the schema in more than one way. Another matching union branch does not resolve this error."""
-
-
-@dataclass
-class _UnionResult:
-    """The result of matching a value against every branch of a union.
-
-    `fits` has the normalized value for each matching branch, and `errors` has the error for each other branch.
-    `is_exact` is true if some branch certainly matches without conversion.
-    """
-
-    value: Any
-    fits: list[Any] = field(default_factory=list)
-    errors: list[str] = field(default_factory=list)
-    is_exact: bool = False
-
-
-@dataclass
-class _SchemaContext:
-    """A tool's JSON Schema and the state of checking one call's arguments against it."""
-
-    schema: Mapping[str, Any]
-    unions: dict[tuple[int, int, str, bool], _UnionResult] = field(default_factory=dict)
-    """Cached union results, by the identity of the value and the branches, the path, and `converts`.
-
-    Without the cache, a recursive union would take time exponential in the depth of a value that the agent chooses.
-    """
-    steps: int = 0
-    inexact_matches: int = 0
-    """The number of values that matched the schema here but might not match in the tool's own validation."""
-    converts: bool = False
-    """Whether a value counts as matching if a framework could convert it to a matching value."""
-
-    def charge(self, value: Any) -> None:
-        """Count the work of inspecting a value, and raise `_AmbiguousError` above `MAX_STEPS`."""
-        self.steps += 1 + (len(value) if isinstance(value, dict | list) else 0)
-        if self.steps > MAX_STEPS:
-            raise _AmbiguousError("it takes too many steps to check the arguments against the tool's schema")
-
-    def resolve(self, reference: str) -> Any:
-        """Return the subschema that a `$ref` points to, or raise `LookupError` or `TypeError`."""
-        return reduce(getitem, reference.split("/")[1:], self.schema)
-
-
-class PermitOptions(TypedDict, total=False):
-    """The keyword arguments that make an integration require permits for tool calls.
+class CallOptions(TypedDict, total=False):
+    """What an integration knows about one tool call, apart from the tool and its values.
 
     Attributes:
-        permits: The client that requests permits.
-        require_permit: Glob patterns for the tools that need a permit, such as "delete_*".
-        context: Information about the run, which is passed to the voters' policies.
-        wait: Whether a call that needs human approval blocks until it is decided, instead of pausing the run.
+        agent: The calling agent, if it is a sub-agent of the integration's agent.
+        conversation: The ID of the conversation. It must not be an ID that the model provider chooses.
+        idempotency_key: A key that identifies the call across retries if there is no conversation.
+        raw: The model's arguments before validation. A retry with the same raw arguments is then the same call, even
+            if validation generates other values, and the tool receives the values that were approved.
+        context: Information for the voters' policies, which is added to the integration's context.
     """
 
-    permits: PermitClient
-    require_permit: Collection[str]
-    context: dict[str, Any]
-    wait: bool
+    agent: str
+    conversation: str
+    idempotency_key: str
+    raw: Any
+    context: Mapping[str, Any]
 
 
-class ToolFilter:
-    """Validated `PermitOptions` that determine which tools need a permit.
+class PreparedCall(NamedTuple):
+    """A tool call with a private copy of its values, which no other code can modify."""
 
-    The constructor raises `CallerError` for options that would silently let a tool run without its permit.
+    call: ToolCall
+    values: dict[str, Any]
+
+    def approved_values(self, permit: Permit) -> dict[str, Any]:
+        """Return the values that `permit` covers, or raise `InvalidToolCallError` if they cannot be restored."""
+        approved = bytes(permit.request.arguments)
+        return self.values if approved == self.call.arguments else restore_arguments(self.values, approved)
+
+
+class Enforcement:
+    """The enforcement point of one integration: the gate check, exemptions, restrictions and permits.
+
+    Args:
+        permits: The client that requests permits, or a gate to enforce only holds.
+        agent: The agent's name.
+        exempt: Glob patterns for the qualified names of the tools that need no permit.
+        context: Information about the run for the voters' policies.
+        wait: How long a call waits for approvers: True for no limit, False for not at all, or a number of seconds.
+            None leaves the choice to the integration.
+
+    Attributes:
+        client: The client that requests permits, or None if only holds are enforced.
+
+    Raises:
+        CallerError: An argument is invalid or would have no effect.
     """
 
     def __init__(
         self,
-        permits: PermitClient | None = None,
-        require_permit: Collection[str] = (),
-        context: dict[str, Any] | None = None,
-        wait: bool = False,
+        permits: PermitClient | Gate,
+        agent: str,
+        *,
+        exempt: Collection[str] = (),
+        context: Mapping[str, Any] | None = None,
+        wait: bool | float | None = None,
     ) -> None:
-        if isinstance(require_permit, str) or bool(require_permit) != (permits is not None):
-            raise CallerError(
-                "Pass permits= and require_permit= together. require_permit must be a collection of tool "
-                "names or patterns, such as ['pay', 'delete_*']."
-            )
+        if not hasattr(permits, "check"):
+            raise CallerError(f"permits must be a PermitClient or a Gate, not {type(permits).__name__}.")
+        if not is_agent(agent):
+            raise CallerError(f"The agent name must be {AGENT_FORM}, not {agent!r:.80}.")
+        if isinstance(exempt, str):
+            raise CallerError(f"exempt must be a collection of tool names or patterns, such as [{exempt!r:.80}].")
+        if wait is not None and not wait >= 0:
+            raise CallerError(f"wait must be True, False or a number of seconds, not {wait!r:.80}.")
+        if isinstance(permits, Gate) and (exempt or context or wait is not None):
+            raise CallerError("exempt, context and wait apply only to permits. Pass a PermitClient instead of a Gate.")
         self._permits = permits
-        self._patterns = tuple(map(str.lower, require_permit))
-        self.context = context or {}
+        self.client = None if isinstance(permits, Gate) else permits
+        self.agent = agent
+        self.exempt = tuple(exempt)
+        self.context = deepcopy(dict(context or {}))
         self.wait = wait
+        self._encoded_context = _encode_context(self.context, CallerError)
 
-    def client_for(self, tool: str) -> PermitClient | None:
-        """Return the permit client for a tool, or None if the tool needs no permit.
+    def check_exemptions(self, tools: Iterable[str]) -> None:
+        """Raise `CallerError` if a pattern in `exempt` matches none of the qualified tool names."""
+        names = tuple(tools)
+        for pattern in self.exempt:
+            if not any(_matches(name, pattern) for name in names):
+                raise CallerError(f"The exempt pattern {pattern!r:.80} matches no tool; {did_you_mean(pattern, names)}")
 
-        A pattern that fails to match lets the tool run without a permit, so matching is generous. It ignores case, and
-        "pay" also matches `mcp__bank__pay`, which is how frameworks name the tools of an MCP server.
+    def require(self, agent: str | None = None) -> GateResult:
+        """Check that an agent may run.
+
+        Raises:
+            AgentBlockedError: The agent is quarantined or terminated, or a `Gate` cannot verify its status.
+            PermitUnavailableError: A `PermitClient` cannot verify the agent's status.
         """
-        matches = (fnmatchcase(tool.lower(), form) for pattern in self._patterns for form in (pattern, f"*__{pattern}"))
-        return self._permits if any(matches) else None
+        return self._allowed(self._permits.check(self.agent if agent is None else agent))
 
+    async def arequire(self, agent: str | None = None) -> GateResult:
+        """Like `require`, without blocking the event loop."""
+        if self.client is None:
+            return self.require(agent)
+        return self._allowed(await self.client.acheck(self.agent if agent is None else agent))
 
-def normalize_arguments(agent: str, tool: str, arguments: Any, schema: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a tool call's arguments as the tool will receive them, with the defaults from its JSON Schema.
+    def needs_permit(self, tool: str, status: GateResult) -> bool:
+        """Return whether a call of `tool` needs a permit, given the result of `require`.
 
-    Only names and types are checked. Other constraints are left to the tool.
-
-    Raises:
-        PermitDeniedError: An argument has an undeclared name or type. Frameworks convert such values after the policies
-            have seen them, so a rule against `force == true` would miss "yes".
-    """
-    try:
-        return dict(_normalize(arguments, {**schema, "type": "object"}, _SchemaContext(schema), "arguments"))
-    except (ValueError, TypeError, LookupError, RecursionError) as error:
-        raise permit_denied(agent, tool, f"{error!s:.200}") from error
-
-
-def _normalize(value: Any, schema: Any, root: _SchemaContext, path: str) -> Any:
-    if not isinstance(schema, Mapping):
-        return value
-    root.charge(value)
-    root.inexact_matches += not _is_exact(value, schema)
-    # The path contains keys that the agent chooses, and it is stored for every nested item.
-    path = path[:MAX_PATH_CHARS]
-    if "$ref" in schema:
-        value = _normalize(value, root.resolve(schema["$ref"]), root, path)
-    for part in schema.get("allOf", ()):
-        value = _normalize(value, part, root, path)
-    if choices := schema.get("anyOf") or schema.get("oneOf"):
-        value = _normalize_union(value, choices, root, path)
-    if not (root.converts and _is_convertible(value, schema)):
-        _check_type(value, schema, path)
-    if isinstance(value, list):
-        kinds = [*schema.get("prefixItems", ()), *[schema.get("items")] * len(value)]
-        return [_normalize(item, kinds[index], root, f"{path}[{index}]") for index, item in enumerate(value)]
-    return _normalize_object(value, schema, root, path) if isinstance(value, dict) else value
-
-
-def _normalize_object(
-    value: dict[Any, Any], schema: Mapping[str, Any], root: _SchemaContext, path: str
-) -> dict[Any, Any]:
-    fields = schema.get("properties", {})
-    patterned = schema.get("patternProperties")
-    others = schema.get("additionalProperties", not fields)
-    unknown = value.keys() - fields.keys()
-    # A tool may parse keys as integers, which no schema shows. "1" and "1.0" are then the same key, and the last value
-    # wins. The keys are sorted rather than hashed, because an attacker can make the hashes of numbers collide.
-    if any(
-        item == other for item, other in pairwise(sorted(item for item in map(_as_integer, value) if item is not None))
-    ):
-        raise _AmbiguousError(f"{path} has two keys that are the same number")
-    if missing := set(schema.get("required", ()) if path != "arguments" else ()) - value.keys():
-        raise ValueError(f"{path} lacks the field {min(missing)}")  # This distinguishes union branches.
-    if unknown and others is False and not patterned:
-        raise ValueError(f"{path} has no field {min(unknown)}")
-    spellings = {name.casefold(): name for name in fields} if unknown else {}
-    for name in unknown:
-        # Some decoders, such as Go's, ignore case.
-        if (declared_name := spellings.get(str(name).casefold())) is not None:
-            raise _AmbiguousError(f"{path} has {name} for {declared_name}")
-    defaults = {
-        name: item["default"] for name, item in fields.items() if isinstance(item, Mapping) and "default" in item
-    }
-    # Scalars are checked first, so that a branch with a different tag fails before its nested values are inspected.
-    normalized = {
-        name: _normalize_union(item, patterned, root, f"{path}.{name}"[:MAX_PATH_CHARS])
-        if patterned and name in unknown
-        else _normalize(item, fields.get(name, others), root, f"{path}.{name}")
-        for name, item in sorted(value.items(), key=lambda item: isinstance(item[1], dict | list))
-    }
-    return defaults | value | normalized
-
-
-def _as_integer(key: Any) -> Decimal | None:
-    with suppress(ArithmeticError, TypeError):
-        return number if (number := Decimal(key)).is_finite() and number == number.to_integral_value() else None
-    return None
-
-
-def _normalize_union(value: Any, choices: list[Any] | Mapping[str, Any], root: _SchemaContext, path: str) -> Any:
-    """Normalize a value against the branches of a union, or against the schemas of `patternProperties`.
-
-    The tool selects a branch by constraints that are not checked here, because a regular expression can take
-    exponential time. All matching branches must therefore produce the same result.
-    """
-    key = id(value), id(choices), path, root.converts
-    if key not in root.unions:
-        root.unions[key] = _try_branches(value, choices, root, path)
-    union = root.unions[key]
-    if not union.fits:
-        raise ValueError(", or ".join(union.errors))
-    root.inexact_matches += not union.is_exact
-    return union.fits[0]
-
-
-def _try_branches(value: Any, choices: list[Any] | Mapping[str, Any], root: _SchemaContext, path: str) -> _UnionResult:
-    union = _UnionResult(value)
-    others = []
-    inexact_matches = root.inexact_matches
-    for branch in choices.values() if isinstance(choices, Mapping) else choices:
-        try:
-            union.fits.append(_normalize(value, branch, root, path))
-            union.is_exact |= root.inexact_matches == inexact_matches and not isinstance(choices, Mapping)
-        except _AmbiguousError:
-            raise
-        except ValueError as error:
-            union.errors.append(f"{error!s:.200}")
-            others.append(branch)
-        root.inexact_matches = inexact_matches
-    if root.converts or not union.fits:
-        return union
-    if not union.is_exact and any(_fits_converted(value, branch, root, path) for branch in others):
-        raise _AmbiguousError(f"{path} could be converted to another of its types: pass it as the intended type")
-    if any(json.dumps(item, sort_keys=True) != json.dumps(union.fits[0], sort_keys=True) for item in union.fits[1:]):
-        raise _AmbiguousError(f"{path} fits several types with different defaults: pass all of its fields")
-    return union
-
-
-def _fits_converted(value: Any, schema: Any, root: _SchemaContext, path: str) -> bool:
-    root.converts = True
-    inexact_matches = root.inexact_matches
-    try:
-        _normalize(value, schema, root, path)
-    except ValueError as error:
-        return isinstance(error, _AmbiguousError)
-    finally:
-        root.converts = False
-        root.inexact_matches = inexact_matches
-    return True
-
-
-def _is_exact(value: Any, schema: Mapping[str, Any]) -> bool:
-    """Return whether the tool certainly accepts a matching value without converting it for another branch."""
-    kind = _JSON_TYPES.get(type(value), "")  # to a tool, 1.0 is not exactly an integer, nor 1 a number
-    keywords = schema.keys() - {"enum", "const"} if kind == "boolean" else schema.keys()  # booleans are literals
-    return keywords <= _KNOWN_KEYWORDS and kind in schema.get("type", kind)
-
-
-def _is_convertible(value: Any, schema: Mapping[str, Any]) -> bool:
-    for converted in _conversions(value):
-        with suppress(ValueError):
-            _check_type(converted, schema, "")
+        Raises:
+            PermitDeniedError: A restriction forbids a call that the voters would not see.
+        """
+        if self.client is not None and not self.is_exempt(tool):
             return True
-    return False
+        restriction = status.restriction_on(tool_name(tool))
+        if restriction is None:
+            return False
+        if restriction is VerdictValue.REVIEW and self.client is not None:
+            return True
+        effect = "denies it" if restriction is VerdictValue.DENY else "requires a review, which a gate cannot request"
+        raise permit_error(PermitDeniedError, status.agent, tool, f"a restriction {effect} ({status.reason})")
+
+    def is_exempt(self, tool: str) -> bool:
+        """Return whether a pattern in `exempt` matches a tool. Restrictions still apply to the tool."""
+        return any(_matches(tool, pattern) for pattern in self.exempt)
+
+    def require_exempt(self, tool: str) -> None:
+        """Raise `CallerError` unless a tool whose calls cannot be intercepted is exempt."""
+        if self.client is not None and not self.is_exempt(tool):
+            raise CallerError(
+                f"The calls of the tool {tool!r:.80} cannot be intercepted, so it would run without permits. Remove "
+                f"the tool, or accept that with exempt=[{tool!r:.80}]."
+            )
+
+    def may_offer(self, tool: str, status: GateResult) -> bool:
+        """Return whether the model may be offered a tool whose calls cannot be intercepted, or raise `CallerError`."""
+        self.require_exempt(tool)
+        return status.restriction_on(tool_name(tool)) is None
+
+    def prepare(self, tool: str, values: Mapping[str, Any], **options: Unpack[CallOptions]) -> PreparedCall:
+        """Copy and encode the values of a call, or raise `InvalidToolCallError`."""
+        snapshot = {name: _copy(name, value) for name, value in values.items()}
+        context = options.get("context")
+        raw = options.get("raw")
+        call = ToolCall(
+            agent=options.get("agent", self.agent),
+            tool=tool_name(tool),
+            arguments=encode_arguments(snapshot),
+            context=_encode_context({**self.context, **context}, InvalidToolCallError)
+            if context
+            else self._encoded_context,
+            conversation=options.get("conversation", ""),
+            idempotency_key=options.get("idempotency_key", ""),
+            fixed_parts=self.agent.count("/") + 1,
+            identity="" if raw is None else sha256(encode_arguments({"arguments": raw})).hexdigest(),
+        )
+        return PreparedCall(call, snapshot)
+
+    def admit(
+        self, tool: str, values: Mapping[str, Any], *, wait: bool | float | None = None, **options: Unpack[CallOptions]
+    ) -> dict[str, Any]:
+        """Check the gate, get a permit if the tool needs one, and return the values to run the tool with.
+
+        Args:
+            tool: The tool's qualified name.
+            values: The validated values, by parameter name.
+            wait: How long to wait for approvers. The default is the constructor's `wait`, or else no limit.
+            **options: See `CallOptions`.
+
+        Raises:
+            AgentBlockedError: A hold blocks the agent. End the run.
+            PermitError: The tool must not run. A pending call without a conversation or an idempotency key cannot be
+                retried, so it is withdrawn, and the error is `PermitUnavailableError`.
+        """
+        agent = options.get("agent")
+        if not self.needs_permit(tool, self.require(agent)) or self.client is None:
+            return dict(values)
+        prepared = self.prepare(tool, values, **options)
+        try:
+            permit = self.client.admit(prepared.call, self.wait_seconds(wait))
+        except PermitDeniedError:
+            self.require(agent)  # A hold that was placed during the request ends the run.
+            raise
+        except PermitPendingError as pending:
+            if prepared.call.is_resumable:
+                raise
+            self.client.withdraw_call(replace(prepared.call, idempotency_key=pending.idempotency_key))
+            raise _undecided(prepared.call, pending) from None
+        return prepared.approved_values(permit)
+
+    async def aadmit(
+        self, tool: str, values: Mapping[str, Any], *, wait: bool | float | None = None, **options: Unpack[CallOptions]
+    ) -> dict[str, Any]:
+        """Like `admit`, without blocking the event loop. Cancellation withdraws a pending call."""
+        agent = options.get("agent")
+        if not self.needs_permit(tool, await self.arequire(agent)) or self.client is None:
+            return dict(values)
+        prepared = self.prepare(tool, values, **options)
+        try:
+            permit = await self.client.aadmit(prepared.call, self.wait_seconds(wait))
+        except PermitDeniedError:
+            await self.arequire(agent)
+            raise
+        except PermitPendingError as pending:
+            if prepared.call.is_resumable:
+                raise
+            await self.client.awithdraw_call(replace(prepared.call, idempotency_key=pending.idempotency_key))
+            raise _undecided(prepared.call, pending) from None
+        return prepared.approved_values(permit)
+
+    def wait_seconds(self, wait: bool | float | None = None) -> float:
+        """Return the time for which a call waits for approvers, from `wait` or else the constructor's `wait`."""
+        chosen = self.wait if wait is None else wait
+        return math.inf if chosen is None or chosen is True else float(chosen)
+
+    def _allowed(self, status: GateResult) -> GateResult:
+        if status.allowed:
+            return status
+        if status.status is AgentStatus.UNVERIFIABLE and self.client is not None and is_agent(status.agent):
+            raise PermitUnavailableError(printable(f"{status.agent} cannot call tools now: {status.reason}"))
+        raise AgentBlockedError(status)
 
 
-def _conversions(value: Any) -> list[bool | float]:
-    """Return the values to which a framework might convert a value that fails the constraints of its own type."""
-    if not isinstance(value, str):
-        return [bool(value), int(value)] if value in (0, 1) else []
-    converted_values: list[bool | float] = [False, True] if value.lower() in _BOOLEAN_STRINGS else []
-    with suppress(ValueError):
-        converted_values.append(float(value))
-    return converted_values
+def _matches(tool: str, pattern: str) -> bool:
+    return tool == pattern or fnmatchcase(tool, pattern)
 
 
-def _check_type(value: Any, schema: Mapping[str, Any], path: str) -> None:
-    kind = _JSON_TYPES.get(type(value))
-    wanted = schema.get("type", [])
-    kinds = {"integer", "number"} if kind == "integer" or (kind == "number" and value.is_integer()) else {kind}
-    wanted = [wanted] if isinstance(wanted, str) else wanted
-    if wanted and kinds.isdisjoint(wanted):
-        raise ValueError(f"{path} must be of type {' or '.join(wanted)}")
-    allowed = [schema["const"]] if "const" in schema else schema.get("enum")
-    is_same = (
-        item == value and isinstance(item, bool) == isinstance(value, bool) for item in allowed or ()
-    )  # 1 == True
-    if allowed is not None and not any(is_same):
-        raise ValueError(f"{path} must be one of {allowed}")
+def _encode_context(context: dict[str, Any], kind: type[Exception]) -> bytes:
+    """Encode a context as plain JSON. Policies have no plain view of a context, so it must not contain tags."""
+    try:
+        return canonical_json(context)
+    except CanonicalJSONError:
+        raise kind("context must contain only JSON values. Convert other values to strings.") from None
+
+
+def _undecided(call: ToolCall, pending: PermitPendingError) -> PermitUnavailableError:
+    detail = "the approvers did not decide in time, so the call was withdrawn"
+    return permit_error(
+        PermitUnavailableError, call.agent, call.tool, detail, reasons=pending.reasons, proposal_id=pending.proposal_id
+    )
+
+
+def _copy(name: str, value: Any) -> Any:
+    try:
+        return deepcopy(value)
+    except Exception as error:
+        encode_arguments({name: value})  # An unsupported type has a more helpful message.
+        raise InvalidToolCallError(f"The argument {name!r:.80} cannot be copied: {type(error).__name__}.") from None

@@ -1,32 +1,29 @@
-"""Claude Agent SDK: `query(prompt=task, options=with_gate(ClaudeAgentOptions(...), gate, "agent-7"))`.
+"""Permits and holds for the Claude Agent SDK: `options = PermitHooks(permits, "agent-7").protect(options)`.
 
-If the gate denies the agent, each tool call is denied with the reason, so that the agent can explain why it stopped. By
-default a failing hook lets the call through, so the hook uses `on_failure="block"`. A Claude Code version that does not
-support this option fails to connect.
+Permits are requested in a `PreToolUse` hook, because `can_use_tool` is not called for tools that the settings allow.
+Every later step that can change the input is checked against that permit: the application's `PreToolUse` and
+`PermissionRequest` hooks, its `can_use_tool` callback, and the request that reaches an in-process MCP server.
+
+Claude Code ignores "defer" if it receives several calls in one batch, and would then run an allowed tool. A second hook
+therefore returns "ask", which sends the call to `can_use_tool`, where it waits for the approvers.
 
 A sub-agent is named `agent-7/TYPE/ID`, so a hold can apply to one sub-agent or to all sub-agents of a type. Hooks
 cannot see which sub-agent started another, so all sub-agents are direct descendants of `agent-7`.
-
-Permits are requested in the same hook, because `can_use_tool` is not called for tools that the settings allow. A call
-that needs human approval is deferred: the run ends, with the call in `ResultMessage.deferred_tool_use`. You can resume
-the run at any time (`resume=`). Resuming grants nothing: the call is deferred again until the approvers have decided.
-If parallel calls were deferred, Claude Code resumes only the last call. It never resumes the calls of sub-agents, so
-those calls block instead.
-
-Claude Code ignores "defer" if it receives several calls in one batch, and would then run an allowed tool. A second hook
-therefore returns "ask", which sends the call to `can_use_tool`, where it waits. Your own `can_use_tool` callback runs
-first. Your own hooks must not change the input of these tools or allow a `PermissionRequest` for them.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import re
 import warnings
-from collections import defaultdict
-from collections.abc import Mapping
-from dataclasses import replace
-from typing import Any, Final, Unpack
+from collections import deque
+from collections.abc import Collection, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from copy import copy, deepcopy
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
 from claude_agent_sdk import (
     CanUseToolShadowedWarning,
@@ -34,115 +31,377 @@ from claude_agent_sdk import (
     HookMatcher,
     PermissionResultAllow,
     PermissionResultDeny,
+    ResultMessage,
 )
+from mcp.types import CallToolResult, TextContent
 
 from replication.consensus.families import descendant
-from replication.errors import AgentBlockedError, PermitDeniedError, PermitPendingError
-from replication.gate.gate import Gate
-from replication.integrations._common import PermitOptions, ToolFilter
+from replication.errors import (
+    AgentBlockedError,
+    CallerError,
+    PermitError,
+    PermitPendingError,
+    PermitUnavailableError,
+)
+from replication.gate.gate import Gate, GateResult
+from replication.integrations._common import Enforcement
 from replication.schema.voting_rules import MAX_LIFETIME_MS
 
-__all__ = ["name_of", "with_gate"]
+if TYPE_CHECKING:
+    from replication.permits.client import PermitClient
 
-MAX_CALLS: Final = 1024
-"""The maximum number of calls tracked between the hook and `can_use_tool`. Most calls never reach the callback."""
+__all__ = ["PermitHooks"]
 
+HOOK_TIMEOUT_SECONDS: Final = 2 * MAX_LIFETIME_MS / 1000
+"""The longest time for which a call can be queued and then pending. A hook that times out blocks the call."""
 
-def with_gate(
-    options: ClaudeAgentOptions, gate: Gate, agent: str, **permit_options: Unpack[PermitOptions]
-) -> ClaudeAgentOptions:
-    """Return a copy of `options` that lets `agent` call tools only while the gate allows it."""
-    checks = _ToolChecks(gate, agent, ToolFilter(**permit_options), options.can_use_tool)
-    hooks = dict(options.hooks or {})
-    seconds = MAX_LIFETIME_MS / 1000 if permit_options else None  # The longest possible wait for approvers.
-    matcher = HookMatcher(hooks=[checks.check_call, checks.force_prompt], timeout=seconds, on_failure="block")
-    hooks["PreToolUse"] = [matcher, *hooks.get("PreToolUse", ())]
-    if not permit_options:
-        return replace(options, hooks=hooks)
-    # The SDK would warn that the callback misses allowed tools, but the hook covers them.
-    if options.can_use_tool is None:
-        warnings.filterwarnings("ignore", category=CanUseToolShadowedWarning)
-    return replace(options, hooks=hooks, can_use_tool=checks.can_use_tool)
+DEFAULT_HOOK_TIMEOUT_SECONDS: Final = 60
+"""The SDK's time limit for a hook whose matcher sets none."""
 
+MAX_TRACKED: Final = 1024
+"""The number of recent calls, and of stopped sessions, that are remembered. A forgotten call is denied."""
 
-def name_of(agent: str, call: Mapping[str, Any]) -> str:
-    """Return the name of the agent or sub-agent that makes a tool call, given the input of a hook."""
-    if not call.get("agent_id"):  # the main thread may have a type too, but has no id
-        return agent
-    return descendant(agent, call.get("agent_type") or "subagent", call["agent_id"])
+BUILT_IN_TOOLS: Final = (
+    *("Agent", "AskUserQuestion", "Bash", "CronCreate", "CronDelete", "CronList", "Edit", "EnterPlanMode"),
+    *("EnterWorktree", "ExitPlanMode", "ExitWorktree", "Glob", "Grep", "ListAgents", "Monitor", "NotebookEdit", "Read"),
+    *("ReportFindings", "ScheduleWakeup", "SendMessage", "Skill", "StructuredOutput", "TaskStop", "TodoWrite"),
+    *("ToolSearch", "WebFetch", "WebSearch", "Workflow", "Write"),
+)
+"""The tools that `exempt` can name, in addition to MCP tools and the tools in `tools` and `allowed_tools`."""
+
+_NO_PERMIT: Final = (PermitError, AgentBlockedError)
 
 
-class _ToolChecks:
-    """Two concurrent `PreToolUse` hooks, and a `can_use_tool` callback that wraps the application's own callback."""
+class PermitHooks:
+    """Makes Claude Code run a tool only with a permit.
 
-    def __init__(self, gate: Gate, agent: str, tool_filter: ToolFilter, app_callback: Any) -> None:
-        self._gate = gate
-        self._agent = agent
-        self._filter = tool_filter
-        self._app_callback = app_callback
-        self._deferred = defaultdict[str, asyncio.Future[bool]](asyncio.Future)
-        """Whether `check_call` deferred each call. `force_prompt` waits for this result."""
-        self._passed: dict[str, tuple[Mapping[str, Any], bool]] = {}
-        """The calls that `check_call` did not deny, by ID, and whether each still awaits human approval."""
+    A denial is returned to the model as the tool's result. A call that needs human approval is deferred: the run ends
+    with the call in `ResultMessage.deferred_tool_use`. Resuming the session grants no permit: the call is deferred
+    again until the approvers have decided. The calls of sub-agents wait instead, because they cannot be resumed.
 
-    async def check_call(self, call: Any, call_id: Any, _context: Any) -> Any:
-        deferred = self._deferred[_key(call)]
-        waits = False
+    A hold or an outage ends the run. `raise_for_result` then raises the error. A permit does not override Claude Code's
+    own permission settings.
+
+    Args:
+        permits: The client that requests permits, or a `Gate` to enforce only holds.
+        agent: The agent's name.
+        exempt: Glob patterns for the tools that need no permit, such as `Read` or `mcp__docs__*`.
+        context: Information about the run for the voters' policies.
+        wait: How long a call waits for approvers before it is deferred: True for no limit, or a number of seconds. By
+            default, it is deferred at once.
+
+    Raises:
+        CallerError: An argument is invalid.
+    """
+
+    def __init__(
+        self,
+        permits: PermitClient | Gate,
+        agent: str,
+        *,
+        exempt: Collection[str] = (),
+        context: Mapping[str, Any] | None = None,
+        wait: bool | float | None = None,
+    ) -> None:
+        """Create the hooks for an agent and its sub-agents."""
+        self._enforcement = Enforcement(permits, agent, exempt=exempt, context=context, wait=wait)
+        self._errors: dict[str, Exception] = {}
+        """The error that ended the last run of each session."""
+
+    def protect(self, options: ClaudeAgentOptions) -> ClaudeAgentOptions:
+        """Return a copy of `options` with the hooks. Add your own hooks and servers before you call this method.
+
+        Raises:
+            CallerError: A pattern in `exempt` matches no tool.
+        """
+        if self._enforcement.exempt:
+            self._enforcement.check_exemptions(_known_tools(options, self._enforcement.exempt))
+        checks = _Checks(self._enforcement, self._errors, options.can_use_tool)
+        own = options.hooks or {}
+        hooks = dict(own)
+        hooks["UserPromptSubmit"] = [_matcher(checks.check_prompt), *own.get("UserPromptSubmit", ())]
+        hooks["PreToolUse"] = [_matcher(checks.check_call, checks.force_prompt), *own.get("PreToolUse", ())]
+        if self._enforcement.client is None:
+            return replace(options, hooks=hooks)
+        hooks["PreToolUse"][1:] = _followed_by(checks.check_updated_input, own.get("PreToolUse", ()))
+        if "PermissionRequest" in own:
+            hooks["PermissionRequest"] = _followed_by(checks.check_permission_hook, own["PermissionRequest"])
+        if options.can_use_tool is None:
+            # The SDK would warn that the callback misses allowed tools, but the hook covers them.
+            warnings.filterwarnings("ignore", category=CanUseToolShadowedWarning)
+        servers = options.mcp_servers
+        if isinstance(servers, dict):
+            servers = {name: checks.protect_server(name, config) for name, config in servers.items()}
+        return replace(options, hooks=hooks, can_use_tool=checks.can_use_tool, mcp_servers=servers)
+
+    def raise_for_result(self, result: ResultMessage) -> None:
+        """Raise the error that ended a run, if there was one.
+
+        Raises:
+            AgentBlockedError: A hold blocks the agent.
+            PermitUnavailableError: The voters could not decide on a call.
+        """
+        if error := self._errors.pop(result.session_id, None):
+            raise error
+
+    async def withdraw(self, result: ResultMessage) -> None:
+        """Withdraw the deferred call of a session that you will not resume."""
+        call = result.deferred_tool_use
+        if call is not None and self._enforcement.client is not None:
+            prepared = self._enforcement.prepare(call.name, call.input, conversation=result.session_id)
+            await self._enforcement.client.awithdraw_call(prepared.call)
+
+
+@dataclass(eq=False)
+class _Call:
+    """A tool call that a hook has seen."""
+
+    key: tuple[str, str, str, str]
+    """The session, the agent, the provider's call ID and the tool. The ID only connects the steps of one call."""
+    original: str
+    """The input that the hooks received, as canonical JSON."""
+    is_deferred: asyncio.Future[bool] = field(default_factory=asyncio.Future)
+    permitted: dict[str, GateResult] = field(default_factory=dict)
+    """The inputs that have a permit, with the agent's status at that time."""
+
+
+class _Checks:
+    """The callbacks for one set of options."""
+
+    def __init__(self, enforcement: Enforcement, errors: dict[str, Exception], own_can_use_tool: Any) -> None:
+        self._enforcement = enforcement
+        self._errors = errors
+        self._own_can_use_tool = own_can_use_tool
+        self._calls = deque[_Call](maxlen=MAX_TRACKED)
+        self._starting: dict[tuple[object, str], _Call] = {}
+        """The calls that only one of the two concurrent hooks has seen so far."""
+
+    async def check_prompt(self, event: Any, _call_id: Any, _context: Any) -> Any:
+        self._errors.pop(event["session_id"], None)
         try:
-            await self._admit(call, call["tool_input"], wait=self._filter.wait or bool(call.get("agent_id")))
-        except PermitPendingError:
-            waits = True
-        except (PermitDeniedError, AgentBlockedError) as error:
-            return _decision("deny", str(error))
-        finally:
-            if not deferred.done():
-                deferred.set_result(waits)
-        self._passed[call_id] = call, waits
-        if len(self._passed) > MAX_CALLS:
-            del self._passed[next(iter(self._passed))]
-        return (
-            _decision("defer", "the call is waiting for human approval") if waits else {}
-        )  # not "allow": the settings still count
+            await self._enforcement.arequire()
+        except _NO_PERMIT as error:
+            self._ends_run(event["session_id"], error)
+            return {"decision": "block", "reason": str(error)}
+        return {}
 
-    async def force_prompt(self, call: Any, _call_id: Any, _context: Any) -> Any:
+    async def check_call(self, event: Any, _call_id: Any, _context: Any) -> Any:
+        call = self._join(event)
+        can_defer = not event.get("agent_id")
+        wait = (self._enforcement.wait or False) if can_defer else None
         try:
-            return (
-                _decision("ask", "the call is waiting for human approval") if await self._deferred[_key(call)] else {}
-            )
+            await self._admit(call, event["tool_input"], wait)
+        except PermitPendingError as error:
+            call.is_deferred.set_result(can_defer)
+            return _decision("defer" if can_defer else "deny", str(error))
+        except _NO_PERMIT as error:
+            return self._denial(call, error)
         finally:
-            del self._deferred[_key(call)]
+            if not call.is_deferred.done():
+                call.is_deferred.set_result(False)
+        return {}  # "allow" would override the settings.
+
+    async def force_prompt(self, event: Any, _call_id: Any, _context: Any) -> Any:
+        is_deferred = await asyncio.shield(self._join(event).is_deferred)
+        return _decision("ask", "the call is waiting for human approval") if is_deferred else {}
+
+    async def check_updated_input(self, event: Any, output: Any) -> Any:
+        """Request a permit for the input that one of the application's `PreToolUse` hooks has substituted."""
+        output = deepcopy(output)
+        specific = (output or {}).get("hookSpecificOutput") or {}
+        updated = specific.get("updatedInput")
+        if (
+            updated is None
+            or specific.get("permissionDecision") == "deny"
+            or _json(updated) == _json(event["tool_input"])
+        ):
+            return output
+        call = _Call(self._key(event), _json(updated))
+        call.is_deferred.set_result(False)
+        try:
+            await self._admit(call, updated, None)
+        except _NO_PERMIT as error:
+            return self._denial(call, error)
+        self._calls.append(call)
+        return output
+
+    async def check_permission_hook(self, event: Any, output: Any) -> Any:
+        """Let one of the application's `PermissionRequest` hooks allow only an input that has a permit."""
+        output = deepcopy(output)
+        decision = ((output or {}).get("hookSpecificOutput") or {}).get("decision") or {}
+        if decision.get("behavior") != "allow":
+            return output
+        session, agent, _, tool = self._key(event)
+        candidates = [call for call in self._calls if (call.key[:2], call.key[3]) == ((session, agent), tool)]
+        call = _best_match(candidates, event["tool_input"])
+        updated = decision.get("updatedInput")
+        if reason := await self._refusal(call, tool, event["tool_input"] if updated is None else updated):
+            output["hookSpecificOutput"]["decision"] = {"behavior": "deny", "message": reason}
+        return output
 
     async def can_use_tool(self, tool: str, arguments: dict[str, Any], context: Any) -> Any:
-        call, waits = self._passed.pop(context.tool_use_id, (None, False))
-        if self._app_callback is None and not waits:
+        call = self._find(context.tool_use_id, tool, arguments)
+        result: Any = PermissionResultAllow()
+        if self._own_can_use_tool is not None:
+            result = await self._own_can_use_tool(tool, arguments, context)
+        elif call is None or not await call.is_deferred:
             return PermissionResultDeny(message=f"{tool} is not among the allowed tools")
-        result = await self._app_callback(tool, arguments, context) if self._app_callback else PermissionResultAllow()
         if not isinstance(result, PermissionResultAllow):
             return result
-        if call is None or call["tool_name"] != tool:
-            return PermissionResultDeny(message=f"this call of {tool} did not pass through the Agent Consensus hook")
-        final = arguments if result.updated_input is None else result.updated_input
+        final = deepcopy(arguments if result.updated_input is None else result.updated_input)
+        if reason := await self._refusal(call, tool, final):
+            return PermissionResultDeny(message=reason, interrupt=call is not None and call.key[0] in self._errors)
+        return replace(result, updated_input=final)
+
+    def protect_server(self, name: str, config: Any) -> Any:
+        """Return the configuration of an MCP server. An in-process server is copied and given a check."""
+        if config.get("type") != "sdk":
+            return config
+        server = copy(config["instance"])
+        if not isinstance(getattr(server, "middleware", None), list):
+            raise CallerError(f"Cannot intercept the calls of the MCP server {name!r}. Install mcp 2.0 or later.")
+        server.middleware = [*server.middleware, partial(self._check_request, name)]
+        return {**config, "instance": server}
+
+    async def _check_request(self, server: str, context: Any, call_next: Any) -> Any:
+        """Use up the permit of a call as it reaches an in-process MCP server."""
+        if context.method != "tools/call":
+            return await call_next(context)
+        tool = _mcp_tool(server, context.params["name"])
+        arguments = context.params.get("arguments") or {}
+        call = self._find((context.params.get("_meta") or {}).get("claudecode/toolUseId"), tool, arguments)
+        if reason := await self._refusal(call, tool, arguments):
+            return CallToolResult(content=[TextContent(type="text", text=reason)], is_error=True)
+        if call in self._calls:
+            self._calls.remove(call)
+        return await call_next(context)
+
+    async def _refusal(self, call: _Call | None, tool: str, arguments: dict[str, Any]) -> str | None:
+        """Return why a call must not run with its final input. An input without a permit waits for one."""
+        if call is None:
+            return f"this call of {tool} did not pass through the Agent Consensus hook"
         try:
-            if waits or final != call["tool_input"]:
-                await self._admit(call, final, wait=True)
-            self._gate.require(name_of(self._agent, call))  # The application's callback may have taken hours.
-        except (PermitDeniedError, AgentBlockedError) as error:
-            return PermissionResultDeny(message=str(error))
-        return result
+            status = await self._enforcement.arequire(call.key[1])  # The application may have taken hours.
+            earlier = call.permitted.get(_json(arguments))
+            if earlier is None or earlier.holds != status.holds:
+                await self._admit(call, arguments, None)
+        except _NO_PERMIT as error:
+            self._ends_run(call.key[0], error)
+            return str(error)
+        return None
 
-    async def _admit(self, call: Mapping[str, Any], arguments: dict[str, Any], wait: bool) -> None:
-        agent = name_of(self._agent, call)
-        tool = call["tool_name"]
-        self._gate.require(agent)
-        if permits := self._filter.client_for(tool):
-            call_id = f"{call['session_id']} {call['tool_use_id']}"
-            await permits.apermit(agent, tool, arguments, wait=wait, call_id=call_id, context=self._filter.context)
+    async def _admit(self, call: _Call, arguments: dict[str, Any], wait: bool | float | None) -> None:
+        session, agent, _, tool = call.key
+        text = _json(arguments)
+        status = await self._enforcement.arequire(agent)
+        await self._enforcement.aadmit(tool, arguments, wait=wait, agent=agent, conversation=session)
+        call.permitted[text] = status
+
+    def _denial(self, call: _Call, error: Exception) -> Any:
+        output = _decision("deny", str(error))
+        if self._ends_run(call.key[0], error):
+            output |= {"continue_": False, "stopReason": str(error)}
+        return output
+
+    def _ends_run(self, session: str, error: Exception) -> bool:
+        """Record an outage or a hold on the first agent. A hold on a sub-agent lets its parent continue."""
+        is_hold = isinstance(error, AgentBlockedError) and self._blocks_first_agent(error.result)
+        if not is_hold and not isinstance(error, PermitUnavailableError):
+            return False
+        self._errors[session] = error
+        if len(self._errors) > MAX_TRACKED:
+            del self._errors[next(iter(self._errors))]
+        return True
+
+    def _blocks_first_agent(self, status: GateResult) -> bool:
+        prefix = f"{self._enforcement.agent}/"
+        blocking = [hold for hold in status.holds if hold.action != "restrict"]
+        return not blocking or any(not hold.target.startswith(prefix) for hold in blocking)
+
+    def _key(self, event: Mapping[str, Any]) -> tuple[str, str, str, str]:
+        agent = self._enforcement.agent
+        if event.get("agent_id"):  # The first agent can have a type too, but it has no ID.
+            agent = descendant(agent, event.get("agent_type") or "subagent", event["agent_id"])
+        return event["session_id"], agent, event.get("tool_use_id", ""), event["tool_name"]
+
+    def _join(self, event: Mapping[str, Any]) -> _Call:
+        """Return the call that the two concurrent hooks share. The first hook creates it."""
+        call = _Call(self._key(event), _json(event["tool_input"]))
+        if started := self._starting.pop((call.key, call.original), None):
+            return started
+        self._starting[call.key, call.original] = call
+        self._calls.append(call)
+        return call
+
+    def _find(self, call_id: str | None, tool: str, arguments: dict[str, Any]) -> _Call | None:
+        return _best_match([call for call in self._calls if call.key[2:] == (call_id, tool)], arguments)
 
 
-def _key(call: Mapping[str, Any]) -> str:
-    return json.dumps([call.get(part) for part in ("session_id", "agent_id", "tool_use_id", "tool_name", "tool_input")])
+def _best_match(calls: list[_Call], arguments: dict[str, Any]) -> _Call | None:
+    """Return the newest call with this input, or else the newest call."""
+    text = _json(arguments)
+    matching = [call for call in calls if text == call.original or text in call.permitted] or calls
+    return matching[-1] if matching else None
 
 
-def _decision(decision: str, reason: str) -> Any:
+def _matcher(*callbacks: Any) -> HookMatcher:
+    """Return a matcher for all tools. By default, Claude Code would run the tool if a hook failed or timed out."""
+    return HookMatcher(hooks=list(callbacks), timeout=HOOK_TIMEOUT_SECONDS, on_failure="block")
+
+
+def _followed_by(check: Any, matchers: Collection[HookMatcher]) -> list[HookMatcher]:
+    """Return copies of the application's matchers whose output passes through `check`."""
+
+    async def run(callback: Any, timeout: float | None, event: Any, call_id: Any, context: Any) -> Any:
+        received = deepcopy(event)
+        # The application's time limit applies to its callback, and not to the wait for approvers.
+        async with asyncio.timeout(timeout or DEFAULT_HOOK_TIMEOUT_SECONDS):
+            output = await callback(event, call_id, context)
+        return await check(received, output)
+
+    def wrap(matcher: HookMatcher) -> HookMatcher:
+        callbacks: list[Any] = [partial(run, callback, matcher.timeout) for callback in matcher.hooks]
+        return replace(matcher, hooks=callbacks, timeout=HOOK_TIMEOUT_SECONDS)
+
+    return [wrap(matcher) for matcher in matchers]
+
+
+def _known_tools(options: ClaudeAgentOptions, patterns: Collection[str]) -> Iterator[str]:
+    """Yield the names of the tools. Any pattern is accepted for a server whose tools only Claude Code can list."""
+    yield from BUILT_IN_TOOLS
+    configured = [*options.allowed_tools, *(options.tools if isinstance(options.tools, list) else ())]
+    yield from (rule.partition("(")[0] for rule in configured if not rule.startswith("mcp__"))
+    servers: dict[str, Any] = options.mcp_servers if isinstance(options.mcp_servers, dict) else {}
+    for name, config in servers.items():
+        if config.get("type") == "sdk" and (listed := _list_tools(config["instance"])) is not None:
+            yield from (_mcp_tool(name, tool) for tool in listed)
+        else:
+            yield from (pattern for pattern in patterns if pattern.startswith(_mcp_tool(name, "")))
+    has_other_servers = options.setting_sources != [] and not options.strict_mcp_config
+    if has_other_servers or not isinstance(options.mcp_servers, dict):
+        prefixes = tuple(_mcp_tool(name, "") for name in servers)
+        yield from (pattern for pattern in patterns if pattern.startswith("mcp__") and not pattern.startswith(prefixes))
+
+
+def _list_tools(server: Any) -> list[str] | None:
+    """Return the tools of an in-process server, or None if it lists them only within a session."""
+    with ThreadPoolExecutor(1) as pool:  # The calling thread may already run an event loop.
+        try:
+            listing = pool.submit(asyncio.run, server.get_request_handler("tools/list").handler(None, None)).result()
+            return [tool.name for tool in listing.tools]
+        except (AttributeError, TypeError, RuntimeError):
+            return None
+
+
+def _mcp_tool(server: str, tool: str) -> str:
+    """Return Claude Code's name for the tool of an MCP server."""
+    return re.sub(r"[^A-Za-z0-9_-]", "_", f"mcp__{server}__{tool}")
+
+
+def _json(arguments: Any) -> str:
+    return json.dumps(arguments, sort_keys=True)
+
+
+def _decision(decision: str, reason: str) -> dict[str, Any]:
     output = {"permissionDecision": decision, "permissionDecisionReason": reason}
     return {"hookSpecificOutput": {"hookEventName": "PreToolUse", **output}}

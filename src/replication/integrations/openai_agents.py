@@ -1,168 +1,510 @@
-"""OpenAI Agents: `Runner.run(agent, task, hooks=GateHooks(gate, "agent-7"))`, or the same with `run_sync`.
+"""Permits and holds for the OpenAI Agents SDK: `PermitHooks(permits, "agent-7").protect(agent)`.
 
-If the gate denies the agent, the run ends with `AgentBlockedError`, which the SDK wraps in a `UserError` before a tool
-call. Provider-hosted tools run during a model request and have no hook, so the gate is also checked before each model
-request.
-
-The first agent of a run is named `agent-7`. An agent that it hands off to, or uses as a tool (`as_tool(...,
-hooks=hooks)`), is named `agent-7/NAME`, and so on. An agent that is reachable by several paths is named after the
-shortest path.
-
-If tools need permits, run `hooks.wrap_agent(agent)`. The model receives the reason for a denial, and a call that needs
-human approval interrupts the run (`needs_approval`). You can approve the interruption at any time. That grants nothing:
-the call then waits for the approvers' decision. Other matching tools, such as MCP tools, block while they wait, and a
-denial ends the run.
+`protect` modifies the agent and every agent that it can reach, so a run needs no further arguments. The first agent is
+named `agent-7`. An agent that it hands off to, or uses as a tool, is named `agent-7/NAME`, and so on. An agent that is
+reachable by several paths is named after the shortest path, so a detour does not evade a hold.
 """
 
 from __future__ import annotations
 
 import json
+import operator
+import secrets
 import time
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from copy import copy
-from functools import partial
+from dataclasses import asdict
 from inspect import isawaitable
-from typing import Any, Final, Unpack
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
-from agents import Agent, FunctionTool, RunHooks
+from agents import (
+    Agent,
+    AgentHooks,
+    AgentsException,
+    ApplyPatchTool,
+    CustomTool,
+    FunctionTool,
+    Handoff,
+    LocalShellTool,
+    RunState,
+    ShellTool,
+    ToolSearchTool,
+    handoff,
+)
+from agents.tool_context import ToolContext
+from agents.util._approvals import evaluate_function_tool_approval
 
 from replication.consensus.families import descendant
-from replication.errors import PermitDeniedError, PermitPendingError
-from replication.gate.gate import Gate
-from replication.integrations._common import PermitOptions, ToolFilter, normalize_arguments
-from replication.permits.client import PermitClient
-from replication.schema.permits import Permit, permit_denied
+from replication.errors import (
+    AgentBlockedError,
+    CallerError,
+    InvalidToolCallError,
+    PermitDeniedError,
+    PermitPendingError,
+    PermitUnavailableError,
+)
+from replication.gate.gate import Gate, GateResult
+from replication.integrations import _openai_tools as tools
+from replication.integrations._common import Enforcement
+from replication.permits.values import parse_json
 
-__all__ = ["GateHooks"]
+if TYPE_CHECKING:
+    from replication.permits.client import PermitClient
 
-HANDOVER_SECONDS: Final = 5.0
-"""How long a permit result from `needs_approval` stays valid for the tool call that follows."""
+__all__ = ["PermitHooks"]
+
+AnyAgent = TypeVar("AnyAgent", bound=Agent[Any])
+
+HANDOVER_SECONDS: Final = 30.0
+"""How long the permit from a tool's `needs_approval` function stays valid for the invocation that follows."""
+
+CONVERSATION_KEY: Final = "acp_conversation"
+"""The key in `RunContextWrapper.tool_input` that holds the ID of a run. The SDK saves that attribute in `RunState`."""
+
+_REFUSALS: Final = (PermitDeniedError, InvalidToolCallError, PermitPendingError)
+"""The errors that are returned to the model. A pending call is among them only if it cannot interrupt the run."""
+
+_outer_conversation: Final[ContextVar[str]] = ContextVar("outer_conversation", default="")
+"""The ID of the run that is calling an agent as a tool."""
 
 
-class GateHooks(RunHooks[Any]):
-    """OpenAI Agents SDK hooks that stop a run when the gate blocks `agent` or the current sub-agent.
+class PermitHooks:
+    """Makes the tools and handoffs of OpenAI Agents SDK agents run only with a permit.
 
-    `first` is the agent with which the run began. Pass `first` only when you resume a saved run with new hooks. The SDK
-    does not replay past handoffs, so the hooks would otherwise mistake the resuming agent for the first agent.
+    A denial is returned to the model as the tool's result. A call of a function tool or an MCP tool that needs human
+    approval interrupts the run, and `resolve` lets it continue. Handoffs and the other local tools wait for approvers
+    instead. A hold ends the run with `AgentBlockedError`, and an outage with `PermitUnavailableError`.
+
+    Hosted tools and `ComputerTool` cannot be intercepted, so they are an error unless they are exempt.
+
+    Args:
+        permits: The client that requests permits, or a `Gate` to enforce only holds.
+        agent: The name of the first agent.
+        exempt: Glob patterns for the tools and handoffs that need no permit. A tool in a namespace is `NAMESPACE.NAME`.
+        context: Information about the run for the voters' policies.
+        wait: How long a call waits for approvers before it interrupts the run: True for no limit, or a number of
+            seconds. By default, it interrupts the run at once.
+
+    Raises:
+        CallerError: An argument is invalid.
     """
 
     def __init__(
-        self, gate: Gate, agent: str, *, first: Agent[Any] | None = None, **options: Unpack[PermitOptions]
+        self,
+        permits: PermitClient | Gate,
+        agent: str,
+        *,
+        exempt: Collection[str] = (),
+        context: Mapping[str, Any] | None = None,
+        wait: bool | float | None = None,
     ) -> None:
-        """Create the hooks for an agent's runs."""
-        self._gate = gate
-        self._filter = ToolFilter(**options)
-        self._agent = agent
-        self._names: dict[str, str] = {}
-        """The gate's name for each agent, by the agent's name in the SDK."""
-        if first is not None:
-            self.name_of(first)
+        """Create the hooks for an agent and its sub-agents."""
+        self._enforcement = Enforcement(permits, agent, exempt=exempt, context=context, wait=wait)
+        self._inventory = _Inventory(self._enforcement)
 
-    async def on_handoff(self, context: Any, from_agent: Any, to_agent: Any) -> None:
-        """Check the gate before a handoff to another agent."""
-        self._gate.require(self.name_of(from_agent))
-        self.name_of(to_agent, from_agent)
+    def protect(self, agent: AnyAgent) -> AnyAgent:
+        """Protect an agent and its sub-agents in place, and return the agent.
 
-    async def on_llm_start(self, context: Any, agent: Any, *_: Any) -> None:
-        """Check the gate before a model request."""
-        # An agent that is used as a tool runs in the context of that call, which names the caller.
-        self._gate.require(self.name_of(agent, getattr(context, "agent", None)))
+        Call this method after you have set the agents' handoffs and hooks.
 
-    async def on_tool_start(self, context: Any, agent: Any, tool: Any) -> None:
-        """Check the gate and any required permit before a tool call."""
-        self._gate.require(self.name_of(agent))
-        permits = self._filter.client_for(tool.name)
-        if permits and not isinstance(getattr(tool, "on_invoke_tool", None), _PermittedTool):
-            await self._permit(permits, agent, tool, getattr(context, "tool_arguments", "null"), "", True)
-
-    def wrap_agent(self, agent: Agent[Any]) -> Agent[Any]:
-        """Return a copy of an agent whose function tools request permits."""
-        tools = list(agent.tools)
-        for index, tool in enumerate(tools):
-            if isinstance(tool, FunctionTool) and (permits := self._filter.client_for(tool.name)):
-                permitted = _PermittedTool(tool, partial(self._permit, permits, agent, tool))
-                tools[index] = wrapped = copy(tool)
-                wrapped.on_invoke_tool = permitted
-                wrapped.needs_approval = permitted.needs_approval
-        return agent.clone(tools=tools)
-
-    async def _permit(
-        self, permits: PermitClient, agent: Agent[Any], tool: Any, text: str, call_id: str, wait: bool
-    ) -> Permit:
-        name = self.name_of(agent)
-        tool_filter = self._filter
-        try:
-            sent = json.loads(text or "{}")
-        except (ValueError, RecursionError) as error:
-            raise permit_denied(name, tool.name, "its arguments are not valid JSON") from error
-        arguments = normalize_arguments(name, tool.name, sent, getattr(tool, "params_json_schema", {}))
-        return await permits.apermit(
-            name, tool.name, arguments, wait=wait or tool_filter.wait, call_id=call_id, context=tool_filter.context
-        )
-
-    def name_of(self, agent: Agent[Any], parent: Agent[Any] | None = None) -> str:
-        """Return the hierarchical name under which the gate checks an agent.
-
-        An agent that has no name yet is named as a child of `parent`. Its handoff targets are named as its own
-        children.
+        Raises:
+            CallerError: A tool cannot be intercepted, a pattern in `exempt` matches no tool, or other hooks already
+                protect one of the agents.
         """
-        if agent.name not in self._names:
-            self._names[agent.name] = descendant(self.name_of(parent), agent.name) if parent else self._agent
-        # Breadth first over what is declared, not along the way that the model took: otherwise it could reach a
-        # stopped agent under a new name by a detour.
-        reached = [agent]
-        for source in reached:
-            for target in source.handoffs:
-                label = target.name if isinstance(target, Agent) else target.agent_name
-                if label not in self._names:
-                    self._names[label] = descendant(self._names[source.name], label)
-                    if isinstance(target, Agent):
-                        reached.append(target)
-        return self._names[agent.name]
+        _protect_graph(self._enforcement, self._inventory, agent, self._enforcement.agent)
+        self._inventory.check()
+        return agent
+
+    async def resolve(self, state: RunState[Any]) -> RunState[Any]:
+        """Let the interrupted calls on which the approvers have decided continue, and return `state`.
+
+        Pass the result to `Runner.run` at once, because an approval is used up here and lasts for 30 seconds. Calls
+        that are still pending interrupt the run again. Interruptions from a tool's own `needs_approval` setting, and
+        those that you have answered, are not changed.
+
+        Args:
+            state: The state of an interrupted run.
+
+        Raises:
+            AgentBlockedError: A hold blocks an agent whose call was interrupted.
+            PermitUnavailableError: The status of that agent cannot be verified.
+        """
+        context = tools.context_of(state)
+        for item, invoker, arguments in await _interrupted_calls(state):
+            if tools.is_answered(state, item):
+                continue
+            if arguments is None:  # The SDK interrupts the run for malformed JSON without asking the tool.
+                state.reject(
+                    item, rejection_message="The arguments must be a valid JSON object without duplicate keys."
+                )
+            elif not await invoker.needs_approval(context, arguments, item.call_id):
+                state.approve(item)
+        return state
+
+    async def withdraw(self, state: RunState[Any]) -> None:
+        """Withdraw the pending calls of an interrupted run that you will reject or abandon.
+
+        Args:
+            state: The state of the interrupted run.
+        """
+        for _, invoker, arguments in await _interrupted_calls(state):
+            await invoker.withdraw(tools.context_of(state), arguments)
 
 
-class _PermittedTool:
-    """A wrapper that invokes a tool only with a permit.
+async def _interrupted_calls(state: RunState[Any]) -> list[tuple[Any, _FunctionInvoker, Any]]:
+    """Return each interruption of a protected function tool, with the tool's invoker and the model's arguments.
 
-    `request_permit` takes the arguments as JSON, the call ID, and whether to wait for approvers.
+    The arguments are None if they are not a valid JSON object.
+    """
+    calls: list[tuple[Any, _FunctionInvoker, Any]] = []
+    for item in state.get_interruptions():
+        name = item.name if item.tool_namespace in (None, item.name) else f"{item.tool_namespace}.{item.name}"
+        for tool in await item.agent.get_all_tools(tools.context_of(state)):
+            invoker = getattr(tool, "on_invoke_tool", None)
+            if isinstance(invoker, _FunctionInvoker) and _name_of(tool) == name:
+                try:
+                    calls.append((item, invoker, _parse(item.arguments)))
+                except InvalidToolCallError:
+                    calls.append((item, invoker, None))
+                break
+    return calls
+
+
+class _Inventory:
+    """The names of all tools, against which the exemptions are checked once no agent's tools are unknown."""
+
+    def __init__(self, enforcement: Enforcement) -> None:
+        self._enforcement = enforcement
+        self.names = set[str]()
+        self.unlisted = set[str]()
+        """The agents that get more tools at run time, from MCP servers or a sandbox."""
+
+    def check(self) -> None:
+        if not self.unlisted:
+            self._enforcement.check_exemptions(self.names)
+
+
+def _protect_graph(enforcement: Enforcement, inventory: _Inventory, first: Agent[Any], name: str) -> None:
+    """Protect the agents in breadth-first order."""
+    queue = [(first, name)]
+    visited = set[int]()
+    for agent, agent_name in queue:
+        if id(agent) in visited:
+            continue
+        visited.add(id(agent))
+        protection = getattr(agent, "_acp_protection", None) or _Protection(enforcement, inventory, agent_name)
+        if protection.enforcement is not enforcement:
+            raise CallerError(
+                f"The agent {agent.name!r} is already protected as {protection.name}. Use one PermitHooks object for "
+                "all of its runs, or create another agent."
+            )
+        protection.install(agent)
+        sub_agents = filter(None, map(tools.sub_agent_of, (*agent.handoffs, *agent.tools)))
+        queue += [(sub_agent, descendant(protection.name, sub_agent.name)) for sub_agent in sub_agents]
+
+
+class _Protection:
+    """The enforcement for one agent."""
+
+    def __init__(self, enforcement: Enforcement, inventory: _Inventory, name: str) -> None:
+        self.enforcement = enforcement
+        self.name = name
+        self._inventory = inventory
+        self.handovers: dict[tuple[str, str, str, str], _Handover] = {}
+        """The outcomes that await an invocation, by conversation, tool, call ID and arguments."""
+
+    def install(self, agent: Agent[Any]) -> None:
+        """Replace the agent's tools, handoffs and hooks. A second call affects only new ones."""
+        protected = [self._protect_tool(tool) for tool in agent.tools]
+        if not all(map(operator.is_, protected, agent.tools)):  # The SDK refuses an assignment during concurrent runs.
+            agent.tools = protected
+        agent.handoffs = [self._protect_handoff(item) for item in agent.handoffs]
+        if not isinstance(agent.hooks, _GateHooks):
+            agent.hooks = _GateHooks(self, agent.hooks)
+        if hasattr(agent, "_acp_protection"):
+            return
+        base = type(agent)
+
+        async def get_all_tools(instance: Agent[Any], run_context: Any) -> list[Any]:
+            return await self._offer(instance, await base.get_all_tools(instance, run_context))
+
+        # A subclass also covers the clones of the agent, which the SDK creates for sandboxes.
+        members = {"get_all_tools": get_all_tools, "_acp_protection": self, "__module__": base.__module__}
+        agent.__class__ = type(base.__name__, (base,), members)
+        if agent.mcp_servers or getattr(agent, "capabilities", None):
+            self._inventory.unlisted.add(self.name)
+
+    async def require(self) -> GateResult:
+        return await self.enforcement.arequire(self.name)
+
+    async def admit(self, tool: str, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Request a permit for a call that cannot interrupt the run."""
+        return await self.enforcement.aadmit(tool, values, agent=self.name)
+
+    async def _offer(self, agent: Agent[Any], listed: list[Any]) -> list[Any]:
+        """Return the tools for one turn, including those of MCP servers and those that were added later."""
+        if not isinstance(agent.hooks, _GateHooks) or not all(map(self._owns, agent.handoffs)):
+            raise CallerError(f"The hooks or handoffs of {agent.name!r} have changed. Call protect on the agent again.")
+        protected = [self._protect_tool(tool) for tool in listed]
+        for tool in protected:
+            sub_agent = tools.sub_agent_of(tool)
+            if sub_agent is not None and not hasattr(sub_agent, "_acp_protection"):
+                self._protect_sub_agent(sub_agent)
+        self._inventory.unlisted.discard(self.name)
+        self._inventory.check()
+        if all(self._owns(tool) or isinstance(tool, ToolSearchTool) for tool in protected):
+            return protected
+        status = await self.require()
+        return [
+            tool
+            for tool in protected
+            if self._owns(tool) or isinstance(tool, ToolSearchTool) or self.enforcement.may_offer(tool.name, status)
+        ]
+
+    def _protect_sub_agent(self, agent: Agent[Any]) -> None:
+        _protect_graph(self.enforcement, self._inventory, agent, descendant(self.name, agent.name))
+
+    def _owns(self, item: Any) -> bool:
+        return getattr(item, "_acp_owner", None) == (self, _name_of(item))
+
+    def _protect_tool(self, tool: Any) -> Any:
+        name = _name_of(tool)
+        self._inventory.names.add(name)
+        # Tool search only loads definitions. The tools that it finds still need permits.
+        if self._owns(tool) or isinstance(tool, ToolSearchTool):
+            return tool
+        replacements = self._interceptors(tool, name)
+        if not replacements:
+            self.enforcement.require_exempt(name)
+            return tool
+        protected = copy(tool)
+        vars(protected).update(replacements, _acp_owner=(self, name))
+        return protected
+
+    def _interceptors(self, tool: Any, name: str) -> dict[str, Any]:
+        """Return the attributes that make a tool request permits, or an empty dict if it cannot be intercepted."""
+        if isinstance(tool, FunctionTool):
+            invoker = _FunctionInvoker(self, tool)
+            # The original tool applies the timeout, so that the wait for approvers does not count.
+            return {"on_invoke_tool": invoker, "needs_approval": invoker.needs_approval, "timeout_seconds": None}
+        if isinstance(tool, CustomTool):
+            return {"on_invoke_tool": self._intercept(name, tool.on_invoke_tool, lambda _, text: {"input": text})}
+        if isinstance(tool, ShellTool) and tool.executor is not None:
+            return {"executor": self._intercept(name, tool.executor, lambda request: asdict(request.data.action))}
+        if isinstance(tool, LocalShellTool):
+            return {"executor": self._intercept(name, tool.executor, lambda request: dict(request.data.action))}
+        if isinstance(tool, ApplyPatchTool):
+            methods = ("create_file", "update_file", "delete_file")
+            editor = {key: self._intercept(name, getattr(tool.editor, key), _patch_values) for key in methods}
+            return {"editor": SimpleNamespace(**editor)}
+        return {}
+
+    def _intercept(
+        self, name: str, function: Callable[..., Any], values_of: Callable[..., dict[str, Any]]
+    ) -> Callable[..., Awaitable[Any]]:
+        """Wrap the function of a tool whose input the SDK has already parsed."""
+
+        async def call(*arguments: Any) -> Any:
+            try:
+                await self.admit(name, values_of(*arguments))
+            except _REFUSALS as error:
+                return str(error)
+            return await _resolved(function(*arguments))
+
+        return call
+
+    def _protect_handoff(self, item: Any) -> Handoff[Any, Any]:
+        original = item if isinstance(item, Handoff) else handoff(item)
+        if self._owns(original):
+            return original
+        name = original.tool_name
+        self._inventory.names.add(name)
+
+        async def admit_input(value: Any) -> Any:
+            return (await self.admit(name, {"input": value}))["input"]
+
+        invoke_with_input = tools.intercept_handoff_input(original, admit_input)
+
+        async def invoke(context: Any, text: str) -> Any:
+            if invoke_with_input is not None:
+                return await invoke_with_input(context, text)
+            values = await self.admit(name, _parse(text))
+            target = await original.on_invoke_handoff(context, json.dumps(values))
+            self._protect_sub_agent(target)  # A handoff that was built by hand chooses its target at run time.
+            return target
+
+        def report(context: Any, error: Exception) -> Any:
+            if isinstance(error, _REFUSALS):
+                return str(error)
+            if original.failure_error_function is None or isinstance(error, AgentBlockedError | PermitUnavailableError):
+                raise error
+            return original.failure_error_function(context, error)
+
+        protected = copy(original)
+        vars(protected).update(on_invoke_handoff=invoke, failure_error_function=report, _acp_owner=(self, name))
+        return protected
+
+
+class _Handover(NamedTuple):
+    """The outcome of the permit request that `needs_approval` made."""
+
+    outcome: dict[str, Any] | Exception
+    status: GateResult
+    expires_at: float
+
+
+class _FunctionInvoker:
+    """The `on_invoke_tool` and `needs_approval` functions of a protected function tool.
+
+    The SDK can interrupt a run only from `needs_approval`, so that function validates the arguments and requests the
+    permit. The invocation then runs those values. It requests the permit itself if the SDK skipped `needs_approval`.
     """
 
-    def __init__(self, tool: FunctionTool, request_permit: Callable[[str, str, bool], Awaitable[Permit]]) -> None:
-        self._tool = tool
-        self._request_permit = request_permit
-        self._results: dict[tuple[str, str], tuple[float, str | None]] = {}
-        """The expiry and denial reason of recent permit requests, by call ID and arguments. Runs may reuse call IDs."""
+    def __init__(self, protection: _Protection, tool: FunctionTool) -> None:
+        self._protection = protection
+        self._enforcement = protection.enforcement
+        self._name = tool.qualified_name
+        self._adapter = tools.adapt(tool)
+        self._handovers = protection.handovers
 
     async def needs_approval(self, context: Any, arguments: dict[str, Any], call_id: str) -> bool:
-        app_approval = self._tool.needs_approval
-        app_approval = app_approval(context, arguments, call_id) if callable(app_approval) else app_approval
-        if (
-            await app_approval if isawaitable(app_approval) else app_approval
-        ):  # the application wants to be asked too, and comes first
-            return True
         text = json.dumps(arguments)
+        own = await evaluate_function_tool_approval(self._adapter.tool, context, text, call_id)
+        if own.outcome != "invoke":
+            return True  # The application decides before the approvers are asked.
+        conversation = _conversation(context)
+        outcome: dict[str, Any] | Exception
+        with _ending_the_run():
+            status = await self._protection.require()
+        if not conversation or self._enforcement.client is None or self._enforcement.is_exempt(self._name):
+            return False
         try:
-            denial = await self._denial_reason(text, call_id, False)
+            outcome = await self._admit(_parse(text), conversation, self._enforcement.wait or False)
         except PermitPendingError:
             return True
-        self._results = {key: result for key, result in self._results.items() if result[0] > time.monotonic()}
-        self._results[call_id, text] = time.monotonic() + HANDOVER_SECONDS, denial
+        except Exception as error:  # The invocation reports the error.
+            outcome = error
+        now = time.monotonic()
+        for key, handover in list(self._handovers.items()):
+            if handover.expires_at < now:
+                self._handovers.pop(key, None)
+        self._handovers[conversation, self._name, call_id, text] = _Handover(outcome, status, now + HANDOVER_SECONDS)
         return False
 
-    async def __call__(self, context: Any, text: str) -> Any:
-        with suppress(ValueError, RecursionError):  # Invalid JSON is denied below.
-            text = json.dumps(json.loads(text or "{}"))  # A duplicate key could be parsed in two ways.
-        until, denial = self._results.pop((context.tool_call_id, text), (0.0, None))
-        if until < time.monotonic():
-            denial = await self._denial_reason(text, context.tool_call_id, True)
-        return denial or await self._tool.on_invoke_tool(context, text)
+    async def withdraw(self, context: Any, arguments: Any) -> None:
+        if self._enforcement.client is not None:
+            agent = self._protection.name
+            prepared = self._enforcement.prepare(
+                self._name, {}, agent=agent, conversation=_conversation(context), raw=arguments
+            )
+            await self._enforcement.client.awithdraw_call(prepared.call)
 
-    async def _denial_reason(self, text: str, call_id: str, wait: bool) -> str | None:
+    async def __call__(self, context: ToolContext[Any], text: str) -> Any:
+        conversation = _conversation(context)
+        token = _outer_conversation.set(conversation if tools.sub_agent_of(self._adapter.tool) else "")
         try:
-            await self._request_permit(text, call_id, wait)
-        except PermitPendingError:
-            raise
-        except PermitDeniedError as error:
-            return str(error)
-        return None
+            with _ending_the_run():
+                return await self._invoke(context, text, conversation)
+        except _REFUSALS as error:
+            return tools.error_result(context, str(error))
+        finally:
+            _outer_conversation.reset(token)
+
+    async def _invoke(self, context: ToolContext[Any], text: str, conversation: str) -> Any:
+        status = await self._protection.require()
+        if not self._enforcement.needs_permit(self._name, status) or self._adapter.is_continuation(context):
+            return await self._adapter.invoke(context, text)
+        arguments = _parse(text)
+        handover = self._handovers.pop((conversation, self._name, context.tool_call_id, json.dumps(arguments)), None)
+        try:
+            if handover is None or handover.expires_at < time.monotonic() or handover.status.holds != status.holds:
+                values = await self._admit(arguments, conversation, None)
+            elif isinstance(handover.outcome, Exception):
+                raise handover.outcome
+            else:
+                values = handover.outcome
+        except _ValidationFailedError as failure:
+            return await self._adapter.report(context, failure.error)
+        return await self._adapter.run(context, arguments, values)
+
+    async def _admit(self, arguments: dict[str, Any], conversation: str, wait: bool | float | None) -> dict[str, Any]:
+        try:
+            values = self._adapter.validate(arguments)
+        except Exception as error:
+            raise _ValidationFailedError(error) from None
+        agent = self._protection.name
+        return await self._enforcement.aadmit(
+            self._name, values, wait=wait, agent=agent, conversation=conversation, raw=arguments
+        )
+
+
+class _ValidationFailedError(Exception):
+    """Carries an error of the tool's own validation to the tool's error handler."""
+
+    def __init__(self, error: Exception) -> None:
+        self.error = error
+
+
+class _GateHooks(AgentHooks[Any]):
+    """Checks the gate before each model request, and passes every event to the agent's own hooks."""
+
+    def __init__(self, protection: _Protection, own: Any) -> None:
+        self._protection = protection
+        self._own = own or AgentHooks()
+        for event in dir(AgentHooks()):
+            if event.startswith("on_") and event != "on_llm_start":
+                setattr(self, event, getattr(self._own, event))
+
+    async def on_llm_start(self, context: Any, agent: Any, *arguments: Any) -> None:  # type: ignore[override]
+        await self._protection.require()
+        if context.tool_input is None and not _outer_conversation.get():
+            context.tool_input = {CONVERSATION_KEY: secrets.token_hex(16)}
+        await self._own.on_llm_start(context, agent, *arguments)
+
+
+class _BlockedError(AgentBlockedError, AgentsException):
+    """The SDK wraps an error from a tool in `UserError` unless the error is an `AgentsException`."""
+
+
+class _UnavailableError(PermitUnavailableError, AgentsException):
+    """See `_BlockedError`."""
+
+
+@contextmanager
+def _ending_the_run() -> Iterator[None]:
+    try:
+        yield
+    except AgentBlockedError as error:
+        raise _BlockedError(error.result) from None
+    except PermitUnavailableError as error:
+        raise _UnavailableError(str(error), reasons=error.reasons, proposal_id=error.proposal_id) from None
+
+
+def _conversation(context: Any) -> str:
+    """Return the ID of a run, or an empty string if it has none. A call in such a run cannot be resumed."""
+    saved = context.tool_input.get(CONVERSATION_KEY, "") if isinstance(context.tool_input, dict) else ""
+    return _outer_conversation.get() or saved
+
+
+def _name_of(item: Any) -> str:
+    if isinstance(item, Handoff):
+        return item.tool_name
+    return item.qualified_name if isinstance(item, FunctionTool) else str(item.name)
+
+
+def _parse(text: str | None) -> dict[str, Any]:
+    arguments = parse_json((text or "{}").encode(errors="surrogatepass"))
+    if not isinstance(arguments, dict):
+        raise InvalidToolCallError("The arguments must be a JSON object.")
+    return arguments
+
+
+def _patch_values(operation: Any) -> dict[str, Any]:
+    return {name: getattr(operation, name) for name in ("type", "path", "diff", "move_to")}
+
+
+async def _resolved(result: Any) -> Any:
+    return await result if isawaitable(result) else result

@@ -1,58 +1,292 @@
-"""Pydantic AI: `Agent(model, capabilities=[GateCapability(gate, "agent-7")])`.
+"""Permits and holds for Pydantic AI: `Agent(model, capabilities=[PermitCapability(permits, "agent-7")])`.
 
-If the gate denies the agent, the run ends with `AgentBlockedError`. Provider-hosted tools run during a model request
-and have no hook, so the gate is also checked before each model request.
-
-If a permit is denied, the model receives the reason. A call that needs human approval is deferred, so the agent needs
-`DeferredToolRequests` among its output types, or `wait=True`. You can approve the deferred call at any time. That
-grants nothing: the call then waits for the approvers' decision.
+The capability requests a permit after the arguments have been validated and after the other capabilities' hooks. It
+also wraps each innermost toolset, and requests another permit if a wrapper toolset has changed the values since.
 """
 
 from __future__ import annotations
 
-from typing import Any, Unpack
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, replace
+from functools import partial
+from inspect import isawaitable
+from typing import TYPE_CHECKING, Any, Final, Unpack
 
-from pydantic_ai.capabilities import AbstractCapability
-from pydantic_ai.exceptions import ApprovalRequired, ToolFailed
-from pydantic_core import to_jsonable_python
+from pydantic_ai import RunContext
+from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
+from pydantic_ai.exceptions import ApprovalRequired, ModelRetry, ToolFailed
+from pydantic_ai.messages import ModelRequest, ModelResponse, ToolCallPart, ToolReturnPart
+from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, WrapperToolset
 
-from replication.errors import PermitDeniedError, PermitPendingError
+from replication.errors import CallerError, InvalidToolCallError, PermitDeniedError, PermitPendingError
 from replication.gate.gate import Gate
-from replication.integrations._common import PermitOptions, ToolFilter, normalize_arguments
+from replication.integrations._common import CallOptions, Enforcement
+from replication.permits.values import encode_arguments, replace_attributes, split_record
 
-__all__ = ["GateCapability"]
+if TYPE_CHECKING:
+    from replication.permits.client import PermitClient
+
+__all__ = ["PermitCapability"]
+
+OUTPUT_TOOL: Final = "final_result"
+"""The name under which an output function is judged if the model does not call it as a tool."""
 
 
-class GateCapability(AbstractCapability[Any]):
-    """A Pydantic AI capability that continues a run only while the gate allows `agent`."""
+@dataclass
+class _Execution:
+    """The state of one tool call between the capability's hook and the innermost toolset."""
 
-    def __init__(self, gate: Gate, agent: str, **options: Unpack[PermitOptions]) -> None:
+    tool: str
+    permitted: bytes | None = None
+    """The encoded values that have a permit which has not been used yet."""
+
+
+_execution: Final[ContextVar[_Execution | None]] = ContextVar("execution", default=None)
+
+
+class PermitCapability(AbstractCapability[Any]):
+    """A Pydantic AI capability that runs a tool or an output function only with a permit.
+
+    A denial is returned to the model as a failed tool result. A call that needs human approval is deferred: the run
+    ends with `DeferredToolRequests`, whose metadata contains the `proposal_id`. Approving the deferred call resumes
+    it, but grants no permit. A hold ends the run with `AgentBlockedError`, and an outage with `PermitUnavailableError`.
+
+    Native and external tools do not run in this process, so they are an error unless they are exempt.
+
+    Args:
+        permits: The client that requests permits, or a `Gate` to enforce only holds.
+        agent: The agent's name.
+        exempt: Glob patterns for the tools that need no permit. They match the name that the model sees.
+        context: Information about the run for the voters' policies.
+        wait: How long a call waits for approvers before it is deferred: True for no limit, or a number of seconds. By
+            default, it is deferred at once.
+
+    Raises:
+        CallerError: An argument is invalid.
+    """
+
+    def __init__(
+        self,
+        permits: PermitClient | Gate,
+        agent: str,
+        *,
+        exempt: Collection[str] = (),
+        context: Mapping[str, Any] | None = None,
+        wait: bool | float | None = None,
+    ) -> None:
         """Create the capability for an agent."""
-        self._gate = gate
-        self._filter = ToolFilter(**options)
-        self._agent = agent
+        self._enforcement = Enforcement(permits, agent, exempt=exempt, context=context, wait=wait)
+        self._are_exemptions_checked = False
 
-    async def before_model_request(self, ctx: Any, request_context: Any) -> Any:
-        """Check the gate before a model request."""
-        self._gate.require(self._agent)
-        return request_context
+    def get_ordering(self) -> CapabilityOrdering:
+        """Run after the other capabilities, which may change the arguments."""
+        return CapabilityOrdering(position="innermost")
 
-    async def before_tool_execute(self, ctx: Any, *, call: Any, tool_def: Any, args: Any) -> Any:
-        """Check the gate and any required permit before a tool call."""
-        self._gate.require(self._agent)
-        if permits := self._filter.client_for(call.tool_name):
-            tool = call.tool_name
-            wait = self._filter.wait or ctx.tool_call_approved
-            try:
-                arguments = to_jsonable_python(args)  # validated, as the tool gets them
-                # MCP arguments are not validated here, and the server converts them.
-                if arguments == call.args_as_dict():
-                    arguments = normalize_arguments(self._agent, tool, arguments, tool_def.parameters_json_schema)
-                await permits.apermit(
-                    self._agent, tool, arguments, wait=wait, call_id=call.tool_call_id, context=self._filter.context
+    def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
+        """Place a check directly around each toolset that runs tools."""
+        return _NamingToolset(_protect_leaves(self._enforcement, toolset))
+
+    async def prepare_model_request(self, ctx: RunContext[Any], request_context: Any) -> Any:
+        """Check the gate and the configuration before a model request, and remove the restricted native tools."""
+        enforcement = self._enforcement
+        status = await enforcement.arequire()
+        parameters = request_context.model_request_parameters
+        # Tool search only reveals definitions. The tools that it finds still need permits.
+        native = [tool.unique_id for tool in parameters.native_tools if tool.kind != "tool_search"]
+        external = [tool.name for tool in parameters.function_tools if tool.kind == "external"]
+        if not self._are_exemptions_checked:
+            offered = [tool.name for tool in (*parameters.function_tools, *parameters.output_tools)]
+            enforcement.check_exemptions([*offered, *native, *_registered_tools(ctx), OUTPUT_TOOL])
+            self._are_exemptions_checked = True
+        await self._withdraw_denied_calls(ctx)
+        hidden = {name for name in (*native, *external) if not enforcement.may_offer(name, status)}
+        if not hidden:
+            return request_context
+        parameters = replace(
+            parameters,
+            native_tools=[tool for tool in parameters.native_tools if tool.unique_id not in hidden],
+            function_tools=[tool for tool in parameters.function_tools if tool.name not in hidden],
+        )
+        return replace(request_context, model_request_parameters=parameters)
+
+    async def wrap_tool_execute(
+        self, ctx: RunContext[Any], *, call: Any, tool_def: Any, args: Any, handler: Any
+    ) -> Any:
+        """Track a tool call until it reaches its toolset."""
+        with _executing(_Execution(call.tool_name)):
+            return await handler(args)
+
+    async def before_tool_execute(self, ctx: RunContext[Any], *, call: Any, tool_def: Any, args: Any) -> Any:
+        """Request a permit, and return the values that it covers."""
+        enforcement = self._enforcement
+        name = call.tool_name
+        tool = (ctx.tool_manager.tools or {}).get(name) if ctx.tool_manager else None
+        with _reporting_to_model():
+            if not enforcement.needs_permit(name, await enforcement.arequire()):
+                return args
+            values = await _admit(enforcement, name, args, tool, enforcement.wait or False, **_identity(ctx, call))
+            if execution := _execution.get():
+                execution.permitted = encode_arguments(values)
+            return values
+
+    async def before_output_process(self, ctx: RunContext[Any], *, output_context: Any, output: Any) -> Any:
+        """Request a permit for an output function. It waits for approvers, because outputs cannot be deferred."""
+        if not output_context.has_function:
+            return output
+        enforcement = self._enforcement
+        name = output_context.tool_def.name if output_context.tool_def else OUTPUT_TOOL
+        try:
+            if not enforcement.needs_permit(name, await enforcement.arequire()):
+                return output
+            if ctx.partial_output:
+                raise ModelRetry("The output function runs only on the complete output.")
+            if output_context.function_name is None:
+                raise CallerError(
+                    f"Cannot tell which output function of a union would run as {name!r}. Use ToolOutput for each "
+                    f"function, or add {name!r} to exempt."
                 )
-            except PermitPendingError as pending:
-                raise ApprovalRequired({"proposal_id": pending.proposal_id}) from pending
-            except PermitDeniedError as error:
-                raise ToolFailed(str(error)) from error
-        return args
+            context = {"function": output_context.function_name}
+            return await _admit_object(enforcement, name, output, None, context=context)
+        except (PermitDeniedError, InvalidToolCallError) as error:
+            raise ModelRetry(str(error)) from error
+
+    async def _withdraw_denied_calls(self, ctx: RunContext[Any]) -> None:
+        """Withdraw the deferred calls of the last response that the application denied when it resumed the run."""
+        client = self._enforcement.client
+        denied = set[str]()
+        for message in reversed(ctx.messages):
+            if isinstance(message, ModelRequest):
+                results = (part for part in message.parts if isinstance(part, ToolReturnPart))
+                denied.update(result.tool_call_id for result in results if result.outcome == "denied")
+            elif isinstance(message, ModelResponse):
+                for call in message.tool_calls:
+                    if client is not None and call.tool_call_id in denied:
+                        prepared = self._enforcement.prepare(call.tool_name, {}, **_identity(ctx, call))
+                        await client.awithdraw_call(prepared.call)
+                return
+
+
+class _NamingToolset(WrapperToolset[Any]):
+    """Records the name of the called tool before prefixes and renaming are undone."""
+
+    async def call_tool(self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: Any) -> Any:
+        execution = _execution.get()
+        with _executing(execution if execution and execution.tool == name else _Execution(name)):
+            return await self.wrapped.call_tool(name, tool_args, ctx, tool)
+
+
+@dataclass
+class _ProtectedToolset(WrapperToolset[Any]):
+    """Passes only values that have a permit to the toolset that runs the tool."""
+
+    enforcement: Enforcement
+
+    @property
+    def id(self) -> str | None:
+        return self.wrapped.id
+
+    async def call_tool(self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: Any) -> Any:
+        execution = _execution.get() or _Execution(name)
+        with _reporting_to_model():
+            if self.enforcement.needs_permit(execution.tool, await self.enforcement.arequire()):
+                tool_args = await self._permitted_values(execution, name, tool_args, tool)
+        return await self.wrapped.call_tool(name, tool_args, ctx, tool)
+
+    async def _permitted_values(self, execution: _Execution, name: str, values: dict[str, Any], tool: Any) -> Any:
+        prepared = self.enforcement.prepare(execution.tool, values)
+        if prepared.call.arguments == execution.permitted:
+            execution.permitted = None
+            return prepared.values
+        # A wrapper has changed or repeated the call. Deferring it now would discard the first permit.
+        return await _admit(self.enforcement, execution.tool, values, tool, None, context={"function": name})
+
+
+def _protect_leaves(enforcement: Enforcement, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
+    try:
+        return toolset.visit_and_replace(partial(_protect_leaf, enforcement))
+    except TypeError as error:
+        raise CallerError(
+            f"Cannot place a permit check inside a wrapper toolset: {error}. Make the wrapper a dataclass, or override "
+            "its visit_and_replace method."
+        ) from error
+
+
+def _protect_leaf(enforcement: Enforcement, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
+    if not isinstance(toolset, DynamicToolset):
+        return _ProtectedToolset(toolset, enforcement)
+
+    async def create(ctx: RunContext[Any]) -> AbstractToolset[Any] | None:
+        result = toolset.toolset_func(ctx)
+        created = await result if isawaitable(result) else result
+        return None if created is None else _protect_leaves(enforcement, created)
+
+    return DynamicToolset(create, per_run_step=toolset.per_run_step, id=toolset.id)
+
+
+async def _admit(
+    enforcement: Enforcement,
+    name: str,
+    values: dict[str, Any],
+    tool: Any,
+    wait: bool | float | None,
+    **options: Unpack[CallOptions],
+) -> dict[str, Any]:
+    """Request a permit for a tool's values in the shape that the tool declares, and return the values to run."""
+    parameter = _flattened_parameter(tool)
+    if parameter is None or values.keys() != {parameter}:
+        return await enforcement.aadmit(name, values, wait=wait, **options)
+    return {parameter: await _admit_object(enforcement, name, values[parameter], wait, **options)}
+
+
+async def _admit_object(
+    enforcement: Enforcement, name: str, value: Any, wait: bool | float | None, **options: Unpack[CallOptions]
+) -> Any:
+    """Request a permit whose arguments are the fields of `value`, and return the value to run."""
+    if record := split_record(value):
+        attributes, unset = record
+        if unset:
+            options["context"] = {**options.get("context", {}), "unset": unset}
+        return replace_attributes(value, await enforcement.aadmit(name, attributes, wait=wait, **options))
+    if type(value) is dict and all(type(key) is str for key in value):
+        return await enforcement.aadmit(name, value, wait=wait, **options)
+    return (await enforcement.aadmit(name, {"value": value}, wait=wait, **options))["value"]
+
+
+def _flattened_parameter(tool: Any) -> str | None:
+    """Return the only parameter of a function tool if the tool declares that parameter's fields as its arguments."""
+    while hasattr(tool, "source_tool"):
+        tool = tool.source_tool
+    schema = getattr(getattr(tool, "call_func", None), "__self__", None)
+    return getattr(schema, "single_arg_name", None)
+
+
+def _identity(ctx: RunContext[Any], call: ToolCallPart) -> CallOptions:
+    """Return the values that identify a call when its run is resumed. The provider's call ID is not among them."""
+    return {"conversation": ctx.conversation_id or "", "raw": call.args or {}}
+
+
+def _registered_tools(ctx: RunContext[Any]) -> list[str]:
+    """Return the names of the agent's own function tools, including those that are hidden in this step."""
+    toolsets = ctx.agent.toolsets if ctx.agent else ()
+    return [name for toolset in toolsets for name in getattr(toolset, "tools", ()) if isinstance(name, str)]
+
+
+@contextmanager
+def _executing(execution: _Execution) -> Iterator[None]:
+    token = _execution.set(execution)
+    try:
+        yield
+    finally:
+        _execution.reset(token)
+
+
+@contextmanager
+def _reporting_to_model() -> Iterator[None]:
+    try:
+        yield
+    except PermitPendingError as error:
+        raise ApprovalRequired({"proposal_id": error.proposal_id}) from error
+    except (PermitDeniedError, InvalidToolCallError) as error:
+        raise ToolFailed(str(error)) from error
