@@ -158,6 +158,8 @@ def _run(streams: Sequence[int], arguments: list[str], environment: dict[str, st
         for standard, descriptor in enumerate(streams):
             os.dup2(descriptor, standard)
             os.close(descriptor)
+        if not Path("/dev/stdout").is_file():  # The inherited object may assume that it can seek.
+            sys.stdout = os.fdopen(1, "w", closefd=False)
         os.chdir(directory)
         os.environ.clear()
         os.environ.update(environment)

@@ -1,34 +1,50 @@
-"""An MCP server that serves an agent only while the gate allows that agent.
+"""An MCP server whose tool needs a permit, and a client that calls the tool in the same process.
 
-    acp up --dir demo --detach
-    python mcp_server.py agent-7
+    acp up --dir demo --detach --policy cel:deploy/examples/policies/payments.toml
+    python deploy/examples/agents/mcp_server.py demo
 
-The agent's name comes from the server's command line, so the agent cannot choose its own name.
+The third transfer needs human approval. Approve it in another terminal with `acp vote` or `acp console`.
+To serve a real client over stdio, replace the last line with `make_server(permits).run()`.
 """
 
-from __future__ import annotations
-
+import asyncio
 import sys
-from pathlib import Path
 
+from mcp import Client
 from mcp.server.mcpserver import MCPServer
 
-from replication import Gate
-from replication.integrations.mcp import GateExtension
+from replication import PermitClient
+from replication.integrations.mcp import protect_server
 
 
-def make_server(gate: Gate, agent: str) -> MCPServer:
-    """Create an MCP server with one tool, which checks the gate for `agent` before each call."""
-    server = MCPServer("files", extensions=[GateExtension(gate, lambda _context: agent)])
+def make_server(permits: PermitClient) -> MCPServer:
+    """Create a server for bank-agent. The server sets the name, so the client cannot choose another one."""
+    server = MCPServer("bank", log_level="WARNING")
+    protect_server(server, permits, "bank-agent", wait=5)
 
     @server.tool()
-    def delete_file(path: str) -> str:
-        """Delete a file."""
-        Path(path).unlink()
-        return f"Deleted {path}"
+    def transfer_funds(amount: int) -> str:
+        """Transfer money."""
+        return f"Transferred {amount}."
 
     return server
 
 
+async def transfer(client: Client, amount: int) -> str:
+    """Call the tool, and print and return its result."""
+    result = await client.call_tool("transfer_funds", {"amount": amount})
+    print(result.content[0].text, flush=True)
+    return result.content[0].text
+
+
+async def main(server: MCPServer) -> None:
+    """Make an allowed, a denied and a pending call. Like a model, repeat the call while it is pending."""
+    async with Client(server) as client:
+        for amount in (900, 9000, 4200):
+            while "pending" in await transfer(client, amount):
+                await asyncio.sleep(1)
+
+
 if __name__ == "__main__":
-    make_server(Gate.from_directory("demo"), sys.argv[1]).run()
+    with PermitClient.from_directory(sys.argv[1]) as permits:
+        asyncio.run(main(make_server(permits)))

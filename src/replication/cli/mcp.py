@@ -1,15 +1,107 @@
-"""The `acp mcp voter` command, which exposes a voter's operations as MCP tools."""
+"""The `acp mcp` commands: a proxy that protects an MCP server, and a server that exposes a voter's operations."""
 
 from __future__ import annotations
 
+import json
+import os
+from hashlib import sha256
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
 from replication._util.logs import configure_logging
-from replication.cli.options import ConnectionOptions, DirectoryOption, require_extra, voter_ids
+from replication.cli.main import ExitCode
+from replication.cli.options import MAX_SECONDS, ConnectionOptions, DirectoryOption, require_extra, voter_ids
+from replication.cli.output import note
 from replication.errors import CallerError
+
+if TYPE_CHECKING:
+    from replication.permits.client import PermitClient
+
+TOKEN_VARIABLE: Final = "ACP_SIDECAR_TOKEN"  # noqa: S105  # the name of a variable
+
+
+def proxy(
+    command: Annotated[
+        list[str], typer.Argument(metavar="SERVER", help="MCP server and its arguments. Put -- before them.")
+    ],
+    agent: Annotated[str, "Name of the agent that the MCP client runs as.", "NAME"],
+    directory: Annotated[
+        Path | None, typer.Option("--dir", help="Cluster directory. Default: $ACP_DIR, unless --sidecar is set.")
+    ] = None,
+    sidecar: Annotated[
+        str | None,
+        "Address of a sidecar, as HOST:PORT or unix:PATH. A token is read from $ACP_SIDECAR_TOKEN.",
+        "ADDRESS",
+    ] = None,
+    exempt: Annotated[
+        list[str] | None,
+        "Glob pattern for tools that need no permit. It must match a tool. Can be repeated.",
+        "PATTERN",
+    ] = None,
+    namespace: Annotated[str | None, "Name of the server. Voters then see each tool as NAME.TOOL.", "NAME"] = None,
+    wait: Annotated[float, "Time in seconds that a call waits for approvers before it returns as pending."] = 25.0,
+    conversation: Annotated[
+        str | None,
+        "ID that keeps pending calls across restarts. Give each client its own ID. Default: one ID for each run.",
+        "ID",
+    ] = None,
+) -> None:
+    """Run an MCP server behind a proxy that enforces permits and holds.
+
+    Configure this command in an MCP client in place of the server's own command. The proxy checks the gate on every
+    request, and forwards a tool call only with a permit. A call that needs human approval returns as pending, and the
+    same call runs once after the approval. The command exits with the server's exit code.
+
+    Examples:
+        acp mcp proxy --agent agent-7 --dir cluster -- python server.py
+        acp mcp proxy --agent agent-7 --sidecar unix:acp.sock --exempt 'list_*' -- python server.py
+    """
+    from replication.cli.gate import require_agent_name
+    from replication.cli.signals import until_stopped
+    from replication.integrations.mcp_proxy.process import ServerStartError, run_proxy
+    from replication.integrations.mcp_proxy.proxy import ProxySettings
+
+    require_agent_name(agent)
+    if not 0 <= wait <= MAX_SECONDS:
+        raise CallerError(f"--wait {wait:g} is out of range. Specify a number of seconds from 0 to {MAX_SECONDS}.")
+    if "" in (namespace, conversation):
+        raise CallerError("--namespace or --conversation is empty. Specify a value, or omit the option.")
+    settings = ProxySettings(
+        agent=agent,
+        exempt=tuple(exempt or ()),
+        namespace=namespace or "",
+        conversation=_bind_to_server(conversation, command) if conversation else "",
+        wait_seconds=wait,
+    )
+    environment = {name: value for name, value in os.environ.items() if name != TOKEN_VARIABLE}
+    configure_logging("info", agent)
+    with _open_permits(directory, sidecar) as permits:
+        try:
+            code = until_stopped(run_proxy(permits, settings, command, environment))
+        except ServerStartError as error:
+            note(f"Cannot run {command[0]}: {error}")
+            is_missing = isinstance(error.__cause__, FileNotFoundError)
+            code = ExitCode.PROGRAM_NOT_FOUND if is_missing else ExitCode.PROGRAM_NOT_EXECUTABLE
+    raise typer.Exit(code)
+
+
+def _bind_to_server(conversation: str, command: list[str]) -> str:
+    """Return a conversation that is specific to a server, so that an approval cannot be used on another server."""
+    return sha256(json.dumps([conversation, str(Path.cwd()), command]).encode()).hexdigest()
+
+
+def _open_permits(directory: Path | None, sidecar: str | None) -> PermitClient:
+    from replication.permits.client import PermitClient
+
+    if sidecar is not None and directory is not None:
+        raise CallerError("--dir and --sidecar cannot be combined. Specify only one of them.")
+    if sidecar is not None:
+        return PermitClient.from_sidecar(sidecar, os.environ.get(TOKEN_VARIABLE))
+    if chosen := directory or os.environ.get("ACP_DIR"):
+        return PermitClient.from_directory(chosen)
+    raise CallerError("No cluster was specified. Use --dir DIR or --sidecar ADDRESS.")
 
 
 def voter(

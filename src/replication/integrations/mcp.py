@@ -1,113 +1,349 @@
-"""MCP SDK servers: `MCPServer("files", extensions=[GateExtension(gate, caller)])`.
+"""Permits and holds for servers that are written with the MCP Python SDK.
 
-A server can serve many agents, so `caller` returns the name of the calling agent. Derive the name from what the
-transport authenticated, such as a token or a TLS certificate, and never from data that the agent sends. For a server
-that only one agent uses, pass `lambda context: "agent-7"`. A denied agent gets an error with the reason, and the tool
-does not run.
-
-For a tool that needs a permit, the server requests the permit and waits for approvers as long as its client waits.
-Alternatively, the server redeems a permit that the client put in `_meta` under `PERMIT_KEY`. That permit must include
-the default arguments and the server's own `context`.
-
-Put this extension last, because later extensions could change the call.
+To protect a server without changing its code, use `acp mcp proxy` instead.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from typing import Any, Final, Unpack
+import secrets
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from contextlib import asynccontextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, field, replace
+from functools import partial
+from hashlib import sha256
+from typing import Any, Final
 
-from mcp.server.context import ServerRequestContext
-from mcp.server.extension import Extension
-from mcp.server.mcpserver import MCPServer
-from mcp_types import CallToolRequestParams, CallToolResult, TextContent
+import anyio
+from mcp import MCPError
+from mcp.server.auth.middleware.auth_context import get_access_token
+from mcp.server.context import CallNext, HandlerResult, ServerRequestContext
+from mcp.server.mcpserver import Context, MCPServer
+from mcp.server.mcpserver.exceptions import ToolError
+from mcp.server.mcpserver.tools import Tool
+from mcp_types import CallToolResult, TextContent
 
-from replication.errors import CallerError, PermitDeniedError
+from replication.errors import (
+    CallerError,
+    PermitDeniedError,
+    PermitError,
+    PermitPendingError,
+    PermitUnavailableError,
+)
 from replication.gate.gate import Gate
-from replication.integrations._common import PermitOptions, ToolFilter, normalize_arguments
+from replication.integrations import _mcp
+from replication.integrations._common import Enforcement, PreparedCall
+from replication.permits.calls import ToolCall
 from replication.permits.client import PermitClient
-from replication.schema.permits import permit_denied, read_object
+from replication.schema.permits import Permit, read_object
 
-__all__ = ["PERMIT_KEY", "GateExtension"]
+__all__ = ["PERMIT_KEY", "protect_server"]
 
 PERMIT_KEY: Final = "agent-consensus/permit"
-"""The key in a request's `_meta` under which an MCP client can send a permit."""
+"""The key in a request's `_meta` under which an MCP client can present a permit."""
 
-Context = ServerRequestContext[Any, Any]
+_WITHDRAW_TIMEOUT_SECONDS: Final = 1.5
+
+_STATE_ARGUMENT: Final = "mcp:state"
+"""The argument under which voters see the state that a tool kept from an earlier round of the same call."""
+
+_NO_CONVERSATION: Final = (
+    "The call needs human approval, and was not approved while the request was open. It has not run, and was withdrawn "
+    "because the server cannot recognize a retry. The server's operator can enable authentication, or pass "
+    "conversation= to protect_server."
+)
+
+_DEPTH: Final[ContextVar[int]] = ContextVar("mcp_tool_depth", default=0)
+"""The number of tools that the current task is running. It is above zero when one tool calls another."""
+
+RequestContext = ServerRequestContext[Any, Any]
 
 
-class GateExtension(Extension):
-    """An MCP server extension that serves tool calls only for agents that the gate allows.
+def protect_server(
+    server: MCPServer,
+    permits: PermitClient | Gate,
+    agent: str | Callable[[RequestContext], str],
+    *,
+    exempt: Collection[str] = (),
+    context: Mapping[str, Any] | None = None,
+    wait: bool | float | None = None,
+    conversation: Callable[[RequestContext], str] | None = None,
+) -> None:
+    """Make a server check the gate on every request, and request a permit before each tool runs.
 
-    `require_permit` also needs `server=lambda: server`, because the SDK does not give extensions the tools' schemas.
+    The voters see the values that the tool's function is about to receive, after validation and after resolvers have
+    run. Tools that are added later are protected too. Call this function before the server starts. The server must run
+    on asyncio.
+
+    Args:
+        server: The server to protect.
+        permits: The client that requests permits, or a gate to enforce only holds.
+        agent: The name of the calling agent, or a function that returns the name for a request. Derive the name from
+            what the transport authenticated, and never from data that the client chooses.
+        exempt: Glob patterns for the tools that need no permit. The server fails to start if a pattern matches no tool.
+        context: Information about the server for the voters' policies.
+        wait: How long a request waits for approvers before it returns "pending": a number of seconds, False for not at
+            all, or True for no limit. The default is 25 seconds, which is below the timeouts of common clients.
+        conversation: A function that returns the conversation of a request. Only a retry in the same conversation can
+            use an approval. The default is the connection, the HTTP session or the access token. The same rule as for
+            `agent` applies.
+
+    Raises:
+        CallerError: An argument is invalid or would have no effect, or the server is already protected.
+
+    Example:
+        ```python
+        from mcp.server.mcpserver import MCPServer
+
+        from replication import PermitClient
+        from replication.integrations.mcp import protect_server
+
+        server = MCPServer("bank")
+        with PermitClient.from_directory("demo") as permits:
+            protect_server(server, permits, "agent-7")
+            server.run()
+        ```
     """
+    if any(isinstance(middleware, _Protection) for middleware in server.middleware):
+        raise CallerError(f"The server {server.name!r} is already protected. Call protect_server only once.")
+    if conversation is not None and isinstance(permits, Gate):
+        raise CallerError("conversation applies only to permits. Pass a PermitClient instead of a Gate.")
+    enforcement_for = partial(Enforcement, permits, exempt=exempt, context=context, wait=wait)
+    _Protection(server, enforcement_for, agent, conversation).install()
 
-    identifier = "agent-consensus/gate"
+
+@dataclass(frozen=True)
+class _Lifespan:
+    """The state of a server's lifespan, with an ID. Except with streamable HTTP, a lifespan is one connection."""
+
+    state: Any
+    id: str = field(default_factory=lambda: secrets.token_hex(16))
+
+
+@dataclass
+class _Caller:
+    """The sender of the request that the current task handles."""
+
+    enforcement: Enforcement
+    request: RequestContext | None = None
+    connection: str = ""
+    conversation: str = ""
+
+
+class _RefusedError(ToolError):
+    """Carries a refusal out of the tool's function. The SDK returns the text of a `ToolError` to the client."""
+
+    def __init__(self, error: PermitError) -> None:
+        super().__init__(_mcp.refusal_text(error))
+        self.error = error
+
+
+class _Protection:
+    """The server middleware that checks the gate, together with the wrappers that request permits."""
 
     def __init__(
         self,
-        gate: Gate,
-        caller: Callable[[Context], str],
-        *,
-        server: Callable[[], MCPServer] | None = None,
-        **options: Unpack[PermitOptions],
+        server: MCPServer,
+        enforcement_for: Callable[[str], Enforcement],
+        agent: str | Callable[[RequestContext], str],
+        conversation: Callable[[RequestContext], str] | None,
     ) -> None:
-        """Create the extension for an MCP server."""
-        if options.get("require_permit") and server is None:
-            raise CallerError(
-                "require_permit= also needs server=lambda: server, which returns the MCPServer that uses this "
-                "extension."
-            )
         self._server = server
-        self._gate = gate
-        self._filter = ToolFilter(**options)
-        self._caller = caller
+        self._enforcement_for = enforcement_for
+        self._agent = agent
+        self._conversation = conversation
+        self._default = enforcement_for("unknown" if callable(agent) else agent)
+        wait_seconds = _mcp.DEFAULT_WAIT_SECONDS if self._default.wait is None else self._default.wait_seconds()
+        client = self._default.client
+        self._waiter = None if client is None else _mcp.CallWaiter(client, wait_seconds)
+        self._caller: ContextVar[_Caller | None] = ContextVar("mcp_caller", default=None)
+        self._waiting: dict[tuple[str, str], tuple[ToolCall, asyncio.Event]] = {}
+        self._are_exemptions_checked = False
 
-    async def intercept_tool_call(
-        self, params: CallToolRequestParams, ctx: Context, call_next: Callable[[Context], Awaitable[Any]]
-    ) -> Any:
-        """Check the gate and any required permit before a tool call."""
-        status = self._gate.check(self._caller(ctx))
-        if not status.allowed:
-            return _error_result(f"{status.agent} may not run: {status.reason}")
-        if permits := self._filter.client_for(params.name):
+    def install(self) -> None:
+        """Attach to the server. The SDK has no public hook between validation and a tool's function."""
+        lowlevel = self._server._lowlevel_server
+        manager = self._server._tool_manager
+        lowlevel.lifespan = partial(self._lifespan, lowlevel.lifespan)
+        manager.call_tool = self._call_tool  # type: ignore[method-assign]
+        self._server.middleware.insert(0, self)
+
+    @asynccontextmanager
+    async def _lifespan(self, inner: Callable[[Any], Any], lowlevel: Any) -> AsyncIterator[_Lifespan]:
+        async with inner(lowlevel) as state:
+            self._check_exemptions()
+            lifespan = _Lifespan(state)
             try:
-                await self._admit(permits, status.agent, params)
-            except PermitDeniedError as error:
-                return _error_result(str(error))
-        return await call_next(ctx)
+                yield lifespan
+            finally:
+                if self._waiter is not None:
+                    with anyio.move_on_after(_WITHDRAW_TIMEOUT_SECONDS, shield=True):
+                        await self._waiter.withdraw_conversation(lifespan.id)
 
-    async def _admit(self, permits: PermitClient, agent: str, params: CallToolRequestParams) -> None:
-        tool = params.name
-        context = self._filter.context
-        tools = await self._server().list_tools() if self._server else []
-        schema = next((listed_tool.input_schema for listed_tool in tools if listed_tool.name == tool), None)
-        if schema is None:
-            raise permit_denied(agent, tool, "the server lists no such tool")
-        fields = schema.get("properties", {})
-        sent = params.arguments or {}
-        # The handler gets the same values.
-        params.arguments = {name: _unpacked(sent[name], fields.get(name, {})) for name in sent}
-        call = agent, tool, normalize_arguments(agent, tool, params.arguments, schema)
-        if (presented := (params.meta or {}).get(PERMIT_KEY)) is None:
-            await permits.apermit(*call, context=context)
-            return
-        permit = await asyncio.to_thread(permits.redeem, str(presented), *call)
-        if not context.items() <= read_object(bytes(permit.request.context)).items():
-            raise permit_denied(agent, tool, "the permit was given in another context")
+    def _check_exemptions(self) -> None:
+        if not self._are_exemptions_checked:
+            self._default.check_exemptions(tool.name for tool in self._server._tool_manager.list_tools())
+            self._are_exemptions_checked = True
+
+    async def __call__(self, ctx: RequestContext, call_next: CallNext) -> HandlerResult:
+        """Check the gate, and record the caller for the tools that the request runs."""
+        connection = _connection_id(ctx)
+        if isinstance(ctx.lifespan_context, _Lifespan):
+            ctx = replace(ctx, lifespan_context=ctx.lifespan_context.state)
+        if ctx.method == "notifications/cancelled":
+            await self._cancel(connection, ctx.params or {})
+        if ctx.method in _mcp.UNGATED_METHODS or ctx.method == "notifications/initialized":
+            return await call_next(ctx)
+        enforcement = self._enforcement_for(self._agent(ctx)) if callable(self._agent) else self._default
+        try:
+            await _mcp.require(enforcement)
+        except PermitError as error:
+            if ctx.method == "tools/call":
+                return _refusal(error)
+            if ctx.request_id is None:
+                return None
+            raise MCPError(_mcp.REFUSED_CODE, _mcp.refusal_text(error), _mcp.outcome(error)) from None
+        conversation = f"custom:{name}" if self._conversation and (name := self._conversation(ctx)) else connection
+        token = self._caller.set(_Caller(enforcement, ctx, connection, conversation))
+        depth = _DEPTH.set(0)
+        try:
+            return await call_next(ctx)
+        finally:
+            _DEPTH.reset(depth)
+            self._caller.reset(token)
+
+    async def _cancel(self, connection: str, params: Mapping[str, Any]) -> None:
+        """Withdraw the call of a request that the client canceled deliberately. The SDK cancels the handler."""
+        waiting = self._waiting.pop((connection, str(params.get("requestId"))), None)
+        if waiting is not None and self._waiter is not None and _mcp.is_deliberate(params.get("reason")):
+            call, has_stopped = waiting
+            await has_stopped.wait()
+            await self._waiter.withdraw(call)
+
+    async def _call_tool(
+        self, name: str, arguments: dict[str, Any], context: Context[Any, Any], convert_result: bool = False
+    ) -> Any:
+        """Run a copy of a tool whose function first requests the permit."""
+        self._check_exemptions()
+        tool = self._server._tool_manager.get_tool(name)
+        if tool is None:
+            raise ToolError(f"Unknown tool: {name}")
+        function = partial(self._run, tool, arguments, context)
+        protected = tool.model_copy(update={"fn": function, "is_async": True})
+        try:
+            return await protected.run(arguments, context, convert_result=convert_result)
+        except ToolError as error:
+            # A nested call raises, so that the outer tool cannot mistake a refusal for a result.
+            if isinstance(error.__cause__, _RefusedError) and self._is_requested(context):
+                return _refusal(error.__cause__.error)
+            raise
+
+    def _is_requested(self, context: Context[Any, Any]) -> bool:
+        """Return whether the client requested this call, as opposed to code in the server."""
+        return context._input_params is not None and _DEPTH.get() == 0
+
+    async def _run(self, tool: Tool, raw: dict[str, Any], context: Context[Any, Any], /, **kwargs: Any) -> Any:
+        injected = {name: value for name, value in kwargs.items() if name == tool.context_kwarg}
+        values = {name: value for name, value in kwargs.items() if name not in injected}
+        try:
+            values = await self._admit(tool, values, raw, context)
+        except PermitError as error:
+            raise _RefusedError(error) from None
+        token = _DEPTH.set(_DEPTH.get() + 1)
+        try:
+            return await tool.fn_metadata.call_fn(tool.fn, tool.is_async, values, injected)
+        finally:
+            _DEPTH.reset(token)
+
+    async def _admit(
+        self, tool: Tool, values: dict[str, Any], raw: dict[str, Any], context: Context[Any, Any]
+    ) -> dict[str, Any]:
+        """Return the values with which the tool may run."""
+        caller = self._caller.get()
+        if caller is None and callable(self._agent):
+            raise PermitDeniedError(f"The tool {tool.name!r} was called outside a request, so its agent is unknown.")
+        caller = caller or _Caller(self._default)
+        status = await _mcp.require(caller.enforcement)
+        if not caller.enforcement.needs_permit(tool.name, status) or self._waiter is None:
+            return values
+        # Resolved values and input are part of the call's identity, so that an approval covers only those values.
+        supplied = {name: values[name] for name in tool.resolved_params}
+        if context.input_responses and not tool.resolved_params:
+            responses = context.input_responses.items()
+            supplied[_mcp.INPUT_ARGUMENT] = [{key: _as_json(response) for key, response in responses}]
+        if context.request_state is not None and not tool.resolved_params:
+            supplied[_STATE_ARGUMENT] = context.request_state
+        prepared = caller.enforcement.prepare(
+            tool.name,
+            values | supplied,
+            raw=[raw, supplied],
+            conversation=caller.conversation,
+            idempotency_key="" if caller.conversation else secrets.token_hex(16),
+        )
+        permit = await self._redeem(caller, prepared) or await self._wait(self._waiter, caller, prepared.call)
+        approved = prepared.approved_values(permit)
+        return {name: approved[name] for name in values}
+
+    async def _redeem(self, caller: _Caller, prepared: PreparedCall) -> Permit | None:
+        """Redeem the permit that the client presented for the tool that it requested, if it presented one."""
+        presented = (caller.request.meta or {}).get(PERMIT_KEY) if caller.request else None
+        if presented is None or _DEPTH.get() or caller.enforcement.client is None:
+            return None
+        call = prepared.call
+        permit = await asyncio.to_thread(
+            caller.enforcement.client.redeem, str(presented), call.agent, call.tool, prepared.values
+        )
+        if not read_object(call.context).items() <= read_object(bytes(permit.request.context)).items():
+            raise PermitDeniedError("The presented permit lacks the server's context. Request it with that context.")
+        return permit
+
+    async def _wait(self, waiter: _mcp.CallWaiter, caller: _Caller, call: ToolCall) -> Permit:
+        request = caller.request
+        key = caller.connection, str(request.request_id if request else None)
+        has_stopped = asyncio.Event()
+        if caller.connection:
+            _mcp.remember(self._waiting, key, (call, has_stopped))
+        try:
+            permit = await waiter.admit(call, partial(_report_progress, request))
+        except PermitError as error:
+            self._waiting.pop(key, None)
+            if isinstance(error, PermitPendingError) and not caller.conversation:
+                raise PermitUnavailableError(_NO_CONVERSATION, proposal_id=error.proposal_id) from None
+            raise
+        finally:
+            has_stopped.set()
+            if not caller.conversation:  # No retry can find this call.
+                with anyio.move_on_after(_WITHDRAW_TIMEOUT_SECONDS, shield=True):
+                    await waiter.withdraw(call)
+        self._waiting.pop(key, None)
+        return permit
 
 
-def _unpacked(value: Any, schema: dict[str, Any]) -> Any:
-    """Decode a string argument as the MCP server does: as a JSON list, object or null, unless the field is a string."""
-    if isinstance(value, str) and schema.get("type") != "string":
-        with suppress(ValueError, RecursionError):
-            if not isinstance(unpacked := json.loads(value), str | int | float):
-                return unpacked
-    return value
+def _connection_id(ctx: RequestContext) -> str:
+    """Return an ID that no other client can obtain, or an empty string for an anonymous, stateless HTTP request.
+
+    The session ID comes from the SDK's connection and not from the header, which a stateless server does not check.
+    """
+    if ctx.request is None:
+        return ctx.lifespan_context.id if isinstance(ctx.lifespan_context, _Lifespan) else ""
+    if session_id := ctx.session._connection.session_id:
+        return "session:" + sha256(session_id.encode()).hexdigest()
+    if access_token := get_access_token():
+        return "token:" + sha256(access_token.token.encode()).hexdigest()
+    return ""
 
 
-def _error_result(text: str) -> CallToolResult:
-    return CallToolResult(content=[TextContent(type="text", text=text)], is_error=True)
+async def _report_progress(request: RequestContext | None, progress: float, text: str) -> None:
+    if request is not None:
+        with suppress(MCPError):
+            await request.session.report_progress(progress, None, text)
+
+
+def _as_json(response: Any) -> Any:
+    return response.model_dump(mode="json", by_alias=True, exclude_none=True)
+
+
+def _refusal(error: PermitError) -> CallToolResult:
+    content = TextContent(type="text", text=_mcp.refusal_text(error))
+    return CallToolResult(content=[content], is_error=True, _meta={_mcp.OUTCOME_KEY: _mcp.outcome(error)})

@@ -1,0 +1,363 @@
+"""Tests `protect_server` with the MCP Python SDK's server and client, and a real cluster."""
+
+import asyncio
+import runpy
+import socket
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Annotated, Any
+from uuid import UUID, uuid4
+
+import httpx2
+import pytest
+import uvicorn
+from mcp import Client, MCPError
+from mcp.client.streamable_http import streamable_http_client
+from mcp.server.auth.provider import AccessToken
+from mcp.server.auth.settings import AuthSettings
+from mcp.server.mcpserver import Context, Elicit, MCPServer, Resolve
+from mcp.server.mcpserver.exceptions import ToolError
+from mcp_types import ElicitResult
+from pydantic import AnyHttpUrl, BaseModel, ConfigDict, Field
+from tests.support.pending_calls import new_agent, pending_evidence, pending_ids, quarantine, restrict
+from tests.support.permits import approvers_decide
+from tests.support.real_cluster import Cluster, until
+from tests.support.waiting import eventually
+
+from replication import Gate, PermitClient
+from replication.errors import CallerError
+from replication.integrations._mcp import OUTCOME_KEY
+from replication.integrations.mcp import PERMIT_KEY, protect_server
+
+pytestmark = pytest.mark.cluster
+
+MODES = ("legacy", "auto")
+"""The client's modes: the protocol with a handshake, and the stateless protocol of 2026-07-28."""
+
+SMALL = {"amount": 900}
+RISKY = {"amount": 2000}
+HUGE = {"amount": 9000}
+
+
+@pytest.fixture
+def cluster(bank: Cluster) -> Cluster:
+    return bank
+
+
+class Bank:
+    """A protected server. Its tool is added after `protect_server`, and `ran` records what the tools received."""
+
+    def __init__(self, permits: PermitClient | Gate, server: MCPServer | None = None, **options: Any) -> None:
+        self.agent = new_agent()
+        self.ran: list[Any] = []
+        self.server = server or MCPServer("bank", log_level="ERROR")
+        protect_server(self.server, permits, lambda _: self.agent, **options)
+        self.server.add_tool(self.pay)
+
+    def pay(self, amount: int = 9000, abroad: bool = False) -> str:
+        self.ran.append(amount)
+        return "paid"
+
+
+async def call(client: Client, arguments: Any, tool: str = "pay", **options: Any) -> str:
+    result = await client.call_tool(tool, arguments, **options)
+    return str((result.meta or {}).get(OUTCOME_KEY, {}).get("outcome", "error" if result.is_error else "ran"))
+
+
+async def approve(cluster: Cluster, agent: str) -> None:
+    await asyncio.to_thread(approvers_decide, cluster, agent)
+
+
+async def call_until_it_runs(client: Client, arguments: Any, tool: str = "pay") -> None:
+    """Retry an approved call, because the voter that the enforcer asks may not have the decision yet."""
+    while (outcome := await call(client, arguments, tool)) != "ran":
+        assert outcome == "pending"
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_server_judges_defaults_and_converted_values(permits: PermitClient, mode: Any) -> None:
+    bank = Bank(permits)
+
+    async def run() -> None:
+        async with Client(bank.server, mode=mode) as client:
+            calls: Any = (SMALL, {"amount": "900"}, HUGE, {}, {**SMALL, "abroad": "yes"})
+            assert [await call(client, arguments) for arguments in calls] == ["ran"] * 2 + ["denied"] * 3
+            assert "too much" in str((await client.call_tool("pay", HUGE)).content)
+
+    asyncio.run(run())
+    assert bank.ran == [900, 900]
+
+
+class Job(BaseModel):
+    model_config = ConfigDict(extra="allow", populate_by_name=True)
+    dry_run: bool = Field(True, alias="dryRun")
+
+
+class Payee(BaseModel):
+    iban: str
+
+
+def which_payee() -> Elicit[Payee]:
+    return Elicit("To whom?", Payee)
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_server_shows_aliased_and_elicited_values_and_approval_covers_only_those(
+    cluster: Cluster, permits: PermitClient, mode: Any
+) -> None:
+    bank = Bank(permits, wait=False)
+    answer = {"iban": "ANNA"}
+
+    @bank.server.tool()
+    def order(
+        amount: int,
+        job: Job,
+        payee: Annotated[Payee, Resolve(which_payee)],
+        reference: Annotated[UUID, Field(default_factory=uuid4)],
+        ctx: Context,
+    ) -> None:
+        bank.ran.append((job.dry_run, payee.iban, str(reference)))
+
+    async def elicit(context: Any, params: Any) -> ElicitResult:
+        return ElicitResult(action="accept", content=dict(answer))
+
+    async def run() -> None:
+        arguments = {**RISKY, "job": {"dry_run": False}}
+        async with Client(bank.server, mode=mode, elicitation_callback=elicit) as client:
+            assert await call(client, arguments, "order") == "pending"
+            shown = (await asyncio.to_thread(pending_evidence, cluster, bank.agent))["arguments"]
+            await approve(cluster, bank.agent)
+            answer["iban"] = "EVE"
+            assert await call(client, arguments, "order") == "pending"
+            answer["iban"] = "ANNA"
+            await call_until_it_runs(client, arguments, "order")
+        assert bank.ran == [(False, "ANNA", shown["reference"]["$value"])]
+        assert (shown["job"]["dry_run"], shown["payee"]["iban"]) == (False, "ANNA")
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_server_runs_approved_call_once_and_only_for_its_own_client(
+    cluster: Cluster, permits: PermitClient, mode: Any
+) -> None:
+    bank = Bank(permits, wait=False)
+
+    async def run() -> None:
+        async with Client(bank.server, mode=mode) as client, Client(bank.server, mode=mode) as other:
+            assert await call(client, RISKY) == "pending"
+            await approve(cluster, bank.agent)
+            assert await call(other, RISKY) == "pending"
+            await call_until_it_runs(client, RISKY)
+            assert await call(client, RISKY) == "pending"
+
+    asyncio.run(run())
+    assert bank.ran == [2000]
+    until(lambda: not pending_ids(cluster, bank.agent), "the calls of the closed connections are withdrawn")
+
+
+def test_server_keeps_approval_after_timeout_and_withdraws_canceled_call(
+    cluster: Cluster, permits: PermitClient
+) -> None:
+    bank = Bank(permits, wait=True)
+    progress: list[Any] = []
+
+    async def record(*report: Any) -> None:
+        progress.append(report)
+
+    async def run() -> None:
+        async with Client(bank.server, mode="legacy") as client:
+            with pytest.raises(MCPError):
+                await client.call_tool("pay", RISKY, read_timeout_seconds=0.5)
+            await approve(cluster, bank.agent)
+            assert bank.ran == []
+            assert await call(client, RISKY) == "ran"
+            waiting = asyncio.create_task(call(client, RISKY, progress_callback=record))
+            await eventually(lambda: progress)
+            await asyncio.to_thread(until, lambda: pending_ids(cluster, bank.agent))
+            waiting.cancel()
+            await asyncio.to_thread(until, lambda: not pending_ids(cluster, bank.agent), "the call is withdrawn")
+
+    asyncio.run(run())
+    assert bank.ran == [2000]
+
+
+@pytest.mark.parametrize("is_gate_only", [False, True])
+def test_server_after_quarantine_refuses_every_request(
+    cluster: Cluster, permits: PermitClient, is_gate_only: bool
+) -> None:
+    bank = Bank(Gate.from_directory(cluster.directory) if is_gate_only else permits)
+
+    @bank.server.resource("customers://{name}")
+    def customer(name: str) -> str:
+        bank.ran.append(name)
+        return "data"
+
+    @bank.server.prompt()
+    def greet() -> str:
+        bank.ran.append("greet")
+        return "hello"
+
+    async def run() -> None:
+        async with Client(bank.server) as client:
+            await client.read_resource("customers://anna")
+            await asyncio.to_thread(quarantine, cluster, bank.agent)
+            assert await call(client, SMALL) == "denied"
+            for request in (client.read_resource("customers://bob"), client.get_prompt("greet"), client.list_tools()):
+                with pytest.raises(MCPError) as refused:
+                    await request
+                assert refused.value.data["outcome"] == "denied"
+
+    asyncio.run(run())
+    assert bank.ran == ["anna"]
+
+
+def test_server_applies_restrictions_to_exempt_tools_and_judges_nested_calls(
+    cluster: Cluster, permits: PermitClient
+) -> None:
+    bank = Bank(permits, exempt=["re*"])
+
+    @bank.server.tool()
+    async def relay(amount: int, ctx: Context) -> None:
+        await bank.server.call_tool("pay", {"amount": amount}, ctx)
+
+    async def run() -> None:
+        async with Client(bank.server) as client:
+            assert [await call(client, arguments, "relay") for arguments in (SMALL, HUGE)] == ["ran", "error"]
+            await asyncio.to_thread(restrict, cluster, bank.agent, "relay")
+            assert await call(client, SMALL, "relay") == "denied"
+        with pytest.raises(ToolError):
+            await bank.server.call_tool("pay", SMALL)  # Outside a request, the agent is unknown.
+
+    asyncio.run(run())
+    assert bank.ran == [900]
+
+
+def test_server_with_unmatched_exempt_pattern_or_second_protection_fails(permits: PermitClient) -> None:
+    bank = Bank(permits, exempt=["pays"])
+    with pytest.raises(CallerError):
+        protect_server(bank.server, permits, "agent-7")
+    with pytest.raises((CallerError, ExceptionGroup)) as failure:
+        asyncio.run(Client(bank.server).__aenter__())
+    assert failure.errisinstance(CallerError) or failure.group_contains(CallerError)
+
+
+def test_server_passes_its_own_lifespan_state_to_tools(permits: PermitClient) -> None:
+    @asynccontextmanager
+    async def lifespan(_: Any) -> AsyncIterator[str]:
+        yield "database"
+
+    bank = Bank(permits, MCPServer("bank", lifespan=lifespan))
+
+    @bank.server.tool()
+    def look(amount: int, ctx: Context) -> None:
+        bank.ran.append(ctx.request_context.lifespan_context)
+
+    async def run() -> None:
+        async with Client(bank.server) as client:
+            await call(client, SMALL, "look")
+
+    asyncio.run(run())
+    assert bank.ran == ["database"]
+
+
+def test_server_redeems_presented_permit_once_for_same_values_and_context(permits: PermitClient) -> None:
+    bank = Bank(permits, context={"site": "bank"})
+
+    def presented(site: str) -> Any:
+        arguments = {**SMALL, "abroad": False}
+        permit = permits.permit(bank.agent, "pay", arguments, audience="enforcer", context={"site": site})
+        return {PERMIT_KEY: permit.text}
+
+    good = presented("bank")
+    calls = ({"amount": 1}, good), (SMALL, good), (SMALL, good), (SMALL, presented("toy"))
+
+    async def run() -> list[str]:
+        async with Client(bank.server) as client:
+            return [await call(client, arguments, meta=meta) for arguments, meta in calls]
+
+    assert asyncio.run(run()) == ["denied", "ran", "denied", "denied"]
+    assert bank.ran == [900]
+
+
+class AnyToken:
+    async def verify_token(self, token: str) -> AccessToken:
+        return AccessToken(token=token, client_id="shared-client", scopes=[])
+
+
+@asynccontextmanager
+async def served(server: MCPServer, **options: Any) -> AsyncIterator[str]:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        http = uvicorn.Server(uvicorn.Config(server.streamable_http_app(**options), log_level="error"))
+        task = asyncio.create_task(http.serve([listener]))
+        await eventually(lambda: http.started)
+        try:
+            yield f"http://127.0.0.1:{listener.getsockname()[1]}/mcp"
+        finally:
+            http.should_exit = True
+            with suppress(asyncio.CancelledError):
+                await task
+
+
+@asynccontextmanager
+async def http_client(url: str, mode: Any, headers: dict[str, str]) -> AsyncIterator[Client]:
+    async with (
+        httpx2.AsyncClient(headers=headers, trust_env=False, timeout=60) as http,
+        Client(streamable_http_client(url, http_client=http), mode=mode) as client,
+    ):
+        yield client
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_http_server_keeps_approval_within_session_or_access_token(
+    cluster: Cluster, permits: PermitClient, mode: str
+) -> None:
+    auth = AuthSettings(issuer_url=AnyHttpUrl("http://127.0.0.1"), resource_server_url=None)
+    server = None if mode == "legacy" else MCPServer("bank", token_verifier=AnyToken(), auth=auth, log_level="ERROR")
+    bank = Bank(permits, server, wait=False)
+
+    async def run() -> None:
+        async with (
+            served(bank.server) as url,
+            http_client(url, mode, {"Authorization": "Bearer anna"}) as client,
+            http_client(url, mode, {"Authorization": "Bearer eve"}) as other,
+        ):
+            assert await call(client, RISKY) == "pending"
+            await approve(cluster, bank.agent)
+            assert await call(other, RISKY) == "pending"
+            await call_until_it_runs(client, RISKY)
+
+    asyncio.run(run())
+    assert bank.ran == [2000]
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_stateless_http_server_ignores_session_header_and_withdraws_call(
+    cluster: Cluster, permits: PermitClient, mode: str
+) -> None:
+    bank = Bank(permits, wait=False)
+
+    async def run() -> None:
+        async with (
+            served(bank.server, stateless_http=True) as url,
+            http_client(url, mode, {"Mcp-Session-Id": "chosen"}) as client,
+        ):
+            assert [await call(client, arguments) for arguments in (SMALL, RISKY)] == ["ran", "unavailable"]
+
+    asyncio.run(run())
+    until(lambda: not pending_ids(cluster, bank.agent), "the call is withdrawn")
+
+
+def test_example_server_transfers_after_approval(
+    cluster: Cluster, permits: PermitClient, capsys: pytest.CaptureFixture[str]
+) -> None:
+    example = runpy.run_path(str(Path(__file__).parents[2] / "deploy" / "examples" / "agents" / "mcp_server.py"))
+
+    async def run() -> None:
+        await asyncio.gather(example["main"](example["make_server"](permits)), approve(cluster, "bank-agent"))
+
+    asyncio.run(run())
+    lines = capsys.readouterr().out.splitlines()
+    assert (lines[0], lines[-1]) == ("Transferred 900.", "Transferred 4200.")
+    assert "may not call transfer_funds" in lines[1]
