@@ -152,7 +152,7 @@ async def idle_cost(client: AsyncClient, groups: dict[str, list[int]]) -> str:
 
 def follow(stack: ExitStack, cluster: Path, port: int, directory: Path) -> int:
     """Start a real follower, wait for its first status list, and return its process ID."""
-    argv = ("service", "follow", f"http://127.0.0.1:{port}", "--gate-dir", str(directory), "--dir", str(cluster))
+    argv = ("sidecar", "--follow", f"http://127.0.0.1:{port}", "--gate-dir", str(directory), "--dir", str(cluster))
     process = stack.enter_context(running(acp_processes.start(*argv, log=directory.with_suffix(".log"))))
     until((directory / HEAD_FILE).exists, "the follower has a status list")
     return int(process.pid)

@@ -4,7 +4,7 @@ Usage: `python -m tests.benchmarks.bench_gate`
 
 * The first check after a decision, which must verify the new status list.
 * A check of a third-level sub-agent, both active and with a quarantined parent.
-* A request to the sidecar (`acp gate --listen`).
+* A request to the sidecar for an agent's status.
 * The CPU usage of `acp service supervise`, and the time from a status list update until all supervised processes exit.
 """
 
@@ -55,7 +55,8 @@ def measure_first_check(fleet: Fleet, gate: Gate) -> None:
 def measure_sidecar(directory: Path) -> None:
     """Print the sidecar's latency for sequential requests on one connection."""
     (port,) = pick_free_ports(1)
-    command = ["gate", "--listen", f"127.0.0.1:{port}", "--gate-dir", str(directory / "gate"), "--dir", str(directory)]
+    command = ["sidecar", "--dir", str(directory), "--listen", f"127.0.0.1:{port}", "--agent", "agent-released"]
+    command += ["--gate-only", "--follow", "http://127.0.0.1:1"]
     with (directory / "log").open("wb") as log:
         service = subprocess.Popen([sys.executable, "-m", "replication.cli", *command], stderr=log)
     try:
@@ -64,7 +65,7 @@ def measure_sidecar(directory: Path) -> None:
         times = []
         for _ in range(REQUESTS):
             started = time.perf_counter()
-            connection.request("GET", "/", headers={"X-Agent-Id": "agent-released"})
+            connection.request("GET", "/v1/status")
             connection.getresponse().read()
             times.append(time.perf_counter() - started)
         p99 = statistics.quantiles(times, n=100)[98]

@@ -72,14 +72,14 @@ def test_status_list_long_poll_waits_for_and_returns_next_version(cluster: Clust
     connection.close()
 
 
-def test_service_follow_command_keeps_gate_updated_with_holds_and_epochs(
+def test_sidecar_without_listener_keeps_gate_updated_with_holds_and_epochs(
     cluster: Cluster, stack: ExitStack, tmp_path: Path
 ) -> None:
     gate = Gate(cluster.genesis, tmp_path)
     options = ("--gate-dir", str(tmp_path), "--dir", str(cluster.directory))
     stack.enter_context(
         running(
-            acp_processes.start("service", "follow", f"http://{address_of(cluster)}", *options, log=tmp_path / "log")
+            acp_processes.start("sidecar", "--follow", f"http://{address_of(cluster)}", *options, log=tmp_path / "log")
         )
     )
     for action, state in (("quarantine", "quarantined"), ("release", "active"), ("restrict", "restricted")):
@@ -103,7 +103,7 @@ def test_documented_systemd_units_and_nginx_mirror_deliver_status_list_to_gate(
         "/var/lib/acp-": f"{tmp_path}/",
         "/etc/acp": str(cluster.directory),
         "$ACP_PUBLISH": f"--watch http://{web} --metrics {metrics}",
-        "$ACP_FOLLOW": f"http://{web} --epoch {cluster.acp('status', '--json').json['epoch_pin']}",
+        "$ACP_SIDECAR": f"--follow http://{web} --epoch {cluster.acp('status', '--json').json['epoch_pin']}",
     }
 
     def with_test_paths(name: str) -> str:
@@ -114,7 +114,7 @@ def test_documented_systemd_units_and_nginx_mirror_deliver_status_list_to_gate(
         )
 
     stack.enter_context(mirror(tmp_path / "list", web))
-    for name in ("acp-publish@.service", "acp-follow.service"):
+    for name in ("acp-publish@.service", "acp-sidecar.service"):
         unit = dict(re.findall(r"^(\w+)=(.*)$", with_test_paths(f"systemd/{name}"), re.M))
         assert unit["StateDirectoryMode"] == "0755", "the web server and the agents run as other users"
         stack.enter_context(running(acp_processes.start(*unit["ExecStart"].split()[1:], log=tmp_path / f"{name}.log")))
@@ -154,8 +154,8 @@ def test_unprivileged_agent_cannot_modify_mirrored_status_list(
 
     monkeypatch.setenv("SSL_CERT_FILE", str(host / "crt"))
     follow = (
-        "service",
-        "follow",
+        "sidecar",
+        "--follow",
         f"https://{web}/acp",
         "--gate-dir",
         str(host / "gate"),

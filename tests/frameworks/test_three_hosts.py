@@ -64,7 +64,7 @@ def run_scenario(directory: Path, stack: ExitStack) -> None:
     for host in HOSTS:
         (directory / host).mkdir()
         shutil.copy(cluster.directory / "genesis.json", directory / host)
-        acp(host, "service follow", f"http://{MIRROR}", "--epoch", pin)
+        acp(host, "sidecar", "--follow", f"http://{MIRROR}", "--epoch", pin)
     until(
         lambda: all((directory / host / "gate" / "head.json").exists() for host in HOSTS),
         "all hosts have the status list",

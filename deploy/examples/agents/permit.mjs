@@ -1,20 +1,18 @@
-// Request a permit from this host's sidecar. Usage: node permit.mjs demo/permits.sock 900
-import { request } from "node:http";
-import { json } from "node:stream/consumers";
-import { setTimeout as sleep } from "node:timers/promises";
-
-async function permit(socketPath, agent, call) {
+// Request a permit from this host's sidecar, and wait for approvers if the call needs them.
+// Usage: ACP_SIDECAR_TOKEN=$(acp sidecar token agent-7 --dir demo) node permit.mjs 127.0.0.1:8090 900
+async function permit(address, call) {
+  const headers = { Authorization: `Bearer ${process.env.ACP_SIDECAR_TOKEN}`, "Content-Type": "application/json" };
   for (;;) {
-    const options = { socketPath, method: "POST", path: "/permit", headers: { "X-Agent-Id": agent } };
-    const response = await new Promise((done, fail) => request(options, done).on("error", fail).end(JSON.stringify(call)));
-    const body = await json(response);
-    if (response.statusCode === 200) return body;
-    if (response.statusCode !== 409) throw new Error(body.message);
-    call = { ...call, call_id: body.call_id }; // The call is waiting for human review.
-    await sleep(1000);
+    const response = await fetch(`http://${address}/v1/permit`, { method: "POST", headers, body: JSON.stringify(call) });
+    const body = await response.json();
+    if (body.outcome === "allowed") return body.permit;
+    if (body.outcome !== "pending") throw new Error(`${body.outcome}: ${body.message}`);
+    console.log(`waiting for approval: ${body.proposal_id || "queued"}`);
+    call = { ...call, idempotency_key: body.idempotency_key, wait_seconds: 30 };
   }
 }
 
-const [socket, amount] = process.argv.slice(2);
-const granted = await permit(socket, "agent-7", { tool: "pay", arguments: { amount: Number(amount) } });
-console.log("permitted:", JSON.stringify(granted.request.arguments));
+const [address, amount] = process.argv.slice(2);
+const values = { amount: Number(amount) };
+await permit(address, { tool: "transfer_funds", arguments: values });
+console.log("permitted:", JSON.stringify(values)); // Run the tool here, with exactly these values.

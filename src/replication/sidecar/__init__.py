@@ -2,7 +2,8 @@
 
 A request passes through these modules:
 
-1. `server` accepts the connection and reads the request within the limits of the caller's account.
+1. `server` accepts the connection and reads the request within the limits of the caller's account. `overflow`
+   holds surplus connections.
 2. `callers` identifies the caller by the listener or by a token from `tokens`.
 3. `accounts` shares connections, memory, CPU time and the voters among the callers.
 4. An adapter translates the request into tool calls. `workers` parses large bodies in another process.

@@ -185,13 +185,15 @@ class Request:
         if content_type not in ("application/json", "application/json;charset=utf-8"):
             raise InvalidToolCallError(f"the Content-Type must be application/json, not {content_type!r:.80}")
 
-    async def parse(self, function: Callable[..., T], *arguments: object) -> T:
+    async def parse(
+        self, function: Callable[..., T], *arguments: object, max_inline_bytes: int = MAX_INLINE_BYTES
+    ) -> T:
         """Return `function(body, *arguments)`, computed in a worker process if the body is large.
 
         The function must be at module level, and must raise only `InvalidToolCallError`. Its result must be picklable
-        and small, such as `ToolCall` objects.
+        and small, such as `ToolCall` objects. Lower `max_inline_bytes` if the function processes the body many times.
         """
-        if len(self.body) <= MAX_INLINE_BYTES:
+        if len(self.body) <= max_inline_bytes:
             return function(self.body, *arguments)
         return await self._backend.workers.run(self._account, function, self.body, *arguments)
 

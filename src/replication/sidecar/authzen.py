@@ -44,6 +44,9 @@ BATCH_PATH: Final = "/access/v1/evaluations"
 MAX_EVALUATIONS: Final = 32
 """The maximum number of evaluations in a batch."""
 
+MAX_INLINE_BATCH_BYTES: Final = 1024
+"""The size of the largest batch that is parsed on the event loop. Its defaults are encoded once per evaluation."""
+
 TOOL_TYPES: Final = ("tool", "mcp_tool")
 
 _REDACTED: Final = "***redacted***"
@@ -195,7 +198,7 @@ async def _evaluate(request: Request) -> Response:
 
 async def _evaluate_batch(request: Request) -> Response:
     request.require_json()
-    batch = await request.parse(_read_batch)
+    batch = await request.parse(_read_batch, max_inline_bytes=MAX_INLINE_BATCH_BYTES)
     if isinstance(batch, _Question):
         return await _single(request, batch)
     questions, semantic = batch

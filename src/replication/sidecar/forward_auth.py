@@ -12,14 +12,19 @@ the gateway wrote them: a gateway that passes on the agent's own path gets no 20
 
 from __future__ import annotations
 
+import logging
 import re
+import time
 from base64 import b64decode
+from dataclasses import replace
 from http import HTTPStatus
 from typing import Final
 from urllib.parse import unquote
 
 from replication._util.codec import digest_of
+from replication._util.ratelimit import RateLimiter
 from replication.errors import InvalidToolCallError, PermitError, PermitPendingError
+from replication.gate.gate import MAX_NAMED_HOLDS, GateResult
 from replication.permits.calls import ToolCall
 from replication.permits.values import encode_arguments, parse_json
 from replication.schema.permits import tool_name
@@ -45,6 +50,9 @@ _REINTERPRETING_HEADERS: Final = ("Content-Encoding", "X-Http-Method-Override", 
 
 MAX_TARGET_LENGTH: Final = 2048
 
+_log = logging.getLogger(__name__)
+_logged_refusals = RateLimiter(1 / 60, 1)
+
 
 async def _authorize(request: Request) -> Response:
     route = _PATH.fullmatch(request.path)
@@ -52,8 +60,7 @@ async def _authorize(request: Request) -> Response:
         raise InvalidToolCallError("the gateway must name the tool in the path: /TOKEN/permit/TOOL or /TOKEN/gate/TOOL")
     tool = tool_name(unquote(route["tool"][:MAX_TARGET_LENGTH]))
     if route["check"] == "gate":
-        require_allowed(request.check(), tool)
-        return _allowed()
+        return _check_gate(request.check(), tool)
     key = request.header("Idempotency-Key") or new_key()
     call = await _read_call(request, tool, route["appended"], key)
     try:
@@ -61,6 +68,19 @@ async def _authorize(request: Request) -> Response:
     except PermitPendingError as error:
         return _refuse(error, key)
     return _allowed()
+
+
+def _check_gate(result: GateResult, tool: str) -> Response:
+    try:
+        require_allowed(result, tool)
+        response = _allowed()
+    except PermitError as error:
+        response = _refuse(error)
+        # No voter sees this call, so the sidecar's log is the only record.
+        if _logged_refusals.try_acquire(result.agent.partition("/")[0], time.monotonic()):
+            _log.warning("refused at the gate: %s", error)
+    decisions = ", ".join(hold.proposal_id for hold in result.holds[:MAX_NAMED_HOLDS])
+    return replace(response, headers={**response.headers, "X-Acp-Decision": decisions}) if decisions else response
 
 
 async def _read_call(request: Request, tool: str, appended_path: str | None, key: str) -> ToolCall:

@@ -10,9 +10,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
+import select
 import socket
 import time
 import traceback
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -30,20 +32,27 @@ from replication.sidecar import forward_auth
 from replication.sidecar.accounts import MAX_OPEN_BYTES, MAX_OPEN_REQUESTS, Account, Accounts, metered
 from replication.sidecar.adapter import Backend, Request, Response, Route, error_response
 from replication.sidecar.callers import Caller, ListenerSettings, authenticate
-from replication.sidecar.tokens import TokenStore
+from replication.sidecar.overflow import Overflow
+from replication.sidecar.tokens import TOKEN_PREFIX, TokenStore
 
 MAX_BODY_BYTES: Final = 8 * 1024 * 1024
 """The maximum size of a request body. Long strings reach the voters as digests, so a body can exceed a permit."""
 
-MAX_HEAD_BYTES: Final = 64 * 1024
+MAX_HEAD_BYTES: Final = 32 * 1024
 """The maximum size of the request line and headers, which can include a permit."""
 
 MAX_HEADERS: Final = 128
 
 READ_BYTES: Final = 64 * 1024
 
+MAX_ACCOUNT_CONNECTIONS: Final = 2 * MAX_OPEN_REQUESTS
+"""The number of connections above which an account's new connections are not served."""
+
+PEEK_BYTES: Final = 4096
+"""The size of the longest head by which a connection is identified as soon as it is accepted."""
+
 FREE_READS: Final = 4
-"""The number of reads for a request's head after which a slow sender waits for a turn."""
+"""The number of reads for a request's head or body after which each further read waits for a turn."""
 
 KEEP_ALIVE_SECONDS: Final = 3600
 """The idle timeout of an authenticated connection. It exceeds any gateway's, because closing first fails a request."""
@@ -51,7 +60,7 @@ KEEP_ALIVE_SECONDS: Final = 3600
 LINGER_SECONDS: Final = 2.0
 """The time for which the unread rest of a refused request is discarded. Closing at once would lose the response."""
 
-ACCEPT_BATCH: Final = 64
+ACCEPT_BATCH: Final = 16
 """The number of connections that a listener accepts before it lets other tasks run."""
 
 _END_OF_HEAD: Final = re.compile(rb"\n\r?\n")  # the same rule as in h11
@@ -69,6 +78,8 @@ class Server:
         self.tokens = tokens
         self.accounts = Accounts()
         self.routes = {(route.method, route.path): route for route in routes}
+        self.connection_counts = Counter[str]()
+        self._overflow = Overflow()
         self._capacity = Capacity(connection_limit())
         self._connections: dict[_Connection, asyncio.Task[None]] = {}
         self._warnings = RateLimiter(1 / 60, 1)
@@ -77,6 +88,7 @@ class Server:
         """Serve requests until the task is canceled."""
         try:
             async with asyncio.TaskGroup() as group:
+                group.create_task(self._overflow.run())
                 for listening, settings in listeners.items():
                     listening.setblocking(False)
                     group.create_task(self._accept(listening, settings))
@@ -106,19 +118,50 @@ class Server:
             await asyncio.sleep(0)
 
     def _start(self, accepted: socket.socket, settings: ListenerSettings) -> None:
-        connection = _Connection(self, accepted, settings)
-
-        def finish(_task: object) -> None:
-            self._connections.pop(connection, None)
+        # A task costs the sidecar more than a connection costs a flooding client, so these checks precede the task.
+        if _has_hung_up(accepted):
             accepted.close()
-
+            return
+        if self._is_surplus(accepted, settings):
+            self._overflow.park(accepted)
+            return
+        connection = _Connection(self, accepted, settings)
         self._connections[connection] = asyncio.create_task(connection.run())
-        self._connections[connection].add_done_callback(finish)
+        self._connections[connection].add_done_callback(lambda _: self._finish(connection, accepted))
         if self._capacity.is_near_limit(len(self._connections)):
             oldest_first = sorted(self._connections, key=lambda candidate: candidate.used_at)
             holders = {candidate: candidate.holder for candidate in oldest_first}
             for evicted in self._capacity.select_evictions(holders, len(holders)):
                 self._connections.pop(evicted).cancel()
+
+    def _is_surplus(self, accepted: socket.socket, settings: ListenerSettings) -> bool:
+        """Return whether a new connection is known to belong to an account that has too many connections."""
+        if len(self._connections) < MAX_ACCOUNT_CONNECTIONS:
+            return False
+        holder = settings.agent
+        with suppress(OSError):
+            if holder is None and (end := _END_OF_HEAD.search(start := accepted.recv(PEEK_BYTES, socket.MSG_PEEK))):
+                try:
+                    holder = authenticate(start[: end.end()], settings, self.tokens).account
+                except PermitError:
+                    holder = ANONYMOUS
+        if holder is None or self.connection_counts[holder] < MAX_ACCOUNT_CONNECTIONS:
+            return False
+        self.warn(f"quota {holder}", f"too many connections from {holder or 'unauthenticated callers'}")
+        return True
+
+    def _finish(self, connection: _Connection, accepted: socket.socket) -> None:
+        connection.assign(None)
+        if self._connections.pop(connection, None) is None:  # The connection was evicted.
+            self._overflow.park(accepted)
+        else:
+            accepted.close()
+
+
+def _has_hung_up(accepted: socket.socket) -> bool:
+    poller = select.poll()
+    poller.register(accepted, getattr(select, "POLLRDHUP", select.POLLHUP))
+    return bool(poller.poll(0))
 
 
 @dataclass(slots=True)
@@ -145,6 +188,17 @@ class _Connection:
         self._loop = asyncio.get_running_loop()
         self._unread = b""
         self._account = self._account_of(listener.agent)
+        server.connection_counts[self.holder] += 1
+
+    def assign(self, holder: str | None) -> None:
+        """Count the connection toward another account, or toward none if the connection has ended."""
+        counts = self._server.connection_counts
+        counts[self.holder] -= 1
+        if not counts[self.holder]:
+            del counts[self.holder]
+        if holder is not None:
+            counts[holder] += 1
+            self.holder = holder
 
     async def run(self) -> None:
         with suppress(OSError, EOFError):  # OSError includes timeouts.
@@ -199,7 +253,7 @@ class _Connection:
             self._server.warn("authentication", f"refused a request on {self._listener.address}: {error}")
         account = caller.account if isinstance(caller, Caller) else self._listener.agent
         self._account = self._account_of(account)
-        self.holder = account or ANONYMOUS
+        self.assign(account or ANONYMOUS)
         self.used_at = time.monotonic()
         return _Exchange(h11.Connection(h11.SERVER), self._loop.time(), caller)
 
@@ -287,8 +341,10 @@ class _Connection:
         if exchange.http.they_are_waiting_for_100_continue:
             await self._loop.sock_sendall(self._socket, b"HTTP/1.1 100 Continue\r\n\r\n")
         body = bytearray()
+        steps = 0
         while not isinstance(event := exchange.http.next_event(), h11.EndOfMessage):
-            if body:  # Each further packet or chunk needs a turn.
+            steps += 1
+            if steps > FREE_READS:  # Each further packet or chunk needs a turn.
                 await asyncio.sleep(0)
                 await self._account.turn()
             if not isinstance(event, h11.Data):
@@ -367,16 +423,17 @@ def _serialize(response: Response, method: str, is_reusable: bool) -> bytes:
         **response.headers,
     }
     # h11 validates the values. A header that echoes the request could otherwise inject a line.
-    checked = h11.Response(
-        status_code=response.status, headers=[(name, value.encode("latin-1")) for name, value in headers.items()]
-    )
+    encoded = [(name.encode(), value.encode("latin-1")) for name, value in headers.items()]
+    checked = h11.Response(status_code=response.status, headers=encoded)
     status_line = f"HTTP/1.1 {response.status:d} {HTTPStatus(response.status).phrase}".encode()
     lines = [status_line, *(b"%b: %b" % header for header in checked.headers.raw_items())]
     return b"\r\n".join([*lines, b"", b"" if method == "HEAD" else response.body])
 
 
 async def _not_found(request: Request) -> Response:
-    problem = f"the sidecar has no route {request.method:.10} {request.path!r:.80}. See GET /openapi.json"
+    # A misconfigured gateway has its token in the path, and passes this message on to the agent.
+    path = re.sub(rf"{TOKEN_PREFIX}\w+", "TOKEN", request.path)
+    problem = f"the sidecar has no route {request.method:.10} {path!r:.80}. See GET /openapi.json"
     return replace(error_response(InvalidToolCallError(problem)), status=HTTPStatus.NOT_FOUND)
 
 

@@ -1,0 +1,196 @@
+"""Measures how well the sidecar isolates one agent from another agent's flood.
+
+Usage: `python -m tests.benchmarks.bench_sidecar [--rounds N] [--seconds S] [FLOOD ...]`
+
+Four nodes and one sidecar run on this machine. A well-behaved agent requests one permit at a time, each on a new
+connection. Each round measures that agent on an idle sidecar and then during a flood from another process, so that both
+measurements see the same background load. The target is a ratio of the medians of at most five, without failures.
+
+The benchmark starts with the rate of a lone busy agent, which the isolation must not throttle.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import socket
+import statistics
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import NamedTuple
+
+from tests.support.permits import RunningSidecar, bank_cluster, running_sidecar
+
+from replication._util.addresses import split_address
+from replication._util.listener import connection_limit
+
+PAUSE_SECONDS = 0.02
+"""The well-behaved agent's pause between two calls."""
+
+
+def post(token: str, arguments: str, more_headers: str = "") -> bytes:
+    body = f'{{"tool":"pay","arguments":{arguments}}}'.encode()
+    head = f"POST /v1/permit HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n{more_headers}"
+    return f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body
+
+
+def hostile(numbers: int) -> str:
+    """Return arguments that are slow to canonicalize: one emoji and many numbers."""
+    return '{"amount":1,"\U0001f600":1,"b":[' + ",".join(["1.5"] * numbers) + "]}"
+
+
+def chunked(token: str) -> bytes:
+    head = post(token, "{}").partition(b"Content-Length")[0]
+    return head + b"Transfer-Encoding: chunked\r\n\r\n" + b"1\r\n \r\n" * 200_000 + b"0\r\n\r\n"
+
+
+class Flood(NamedTuple):
+    connections: int
+    request: Callable[[str], bytes]
+    """A function that builds the request from the flooding agent's token."""
+    hangs_up: bool = False
+    """Whether a tight loop also opens connections and closes them without waiting for the response."""
+
+
+FLOODS = {
+    "small": Flood(64, lambda token: post(token, '{"amount":1}')),
+    "denied": Flood(64, lambda token: post(token, '{"amount":9000}')),
+    "review": Flood(64, lambda token: post(token, '{"amount":2000}')),
+    "invalid": Flood(64, lambda token: post(token, "[")),
+    "medium": Flood(16, lambda token: post(token, hostile(7_000))),
+    "huge": Flood(4, lambda token: post(token, hostile(1_000_000))),
+    "chunks": Flood(16, chunked),
+    "headers": Flood(64, lambda token: post(token, '{"amount":1}', f"X: {'a ' * 125}a\r\n" * 120)),
+    "connections": Flood(1900, lambda token: post(token, '{"amount":1}')),
+    "hang-ups": Flood(1, lambda token: post(token, '{"amount":1}'), hangs_up=True),
+    "anonymous": Flood(1900, lambda _: post("none", '{"amount":1}')),
+    "idle": Flood(1900, lambda _: b"P"),
+}
+
+
+async def send_forever(address: str, request: bytes, statuses: Counter[str]) -> None:
+    while True:
+        with suppress(OSError, EOFError):
+            reader, writer = await asyncio.open_connection(*split_address(address))
+            with closing(writer):
+                writer.write(request)
+                while True:
+                    head = await reader.readuntil(b"\r\n\r\n")
+                    await reader.readexactly(int(head.partition(b"Content-Length: ")[2].split()[0]))
+                    statuses[head[9:12].decode()] += 1
+                    writer.write(request)
+        await asyncio.sleep(0)
+
+
+def hang_up_forever(address: str, request: bytes) -> None:
+    while True:
+        with suppress(OSError), socket.create_connection(split_address(address)) as connection:
+            connection.sendall(request)
+
+
+async def run_flood(name: str, address: str, token: str) -> None:
+    """Flood until stdin is closed, and print the rate of responses by status."""
+    connection_limit()
+    flood = FLOODS[name]
+    request = flood.request(token)
+    statuses = Counter[str]()
+    if flood.hangs_up:
+        threading.Thread(target=hang_up_forever, args=(address, request), daemon=True).start()
+    senders = [send_forever(address, request, statuses) for _ in range(flood.connections)]
+    sending = asyncio.gather(*senders)
+    await asyncio.sleep(1)
+    statuses.clear()
+    started = time.monotonic()
+    print("flooding", flush=True)
+    await asyncio.to_thread(sys.stdin.read)
+    print(json.dumps({status: round(count / (time.monotonic() - started)) for status, count in statuses.items()}))
+    sending.cancel()
+    with suppress(asyncio.CancelledError):
+        await sending
+
+
+@contextmanager
+def flooding(sidecar: RunningSidecar, name: str, agent: str) -> Iterator[dict[str, int]]:
+    """Run a flood in another process. Afterward, the yielded dictionary has its responses per second by status."""
+    command = [sys.executable, "-m", __spec__.name, name, "--as-flood", sidecar.address, sidecar.token(agent)]
+    rates: dict[str, int] = {}
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
+        process.stdout.readline()
+        yield rates
+        rates |= json.loads(process.communicate()[0])
+
+
+def sample(address: str, token: str, seconds: float) -> tuple[list[float], int]:
+    """Return the latencies of sequential permit requests in milliseconds, and the number of failures."""
+    latencies = []
+    failures = 0
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline:
+        started = time.perf_counter()
+        with closing(HTTPConnection(address, timeout=60)) as connection:
+            try:
+                body = '{"tool":"pay","arguments":{"amount":1}}'
+                connection.request("POST", "/v1/permit", body.encode(), {"Authorization": f"Bearer {token}"})
+                failures += connection.getresponse().status != 200
+            except OSError:
+                failures += 1
+        latencies.append((time.perf_counter() - started) * 1000)
+        time.sleep(PAUSE_SECONDS)
+    return latencies, failures
+
+
+def measure(sidecar: RunningSidecar, name: str, rounds: int, seconds: float) -> None:
+    token = sidecar.token("bob")
+    idle: list[float] = []
+    flooded: list[float] = []
+    failures = 0
+    for _ in range(rounds):
+        sample(sidecar.address, token, 1)  # The previous flood drains.
+        idle += sample(sidecar.address, token, seconds)[0]
+        with flooding(sidecar, name, f"mallory-{name}") as rates:
+            latencies, failed = sample(sidecar.address, token, seconds)
+        flooded += latencies
+        failures += failed
+    before = statistics.median(idle)
+    during = statistics.median(flooded)
+    print(
+        f"{name:12} p50 {before:5.1f} ms idle, {during:6.1f} ms flooded, ratio {during / before:4.1f}, "
+        f"max {max(flooded):5.0f} ms, {failures} failures; the flood's responses per second: {rates}",
+        flush=True,
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("floods", nargs="*", default=list(FLOODS), help=", ".join(FLOODS))
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--seconds", type=float, default=3)
+    parser.add_argument("--as-flood", nargs=2, help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if options.as_flood:
+        asyncio.run(run_flood(options.floods[0], *options.as_flood))
+        return
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        bank_cluster(Path(directory)) as cluster,
+        running_sidecar(cluster) as sidecar,
+    ):
+        with flooding(sidecar, "small", "alice") as rates:
+            time.sleep(options.seconds)
+        print(f"a lone agent with 64 connections, responses per second: {rates}", flush=True)
+        for name in options.floods:
+            measure(sidecar, name, options.rounds, options.seconds)
+
+
+if __name__ == "__main__":
+    main()

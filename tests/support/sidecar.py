@@ -1,0 +1,121 @@
+"""HTTP clients for the sidecar's tests, and helpers for its examples."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from http.client import HTTPMessage, HTTPResponse
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from tests.support.nginx import running
+from tests.support.permits import RunningSidecar, approvers_decide
+from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
+
+from replication._util.addresses import split_address
+from replication.admin.addresses import pick_free_ports
+
+EXAMPLES = Path(__file__).parents[2] / "deploy" / "examples"
+
+GATE_ONLY = ("--gate-only", "--follow", "http://127.0.0.1:1")
+"""The options for a sidecar without a cluster, which uses the status list that is already in its directory."""
+
+
+class Reply(NamedTuple):
+    status: int
+    headers: HTTPMessage
+    text: str
+
+    @property
+    def json(self) -> Any:
+        return json.loads(self.text)
+
+    @property
+    def outcome(self) -> tuple[int, str]:
+        return self.status, self.json["outcome"]
+
+
+def free_address() -> str:
+    return f"127.0.0.1:{pick_free_ports(1)[0]}"
+
+
+def connect(address: str) -> socket.socket:
+    if not address.startswith("unix:"):
+        return socket.create_connection(split_address(address), WAIT_SECONDS)
+    connection = socket.socket(socket.AF_UNIX)
+    connection.settimeout(WAIT_SECONDS)
+    connection.connect(address.removeprefix("unix:"))
+    return connection
+
+
+def is_listening(address: str) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(split_address(address)) == 0
+
+
+def http_request(
+    target: str, body: object = None, *lines: str, token: str = "", method: str = "", host: str = "localhost"
+) -> bytes:
+    """Return a request with extra header lines. A body is sent as JSON unless it is already bytes."""
+    raw = b"" if body is None else body if isinstance(body, bytes) else json.dumps(body).encode()
+    head = [f"{method or ('GET' if body is None else 'POST')} {target} HTTP/1.1", f"Host: {host}", *lines]
+    head += [f"Authorization: Bearer {token}"] if token else []
+    head += [] if any(line.startswith("Content-Type") for line in lines) else ["Content-Type: application/json"]
+    return "\r\n".join([*head, f"Content-Length: {len(raw)}", "", ""]).encode("latin-1") + raw
+
+
+def read_reply(connection: socket.socket) -> Reply:
+    with closing(HTTPResponse(connection)) as response:
+        response.begin()
+        return Reply(response.status, response.headers, response.read().decode())
+
+
+def exchange(address: str, request: bytes) -> Reply:
+    with connect(address) as connection:
+        connection.sendall(request)
+        return read_reply(connection)
+
+
+def ask(address: str, target: str, body: object = None, *lines: str, **options: str) -> Reply:
+    """Send one request on a new connection."""
+    return exchange(address, http_request(target, body, *lines, **options))
+
+
+def gateway_example(name: str, addresses: Mapping[str, str]) -> str:
+    """Return an example gateway configuration in which the given ports are replaced by other addresses."""
+    text = (EXAMPLES / "gateways" / name).read_text()
+    for port, address in addresses.items():
+        assert f"127.0.0.1:{port}" in text
+        text = text.replace(f"127.0.0.1:{port}", address)
+    return text
+
+
+@contextmanager
+def example_bank(log: Path) -> Iterator[str]:
+    """Run the example service that gateways protect, and yield its address. It writes each request to `log`."""
+    address = free_address()
+    command = [sys.executable, str(EXAMPLES / "gateways" / "bank.py"), str(split_address(address)[1])]
+    with log.open("wb") as output, running(subprocess.Popen(command, stdout=output)):
+        until(lambda: is_listening(address), "the bank is listening")
+        yield address
+
+
+def check_agent_example(command: Sequence[str | Path], cluster: Cluster, sidecar: RunningSidecar) -> None:
+    """Check that an example agent reports an allowed call, a denied call, and a call that approvers approve."""
+    environment = {"PATH": os.environ["PATH"], "ACP_SIDECAR_TOKEN": sidecar.token("agent-7")}
+    for amount, expected in (("900", "permitted: {"), ("9000", "node-"), ("2000", "waiting for approval: prop-")):
+        arguments = [*command, sidecar.address, amount]
+        pipes: Any = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        with running(subprocess.Popen(arguments, env=environment, **pipes)) as process:
+            if amount == "2000":
+                approvers_decide(cluster, "agent-7")
+            output = process.communicate(timeout=WAIT_SECONDS)[0]
+        assert expected in output
+        assert (process.returncode, "\npermitted: {" in f"\n{output}") == (
+            (1, False) if amount == "9000" else (0, True)
+        )

@@ -1,0 +1,273 @@
+"""The sidecar's adapters with real voters: the native API, AuthZEN and forward authentication."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+from base64 import b64encode
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, NoReturn
+
+import pytest
+from jsonschema import Draft202012Validator  # type: ignore[import-untyped]
+from tests.support.permits import RunningSidecar, approvers_decide, bank_cluster, running_sidecar
+from tests.support.real_cluster import Cluster, until
+from tests.support.sidecar import EXAMPLES, Reply, ask, check_agent_example, free_address
+
+from replication.errors import InvalidToolCallError, PermitDeniedError, PermitPendingError
+from replication.gate.gate import Gate
+from replication.permits.client import PermitClient
+
+pytestmark = pytest.mark.cluster
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with bank_cluster(tmp_path_factory.mktemp("bank")) as bank:
+        yield bank
+
+
+@pytest.fixture(scope="module")
+def forward_auth() -> str:
+    return free_address()
+
+
+@pytest.fixture(scope="module")
+def sidecar(cluster: Cluster, forward_auth: str) -> Iterator[RunningSidecar]:
+    with running_sidecar(cluster, "--forward-auth", forward_auth) as running:
+        yield running
+    assert "cannot handle a request" not in running.log.read_text()
+
+
+def pay(amount: int, **fields: object) -> dict[str, Any]:
+    return {"tool": "pay", "arguments": {"amount": amount}, **fields}
+
+
+def open_calls(cluster: Cluster, agent: str) -> list[str]:
+    with cluster.client() as client:
+        return [proposal.id for proposal in client.list_proposals("open") if proposal.target == agent]
+
+
+def settled(send: Callable[[], Reply]) -> Reply:
+    """Repeat a request until its call is no longer pending."""
+    reply: Reply = until(lambda: '"outcome":"pending"' not in (latest := send()).text and latest)
+    return reply
+
+
+def test_native_api_responses_match_served_openapi_document(cluster: Cluster, sidecar: RunningSidecar) -> None:
+    document = ask(sidecar.address, "/openapi.json").json
+    agent_token = sidecar.token("native")
+    seen = set()
+
+    def validate(value: object, description: dict[str, Any]) -> None:
+        schema = {**description["content"]["application/json"]["schema"], "components": document["components"]}
+        Draft202012Validator.check_schema(schema)
+        Draft202012Validator(schema).validate(value)
+
+    def send(path: str, body: object, status: int, token: str = agent_token) -> Any:
+        reply = ask(sidecar.address, path, body, token=token)
+        assert reply.status == status, reply.text
+        operation = document["paths"][path]["get" if body is None else "post"]
+        validate(reply.json, operation["responses"][str(status)])
+        if body is not None and status != 400:
+            validate(body, operation["requestBody"])
+        seen.add(path)
+        return reply.json
+
+    send("/healthz", None, 200)
+    send("/v1/permit", pay(900), 401, token="")
+    send("/v1/permit", {"tool": "pay"}, 400)
+    assert "too much" in send("/v1/permit", pay(9000), 403)["reasons"].values()
+    permit = send("/v1/permit", pay(900, audience="enforcer"), 200)["permit"]
+    send("/v1/redeem", pay(900, permit=permit), 403, token=sidecar.token("thief"))
+    send("/v1/redeem", pay(900, permit=permit, agent="native"), 403, token=sidecar.token("thief"))
+    send("/v1/redeem", pay(901, permit=permit), 403)
+    send("/v1/redeem", pay(900, permit=permit), 200)
+    send("/v1/redeem", pay(900, permit=permit), 403)
+
+    pending = send("/v1/permit", pay(2000), 409)
+    retry = pay(2000, idempotency_key=pending["idempotency_key"])
+    send("/v1/withdraw", retry, 200, token=sidecar.token("thief"))
+    assert send("/v1/permit", retry, 409)["proposal_id"] == pending["proposal_id"]
+    send("/v1/withdraw", retry, 200)
+    until(lambda: not open_calls(cluster, "native"), "the call is withdrawn")
+
+    cluster.decide("native", "restrict")
+    until(lambda: send("/v1/status", None, 200)["restrictions"], "the restriction arrives")
+    cluster.decide("native")
+    until(lambda: not send("/v1/status", None, 200)["allowed"], "the quarantine arrives")
+    send("/v1/permit", pay(900), 403)
+    assert seen == set(document["paths"])
+
+
+def test_native_api_judges_ordinary_json_under_callers_fixed_name(sidecar: RunningSidecar) -> None:
+    body = b'{ "agent": "crew/a/2", "tool": "pay", "arguments": {"to": {"$int": "1"}, "id": 1311223344556677889, '
+    body += b'"note": "' + b"n" * 20_000 + b'", "amount": 9e2} }'
+    reply = ask(sidecar.address, "/v1/permit", body, token=sidecar.token("crew/a"))
+    request = json.loads(reply.json["permit"])["request"]
+    assert (request["agent"], request["fixed_parts"]) == ("crew/a/2", 2)
+    assert (request["arguments"]["id"], request["arguments"]["to"]) == ({"$int": "1311223344556677889"}, {"$$int": "1"})
+
+
+def test_permit_client_through_sidecar_follows_call_life_cycle(cluster: Cluster, sidecar: RunningSidecar) -> None:
+    with PermitClient.from_sidecar(sidecar.address, sidecar.token("remote")) as permits, ThreadPoolExecutor() as pool:
+        values = {"amount": 900, "id": 2**60, "data": b"x"}
+        text = permits.permit("remote", "pay", values, audience="enforcer", context={"run": 7}).text
+        assert permits.redeem(text, "remote", "pay", values).text == text
+        with pytest.raises(PermitDeniedError) as denial:
+            permits.permit("remote", "pay", {"amount": 9000})
+        assert set(denial.value.reasons.values()) == {"too much"}
+        with pytest.raises(PermitDeniedError):
+            permits.permit("other", "pay", values)
+        with pytest.raises(InvalidToolCallError):
+            permits.permit("remote//", "pay", values)
+        with pytest.raises(PermitPendingError) as pending:
+            permits.permit("remote", "pay", {"amount": 2000}, wait=False)
+        key = pending.value.idempotency_key
+        waiting = pool.submit(permits.permit, "remote", "pay", {"amount": 2000}, idempotency_key=key)
+        approvers_decide(cluster, "remote")
+        assert waiting.result().certificate
+
+
+def evaluation(amount: object, subject: str = "zen", kind: str = "agent", **fields: object) -> dict[str, Any]:
+    resource = {"type": "tool", "id": "pay", "properties": {"arguments": {"amount": amount}}}
+    return {"subject": {"type": kind, "id": subject}, "action": {"name": "call"}, "resource": resource, **fields}
+
+
+def test_authzen_evaluation_distinguishes_outcomes(cluster: Cluster, sidecar: RunningSidecar) -> None:
+    agent_token = sidecar.token("zen")
+    metadata = ask(sidecar.address, "/.well-known/authzen-configuration", host=sidecar.address).json
+    path = metadata["access_evaluation_endpoint"].removeprefix(f"http://{sidecar.address}")
+
+    def send(body: object, *lines: str, token: str = agent_token) -> Reply:
+        return ask(sidecar.address, path, body, *lines, token=token)
+
+    def outcome(reply: Reply) -> tuple[int, bool, str]:
+        return reply.status, reply.json["decision"], reply.json["context"]["outcome"]
+
+    allowed = send(evaluation(900, unknown_field=1), "X-Request-ID: r-1")
+    assert (outcome(allowed), allowed.headers["X-Request-ID"]) == ((200, True, "allowed"), "r-1")
+    assert outcome(send(evaluation(9000))) == (200, False, "denied")
+    assert outcome(send(evaluation(900, "other"))) == (200, False, "denied")
+    gateway = sidecar.token("pep", is_gateway=True)
+    assert outcome(send(evaluation(900, "other"), token=gateway)) == (200, True, "allowed")
+    assert send(evaluation(900, "anna", "user"), token=gateway).status == 400
+    assert send(evaluation(900), "Content-Type: text/plain").status == 400
+    for invalid in (
+        evaluation("***redacted***"),
+        evaluation(900, resource={"type": "tool", "id": "pay"}),
+        evaluation(900, resource={"type": "tool", "id": "pay", "properties": {"arguments": {"_truncated": True}}}),
+        evaluation(900, action=None),
+        evaluation(900, action={"name": 1}),
+        b"",
+    ):
+        assert send(invalid).outcome == (400, "invalid")
+
+    annas = evaluation(2000, "anna", "user", context={"conversation_id": "c"})
+    assert outcome(send(annas)) == (200, False, "pending")
+    approvers_decide(cluster, "zen")
+    assert outcome(send({**annas, "subject": {"type": "user", "id": "eve"}})) == (200, False, "pending")
+    assert outcome(settled(lambda: send(annas))) == (200, True, "allowed")
+    assert outcome(send(annas)) == (200, False, "pending")
+
+
+def test_authzen_batch_applies_defaults_and_semantics(sidecar: RunningSidecar) -> None:
+    token = sidecar.token("batch")
+
+    def decisions(semantic: str, *amounts: object) -> list[bool]:
+        items = [{"resource": evaluation(amount)["resource"]} for amount in amounts]
+        body = evaluation(1, "batch", evaluations=items, options={"evaluations_semantic": semantic})
+        reply = ask(sidecar.address, "/access/v1/evaluations", body, token=token)
+        return [item["decision"] for item in reply.json["evaluations"]]
+
+    assert decisions("execute_all", 1, 9000, "***redacted***", 2) == [True, False, False, True]
+    assert decisions("deny_on_first_deny", 1, 9000, 2) == [True, False]
+    assert decisions("permit_on_first_permit", 9000, 1, 2) == [False, True]
+    assert ask(sidecar.address, "/access/v1/evaluations", evaluation(1, "batch"), token=token).json["decision"] is True
+    too_many = evaluation(1, "batch", evaluations=[{}] * 33)
+    assert ask(sidecar.address, "/access/v1/evaluations", too_many, token=token).status == 400
+
+
+def test_authzen_resource_other_than_tool_is_judged_whole(cluster: Cluster, sidecar: RunningSidecar) -> None:
+    body = evaluation(0, "records", resource={"type": "record", "id": "r-1"}, action={"name": "delete"})
+    context = ask(sidecar.address, "/access/v1/evaluation", body, token=sidecar.token("records")).json["context"]
+    shown = until(lambda: cluster.acp("show", context["proposal_id"]).out)
+    assert ("record.delete" in shown, "r-1" in shown) == (True, True)
+
+
+def test_forward_auth_allows_only_unambiguous_permitted_requests(
+    cluster: Cluster, sidecar: RunningSidecar, forward_auth: str
+) -> None:
+    route = f"/{sidecar.token('proxy', is_gateway=True)}/permit/pay"
+
+    def send(body: str, *lines: str, uri: str = "/pay", suffix: str = "") -> Reply:
+        forwarded = [f"X-Forwarded-Uri: {uri}"] if uri else []
+        return ask(forward_auth, route + suffix, body.encode(), "X-Agent-Id: web", *forwarded, *lines)
+
+    good = '{"to": "x", "amount": 900}'
+    assert send(good).outcome == send(good, uri="", suffix="/pay").outcome == (200, "allowed")
+    assert send('{"amount":9000}', "X-Acp-Tool: read").outcome == (403, "denied")
+    ambiguous = [
+        *map(send, ("", "[]", '{"amount":9000,"amount":900}', '{"amount":900,"to":[{"userId":1,"userid":2}]}')),
+        *(send(good, line) for line in ("Content-Encoding: br", "X-Envoy-Auth-Partial-Body: true", "X-Acp-Permit: !")),
+        *(send(good, line) for line in ("X-HTTP-Method-Override: DELETE", "X-Forwarded-Uri: /?amount=9000")),
+        *(send(good, f"Content-Type: {kind}") for kind in ("", "text/plain", "application/json; charset=utf-7")),
+        send(good, uri="/pay?amount=9000"),
+        send(good, suffix="/pay?amount=9000"),
+        send(good, uri=""),
+    ]
+    assert {reply.outcome for reply in ambiguous} == {(400, "invalid")}
+
+    large = '{"amount":2000}'
+    key = f"Idempotency-Key: {send(large).json['idempotency_key']}"
+    approvers_decide(cluster, "web")
+    assert send(large, key, uri="/other").outcome == (409, "pending")
+    assert settled(lambda: send(large, key)).outcome == (200, "allowed")
+    assert send(large, key).outcome == (409, "pending")
+
+    permit = ask(sidecar.address, "/v1/permit", pay(900, audience="enforcer"), token=sidecar.token("web")).json[
+        "permit"
+    ]
+    presented = f"X-Acp-Permit: {b64encode(permit.encode()).decode()}"
+    assert [send('{"amount":900}', presented).status for _ in range(2)] == [200, 403]
+
+
+def test_javascript_examples_get_permit_and_report_denial(
+    cluster: Cluster, sidecar: RunningSidecar, not_run: Callable[[str], NoReturn]
+) -> None:
+    node = shutil.which("node") or not_run("node not found")
+    check_agent_example([node, EXAMPLES / "agents" / "permit.mjs"], cluster, sidecar)
+    command: list[str | Path] = [node, EXAMPLES / "agents" / "permit_stream.mjs", cluster.directory]
+    small, huge = (
+        subprocess.run([*command, amount], capture_output=True, text=True, check=False) for amount in ("900", "9000")
+    )
+    assert small.stdout == 'permitted: {"amount":900}\n', small.stderr
+    assert (huge.returncode, "too much" in huge.stderr) == (1, True)
+
+
+def test_sidecar_with_only_enforcer_certificate_takes_over_from_killed_follower(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    for name in ("genesis.json", "ca/ca.crt", "clients/enforcer.crt", "clients/enforcer.key"):
+        (tmp_path / name).parent.mkdir(exist_ok=True, mode=0o700)
+        shutil.copy(cluster.directory / name, tmp_path / name)
+    gate = Gate.from_directory(tmp_path)
+    with running_sidecar(tmp_path) as first:
+        until(lambda: gate.check("heir").allowed, "the first sidecar has written the status list")
+        with running_sidecar(tmp_path, "--agent", "heir") as second:
+            until(lambda: "Standing by" in second.log.read_text(), "the second sidecar stands by")
+            assert ask(second.address, "/v1/permit", pay(900)).status == 200
+            first.process.kill()
+            cluster.decide("heir")
+            until(lambda: gate.check("heir").status == "quarantined", "the second sidecar has written the hold")
+            assert ask(second.address, "/v1/permit", pay(900)).status == 403
+
+
+def test_down_command_removes_pid_file_of_sidecar(cluster: Cluster) -> None:
+    """This test stops the module's cluster, so it comes last."""
+    assert (cluster.directory / "gate" / "node.pid").exists()
+    assert cluster.acp("down").code == 0
+    assert not list(cluster.directory.glob("*/node.pid"))
