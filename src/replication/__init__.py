@@ -1,7 +1,7 @@
 """Agent Consensus: a Byzantine fault-tolerant cluster whose voters approve AI agents' tool calls and quarantine agents.
 
 Use a `PermitClient` to get a tool call approved, a `Gate` to check whether an agent may run, and a `Client` or
-`AsyncClient` to propose actions, vote and read the audit log.
+`AsyncClient` to propose actions, vote and read the audit log. The decorator `protect` makes a function need a permit.
 
 Example:
     ```python
@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from replication.client.session import ClusterSession, connect
     from replication.client.sync_client import Client
     from replication.gate.gate import AgentStatus, Gate, GateResult
+    from replication.integrations._decorator import protect
     from replication.permits.client import PermitClient
     from replication.schema.permits import Permit
 
@@ -59,6 +60,7 @@ __all__ = [
     "ProposalInfo",
     "__version__",
     "connect",
+    "protect",
 ]
 
 _MODULES: Final = {
@@ -75,6 +77,7 @@ _MODULES: Final = {
     "PermitClient": "permits.client",
     "ProposalInfo": "api.messages",
     "connect": "client.session",
+    "protect": "integrations._decorator",
 }
 """The module that defines each lazily imported name."""
 

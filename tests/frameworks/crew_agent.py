@@ -15,7 +15,7 @@ from langchain_core.messages import AIMessage
 from tests.frameworks.scripted import ScriptedChatModel
 
 from replication import Gate
-from replication.integrations.langchain import GateMiddleware
+from replication.integrations.langchain import PermitMiddleware
 
 
 def start(helper: str) -> None:
@@ -32,7 +32,7 @@ def work() -> None:
 if __name__ == "__main__":
     calls = [*(("start", {"helper": helper}) for helper in sys.argv[2:]), ("work", {})]
     responses = (AIMessage("", tool_calls=[{"name": name, "args": args, "id": str(args)}]) for name, args in calls)
-    middleware = GateMiddleware(Gate.from_directory(sys.argv[1]), os.environ["ACP_AGENT"])
+    middleware = PermitMiddleware(Gate.from_directory(sys.argv[1]), os.environ["ACP_AGENT"])
     create_agent(ScriptedChatModel(messages=responses), [start, work], middleware=[middleware]).invoke(
         {"messages": "go"}
     )

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 import pytest
 from agents.testing import ScriptedModel, assistant_message, function_call
-from langchain_core.messages import AIMessage
-from mcp import Client
 from pydantic_ai.messages import ModelMessage, ModelResponse, ToolCallPart
 from pydantic_ai.models.function import AgentInfo, FunctionModel
-from tests.frameworks.scripted import ScriptedChatModel
+from tests.support.permits import approvers_decide
 from tests.support.real_cluster import Cluster, until
 
 from replication import AgentStatus, ClusterSession, Gate
@@ -64,15 +64,17 @@ def files(tmp_path: Path) -> list[str]:
     return [str(path) for path in paths]
 
 
-def test_langgraph_example_agent_is_stopped_by_quarantine(
-    session: ClusterSession, gate: Gate, files: list[str]
+@pytest.mark.parametrize(("name", "guide"), [("protected_function", "python"), ("langgraph_agent", "langchain")])
+def test_permit_example_runs_allowed_and_approved_calls_only(
+    bank: Cluster, capsys: pytest.CaptureFixture[str], name: str, guide: str
 ) -> None:
-    def run(path: str) -> None:
-        call = {"name": "delete_file", "args": {"path": path}, "id": "1"}
-        model = ScriptedChatModel(messages=iter([AIMessage("", tool_calls=[call]), AIMessage("done")]))
-        example("langgraph_agent").make_agent(model, gate).invoke({"messages": "go"})
-
-    assert_quarantine_stops_agent(run, session, gate, files)
+    code = (EXAMPLES / f"{name}.py").read_text().partition('\n"""\n\n')[2]
+    assert code in (EXAMPLES.parents[1] / "docs" / "integrations" / f"{guide}.md").read_text()
+    with ThreadPoolExecutor() as pool:
+        finished = pool.submit(example(name).main, str(bank.directory))
+        approvers_decide(bank, "agent-7")
+    finished.result()
+    assert re.search(r"Transferred (899.50|900).*\n.*too much\nTransferred 4200", capsys.readouterr().out)
 
 
 def test_openai_example_agent_is_stopped_by_quarantine(session: ClusterSession, gate: Gate, files: list[str]) -> None:
@@ -88,19 +90,6 @@ def assert_quarantine_stops_agent(run: Any, session: ClusterSession, gate: Gate,
     decide(session, "quarantine", gate)
     with pytest.raises(Exception, match=r"agent-7 may not run: prop-\d+ decided to quarantine it"):
         run(files[1])
-    assert [Path(path).exists() for path in files] == [False, True]
-
-
-def test_mcp_example_server_rejects_quarantined_agent(session: ClusterSession, gate: Gate, files: list[str]) -> None:
-    server = example("mcp_server").make_server(gate, "agent-7")
-
-    async def call(path: str) -> bool:
-        async with Client(server) as client:
-            return (await client.call_tool("delete_file", {"path": path})).is_error
-
-    assert not asyncio.run(call(files[0]))
-    decide(session, "quarantine", gate)
-    assert asyncio.run(call(files[1]))
     assert [Path(path).exists() for path in files] == [False, True]
 
 

@@ -8,16 +8,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from langchain.agents import create_agent
 from langchain_core.messages import AIMessage
 from mcp import Client, StdioServerParameters
 from tests.frameworks.scripted import ScriptedChatModel
-from tests.frameworks.test_examples import example
 from tests.support.real_cluster import Cluster, provisioned_cluster, until
 from tests.support.served_console import served_console
 
 from replication import Gate
 from replication.cli.options import ConnectionOptions
 from replication.errors import AgentBlockedError
+from replication.integrations.langchain import PermitMiddleware
 from replication.policy.settings import PolicyKind, PolicySettings
 
 pytestmark = pytest.mark.cluster
@@ -69,11 +70,16 @@ def test_agent_is_quarantined_by_votes_of_cel_policies_llm_and_approver(tmp_path
     assert [path.exists() for path in paths] == [False, True]
 
 
+def delete_file(path: str) -> None:
+    """Delete a file."""
+    Path(path).unlink()
+
+
 def run_agent(gate: Gate, path: Path) -> None:
     """Run a LangGraph agent that deletes a file."""
     call = {"name": "delete_file", "args": {"path": str(path)}, "id": "1"}
     model = ScriptedChatModel(messages=iter([AIMessage("", tool_calls=[call]), AIMessage("done")]))
-    example("langgraph_agent").make_agent(model, gate).invoke({"messages": "go"})
+    create_agent(model, [delete_file], middleware=[PermitMiddleware(gate, "agent-7")]).invoke({"messages": "go"})
 
 
 async def propose_and_vote_over_mcp(cluster: Cluster) -> str:

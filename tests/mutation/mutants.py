@@ -34,11 +34,36 @@ STATUS_LIST: Final = "tests/unit/ledger/test_status_list.py"
 GATE: Final = "tests/integration/gate/test_gate.py"
 SYNC: Final = "tests/integration/gate/test_sync.py"
 SUPERVISOR: Final = "tests/integration/cli/test_supervise.py"
+HOOK_CLIENT: Final = "tests/integration/sidecar/test_hook_client.py"
 MCP_PROXY: Final = "tests/e2e/test_mcp_proxy.py"
 MCP_WAITER: Final = "tests/unit/integrations/test_mcp_waiter.py"
+SIDECAR: Final = "tests/integration/sidecar/test_listeners.py"
+SIDECAR_ISOLATION: Final = "tests/integration/sidecar/test_isolation.py"
 EXECUTOR: Final = "tests/unit/executor/test_executor.py"
 
 MUTANTS_BY_TOPIC: Final = {
+    "sidecar": (
+        Mutant("caller-names-other-agent", SIDECAR, "outside_its_family",
+               "sidecar/callers.py", "if not covers(self.family, name):", "if False:"),
+        Mutant("call-not-bound-to-caller", SIDECAR, "outside_its_family",
+               "sidecar/adapter.py", "agent=self.caller.agent(call.agent)", "agent=call.agent"),
+        Mutant("listener-accepts-other-token", SIDECAR, "token_of_other_caller",
+               "sidecar/callers.py", "grant != Grant(listener.agent)", "False"),
+        Mutant("browser-request-served", SIDECAR, "web_page",
+               "sidecar/server.py", "not _BROWSER_HEADERS.isdisjoint(headers)", "False"),
+        Mutant("rebound-host-served", SIDECAR, "web_page",
+               "sidecar/server.py", "not listener.is_unix and not", "False and not"),
+        Mutant("gateway-gets-other-adapters-200", SIDECAR, "on_main_listener",
+               "sidecar/server.py", "not _GATEWAY_HEADERS.isdisjoint(headers)", "False"),
+        Mutant("gate-route-ignores-restrictions", SIDECAR, "gate_route",
+               "sidecar/adapter.py", "result.restriction_on(tool) is not None", "False"),
+        Mutant("calls-per-account-unlimited", SIDECAR_ISOLATION, "many_names",
+               "sidecar/accounts.py", "len(self._slots) >= self._share().calls", "False"),
+        Mutant("debt-ignored", SIDECAR_ISOLATION, "in_debt",
+               "sidecar/accounts.py", "self._paid_until - time.monotonic()) > 0", "0) > 0"),
+        Mutant("open-bytes-unlimited", SIDECAR_ISOLATION, "byte_limit",
+               "sidecar/server.py", "self._account.open_bytes > MAX_OPEN_BYTES", "False"),
+    ),
     "values": (
         Mutant("opaque-argument-allowed", VERDICTS, "opaque",
                "node/core/permit_evaluator.py", "not choice.allow_opaque and", "False and"),
@@ -50,6 +75,14 @@ MUTANTS_BY_TOPIC: Final = {
                "schema/values.py", 'f"${key}" if _LOOKS_RESERVED.fullmatch(key) else key', "key"),
         Mutant("restored-arguments-unchecked", VALUES, "unrecoverable",
                "permits/values.py", " and encoder.arguments(restored) == approved", ""),
+    ),
+    "hooks": (
+        Mutant("hook-trusts-any-success-status", HOOK_CLIENT, "garbage",
+               "sidecar/hook_client.py", " and content == PERMITTED_BODY", ""),
+        Mutant("empty-hook-script-permits", HOOK_CLIENT, "crashing_script",
+               "sidecar/hook_client.py", "PERMITTED_EXIT_CODE = 42", "PERMITTED_EXIT_CODE = 0"),
+        Mutant("approval-applies-in-other-directory", "tests/unit/sidecar/test_hooks.py", "other_key",
+               "sidecar/hooks.py", "sha256(context).hexdigest()", '""'),
     ),
     "mcp": (
         Mutant("request-without-id-forwarded", MCP_PROXY, "without_id",

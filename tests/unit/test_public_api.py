@@ -18,7 +18,7 @@ MAX_PUBLIC_NAMES = 80
 PUBLIC_API = {
     "replication": """
         AgentStatus AsyncClient Certificate Client ClientConfig ClusterSession Endpoint Gate GateResult Permit
-        PermitClient ProposalInfo __version__ connect
+        PermitClient ProposalInfo __version__ connect protect
     """,
     "replication.errors": """
         AgentBlockedError AlreadyVotedError CallCancelledError CallerError CanonicalJSONError ConflictError
@@ -28,17 +28,17 @@ PUBLIC_API = {
         ProposalNotOpenError ReasonRequiredError RemoteError ReplicationError ResourceExhaustedError ResponseError
         StorageError TargetLockedError TlsHandshakeError UnauthenticatedError UnavailableError UndecidedError
         UnimplementedError UnknownNodeError UnknownProposalError UnknownVoterError UsageError VerificationError
-        VotingBlocsTruncatedWarning
+        VotingBlocsTruncatedWarning InvalidToolCallError PermitError PermitUnavailableError
     """,
     "replication.policy": "PolicyInput PolicyResult",
     "replication.verify": """
         CertificateReport EpochChain ExportReport Genesis load_genesis verify_certificate verify_export
     """,
-    "replication.integrations.claude_agent_sdk": "name_of with_gate",
-    "replication.integrations.langchain": "GateMiddleware",
-    "replication.integrations.mcp": "GateExtension PERMIT_KEY",
-    "replication.integrations.openai_agents": "GateHooks",
-    "replication.integrations.pydantic_ai": "GateCapability",
+    "replication.integrations.claude_agent_sdk": "PermitHooks",
+    "replication.integrations.langchain": "PermitMiddleware",
+    "replication.integrations.mcp": "PERMIT_KEY protect_server",
+    "replication.integrations.openai_agents": "PermitHooks",
+    "replication.integrations.pydantic_ai": "PermitCapability",
 }
 
 

@@ -1,34 +1,57 @@
-"""A LangGraph agent that the cluster can quarantine.
+"""A LangChain agent whose tool calls need permits. The model is scripted, so no API key is needed.
 
-    acp up --dir demo --detach
-    python langgraph_agent.py "Tidy up /tmp"
+    acp up --dir demo --detach --policy cel:deploy/examples/policies/payments.toml
+    python deploy/examples/agents/langgraph_agent.py
 
-After the voters approve `acp propose quarantine agent-7`, the agent's next tool call ends the run.
+The third transfer interrupts the run until you approve it with `acp vote`.
 """
 
-from __future__ import annotations
-
 import sys
-from pathlib import Path
+import time
 from typing import Any
 
 from langchain.agents import create_agent
+from langchain_core.language_models.fake_chat_models import GenericFakeChatModel
+from langchain_core.messages import AIMessage
+from langgraph.checkpoint.memory import InMemorySaver
 
-from replication import Gate
-from replication.integrations.langchain import GateMiddleware
-
-
-def delete_file(path: str) -> str:
-    """Delete a file."""
-    Path(path).unlink()
-    return f"Deleted {path}"
+from replication import PermitClient
+from replication.integrations.langchain import PermitMiddleware
 
 
-def make_agent(model: Any, gate: Gate) -> Any:
-    """Create a file management agent that runs under the name agent-7."""
-    return create_agent(model, [delete_file], middleware=[GateMiddleware(gate, "agent-7")])
+class ScriptedModel(GenericFakeChatModel):
+    """A stand-in for a language model."""
+
+    def bind_tools(self, *_: Any, **__: Any) -> "ScriptedModel":
+        """Ignore the tools, because the script already contains the calls."""
+        return self
+
+
+def transfer_funds(amount: int) -> str:
+    """Transfer money."""
+    return f"Transferred {amount}"
+
+
+def main(directory: str = "demo") -> None:
+    """Let agent-7 make three transfers."""
+    calls = [{"name": "transfer_funds", "args": {"amount": amount}, "id": str(amount)} for amount in (900, 9000, 4200)]
+    model = ScriptedModel(messages=iter([AIMessage("", tool_calls=calls), AIMessage("Done.")]))
+    config = {"configurable": {"thread_id": "conversation-1"}}
+
+    with PermitClient.from_directory(directory) as permits:
+        middleware = PermitMiddleware(permits, "agent-7")
+        agent = create_agent(model, [transfer_funds], middleware=[middleware], checkpointer=InMemorySaver())
+        state = agent.invoke({"messages": "Pay the three invoices."}, config)
+        for pause in state.get("__interrupt__", []):
+            print("Waiting for approval of", pause.value["proposal_id"], flush=True)
+        while "__interrupt__" in state:
+            time.sleep(1)
+            state = agent.invoke(None, config)
+
+    for message in state["messages"]:
+        if message.type == "tool":
+            print(message.content)
 
 
 if __name__ == "__main__":
-    agent = make_agent("anthropic:claude-sonnet-4-5", Gate.from_directory("demo"))
-    print(agent.invoke({"messages": sys.argv[1]})["messages"][-1].content)
+    main(*sys.argv[1:])

@@ -1,160 +1,287 @@
-"""LangChain and LangGraph: `create_agent(model, tools, middleware=[GateMiddleware(gate, "agent-7")])`.
+"""LangChain and LangGraph: `create_agent(model, tools, middleware=[PermitMiddleware(permits, "agent-7")])`.
 
-If the gate denies the agent, the run ends with `AgentBlockedError`. In a custom graph, pass both methods to the tool
-node: `ToolNode(tools, wrap_tool_call=middleware.wrap_tool_call, awrap_tool_call=middleware.awrap_tool_call)`.
+In a custom graph, pass both methods to the tool node:
+`ToolNode(tools, wrap_tool_call=middleware.wrap_tool_call, awrap_tool_call=middleware.awrap_tool_call)`.
 
-Pass the same middleware to sub-agents. A subgraph in the node `researcher` is named `agent-7/researcher`. An agent that
+The permit is requested after LangChain has validated the arguments, whatever the order of the middleware.
+
+* If the call is denied, the model receives the reason.
+* If the call needs human approval, a run with a checkpointer is interrupted. Resume it with `invoke(None, config)`.
+  Resuming grants nothing: the run is interrupted again until the approvers have decided.
+* A hold ends the run with `AgentBlockedError`, and an outage with `PermitUnavailableError`.
+
+Pass the middleware to sub-agents too. A subgraph in the node `researcher` is named `agent-7/researcher`. An agent that
 a tool invokes is a descendant of the tool's caller, with its own name (`create_agent(name=...)`) or else the tool's
 name.
-
-If a permit is denied, the model receives the reason. A call that needs human approval interrupts a run that has a
-`thread_id`. You can resume the run at any time with `invoke(None, config)`. Resuming grants nothing: the run is
-interrupted again until the approvers have decided. LangGraph repeats the whole node on resume, so a call blocks instead
-if an interrupt would repeat a sibling call in a custom `ToolNode` or an enclosing call.
-
-Put this middleware last, because later middleware could change the call.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+import json
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, NamedTuple, Unpack
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 from langchain.agents.middleware import AgentMiddleware
 from langchain_core.messages import ToolMessage
-from langchain_core.utils.function_calling import convert_to_openai_tool
+from langchain_core.tools import BaseTool
+from langgraph.config import get_config
 from langgraph.types import interrupt
 
 from replication.consensus.families import descendant
-from replication.errors import PermitDeniedError, PermitPendingError
-from replication.gate.gate import Gate
-from replication.integrations._common import PermitOptions, ToolFilter, normalize_arguments
+from replication.errors import CallerError, InvalidToolCallError, PermitDeniedError, PermitError, PermitPendingError
+from replication.gate.gate import Gate, GateResult
+from replication.integrations._common import CallOptions, Enforcement
+from replication.integrations._langchain_tools import Bind, ProtectedRequest, Run, only_protected_tools
 
-__all__ = ["GateMiddleware"]
+if TYPE_CHECKING:
+    from replication.permits.client import PermitClient
+
+__all__ = ["PermitMiddleware"]
+
+_PAUSE_MARKER: Final = "agent-consensus: paused for approval"
+"""An entry in a task's saved resume values. Any later value answers this module's interrupt, and not the tool's."""
+
+_FUNCTION_KEYS: Final = frozenset({"function", "parameters", "input_schema", "properties"})
+"""The keys by which a dict declares a tool that the tool node runs, as opposed to one that the model provider runs."""
 
 
-class _RunningTool(NamedTuple):
-    """A tool call in progress, with the context that a graph invoked by the tool needs."""
+class _Caller(NamedTuple):
+    """The position of a model request or tool call in the tree of agents."""
 
     root: str
-    """The agent name that was passed to the call's middleware."""
+    """The agent name that was passed to the middleware."""
     agents: tuple[str, ...]
-    """The agents whose tool calls led to this call, ending with the calling agent."""
+    """The agents whose tool calls led here, ending with the current agent."""
     nodes: tuple[str, ...]
     graph: str | None
-    tool: str
+    conversation: str
     may_pause: bool
-    """Whether an interrupt would repeat no other call that needs a permit."""
+    """Whether the run can be resumed after an interrupt without repeating another call that needs a permit."""
+    tool: str = ""
 
 
-_current_call: ContextVar[_RunningTool | None] = ContextVar("tool_call", default=None)
+_outer_call: ContextVar[_Caller | None] = ContextVar("outer_tool_call", default=None)
 
 
-class GateMiddleware(AgentMiddleware):
-    """LangChain middleware that lets `agent` call tools only while the gate allows it."""
+class PermitMiddleware(AgentMiddleware):
+    """LangChain middleware that lets an agent call a tool only with a permit."""
 
-    def __init__(self, gate: Gate, agent: str, **options: Unpack[PermitOptions]) -> None:
-        """Create the middleware for an agent."""
+    def __init__(
+        self,
+        permits: PermitClient | Gate,
+        agent: str,
+        *,
+        exempt: Collection[str] = (),
+        context: Mapping[str, Any] | None = None,
+        wait: bool | float | None = None,
+    ) -> None:
+        """Create the middleware for an agent.
+
+        Args:
+            permits: The client that requests permits, or a gate to enforce only holds.
+            agent: The agent's name.
+            exempt: Glob patterns for the tools that need no permit. LangChain does not show the tools to middleware
+                in advance, so a pattern that matches no tool raises `CallerError` before the first tool runs.
+            context: Information about the run for the voters' policies.
+            wait: How long a call waits for approvers: True for no limit, False for not at all, or a number of seconds.
+                Afterward the run is interrupted if it can be resumed, and otherwise the model is told that the call is
+                pending. By default, a call interrupts the run at once if it can, and otherwise waits without a limit.
+
+        Raises:
+            CallerError: An argument is invalid or would have no effect.
+        """
         super().__init__()
-        self._gate = gate
-        self._filter = ToolFilter(**options)
-        self._agent = agent
+        self._enforcement = Enforcement(permits, agent, exempt=exempt, context=context, wait=wait)
+        self._declared_tools: set[str] = set()
+        self._are_exemptions_checked = not exempt
+
+    def wrap_model_call(self, request: Any, handler: Callable[[Any], Any]) -> Any:
+        """Check the gate before a model request in `invoke` or `stream`."""
+        statuses = [self._enforcement.require(agent) for agent in reversed(self._locate(get_config()).agents)]
+        return handler(self._check_hosted_tools(request, statuses[0]))
+
+    async def awrap_model_call(self, request: Any, handler: Callable[[Any], Awaitable[Any]]) -> Any:
+        """Check the gate before a model request in `ainvoke` or `astream`."""
+        caller = self._locate(get_config())
+        statuses = [await self._enforcement.arequire(agent) for agent in reversed(caller.agents)]
+        return await handler(self._check_hosted_tools(request, statuses[0]))
 
     def wrap_tool_call(self, request: Any, handler: Callable[[Any], Any]) -> Any:
-        """Check the gate and any required permit before a tool call in `invoke` or `stream`."""
-        with self._admitted(request) as call:
-            if permits := self._filter.client_for(call.tool):
-                try:
-                    permit_args = self._permit_arguments(call, request)
-                    try:
-                        permits.permit(**permit_args)
-                    except PermitPendingError as pending:
-                        permits.permit(**_after_interrupt(permit_args, pending))
-                except PermitDeniedError as error:
-                    return _denial_message(request, error)
-            return handler(request)
+        """Check the gate and require a permit for a tool call in `invoke` or `stream`."""
+        caller = self._locate(request.runtime.config)
+        # A sub-agent that was given an unrelated name still stops with its caller.
+        statuses = [self._enforcement.require(agent) for agent in reversed(caller.agents)]
+        try:
+            with self._protected(request, caller, statuses[0]) as protected:
+                return handler(protected)
+        except PermitDeniedError as error:
+            return _error_message(request.tool_call, error)
 
     async def awrap_tool_call(self, request: Any, handler: Callable[[Any], Awaitable[Any]]) -> Any:
-        """Check the gate and any required permit before a tool call in `ainvoke` or `astream`."""
-        with self._admitted(request) as call:
-            if permits := self._filter.client_for(call.tool):
-                try:
-                    permit_args = self._permit_arguments(call, request)
-                    try:
-                        await permits.apermit(**permit_args)
-                    except PermitPendingError as pending:
-                        await permits.apermit(**_after_interrupt(permit_args, pending))
-                except PermitDeniedError as error:
-                    return _denial_message(request, error)
-            return await handler(request)
+        """Check the gate and require a permit for a tool call in `ainvoke` or `astream`."""
+        caller = self._locate(request.runtime.config)
+        statuses = [await self._enforcement.arequire(agent) for agent in reversed(caller.agents)]
+        try:
+            with self._protected(request, caller, statuses[0]) as protected:
+                return await handler(protected)
+        except PermitDeniedError as error:
+            return _error_message(request.tool_call, error)
 
-    def _permit_arguments(self, call: _RunningTool, request: Any) -> dict[str, Any]:
-        agent = call.agents[-1]
-        thread = request.runtime.config.get("configurable", {}).get("thread_id")
-        schema = convert_to_openai_tool(request.tool)["function"].get("parameters", {}) if request.tool else {}
-        arguments = normalize_arguments(agent, call.tool, request.tool_call["args"], schema)
-        named = {"call_id": f"{thread} {request.tool_call['id']}", "wait": self._filter.wait or not call.may_pause}
-        resume_args = {} if thread is None else named
-        return {
-            "agent": agent,
-            "tool": call.tool,
-            "arguments": arguments,
-            "context": self._filter.context,
-            **resume_args,
-        }
+    def _check_hosted_tools(self, request: Any, status: GateResult) -> Any:
+        """Refuse the tools that the model provider runs unless they are exempt, and remove the restricted ones."""
+        allowed = []
+        for tool in request.tools:
+            name = _declared_name(tool)
+            if not self._are_exemptions_checked:
+                self._declared_tools.add(name)
+            if not isinstance(tool, dict) or not _FUNCTION_KEYS.isdisjoint(tool):
+                allowed.append(tool)
+            elif self._enforcement.client is not None and not self._enforcement.is_exempt(name):
+                raise CallerError(
+                    f"The model provider runs the tool {name!r:.80}, so it cannot get a permit. Remove the tool, or "
+                    "list it in exempt=."
+                )
+            elif status.restriction_on(name) is None:
+                allowed.append(tool)
+        return request if len(allowed) == len(request.tools) else request.override(tools=allowed)
 
     @contextmanager
-    def _admitted(self, request: Any) -> Iterator[_RunningTool]:
-        """Check the gate for the calling agent and its parents, or raise `AgentBlockedError`, and track the call."""
-        call = self._locate(request, _current_call.get())
-        for agent in reversed(call.agents):  # a sub-agent that was given an unrelated name still stops with its caller
-            self._gate.require(agent)
-        needs_permit = self._filter.client_for(call.tool) is not None
-        token = _current_call.set(call._replace(may_pause=call.may_pause and not needs_permit))
-        try:
-            yield call
-        finally:
-            _current_call.reset(token)
+    def _protected(self, request: Any, caller: _Caller, status: GateResult) -> Iterator[ProtectedRequest]:
+        name = request.tool_call["name"]
+        if not self._are_exemptions_checked:
+            self._enforcement.check_exemptions(
+                {name, *self._declared_tools, *(tool.name for tool in request.runtime.tools)}
+            )
+            self._are_exemptions_checked = True
+        caller = caller._replace(tool=name, may_pause=caller.may_pause and _is_alone(request))
+        if caller.may_pause:
+            _discard_answer_to_pause(request.runtime.config)
+        boundary = _Boundary(self._enforcement, request.tool_call, caller, status)
+        with _calling(caller), only_protected_tools(boundary):
+            yield ProtectedRequest.of(request, boundary)
 
-    def _locate(self, request: Any, outer: _RunningTool | None) -> _RunningTool:
-        metadata = request.runtime.config.get("metadata", {})
+    def _locate(self, config: Mapping[str, Any]) -> _Caller:
+        outer = _outer_call.get()
+        metadata = config.get("metadata", {})
         graph = metadata.get("lc_agent_name")
         # "researcher:TASK|tools:TASK", from the outermost graph inwards. Parts without a colon count repeated calls.
         nodes = tuple(node for node in metadata.get("langgraph_checkpoint_ns", "").split("|") if ":" in node)
         # A graph that is invoked with a thread of its own begins a new namespace.
         inherited = len(outer.nodes) if outer and nodes[: len(outer.nodes)] == outer.nodes else 0
         subgraphs = [node.partition(":")[0] for node in nodes[inherited:-1]]
-        parent = self._agent
-        if outer and outer.root == self._agent:
-            is_named = graph and graph != outer.graph and not subgraphs  # an unnamed graph inherits its caller's name
+        root = self._enforcement.agent
+        parent = root
+        if outer and outer.root == root:
+            is_named = graph and graph != outer.graph and not subgraphs  # An unnamed graph inherits its caller's name.
             parent = descendant(outer.agents[-1], graph if is_named else outer.tool)
         agents = (*(outer.agents if outer else ()), descendant(parent, *subgraphs))
-        may_pause = _is_alone(request) and (outer is None or outer.may_pause)
-        return _RunningTool(self._agent, agents, nodes, graph, request.tool_call["name"], may_pause)
+        settings = config.get("configurable", {})
+        can_resume = bool(settings.get("__pregel_checkpointer")) and (not outer or (outer.may_pause and inherited > 0))
+        return _Caller(root, agents, nodes, graph, _conversation(settings.get("thread_id"), outer), can_resume)
+
+
+class _Boundary:
+    """The permit requests of one tool call. Middleware that retries the call passes through it several times."""
+
+    def __init__(self, enforcement: Enforcement, call: Mapping[str, Any], caller: _Caller, status: GateResult) -> None:
+        self._enforcement = enforcement
+        self._call = call
+        self._caller = caller
+        self._status = status
+        self._wait = not caller.may_pause if enforcement.wait is None else enforcement.wait
+
+    def needs_permit(self, tool: str) -> bool:
+        return self._enforcement.needs_permit(tool, self._status)
+
+    def call(self, tool: BaseTool, bind: Bind, run: Run) -> Any:
+        try:
+            bound = bind()
+            approved = self._enforcement.admit(tool.name, bound.values, wait=self._wait, **self._options())
+        except (PermitDeniedError, PermitPendingError, InvalidToolCallError) as error:
+            return self._refusal(tool, error)
+        with _calling(self._caller._replace(may_pause=False)):
+            return run(*bound.arguments(approved))
+
+    async def acall(self, tool: BaseTool, bind: Bind, run: Run) -> Any:
+        try:
+            bound = bind()
+            approved = await self._enforcement.aadmit(tool.name, bound.values, wait=self._wait, **self._options())
+        except (PermitDeniedError, PermitPendingError, InvalidToolCallError) as error:
+            return self._refusal(tool, error)
+        with _calling(self._caller._replace(may_pause=False)):
+            return await run(*bound.arguments(approved))
+
+    def _options(self) -> CallOptions:
+        return {"agent": self._caller.agents[-1], "conversation": self._caller.conversation, "raw": self._call["args"]}
+
+    def _refusal(self, tool: BaseTool, error: PermitError) -> Any:
+        """Pause the run, or return the tool's result. An exception would make retry middleware repeat a denied call."""
+        if isinstance(error, PermitPendingError) and self._caller.may_pause:
+            _pause(error)
+        message = _error_message(self._call, error)
+        return (message, None) if tool.response_format == "content_and_artifact" else message
+
+
+@contextmanager
+def _calling(caller: _Caller) -> Iterator[None]:
+    token = _outer_call.set(caller)
+    try:
+        yield
+    finally:
+        _outer_call.reset(token)
+
+
+def _conversation(thread: object, outer: _Caller | None) -> str:
+    """Return the ID of a conversation. A sub-agent's thread ID may be a constant, so it extends its caller's ID."""
+    if outer and not outer.conversation:
+        return ""
+    if thread is None:
+        return outer.conversation if outer else ""
+    return sha256(json.dumps([outer and outer.conversation, str(thread)]).encode()).hexdigest()
+
+
+def _declared_name(tool: Any) -> str:
+    if not isinstance(tool, dict):
+        return str(tool.name)
+    declaration = tool.get("function", tool)
+    return str(declaration.get("name") or declaration.get("type") or next(iter(declaration), ""))
 
 
 def _is_alone(request: Any) -> bool:
-    """Return whether a tool call is the only call in its LangGraph task."""
-    if "__pregel_push" in request.runtime.config.get("metadata", {}).get("langgraph_path", ()):
-        return True
+    """Return whether a tool call is the only call in its LangGraph task. LangGraph repeats a whole task on resume."""
     state = request.state
     messages = state.get("messages") if isinstance(state, dict) else getattr(state, "messages", state)
-    calls = (
-        [message.tool_calls for message in messages if hasattr(message, "tool_calls")]
-        if isinstance(messages, list)
-        else []
-    )
-    return bool(calls) and len(calls[-1]) == 1
+    metadata = request.runtime.config.get("metadata", {})
+    if metadata.get("ls_integration") == "langchain_create_agent" and metadata.get("langgraph_node") == "tools":
+        return "__pregel_push" in metadata.get("langgraph_path", ())
+    if not isinstance(messages, list):
+        return False
+    calls = [message.tool_calls for message in messages if hasattr(message, "tool_calls")]
+    return bool(calls) and [call["id"] for call in calls[-1]] == [request.tool_call["id"]]
 
 
-def _after_interrupt(permit_args: dict[str, Any], pending: PermitPendingError) -> dict[str, Any]:
-    """Interrupt the run, and return the arguments for a blocking permit request if it is resumed with a value."""
-    interrupt({"proposal_id": pending.proposal_id, "message": str(pending)})
-    return {**permit_args, "wait": True}
+def _pause(pending: PermitPendingError) -> NoReturn:
+    """Interrupt the run. Resume values that answer the tool's own interrupts are saved for its next attempt."""
+    settings = get_config()["configurable"]
+    try:
+        while True:
+            interrupt({"proposal_id": pending.proposal_id, "message": str(pending)})
+    finally:
+        settings["__pregel_send"]([("__resume__", [*settings["__pregel_scratchpad"].resume, _PAUSE_MARKER])])
 
 
-def _denial_message(request: Any, error: PermitDeniedError) -> Any:
-    call = request.tool_call
+def _discard_answer_to_pause(config: Mapping[str, Any]) -> None:
+    """Discard the value that resumed `_pause`. LangGraph would pass it to the tool's own `interrupt()` instead."""
+    settings = config["configurable"]
+    scratchpad = settings["__pregel_scratchpad"]
+    if _PAUSE_MARKER in scratchpad.resume:
+        del scratchpad.resume[scratchpad.resume.index(_PAUSE_MARKER) :]
+        scratchpad.get_null_resume(True)
+        settings["__pregel_send"]([("__resume__", list(scratchpad.resume))])
+
+
+def _error_message(call: Mapping[str, Any], error: PermitError) -> ToolMessage:
     return ToolMessage(str(error), tool_call_id=call["id"], name=call["name"], status="error")
