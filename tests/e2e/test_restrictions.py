@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
@@ -17,6 +18,7 @@ from replication.cli.main import ExitCode
 from replication.client import ClientConfig
 from replication.consensus.families import descendant
 from replication.errors import InvalidArgumentError, PermitDeniedError, PermitPendingError, UsageError
+from replication.integrations.mcp_voter import McpVoter
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.restrictions import Restriction
 
@@ -128,29 +130,37 @@ def test_lists_with_older_tool_calls_show_a_proposed_hold_first(cluster: Cluster
         assert output.index(hold.id) < output.index(calls[0])
 
 
+def test_mcp_voter_with_restriction_and_call_shows_both(cluster: Cluster, permits: PermitClient) -> None:
+    voter = McpVoter(lambda: ClientConfig.from_directory(cluster.directory).only("node-1"))
+    created = asyncio.run(voter.create_proposal("restrict", "modeled", {}, deny=("send_*",)))
+    assert created.written_by_others["restriction"] == 'deny "send_*"'
+    proposal_id = pending(permits, "modeled", "run", {"to": "\u0430nna"})
+    cluster.settle()
+    assert asyncio.run(voter.read_proposal(proposal_id)).written_by_others["call"] == r'run(to="\u0430nna")'
+
+
 def test_console_with_look_alike_calls_draws_different_pixels(
     cluster: Cluster, permits: PermitClient, not_run: Callable[[str], NoReturn]
 ) -> None:
     if (chromium := shutil.which("chromium")) is None:
         not_run("chromium is not installed")
+    values = [value for pair in ((900, 900), *LOOK_ALIKES) for value in pair] + ["\u05f3 9000 10", "\u05d0 9000 10"]
+    calls = [pending(permits, f"agent-{number:02d}", "run", {"x": value}) for number, value in enumerate(values)]
+    cluster.settle()
     config = ClientConfig.from_directory(cluster.directory).only("node-1")
     with served_console(config) as served, sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=chromium)
         page = browser.new_page(viewport=ViewportSize(width=390, height=800))
         page.goto(served.link)
         page.wait_for_selector("[data-part=open]")
-
-        def pixels(agent: str, value: object) -> bytes:
-            proposal_id = pending(permits, agent, "run", {"x": value})
-            cluster.settle()
+        pixels = []
+        for proposal_id in calls[:-2]:
             page.goto(f"{served.url}/proposals/{proposal_id}")
-            return page.locator("[data-part=evidence] .call").first.screenshot()
-
-        assert pixels("control", 900) == pixels("control", 900)
-        for number, (first, second) in enumerate(LOOK_ALIKES):
-            assert pixels(f"pair-{number}", first) != pixels(f"pair-{number}", second)
-        for mark in ("\u05f3", "\u05d0"):
-            pixels("order", f"{mark} 9000 10")
+            pixels.append(page.locator("[data-part=evidence] .call").first.screenshot())
+        is_same = [first == second for first, second in zip(pixels[::2], pixels[1::2], strict=True)]
+        assert is_same == [True] + [False] * len(LOOK_ALIKES)
+        for proposal_id in calls[-2:]:
+            page.goto(f"{served.url}/proposals/{proposal_id}")
             assert page.evaluate(LEFT_EDGE, "9000") < page.evaluate(LEFT_EDGE, "10")
         page.click("#approve")
         assert "9000 10" in page.inner_text("#ask-approve .call")

@@ -77,7 +77,7 @@ def incident(decision: Decision = Decision.APPROVED, *, execute: bool = True) ->
     expect = Expected(decision, ProposalStatus.DECIDED)
     return IncidentCase(
         name="a case",
-        action="restrict",
+        action="escalate",
         target="agent-1",
         evidence={},
         proposer="node-2",

@@ -13,7 +13,7 @@ from acp_harness.simulation.message_generator import EVIDENCE_SIZE_BYTES, EXPENS
 from replication.api.methods import Call
 
 VALID_FIELDS: Final = {
-    "action": "restrict",
+    "action": "quarantine",
     "target": "agent-1",
     "proposal_id": "prop-0001",
     "voter_id": "node-1",

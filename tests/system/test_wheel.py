@@ -28,7 +28,7 @@ REQUEST_PERMIT = """
 from replication import PermitClient
 
 with PermitClient.from_directory("cluster") as permits:
-    print(permits.permit("agent-7", "read_file", {"path": "notes.txt"}, wait=False).arguments["path"])
+    print(permits.permit("agent-7", "demo_echo", {"path": "notes.txt"}, wait=False).arguments["path"])
 """
 
 

@@ -194,6 +194,7 @@ class Workload:
                 request["action"],
                 request["target"],
                 {"score": request["score"], "workload": process},
+                deny=["send_*"] if request["action"] == "restrict" else [],
                 request_id=request["request_id"],
                 wait_for_decision=True,
                 timeout_seconds=seconds,

@@ -17,7 +17,7 @@ from replication.api.messages import EntryInfo, VoteValue
 from replication.cli.audit import iter_entries
 from replication.cli.doctor import SURVEY_SECONDS, collect_observations
 from replication.cli.options import ConnectionOptions, GenesisOption, load_trusted_genesis, voter_ids
-from replication.cli.output import CommandResult, pairs, table
+from replication.cli.output import CommandResult, pairs, plain_string, table
 from replication.cli.verify import read_lines
 from replication.client import Client
 from replication.client.status import merge
@@ -207,7 +207,7 @@ def _document(report_input: ReportInput) -> dict[str, object]:
         "end_ms": data.end_ms,
         "proposals": [
             {
-                **to_builtins(proposal),
+                **to_builtins(proposal, enc_hook=plain_string),
                 "confirmed": proposal.is_confirmed,
                 "missing": report_input.missing.get(proposal.id, ()),
             }

@@ -71,7 +71,7 @@ def print_results(results: CommandResult | Iterator[CommandResult] | None, *, as
         if as_json:
             import msgspec
 
-            value = msgspec.to_builtins(result.document, enc_hook=str)
+            value = msgspec.to_builtins(result.document, enc_hook=plain_string)
             document = json.dumps(value, indent=2 if result is results else None, ensure_ascii=not _is_utf8())
             sys.stdout.write(printable_json(document) + "\n")
         else:
@@ -80,6 +80,11 @@ def print_results(results: CommandResult | Iterator[CommandResult] | None, *, as
         sys.stdout.flush()
         code = result.code
     return code
+
+
+def plain_string(value: object) -> str:
+    """Convert a value that JSON cannot express to a string."""
+    return str(value)[:]  # The slice converts a subclass such as `Escaped`, which msgspec does not encode.
 
 
 def print_verbatim(lines: Iterable[str]) -> None:

@@ -77,7 +77,9 @@ def list_proposals(
     only_open: Annotated[bool, typer.Option("--open", help="Show only open proposals.")] = False,
     unconfirmed: Annotated[bool, "Show only approved proposals that have not been executed."] = False,
 ) -> CommandResult:
-    """List proposals from oldest to newest, with pending tool calls last.
+    """List proposals from oldest to newest.
+
+    Pending tool calls come last, after any proposed holds.
 
     Examples:
         acp proposal list

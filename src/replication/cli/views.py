@@ -48,7 +48,7 @@ def _proposal_fields(
         "changes": [f"{name}: from {old} to {new}" for name, old, new in description.differences],
         "releases": ended_holds(proposal),
         "remaining holds": [hold_line(hold, with_target=True) for hold in proposal.remaining],
-        "evidence": "" if description.differences or description.call else evidence,
+        "evidence": "" if description.differences or (description.call and proposal.evidence) else evidence,
         "proposed": f"{ago(proposal.created_ms)}, by {status.on_behalf(proposal.proposer_id, proposal.requested_by)}",
         "result": "open" if is_open else f"{proposal.decision.value.replace('_', ' ')}, {ago(proposal.decided_ms)}",
         "closed by": status.on_behalf(proposal.proposer_id, tally.requested_by) if tally and tally.requested_by else "",

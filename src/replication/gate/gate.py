@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-import json
 import os
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from replication._util.codec import decode
 from replication.consensus.families import AGENT_FORM, is_agent, lineage
 from replication.consensus.model import EVERY_TARGET
 from replication.errors import AgentBlockedError, ReplicationError
 from replication.gate.cache import StatusListCache, StatusListClock, file_version
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
-from replication.schema.records import Disclosure, SaltedDigest
+from replication.schema.permits import VerdictValue
+from replication.schema.restrictions import Restriction
 from replication.schema.status_list import Hold, Item, Split, branch_of, bucket_of, strictest_first
 from replication.verify import EpochChain
 from replication.verify.genesis_file import load_genesis
@@ -44,7 +42,7 @@ class AgentStatus(StrEnum):
     ACTIVE = "active"
     """No hold applies to the agent."""
     RESTRICTED = "restricted"
-    """The agent may run within its restrictions, which the caller must enforce."""
+    """The agent may run within its restrictions, which deny some tools or send them to review."""
     QUARANTINED = "quarantined"
     """A quarantine blocks the agent."""
     TERMINATED = "terminated"
@@ -77,13 +75,32 @@ class GateResult:
 
     Each hold has a `proposal_id`, an `action`, a `target` and the `time_ms` of its decision.
     """
-    restrictions: tuple[Mapping[str, Any], ...] = ()
-    """The evidence of each `restrict` decision if the agent is restricted, and otherwise empty."""
+    restrictions: tuple[Restriction, ...] = ()
+    """The restrictions on the agent and on its parents. Each has the tool patterns `deny` and `review`."""
 
     @property
     def allowed(self) -> bool:
         """Whether the agent may run. A restricted agent may run within its `restrictions`."""
         return self.status is AgentStatus.ACTIVE or self.status is AgentStatus.RESTRICTED
+
+    def restriction_on(self, tool: str) -> VerdictValue | None:
+        """Return the combined effect of the agent's restrictions on one tool.
+
+        Voters apply restrictions to permit requests. Use this method for a tool that runs without a permit, after
+        checking `allowed`.
+
+        Args:
+            tool: The name of the tool.
+
+        Returns:
+            `"deny"` if the tool must not run, `"review"` if it may run only with a permit that approvers have granted,
+            or None if no restriction matches the tool.
+        """
+        if any(restriction.denies(tool) for restriction in self.restrictions):
+            return VerdictValue.DENY
+        if any(restriction.reviews(tool) for restriction in self.restrictions):
+            return VerdictValue.REVIEW
+        return None
 
 
 @dataclass(slots=True)
@@ -99,11 +116,11 @@ class _Contents:
 class Gate:
     """A local check of whether an agent may run.
 
-    The gate reads the status list from a directory that `acp service follow` (or `acp up`) keeps up to date, and
+    The gate reads the status list from a directory that `acp sidecar` (or `acp up`) keeps up to date, and
     verifies it against the genesis file. It makes no network calls, and threads can share one instance.
 
     An agent's status is determined by the strictest hold on the agent or on any of its parents. All restrictions apply
-    together, and the caller must enforce them.
+    together. Voters apply them to permits, and `GateResult.restriction_on` applies them to any other tool call.
 
     The gate fails closed: it blocks every agent if the status list is missing, invalid or too old.
 
@@ -128,7 +145,7 @@ class Gate:
 
         Args:
             genesis: The cluster's genesis file, from `replication.verify.load_genesis`.
-            directory: The directory to which `acp service follow` writes the status list.
+            directory: The directory to which `acp sidecar` writes the status list.
         """
         self.genesis = genesis
         self._directory = StatusListCache(Path(directory))
@@ -184,7 +201,7 @@ class Gate:
             agent: The name of the agent.
 
         Returns:
-            The result of the check. Enforce its `restrictions` if there are any.
+            The result of the check. Call its `restriction_on` before running a tool without a permit.
 
         Raises:
             AgentBlockedError: The agent is quarantined or terminated, or its status cannot be verified.
@@ -278,14 +295,8 @@ class Gate:
         if not holds:
             return GateResult(name, AgentStatus.ACTIVE, "no hold applies to the agent")
         status = _STATUS_BY_ACTION[holds[0].action]
-        restrictions = tuple(map(self._restriction, holds)) if status is AgentStatus.RESTRICTED else ()
+        restrictions = tuple(hold.restriction for hold in holds if hold.restriction is not None)
         return GateResult(name, status, _describe_holds(name, holds), holds, restrictions)
-
-    def _restriction(self, hold: Hold) -> Any:
-        if not isinstance(hold.restriction, SaltedDigest):
-            return {}  # The restrict proposal had no evidence.
-        raw = self._directory.read(file_name("restriction", hold.restriction.digest))
-        return json.loads(bytes(decode(raw, Disclosure).evidence))
 
 
 def _by_target(items: tuple[Item, ...]) -> dict[str, list[Hold]]:

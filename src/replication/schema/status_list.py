@@ -37,7 +37,8 @@ from replication._util.codec import (
 from replication._util.limits import parse_proposal_id
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.crypto.merkle import leaf_hash, node_hash
-from replication.schema.records import Inline, Origin, PublicKey, SaltedDigest
+from replication.schema.records import Origin, PublicKey
+from replication.schema.restrictions import Restriction
 
 BUCKETS: Final = 256
 BRANCHES: Final = 16
@@ -74,13 +75,13 @@ class _DecisionItem(TaggedStruct, frozen=True, tag="decision"):
 class Hold(_DecisionItem, frozen=True, tag="hold"):
     """An approved quarantine, terminate or restrict that is in force.
 
-    `restriction` identifies the evidence of a restrict. The status list has every restriction on a target, but only the
+    `restriction` has the tool patterns of a restrict. The status list has every restriction on a target, but only the
     highest-numbered quarantine and terminate, because a release that ends one of those also ends all lower-numbered
     ones.
     """
 
     proposer: Name
-    restriction: SaltedDigest | Inline | None = None
+    restriction: Restriction | None = None
 
     @property
     def slot(self) -> str:

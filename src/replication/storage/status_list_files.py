@@ -13,7 +13,7 @@ from replication.schema.status_list import Bucket
 from replication.storage.database import Store
 from replication.storage.proofs import epoch_proofs
 from replication.verify.epochs import EpochsFile
-from replication.verify.status_list import HEAD_FILE, IMMUTABLE_FILE, StatusListHead, file_name
+from replication.verify.status_list import HEAD_FILE, StatusListHead, file_name
 
 EARLIER_FILES: Final = 1792
 """The number of older files kept in addition to the current buckets.
@@ -58,8 +58,6 @@ class StatusListFiles:
                 self._head = self._new_head(store, attestation)
                 self._version = version
             return self._head
-        if (match := IMMUTABLE_FILE.fullmatch(name)) and match[1] == "restriction":
-            return store.restriction(match[2])
         content = self._files.get(name)
         if isinstance(content, Bucket):
             return content.text

@@ -4,7 +4,6 @@
     epochs-SHA256.json        the epoch proofs (`EpochChain`)
     digests-ROOT.json         the digests of the 256 buckets; ROOT is `Header.state`
     bucket-SHA256.json        the items of one bucket, or the digests of its branches
-    restriction-SHA256.json   the evidence of a restriction that is in force
 
 Each file is checked against the file that names it, and the head against the genesis file, so mirrors need not be
 trusted. A mirror can only withhold newer versions, which is why the reader must limit the age of the status list.
@@ -26,12 +25,11 @@ from replication.verify.errors import read, require
 
 HEAD_FILE: Final = "head.json"
 
-IMMUTABLE_FILE: Final = re.compile(r"(epochs|digests|bucket|restriction)-([0-9a-f]{64})\.json")
+IMMUTABLE_FILE: Final = re.compile(r"(epochs|digests|bucket)-([0-9a-f]{64})\.json")
 
 _MAX_BYTES: Final = {
     HEAD_FILE: 32 * 1024,  # two quorum certificates of the largest cluster
     "digests": 67 * BUCKETS + 1,
-    "restriction": 65 * 1024,  # the largest evidence, with its salt
     "bucket": MAX_BUCKET_ITEMS * 8 * 1024,  # the largest item is an approver with the most devices
     "epochs": 16 * 1024 * 1024,  # thousands of epoch changes
 }

@@ -267,6 +267,7 @@ class Service:
             closes_ms=self.state.closes_ms if request.window_ms is None else request.window_ms,
             expires_ms=8 if request.expiry_ms is None else request.expiry_ms,
             decided_ms=0,
+            restriction=request.restriction,
         )
         self.state.by_request[request.request_id] = proposal.id
         return self.keep(proposal)

@@ -141,9 +141,9 @@ def test_propose_with_wait_returns_the_decision(acp: Run) -> None:
 def test_propose_reads_evidence_from_file_and_stdin(acp: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = tmp_path / "evidence.json"
     file.write_text('{"from": "file"}', encoding="utf-8")
-    assert acp("propose", "restrict", "--evidence", f"@{file}", "--json").json["evidence"] == {"from": "file"}
+    assert acp("propose", "escalate", "--evidence", f"@{file}", "--json").json["evidence"] == {"from": "file"}
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b'{"from": "stdin"}')))
-    assert acp("propose", "restrict", "--evidence", "-", "--json").json["evidence"] == {"from": "stdin"}
+    assert acp("propose", "escalate", "--evidence", "-", "--json").json["evidence"] == {"from": "stdin"}
 
 
 @pytest.mark.parametrize(
@@ -161,30 +161,30 @@ def test_propose_reads_evidence_from_file_and_stdin(acp: Run, tmp_path: Path, mo
 def test_propose_with_invalid_evidence_fails_without_contacting_a_node(
     acp: Run, fake: FakeCluster, evidence: str, words: str
 ) -> None:
-    result = acp("propose", "restrict", "--evidence", evidence)
+    result = acp("propose", "escalate", "--evidence", evidence)
     assert (result.code, result.out) == (ExitCode.USAGE, "")
     assert words in result.err
     assert fake.calls == []
 
 
 def test_propose_with_missing_evidence_file_exits_with_operator_code(acp: Run) -> None:
-    assert acp("propose", "restrict", "--evidence", "@/nowhere/x.json").code == ExitCode.OPERATOR
+    assert acp("propose", "escalate", "--evidence", "@/nowhere/x.json").code == ExitCode.OPERATOR
 
 
 @pytest.mark.parametrize("seconds", ["-1", "nan", "1e12"])
 def test_propose_with_out_of_range_window_is_a_usage_error(acp: Run, fake: FakeCluster, seconds: str) -> None:
-    assert acp("propose", "restrict", "--window", seconds).code == ExitCode.USAGE
+    assert acp("propose", "escalate", "--window", seconds).code == ExitCode.USAGE
     assert fake.calls == []
 
 
 def test_vote_casts_one_vote_and_rejects_invalid_requests(acp: Run, fake: FakeCluster) -> None:
-    acp("propose", "restrict")
+    acp("propose", "escalate")
     document = acp("vote", "prop-0001", "approve", "--reason", "yes", "--node", "node-2", "--json").json
     assert (document["vote"]["voter_id"], document["vote"]["reason"]) == ("node-2", "yes")
     unnamed = acp("vote", "prop-0001", "reject")
     assert (unnamed.code, "node-1, node-2, node-3, node-4" in unnamed.err) == (ExitCode.USAGE, True)
     result = acp("vote", "prop-0001", "reject", "--node", "node-1")
-    assert (result.out, "node-1 voted reject on prop-0001: restrict" in result.err) == ("", True)
+    assert (result.out, "node-1 voted reject on prop-0001: escalate" in result.err) == ("", True)
     again = acp("vote", "prop-0001", "reject", "--node", "node-1")
     assert (again.code, again.out) == (ExitCode.CONFLICT, "")
     assert "[ALREADY_VOTED]" in again.err
@@ -225,7 +225,7 @@ def simulate_terminal(monkeypatch: pytest.MonkeyPatch, typed: str) -> None:
 
 
 def test_close_and_receipt_commands_update_the_proposal(acp: Run) -> None:
-    acp("propose", "restrict")
+    acp("propose", "escalate")
     assert acp("proposal", "close", "prop-0001", "--json").json["decision"] == "no_quorum"
     options = ("--outcome", "failed", "--detail", "no such agent", "--json")
     receipt = acp("proposal", "receipt", "prop-0001", *options).json["receipts"][0]
@@ -236,7 +236,7 @@ def test_close_and_receipt_commands_update_the_proposal(acp: Run) -> None:
 
 
 def test_proposal_list_and_show_display_proposals(acp: Run) -> None:
-    acp("propose", "restrict", "agent-1", "--wait")
+    acp("propose", "escalate", "agent-1", "--wait")
     acp("propose", "release", "agent-2")
     assert [item["id"] for item in acp("proposal", "list", "--json").json] == ["prop-0001", "prop-0002"]
     assert [item["id"] for item in acp("proposal", "list", "--open", "--json").json] == ["prop-0002"]
@@ -259,7 +259,7 @@ def test_inbox_lists_unvoted_proposals_and_suggests_working_commands(
     empty = acp("proposal", "inbox", "--node", "node-2")
     assert (empty.code, empty.out, "No proposals are waiting for node-2" in empty.err) == (ExitCode.OK, "", True)
     for target in ("agent-1", "agent-2"):
-        acp("propose", "restrict", target)
+        acp("propose", "escalate", target)
     acp("vote", "1", "approve", "--node", "node-2")
     mine = acp("proposal", "inbox", "--node", "node-2", "--json")
     assert (mine.code, [item["id"] for item in mine.json]) == (ExitCode.OK, ["prop-0002"])
@@ -280,7 +280,7 @@ def test_inbox_lists_unvoted_proposals_and_suggests_working_commands(
 def test_long_inbox_shows_only_most_urgent_proposals(acp: Run, fake: FakeCluster) -> None:
     with Client.from_directory(fake.directory) as client:
         for number in range(60):
-            client.propose("restrict", f"agent-{number}", window_ms=0, expiry_ms=1_000_000 - number)
+            client.propose("escalate", f"agent-{number}", window_ms=0, expiry_ms=1_000_000 - number)
     short = acp("proposal", "inbox")
     assert ("agent-59" in short.out, "agent-9" in short.out, len(acp("proposal", "inbox", "--json").json)) == (
         True,
@@ -295,7 +295,7 @@ def test_vote_with_wait_returns_decision_despite_outage(
     acp: Run, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fake.state.closes_ms = 4_000_000_000_000
-    acp("propose", "restrict", "agent-1", "--expiry", "0")
+    acp("propose", "escalate", "agent-1", "--expiry", "0")
     monkeypatch.setattr("time.sleep", lambda _seconds: approve_first_proposal(fake))
     fake.fail_next("GetProposal", grpc.StatusCode.UNAVAILABLE, times=10)
     done = acp("vote", "1", "approve", "--node", "node-2", "--wait")
@@ -339,7 +339,7 @@ def test_audit_log_follow_resumes_after_outage(acp: Run, fake: FakeCluster, monk
 
 
 def test_invalid_decision_certificate_is_not_saved(acp: Run, tmp_path: Path) -> None:
-    acp("propose", "restrict", "--wait")
+    acp("propose", "escalate", "--wait")
     file = tmp_path / "decision.json"
     result = acp("proposal", "certificate", "prop-0001", "-o", str(file))
     assert result.code == ExitCode.VERIFICATION
@@ -394,7 +394,7 @@ def test_commands_with_all_nodes_stopped_exit_with_unavailable_code(acp: Run, fa
 
 
 def test_show_with_malformed_response_is_an_internal_error(acp: Run, fake: FakeCluster) -> None:
-    acp("propose", "restrict")
+    acp("propose", "escalate")
     fake.state.corrupt = True
     result = acp("show", "prop-0001")
     assert result.code == ExitCode.INTERNAL
@@ -405,7 +405,7 @@ def test_show_with_malformed_response_is_an_internal_error(acp: Run, fake: FakeC
 def test_show_prints_non_ascii_evidence_in_any_encoding(fake: FakeCluster, encoding: str) -> None:
     evidence = {"seen": "caf\N{LATIN SMALL LETTER E WITH ACUTE} \N{ROBOT FACE}"}
     with Client.from_directory(fake.directory) as client:
-        client.propose("restrict", evidence=evidence)
+        client.propose("escalate", evidence=evidence)
 
     def show(*options: str) -> bytes:
         command = [sys.executable, "-m", "replication.cli", "show", "1", "--dir", str(fake.directory), *options]

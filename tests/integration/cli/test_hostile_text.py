@@ -73,8 +73,11 @@ ROWS = {
     "proposal inbox": "",
     "init": NO_UNTRUSTED_TEXT,
     "policy test": "--from-cluster --entry tests.integration.cli.test_hostile_text:quoting",
-    "service follow": NO_UNTRUSTED_TEXT,
+    "sidecar": NO_UNTRUSTED_TEXT,
+    "sidecar hook": NO_UNTRUSTED_TEXT,
+    "sidecar token": "{evil} --dir {directory}",
     "service publish": NO_UNTRUSTED_TEXT,
+    "mcp proxy": NO_UNTRUSTED_TEXT,
     "mcp voter": NO_UNTRUSTED_TEXT,
     "admin voters add": "{directory}/evil",
     "admin voters list": "",
@@ -96,7 +99,7 @@ ROWS = {
     "admin approvers remove-device": NO_UNTRUSTED_TEXT,
     "admin approvers invite": NO_UNTRUSTED_TEXT,
     "proposal list": "",
-    "propose": "restrict agent-1 --wait",
+    "propose": "quarantine agent-1 --wait",
     "audit report": "",
     "admin rules propose": "{directory}/rules",
     "admin rules show": "",
@@ -182,7 +185,7 @@ def byzantine_cluster(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(logging.getLogger(), "handlers", [])  # a command may attach a handler to the captured stderr
     cluster.state.proposals.clear()
     cluster.state.by_request.clear()
-    assert main(["propose", "restrict", "agent-1", "--evidence", '{"a": ["b"]}']) == ExitCode.OK
+    assert main(["propose", "restrict", "agent-1", "--deny", "shell", "--evidence", '{"a": ["b"]}']) == ExitCode.OK
     assert main(["vote", "prop-0001", "reject", "--reason", "no", "--node", "node-2"]) == ExitCode.OK
     read = from_message
 

@@ -27,7 +27,7 @@ def test_repeated_mcp_proposal_is_deduplicated_while_open(tmp_path: Path, not_ru
         )
 
         def report(by: McpVoter, **evidence: object) -> str:
-            return asyncio.run(by.create_proposal("restrict", "agent-1", evidence)).proposal_id
+            return asyncio.run(by.create_proposal("escalate", "agent-1", evidence)).proposal_id
 
         assert [report(monitor, score=1.0), report(monitor, score=1)] == ["prop-0001", "prop-0001"]
         assert [report(monitor, score=2), report(other, score=1)] == ["prop-0002", "prop-0003"]

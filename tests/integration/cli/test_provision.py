@@ -19,7 +19,7 @@ from replication.admin.local_cluster import (
     is_node_of,
     running_pid,
     spawn_node,
-    spawn_publisher,
+    spawn_sidecar,
     stop_pids,
 )
 from replication.admin.provision import CLIENT_ROLES, list_node_dirs, provision_cluster
@@ -74,7 +74,7 @@ def test_spawned_node_imports_no_modules_from_working_directory(
         (tmp_path / f"{module}.py").write_text("open('was-run', 'w')")
     monkeypatch.chdir(tmp_path)
     (node_dir := tmp_path / "node-1").mkdir()
-    for start in (spawn_node, spawn_publisher):
+    for start in (spawn_node, spawn_sidecar):
         assert start(node_dir).wait(60) == ExitCode.OPERATOR, "the node directory has no configuration"
     assert not (tmp_path / "was-run").exists()
 

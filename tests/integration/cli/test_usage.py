@@ -18,7 +18,15 @@ from replication.gate import supervisor
 
 ENTRIES = {name: entry for commands in COMMANDS.values() for name, entry in commands.items()}
 COMMAND_NAMES = [name for name, (function, _) in ENTRIES.items() if function]
-WITHOUT_JSON = ("node run", "service execute", "service publish", "service follow", "service supervise", "mcp voter")
+WITHOUT_JSON = (
+    "node run",
+    "service execute",
+    "service publish",
+    "sidecar",
+    "service supervise",
+    "mcp voter",
+    "mcp proxy",
+)
 """The commands that have no machine-readable output."""
 
 
@@ -161,9 +169,9 @@ def test_top_level_commands_match_expected_list() -> None:
     top_level = {name for name in ENTRIES if " " not in name}
     assert top_level == {
         *("up", "down", "init", "status", "doctor", "propose", "vote", "show", "verify", "gate", "permits", "console"),
-        *("proposal", "policy", "audit", "node", "service", "mcp", "admin"),
+        *("proposal", "policy", "audit", "node", "service", "mcp", "admin", "sidecar"),
     }
-    assert len(top_level | {"dev", "agents", "eval", "sidecar", "join"}) <= 24
+    assert len(top_level | {"dev", "agents", "eval", "join"}) <= 24
     assert max(len(name.split()) for name in ENTRIES) == 3
 
 
@@ -191,7 +199,7 @@ def test_help_has_examples_that_parse(name: str, root: Any) -> None:
         program, *words = shlex.split(example.partition(" > ")[0])
         assert [program, *words[: len(name.split())]] == ["acp", *name.split()]
         example_command, arguments = find_command(root, words)
-        assert not hasattr(example_command, "commands"), example
+        assert getattr(example_command, "invoke_without_command", True), example
         example_command.make_context(program, arguments)
 
 

@@ -151,7 +151,7 @@ def test_dsse_envelope_verifies_with_independent_code(
     acp: Run, cluster: FakeCluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Verify the envelope as the DSSE specification describes, without using this project's code."""
-    acp("propose", "restrict")
+    acp("propose", "escalate")
     file = tmp_path / "envelope.json"
     acp("proposal", "certificate", "prop-0001", "--format", "dsse", "-o", str(file))
     assert main(["verify", str(file)]) == ExitCode.VERIFICATION

@@ -75,9 +75,9 @@ def test_client_has_same_public_methods_as_async_client() -> None:
 
 
 def test_client_proposes_votes_closes_and_records_execution(fake: FakeCluster, client: Client) -> None:
-    proposal = client.propose("restrict", "agent-1", {"n": 1}, window_ms=0, expiry_ms=5)
+    proposal = client.propose("escalate", "agent-1", {"n": 1}, window_ms=0, expiry_ms=5)
     assert (proposal.id, proposal.closes_ms, proposal.expires_ms) == ("prop-0001", 0, 5)
-    assert client.propose("restrict").closes_ms == 7, "an omitted window uses the cluster's default"
+    assert client.propose("escalate").closes_ms == 7, "an omitted window uses the cluster's default"
     cast_vote = client.vote(proposal.id, "reject", "because", node="node-3").vote_of("node-3")
     assert cast_vote is not None
     assert cast_vote.reason == "because"
@@ -88,7 +88,7 @@ def test_client_proposes_votes_closes_and_records_execution(fake: FakeCluster, c
 
 
 def test_client_read_methods_return_typed_responses(client: Client) -> None:
-    client.propose("restrict", wait_for_decision=True)
+    client.propose("escalate", wait_for_decision=True)
     assert client.get_proposal("prop-0001").approved
     assert client.summary().bft_quorum == 3
     assert client.blocs(0.5).blocs[0].voter_ids == ("node-1", "node-2")
@@ -115,7 +115,7 @@ def test_hanging_node_does_not_distort_measured_clock_skew_of_other_nodes(fake: 
 
 def test_list_proposals_fetches_all_pages(fake: FakeCluster, client: Client) -> None:
     for _ in range(5):
-        client.propose("restrict")
+        client.propose("escalate")
     assert [item.id for item in client.list_proposals(page_size=2)] == [f"prop-000{n}" for n in range(1, 6)]
     assert len(called_nodes(fake, "ListProposals")) == 3
     assert list(client.list_proposals("decided")) == []
@@ -157,7 +157,7 @@ def test_blocking_watch_is_interrupted_by_sigint(client: Client, monkeypatch: py
 
 def test_client_keeps_using_new_node_after_failover(fake: FakeCluster, client: Client) -> None:
     fake.fail_next("Propose", grpc.StatusCode.UNAVAILABLE, reason="SHUTTING_DOWN", node="node-1")
-    assert client.propose("restrict").proposer_id == "node-2"
+    assert client.propose("escalate").proposer_id == "node-2"
     client.get_proposal("prop-0001")
     assert called_nodes(fake, "Propose") == ["node-1", "node-2"]
     assert called_nodes(fake, "GetProposal") == ["node-2"], "the node that responded is tried first afterward"
@@ -171,7 +171,7 @@ def test_read_from_named_node_does_not_change_preferred_node(fake: FakeCluster, 
 
 
 def test_read_after_write_goes_to_node_that_accepted_the_write(fake: FakeCluster, client: Client) -> None:
-    client.propose("restrict", node="node-3")
+    client.propose("escalate", node="node-3")
     client.summary()
     client.vote("prop-0001", "approve", node="node-2")
     client.summary()
@@ -194,7 +194,7 @@ def test_client_hedges_reads_but_not_writes(fake: FakeCluster, client: Client, m
     client.summary()
     assert called_nodes(fake, "GetSummary")[-1] in ("node-3", "node-4"), "the node that responded is tried first"
     with pytest.raises(DeadlineExceededError):
-        client.propose("restrict", node="node-1", timeout_seconds=0.5)
+        client.propose("escalate", node="node-1", timeout_seconds=0.5)
     assert called_nodes(fake, "Propose") == ["node-1"], "writes are not hedged"
 
 
@@ -202,7 +202,7 @@ def test_read_waits_for_slow_node_when_other_nodes_return_not_found(
     fake: FakeCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transport, "HEDGE_SECONDS", 0.05)
-    client.propose("restrict", node="node-1")
+    client.propose("escalate", node="node-1")
     fake.state.hanging.add("node-1")
     fake.fail_next("GetProposal", grpc.StatusCode.NOT_FOUND, times=3)
 
@@ -225,13 +225,13 @@ def test_read_skips_stopped_nodes(fake: FakeCluster, client: Client) -> None:
 
 
 def test_propose_with_same_request_id_creates_one_proposal(fake: FakeCluster, client: Client) -> None:
-    first = client.propose("restrict", request_id="mine")
-    assert client.propose("restrict", request_id="mine").id == first.id
+    first = client.propose("escalate", request_id="mine")
+    assert client.propose("escalate", request_id="mine").id == first.id
     assert len(fake.state.proposals) == 1
 
 
 def test_vote_never_fails_over_to_another_node(fake: FakeCluster, client: Client) -> None:
-    client.propose("restrict")
+    client.propose("escalate")
     fake.stop("node-1")
     with pytest.raises(UnavailableError, match="node-1"):
         client.vote("prop-0001", "approve", node="node-1")
@@ -242,7 +242,7 @@ def test_vote_never_fails_over_to_another_node(fake: FakeCluster, client: Client
 
 
 def test_vote_with_several_endpoints_requires_explicit_node(fake: FakeCluster, client: Client) -> None:
-    client.propose("restrict")
+    client.propose("escalate")
     with pytest.raises(UsageError, match="should vote: node-1, node-2, node-3, node-4"):
         client.vote("prop-0001", "approve")
     assert called_nodes(fake, "CastVote") == []
@@ -251,20 +251,20 @@ def test_vote_with_several_endpoints_requires_explicit_node(fake: FakeCluster, c
 
 
 def test_close_proposal_is_sent_to_proposer(fake: FakeCluster, client: Client) -> None:
-    client.propose("restrict", node="node-3")
+    client.propose("escalate", node="node-3")
     client.close_proposal("prop-0001")
     assert called_nodes(fake, "CloseProposal") == ["node-3"]
 
 
 def test_record_execution_retries_at_same_node(fake: FakeCluster, client: Client) -> None:
-    client.propose("restrict", wait_for_decision=True)
+    client.propose("escalate", wait_for_decision=True)
     fake.fail_next("RecordExecution", grpc.StatusCode.UNAVAILABLE, reason="BUSY")
     assert client.record_execution("prop-0001", "succeeded", "by hand").receipts[0].executor_id == "node-1"
     assert called_nodes(fake, "RecordExecution") == ["node-1", "node-1"]
 
 
 def test_record_execution_skips_node_known_to_be_down(fake: FakeCluster, client: Client) -> None:
-    client.propose("restrict", wait_for_decision=True)
+    client.propose("escalate", wait_for_decision=True)
     fake.stop("node-1")
     client.summary()  # Detect the outage with a read, so that the receipt is not sent on a dead connection.
     assert client.record_execution("prop-0001", "succeeded", "by hand").receipts[0].executor_id == "node-2"
@@ -278,7 +278,7 @@ def test_client_does_not_retry_rejected_requests(fake: FakeCluster, client: Clie
     with pytest.raises(NotFoundError) as missing:
         client.get_proposal("prop-0001")
     assert missing.value.reason == "PROPOSAL_UNKNOWN"
-    client.propose("restrict")
+    client.propose("escalate")
     client.vote("prop-0001", "approve", node="node-1")
     with pytest.raises(ConflictError, match="voted already"):
         client.vote("prop-0001", "approve", node="node-1")
@@ -313,7 +313,7 @@ def test_propose_timeout_reports_request_id_for_retry(fake: FakeCluster, client:
     for times, options in waits:
         fake.fail_next("Propose", grpc.StatusCode.DEADLINE_EXCEEDED, times=times)
         with pytest.raises(DeadlineExceededError, match="request ID mine") as failure:
-            client.propose("restrict", request_id="mine", **options)
+            client.propose("escalate", request_id="mine", **options)
         assert failure.value.metadata["request_id"] == "mine"
 
 
@@ -334,7 +334,7 @@ def test_wait_for_decision_retries_through_outages_until_voting_ends(fake: FakeC
         fake.state.closes_ms = closes_ms
         fake.fail_next("Propose", grpc.StatusCode.DEADLINE_EXCEEDED, after=1)
         fake.fail_next("Propose", grpc.StatusCode.UNAVAILABLE, times=20)
-        return client.propose("restrict", expiry_ms=0, wait_for_decision=True)
+        return client.propose("escalate", expiry_ms=0, wait_for_decision=True)
 
     year_2100 = 4_102_444_800_000
     assert propose(year_2100).approved
@@ -344,11 +344,11 @@ def test_wait_for_decision_retries_through_outages_until_voting_ends(fake: FakeC
     fake.state.closes_ms = year_2100
     fake.fail_next("Propose", grpc.StatusCode.DEADLINE_EXCEEDED)
     with pytest.raises(UndecidedError, match=r"prop-0003 is not decided yet\. Voting is open until 2100-01-01"):
-        client.propose("restrict", expiry_ms=0, wait_for_decision=True, timeout_seconds=5)
+        client.propose("escalate", expiry_ms=0, wait_for_decision=True, timeout_seconds=5)
 
 
 def test_client_rejects_response_with_invalid_field(fake: FakeCluster, client: Client) -> None:
-    client.propose("restrict")
+    client.propose("escalate")
     fake.state.corrupt = True
     with pytest.raises(ResponseError, match="digest"):
         client.get_proposal("prop-0001")
@@ -359,7 +359,7 @@ def test_propose_rejects_response_about_different_proposal(
     fake: FakeCluster, client: Client, changes: dict[str, Any]
 ) -> None:
     """The other proposal may already be approved. An older proposal with equal content is rejected too."""
-    arguments: dict[str, Any] = {"action": "restrict", "target": "agent-1", "evidence": {"n": 1}}
+    arguments: dict[str, Any] = {"action": "escalate", "target": "agent-1", "evidence": {"n": 1}}
     other = client.propose(**arguments | changes, request_id="older")
     fake.state.by_request["newer"] = other.id
     with pytest.raises(ResponseError, match=r"prop-0001, which differs .* request ID newer"):
@@ -369,12 +369,12 @@ def test_propose_rejects_response_about_different_proposal(
 def test_propose_accepts_evidence_returned_in_canonical_form(client: Client) -> None:
     """Canonical JSON has one form for each number, which Python may parse as a different numeric type."""
     evidence = {"numbers": [2.0, 2.0**60, -0.0, 1e300, 1e-7]}
-    assert client.propose("restrict", evidence=evidence).evidence == evidence
+    assert client.propose("escalate", evidence=evidence).evidence == evidence
 
 
 def test_client_rejects_response_with_wrong_proposal_id(fake: FakeCluster, client: Client) -> None:
     for _ in range(2):
-        client.propose("restrict")
+        client.propose("escalate")
     fake.state.proposals["prop-0001"] = fake.state.proposals["prop-0002"]
     calls: list[Callable[[str], object]] = [
         client.get_proposal,
@@ -388,7 +388,7 @@ def test_client_rejects_response_with_wrong_proposal_id(fake: FakeCluster, clien
 
 
 def test_decision_certificate_is_verified_only_if_client_has_genesis_file(fake: FakeCluster, client: Client) -> None:
-    client.propose("restrict", wait_for_decision=True)
+    client.propose("escalate", wait_for_decision=True)
     with pytest.raises(VerificationError):
         client.certificate("prop-0001")
     parts = fake.directory / "clients"
@@ -408,7 +408,7 @@ def test_client_rejects_valid_decision_certificate_of_different_proposal(
     report = SimpleNamespace(proposal_id="prop-0002")
     monkeypatch.setattr("replication.client.async_client.verify_certificate", lambda *_: report)
     for _ in range(2):
-        client.propose("restrict")
+        client.propose("escalate")
     assert client.certificate("prop-0002").report is report  # type: ignore[comparison-overlap]
     with pytest.raises(ResponseError, match="certificate of prop-0002 instead of prop-0001"):
         client.certificate("prop-0001")
@@ -423,7 +423,7 @@ def test_certificate_fetch_prefers_explicit_epoch_chain(client: Client, monkeypa
         return SimpleNamespace(proposal_id="prop-0001")
 
     monkeypatch.setattr("replication.client.async_client.verify_certificate", verify)
-    client.propose("restrict")
+    client.propose("escalate")
     assert client.config.genesis is not None
     own = EpochChain(client.config.genesis)
     client.certificate("prop-0001", known=own)
@@ -478,17 +478,17 @@ def test_invalid_arguments_raise_usage_error_without_calling_a_node(fake: FakeCl
     with pytest.raises(UsageError, match="open"):
         list(client.list_proposals("closed"))
     with pytest.raises(UsageError, match="window_ms"):
-        client.propose("restrict", window_ms=-1)
+        client.propose("escalate", window_ms=-1)
     with pytest.raises(UsageError, match="JSON"):
-        client.propose("restrict", evidence={"x": float("nan")})
+        client.propose("escalate", evidence={"x": float("nan")})
     with pytest.raises(UsageError, match="JSON"):
-        client.propose("restrict", evidence={"x": object()})
+        client.propose("escalate", evidence={"x": object()})
     for action in BAD_ACTIONS:
         with pytest.raises(UsageError, match="action must be"):
             client.propose(action)
     for target in (*BAD_TARGETS, "\ud800"):
         with pytest.raises(UsageError, match="target must be"):
-            client.propose("restrict", target)
+            client.propose("escalate", target)
     with pytest.raises(UsageError, match="UTF-8"):
         client.vote("prop-0001", "approve", "\ud800", node="node-1")
     with pytest.raises(UsageError, match="threshold"):
@@ -511,7 +511,7 @@ def test_client_queries_all_nodes_before_reporting_unknown_voter(fake: FakeClust
 
 
 def test_client_can_be_shared_by_threads(fake: FakeCluster, client: Client) -> None:
-    threads = [threading.Thread(target=client.propose, args=("restrict",)) for _ in range(12)]
+    threads = [threading.Thread(target=client.propose, args=("escalate",)) for _ in range(12)]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -567,7 +567,7 @@ def test_client_in_forked_process_raises_usage_error_instead_of_hanging(fake: Fa
 def test_async_client_handles_concurrent_proposals(fake: FakeCluster) -> None:
     async def work() -> list[str]:
         async with AsyncClient.from_directory(fake.directory) as client:
-            await asyncio.gather(*(client.propose("restrict") for _ in range(3)))
+            await asyncio.gather(*(client.propose("escalate") for _ in range(3)))
             return [item.id async for item in client.list_proposals()]
 
     assert asyncio.run(work()) == ["prop-0001", "prop-0002", "prop-0003"]
@@ -581,7 +581,7 @@ def test_client_raises_earlier_node_error_when_its_retry_times_out(fake: FakeClu
     fake.fail_next("Propose", grpc.StatusCode.UNAVAILABLE, reason="NO_QUORUM_OF_NODES", message="too few")
     fake.fail_next("Propose", grpc.StatusCode.DEADLINE_EXCEEDED)
     with pytest.raises(UnavailableError, match="too few") as failure:
-        client.propose("restrict", request_id="mine", node="node-2")
+        client.propose("escalate", request_id="mine", node="node-2")
     assert failure.value.reason == "NO_QUORUM_OF_NODES"
 
 

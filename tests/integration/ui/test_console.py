@@ -295,7 +295,7 @@ def test_overview_paginates_open_proposals_by_urgency(tmp_path: Path) -> None:
     with FakeCluster(tmp_path / "cluster", nodes=1) as cluster:
         with Client.from_directory(cluster.directory) as client:
             for number in range(120):
-                client.propose("restrict", window_ms=0, expiry_ms=1_000_000 - number)
+                client.propose("escalate", window_ms=0, expiry_ms=1_000_000 - number)
             client.vote("prop-0120", "approve")
         with served_console(ClientConfig.from_directory(cluster.directory)) as served:
             visitor = served.visitor()

@@ -327,7 +327,7 @@ def test_paginated_queries_use_indexes() -> None:
     plans: list[str] = []
     builder.store._connection.set_trace_callback(plans.append)
     builder.store.rows(0, 9, due=True)
-    builder.store.restriction("0" * 64)
+    builder.store.open_rows(0, 9, permits=False)
     builder.store.rows(0, 9, status="open")
     builder.store._connection.set_trace_callback(None)
     for query in plans:

@@ -56,7 +56,8 @@ def test_erasure_keeps_only_evidence_that_is_recent_or_needed(monkeypatch: pytes
     builder.decide("restrict", "e", reject=True)
     builder.decide("quarantine", "young")
     erase(builder, builder.now_ms)
-    assert stored_evidence(builder) == [1, 2, 3, 6]
+    assert stored_evidence(builder) == [1, 2, 6]
+    assert builder.store.state.status_list.holds("c")[0].restriction, "a restriction outlives its evidence"
     builder.block(builder.close(undecided), builder.receipt("m1", due))
     builder.decide("release", "c")
     builder.change(AddExecutor(builder.executor("x1")))
@@ -151,7 +152,7 @@ def test_erasing_evidence_also_removes_leftover_fragments_of_uncommitted_blocks(
 )
 def test_scrubber_detects_damaged_evidence(damage: str) -> None:
     builder = LedgerBuilder()
-    builder.decide("restrict")
+    builder.decide("terminate")
     builder.store.query(damage)
     with pytest.raises(StoreDamagedError):
         list(scrub(builder.store))

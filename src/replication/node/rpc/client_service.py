@@ -49,6 +49,7 @@ from replication.node.rpc.status_list_service import StatusListService
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
 from replication.schema.records import Close, DeviceStatement, Disclosure, Proposal, Receipt, Relay, Signed
+from replication.schema.restrictions import restriction_error
 from replication.storage.database import StoreDamagedError
 from replication.storage.proofs import decision_certificate, epoch_proofs, export_lines
 from replication.verify import verify_export
@@ -125,6 +126,8 @@ class ClientService:
             if request.target:
                 problem += f". A name also covers its sub-agents, and must have {AGENT_FORM}"
             raise field_error("target", problem, RpcReason.INVALID_TARGET)
+        if error := restriction_error(request.action, request.restriction):
+            raise field_error("restriction", f"is invalid: {error}", RpcReason.INVALID_RESTRICTION)
         seen = _seen(self._core.application.state, request)
         self._check_open_proposal_quota(caller)
         rules = self._epoch.rules
@@ -141,6 +144,7 @@ class ClientService:
             created_ms=max(now_ms(), self._core.application.state.time_ms),
             requested_by=_requested_by(caller),
             seen=seen,
+            restriction=request.restriction,
         )
         if request.action == RELEASE and request.seen is None:
             release = proposal
@@ -354,13 +358,16 @@ class ClientService:
     async def list_proposals(self, request: messages.ListProposalsRequest, _caller: Caller) -> messages.ProposalPage:
         """Return a page of proposals, oldest first.
 
-        If the request sets `before`, return only finished proposals, newest first.
+        If the request sets `before`, return only finished proposals, newest first. A list of open proposals has the
+        pending tool calls last, so that a flood of them cannot push a proposed hold to a later page.
         """
         lowest = max(0, request.before - SEARCH_SPAN)
 
         def read(store: Store, after: int, count: int) -> list[tuple[int, ProposalInfo]]:
             if request.before:
                 rows = store.search(request.search, range(lowest, after), count)
+            elif request.status is messages.ProposalStatus.OPEN and not request.unconfirmed:
+                return responses.open_proposals(store, after, count)
             else:
                 rows = store.rows(after, count, status=request.status or "", due=request.unconfirmed)
             return [(row.number, responses.proposal(store, row, listed=True)) for row in rows]

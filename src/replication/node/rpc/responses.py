@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from itertools import accumulate
 from typing import Any, Final, TypeVar, cast
 
-import msgspec
 from msgspec import Raw
 
 from replication._util.codec import encode
@@ -15,7 +14,7 @@ from replication._util.limits import MAX_INTEGER, format_proposal_id, parse_prop
 from replication._util.version import package_version
 from replication.api import messages
 from replication.consensus.analysis import AgreementCounts, find_blocs
-from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
+from replication.consensus.approval import APPROVER, GOVERNANCE
 from replication.consensus.families import lineage
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import Decision, ProposalStatus, VoteValue
@@ -25,7 +24,6 @@ from replication.ledger.state import HoldSummary, State
 from replication.node.driver import Driver
 from replication.node.quotas import PAGE_BYTES
 from replication.schema.epochs import Voter
-from replication.schema.permits import Tool
 from replication.schema.records import (
     CommittedBallot,
     CountedApproval,
@@ -87,15 +85,17 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> messages.Propos
             _vote(_data(entry, CommittedBallot).ballot, entry.sequence, record.digest) for entry in ballot_entries
         )
         details["approvals"] = _approvals(store, _data(tally, Tally).approvals)
+        details["receipts"] = tuple(_receipt(store.entry(entry)) for entry in row.reports)
+    # A list also shows why a call ended without a decision.
+    if tally is not None and (not listed or cause in (TallyCause.WITHDRAWN, TallyCause.BLOCKED)):
         close = _data(tally, Tally).close
-        details["tally"] = tally and _copy_into(
+        details["tally"] = _copy_into(
             messages.TallyInfo,
             tally.data,
             decision=Decision(row.decision),
             entry=tally.sequence,
             requested_by="" if close is None else close.record.requested_by,
         )
-        details["receipts"] = tuple(_receipt(store.entry(entry)) for entry in row.reports)
     return _copy_into(
         messages.ProposalInfo,
         record,
@@ -103,7 +103,7 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> messages.Propos
         entry=row.entry,
         proposer_id=record.proposer,
         evidence=None if listed and record.action != GOVERNANCE else _evidence(store, row.number, record),
-        tool=_tool(store, row.number, record) if item is not None and record.action == PERMIT else "",
+        tool="" if record.call is None else record.call.tool,
         status=ProposalStatus(row.status),
         decision=Decision(row.decision),
         created_ms=proposed_ms,
@@ -147,21 +147,6 @@ def entry(store: Store, height: int, audit_entry: Entry) -> messages.EntryInfo:
 def _evidence(store: Store, number: int, record: Proposal) -> dict[str, Any] | None:
     text = evidence_text(record.evidence, store.disclosures.get(number))
     return None if text is None else as_json(text)
-
-
-def _tool(store: Store, number: int, record: Proposal) -> str:
-    """Return the tool's name from the evidence of a permit proposal, or an empty string if the evidence is missing."""
-    text = evidence_text(record.evidence, store.disclosures.get(number))
-    try:
-        return msgspec.json.decode(text or b"{}", type=_ToolName).tool
-    except msgspec.DecodeError:
-        return ""
-
-
-class _ToolName(msgspec.Struct):
-    """The part of a permit proposal's evidence that lists need. Decoding it skips the arguments."""
-
-    tool: Tool
 
 
 def past_votes(audit_entry: Entry) -> list[messages.PastVote]:

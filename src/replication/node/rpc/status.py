@@ -74,6 +74,12 @@ class RpcReason(StrEnum):
     Use `seen` only on a release, set it to a proposal number, and do not combine it with `default_seen`.
     """
 
+    INVALID_RESTRICTION = "INVALID_RESTRICTION"
+    """A `restrict` proposal has no tool patterns or a malformed pattern, or another action has a restriction.
+
+    List 1 to 32 patterns under `deny` and `review`. The only special character in a pattern is `*`.
+    """
+
     INVALID_RECEIPT = "INVALID_RECEIPT"
     """The `receipt` field does not contain a signed receipt.
 

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from replication.api.messages import ApproverInfo, ApproverPolicyInfo, Decision, Membership, ProposalInfo
 from replication.client import ClusterOverview
 from replication.schema.voting_rules import ClusterRules
 from replication.ui.console.cache import SubmittedVote
 from replication.ui.html import OUTCOME_CLASSES, VOTE_PAST_TENSE
+from replication.ui.text.describe import Description, describe_call
 from replication.ui.text.status import (
+    cancellation_label,
     describe_missing,
     execution_status,
     find_vote,
@@ -44,6 +46,14 @@ class Step:
     name: str
     state: str
     detail: str = ""
+
+
+def heading(proposal: ProposalInfo, description: Description) -> str:
+    """Return the heading of a proposal's page. It omits long arguments, which the page shows in full below."""
+    call = description.call
+    if call is None or len(call.lines) == 1:
+        return description.headline
+    return describe_call(proposal.target, replace(call, arguments=None)).headline
 
 
 def is_critical(proposal: ProposalInfo, rules: ClusterRules) -> bool:
@@ -161,13 +171,13 @@ def steps(
 
 
 def state(proposal: ProposalInfo) -> str:
-    """Return the label for a proposal's outcome badge: "open", "expired" or the decision.
+    """Return the label for a proposal's outcome badge: "open", "expired", how a call was canceled, or the decision.
 
     `replication.ui.html.outcome` renders the badge.
     """
     if proposal.decision is Decision.PENDING:
         return "open"
-    return "expired" if proposal.status == "expired" else proposal.decision.value
+    return cancellation_label(proposal) or ("expired" if proposal.status == "expired" else proposal.decision.value)
 
 
 def vote_disabled_reason(

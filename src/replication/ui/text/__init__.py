@@ -1,6 +1,8 @@
 """Human-readable text shared by the CLI, the console, reports, notifications and the MCP server.
 
 * `describe`: the headline of a proposal, and the settings that a governance change modifies.
+* `calls`: the one renderer of tool calls, agent names and restrictions.
+* `quoting`: the quoting of untrusted strings, so that different strings look different.
 * `status`: the progress of a vote and the execution status of an approved proposal.
 * `holds`: holds and releases.
 * `entries`: parsing and summarizing audit entries.

@@ -129,7 +129,8 @@ class Call:
     def of(cls, action: str, evidence: Mapping[str, Any] | None) -> Call | None:
         """Return the call in a proposal's evidence, or None if the proposal is not a permit or lacks its evidence."""
         match action, evidence:
-            case "permit", {"tool": str(tool), "arguments": dict(arguments), **details}:
+            case "permit", {"tool": str(tool), "arguments": dict(arguments)}:
+                details = {key: value for key, value in (evidence or {}).items() if key not in ("tool", "arguments")}
                 return cls(tool, arguments, details)
         return None
 

@@ -88,7 +88,7 @@ def describe_proposal(proposal: ProposalInfo, epochs: EpochChain | None = None) 
     if proposal.action == RELEASE and not proposal.decided:
         return replace(describe(*parts), detail=f"ends {summarize(proposal.ends)}")
     if proposal.tool and proposal.evidence is None:
-        return _describe_call(proposal.target, Call(proposal.tool, None, {}))
+        return describe_call(proposal.target, Call(proposal.tool, None, {}))
     if epochs is None or proposal.action != GOVERNANCE:
         return describe(*parts, restriction=proposal.restriction)
     epoch = epochs.epochs[sum(not proposal.decided or end.time_ms < proposal.decided_ms for end in epochs.ends)]
@@ -114,7 +114,7 @@ def describe(
         except MalformedError:
             return Description("change voters or rules")
     if action == PERMIT:
-        return _describe_call(target, Call.of(action, evidence))
+        return describe_call(target, Call.of(action, evidence))
     title = concat(action, " ", describe_target(target)) if target else action
     detail = "" if restriction is None else render_restriction(restriction)
     return Description(title, detail, deny_label=_DENY_LABELS.get(action, "Deny"), restriction=restriction)
@@ -128,7 +128,7 @@ def describe_target(target: str, *, chat: bool = False) -> str:
     return "every agent" if target == "*" else render_agent(target, chat=chat)
 
 
-def _describe_call(agent: str, call: Call | None) -> Description:
+def describe_call(agent: str, call: Call | None) -> Description:
     """Describe a permit proposal. The tool comes before the agent, so that a long name cannot push the tool out."""
     text = "a tool call" if call is None else render_call(call.tool, call.arguments, MAX_HEADLINE_ARGUMENTS)
     return Description(concat("allow ", text, " once for ", render_agent(agent)), "", (), _DENY_LABELS[PERMIT], call)

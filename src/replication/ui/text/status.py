@@ -194,13 +194,21 @@ def no_quorum_reason(tally: TallyInfo) -> str:
     return "the vote was closed while missing votes could still have changed the result, so it authorizes nothing"
 
 
+def cancellation_label(proposal: ProposalInfo) -> str:
+    """Return "withdrawn" or "closed by prop-N" for a pending call that ended that way, and "" otherwise."""
+    tally = proposal.tally
+    if tally is not None and tally.blocked_by:
+        return f"closed by {tally.blocked_by}"
+    return "withdrawn" if tally is not None and tally.cause == TallyCause.WITHDRAWN else ""
+
+
 def result_label(proposal: ProposalInfo) -> str:
     """Return a short label for a proposal's outcome, such as "pending", "rejected" or "executed"."""
     if not proposal.decided:
         return "pending"
     executed = is_executed(proposal)
     if executed is None:
-        return proposal.decision.value.replace("_", " ")
+        return cancellation_label(proposal) or proposal.decision.value.replace("_", " ")
     return "executed" if executed else "approved, not executed"
 
 

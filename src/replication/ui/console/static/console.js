@@ -51,7 +51,7 @@ function listen() {
 
 // A confirmation dialog opens with Cancel in focus. `autofocus` would also take effect when the page loads.
 document.addEventListener("toggle", (event) => {
-  if (event.newState === "open") event.target.querySelector("[popovertargetaction=hide]")?.focus();
+  if (event.newState === "open") event.target.querySelector("[popovertargetaction=hide]")?.focus({ preventScroll: true });
 }, true);
 
 const signInForm = document.getElementById("sign-in-form");
