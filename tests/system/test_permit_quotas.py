@@ -191,7 +191,7 @@ def test_enforcer_quota_spans_streams_and_accounts_and_is_freed_when_streams_end
                 neighbor = stream.send("neighbor")
                 stream.ask("reader", "pay", [1])
                 assert 0.9 * MAX_ENFORCER_BYTES < used(cluster, "enforcer_queue") <= MAX_ENFORCER_BYTES
-            until(lambda: used(cluster, "enforcer_queue") < 20_000, "the requests of the closed streams are freed")
+            until(lambda: used(cluster, "enforcer_queue") < 20_000, "the closed streams are freed", 20)
         assert stream.verdicts(neighbor)[0].value == "allow"
 
 
@@ -218,6 +218,7 @@ def test_hold_answers_queued_requests_and_clears_denials_of_family(cluster: Clus
             verdicts = stream.verdicts(queued)
         assert {(verdict.value, hold.id in verdict.reason) for verdict in verdicts} == {("deny", True)}
         assert before.state_ms < hold.decided_ms <= verdicts[0].state_ms
+        assert stream.ask("crew/a").value == "deny"
         client.propose("release", "crew", wait_for_decision=True)
         assert stream.ask("crew/a").value == "allow"
 

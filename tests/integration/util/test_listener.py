@@ -70,7 +70,7 @@ def test_log_event_with_control_characters_is_one_printable_line(log: io.StringI
     assert first.isprintable()
     fields = dict(part.split("=", 1) for part in shlex.split(second, posix=False) if "=" in part)
     assert (fields["level"], fields["node"], fields["at"]) == ("error", "node-1", "node.peers")
-    assert json.loads(second.split("error=", 1)[1]).endswith("ValueError: two\nlines")
+    assert json.loads(second.split("error=", 1)[1]).endswith("\nValueError")
 
 
 def test_log_timestamp_is_utc_with_milliseconds() -> None:

@@ -38,7 +38,7 @@ def test_json_log_with_control_characters_writes_one_object_per_line(stream: io.
     assert json.loads(first)["node"] == "node-1"
     assert json.loads(first)["at"] == "node.server"
     assert first.isprintable()
-    assert "ValueError: bad" in json.loads(second)["error"]
+    assert json.loads(second)["error"].endswith("\nValueError")
 
 
 def test_set_log_level_takes_effect_at_runtime(stream: io.StringIO) -> None:

@@ -337,7 +337,7 @@ class Core:
             raise
         except Exception as error:
             raise UnhandledMessageError(
-                f"Unexpected {type(error).__name__} while processing a message from {sender}: {error!s:.200}"
+                f"Unexpected {type(error).__name__} while processing a message from {sender}"
             ) from error
 
     def receive(self, sender: str, message: Message, now_ms: int) -> None:
