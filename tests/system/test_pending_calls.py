@@ -80,7 +80,8 @@ def approvers_vote(cluster: Cluster, proposal: ProposalInfo, value: str = "appro
     with cluster.client() as client:
         for phone in phones(cluster):
             client.submit_statement(encode(phone.approval(proposal.digest, value)))
-        return until(lambda: current if (current := client.get_proposal(proposal.id)).decided else None)
+        until(lambda: client.get_proposal(proposal.id).decided)
+    return get(cluster, proposal.id)
 
 
 def pending(cluster: Cluster, permits: PermitClient, agent: str, tool: str = "pay") -> ProposalInfo:
@@ -105,14 +106,13 @@ def rpc(
     request = messages.WithdrawApprovalRequest(raw, key) if key else messages.RequestApprovalRequest(raw)
     call = CALLS[type(request)]
     with cluster.channel(cluster.issue(Role.ENFORCER, name), node) as channel:
-        response = channel.unary_unary(call.path)(
-            to_message(request, call.request_message).SerializeToString(), timeout=60
-        )
+        method: Any = channel.unary_unary(call.path)
+        response = method(to_message(request, call.request_message).SerializeToString(), timeout=60)
     return from_message(call.response_message.FromString(response), ApprovalStatus)
 
 
 def submitted(cluster: Cluster, permit: Permit, node: str = "node-1") -> str:
-    return until(lambda: rpc(cluster, permit, node).proposal_id)
+    return str(until(lambda: rpc(cluster, permit, node).proposal_id))
 
 
 def test_nodes_with_a_policy_follow_approvers_on_calls_and_proposals_left_undecided(cluster: Cluster) -> None:
@@ -185,6 +185,9 @@ def test_full_account_queues_only_its_own_calls_until_a_quarantine_closes_them(c
         assert status.decision is Decision.NO_QUORUM
         assert hold.id in status.reason
     assert f"closed by {hold.id}" in " ".join(cluster.acp("show", closed.proposal_id).out.split())
+    listed = " ".join(cluster.acp("proposal", "list").out.split())
+    assert f"closed by {hold.id}" in listed
+    assert "withdrawn" in listed
     assert not get(cluster, bystander).decided
 
 

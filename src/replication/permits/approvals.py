@@ -17,7 +17,8 @@ from replication.client.transport import Transport, hedged
 from replication.errors import InvalidArgumentError, ReplicationError
 from replication.schema.epochs import Epoch, Voter
 from replication.schema.genesis import Genesis
-from replication.schema.permits import MAX_REASON, Permit
+from replication.schema.permits import Permit
+from replication.schema.records import MAX_REASON
 from replication.verify.certificate import DecisionCertificate, verify_certificate
 from replication.verify.errors import require
 from replication.verify.permits import verify_permit

@@ -55,7 +55,7 @@ FEW = settings(max_examples=40)
 VALUES = ("approve", "approve", "reject", "abstain")
 KINDS = (
     *("propose", "propose", "vote", "vote", "vote", "decide", "decide", "close", "receipt", "again"),
-    *("change", "change", "change", "rejoin", "view", "approver", "approver", "verdicts"),
+    *("change", "change", "change", "rejoin", "view", "approver", "approver", "approver", "verdicts"),
     *("status", "status", "status", "call", "call", "call", "call"),
 )
 
@@ -372,6 +372,8 @@ def test_final_outcome_of_command_never_changes(seed: int) -> None:
             assert late is not None
             if (early.reason, late.reason) == ("DUPLICATE", "EARLY_VOTE_MISSED"):
                 continue  # After its block, an early vote is rejected before the committed votes are checked.
+            if early.reason in ("PROPOSAL_TOO_OLD", "CALL_TOO_OLD") and late.reason == "DUPLICATE":
+                continue  # A newer proposal for the same permit request was accepted.
             # A finished proposal keeps only the value of each vote, without its revision or reason.
             if not {"ALREADY_VOTED", "REASON_REQUIRED"} & {early.reason, late.reason}:
                 assert late.accepted == early.accepted
@@ -379,7 +381,7 @@ def test_final_outcome_of_command_never_changes(seed: int) -> None:
 
 def test_random_commands_cover_all_tally_causes_and_audit_events() -> None:
     """The other properties in this module are meaningful only if the streams exercise every kind of command."""
-    entries = [entry for seed in range(40) for entry in CommandStream(seed).run(14).entries()]
+    entries = [entry for seed in range(60) for entry in CommandStream(seed).run(14).entries()]
     causes = {entry.data.cause for entry in entries if isinstance(entry.data, Tally)}
     assert causes == set(TallyCause)
     assert {entry.event_type for entry in entries} == {

@@ -140,8 +140,8 @@ def test_protobuf_parsing_error_names_the_invalid_field_and_its_problem(
 def test_read_and_write_rpcs_allow_expected_roles() -> None:
     for call in CALLS.values():
         assert call.roles
-        writes = call.method.startswith(("Propose", "Cast", "Close", "Record", "Report", "Set", "RequestApproval"))
-        assert (Role.ENFORCER in call.roles) == (call.method == "RequestApproval")
+        writes = call.method.startswith(("Propose", "Cast", "Close", "Record", "Report", "Set", "Request", "Withdraw"))
+        assert (Role.ENFORCER in call.roles) == (call.method in ("RequestApproval", "WithdrawApproval"))
         assert writes != (call.roles == set(Role) - {Role.ENFORCER}), (
             f"{call.method}: reads are open to every role except enforcer, and writes are restricted"
         )

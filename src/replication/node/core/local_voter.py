@@ -206,7 +206,9 @@ class LocalVoter:
         """Return the vote that this node's approver policy derives from the committed votes of approvers, if any."""
         state = self._application.state
         policy = self.approver_policy
-        return policy and policy.vote(item.proposal.action, item.approvals, state.approvers, state.epoch)
+        if policy is None:
+            return None
+        return policy.vote(item.proposal.action, item.approvals, state.approvers, state.epoch)
 
     def _vote_on_call(self, item: OpenProposal, call: PendingCall, tracked: VoteState) -> tuple[VoteValue, str] | None:
         """Return this voter's vote on a pending call, or None if it has none yet (§17.9)."""

@@ -237,8 +237,10 @@ _REASONS: Final[Mapping[grpc.StatusCode, tuple[str, ...]]] = {
     grpc.StatusCode.ALREADY_EXISTS: (Reason.REQUEST_ID_REUSED,),
     grpc.StatusCode.PERMISSION_DENIED: (RpcReason.ROLE_NOT_ALLOWED, RpcReason.VOTE_NOT_ALLOWED),
     grpc.StatusCode.FAILED_PRECONDITION: (
+        Reason.AGENT_BLOCKED,
         Reason.ALREADY_EXECUTED,
         Reason.ALREADY_VOTED,
+        Reason.CALL_TOO_OLD,
         Reason.DEVICE_REFUSED,
         Reason.EARLY_VOTE_MISSED,
         Reason.GOVERNANCE_REFUSED,
@@ -254,6 +256,7 @@ _REASONS: Final[Mapping[grpc.StatusCode, tuple[str, ...]]] = {
         Reason.TOO_MANY_RECEIPTS,
         Reason.VERDICTS_OUT_OF_ORDER,
         Reason.VIEW_ALREADY_RECORDED,
+        Reason.WITHDRAWAL_REFUSED,
         RpcReason.EVIDENCE_MISSING,
         RpcReason.NOT_DECIDED,
         RpcReason.NOT_EXECUTOR,
