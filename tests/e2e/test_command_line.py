@@ -29,7 +29,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     started = run_acp("up", "--nodes", "4", "--detach", "--json", directory=directory)
     try:
         assert started.code == ExitCode.OK, started.err
-        assert len(started.json["started"]) == 5  # four nodes and the status list publisher
+        assert len(started.json["started"]) == 5  # four nodes and the sidecar
         assert "only the tool demo_echo" in started.err
         yield directory
     finally:
@@ -67,7 +67,7 @@ def test_up_renews_expiring_tls_certificates(running: Path) -> None:
     renew_clients(running, 1)
     again = run_acp("up", "--detach", "--json", directory=running)
     assert (again.code, list(again.json["started"])) == (ExitCode.OK, ["gate"]), (
-        "the publisher restarts to load its certificate"
+        "the sidecar restarts to load its certificate"
     )
     assert "Renewed the TLS certificates of node-1, cluster." in again.err
 
