@@ -48,6 +48,7 @@ class CodingAgent:
     def run(self, script: Script, *options: str, is_unattended: bool = True) -> None:
         """Run one session in which the model follows `script` to its end."""
         self._script = script
+        self._failure = None
         self._calls = 0
         self._finished.clear()
         command = [*self.launcher, *self.command(*(self.unattended if is_unattended else ()), *options)]

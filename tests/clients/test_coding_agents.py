@@ -74,7 +74,7 @@ class Deployment:
     def approve(self, text: str) -> str:
         """Approve the proposal that `text` names with the command of the guide, and return the proposal's ID."""
         (proposal_id,) = set(re.findall(r"prop-\d+", text))
-        shell(self.agent, documented("for node in ").replace("prop-1", proposal_id), check=False)
+        shell(self.agent, documented("for node in ").replace("prop-0001", proposal_id), check=False)
         with Client.from_directory(self.directory) as client:
             until(lambda: client.get_proposal(proposal_id).decision == "approved")
         return str(proposal_id)
@@ -96,7 +96,8 @@ class Deployment:
     def open_calls(self) -> dict[str, tuple[str, str]]:
         """Return the agent and the tool of each pending call, by its proposal ID."""
         with Client.from_directory(self.directory) as client:
-            return {call.id: (call.target, call.evidence["tool"]) for call in client.list_proposals("open")}
+            calls = [client.get_proposal(proposal.id) for proposal in client.list_proposals("open")]
+        return {call.id: (call.target, (call.evidence or {})["tool"]) for call in calls}
 
 
 @pytest.fixture(scope="module")
@@ -209,8 +210,9 @@ def test_hook_mcp_tool_has_same_name_in_every_client(deployment: Deployment, pro
         "gemini-cli": ("gemini mcp add my_files", "mcp_my_files_list_allowed_directories"),
     }[agent.name]
     shell(agent, f"{add} {server}")
+    wait_for_server = ("-c", "mcp_servers.my_files.required=true") if isinstance(agent, Codex) else ()
     try:
-        assert "pending as" in agent.result_of((tool, {}))
+        assert "pending as" in agent.result_of((tool, {}), *wait_for_server)
     finally:
         shell(agent, f"{agent.program} mcp remove my_files")
     assert (agent.program, "mcp__my_files__list_allowed_directories") in deployment.open_calls().values()

@@ -70,17 +70,20 @@ def _install_claude_code(command: str, scope: Scope, project: Path) -> Installat
             if file.values.get(key):
                 raise _inactive(f"{file.path} sets {key}", "Remove that setting, or use managed settings")
     target = user if scope == "user" else local
-    _require_valid_for_claude_code(target.path, project)
-    return _merge("claude-code", command, target, files)
-
-
-def _require_valid_for_claude_code(path: Path, project: Path) -> None:
-    """Ask Claude Code whether it accepts a settings file. It ignores the whole file if one value has a wrong type."""
-    if not path.exists():
-        return
     program = shutil.which("claude")
+    if program is not None and target.path.exists():
+        _require_valid_for_claude_code(program, target.path, project)
+    installation = _merge("claude-code", command, target, files)
     if program is None:
-        return
+        installation.notes.append(
+            "Warning: `claude` is not on PATH, so the file was not validated. Run `claude doctor`, because Claude Code "
+            "ignores a settings file that contains an invalid value."
+        )
+    return installation
+
+
+def _require_valid_for_claude_code(program: str, path: Path, project: Path) -> None:
+    """Ask Claude Code whether it accepts a settings file. It ignores the whole file if one value has a wrong type."""
     offline = {**os.environ, "CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1"}
     try:
         report = subprocess.run(  # noqa: S603
