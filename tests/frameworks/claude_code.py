@@ -101,7 +101,8 @@ def call_without_claude_code(
     async def run() -> list[Any]:
         await asyncio.gather(*(hook(event, "1", {}) for hook in options.hooks["PreToolUse"][0].hooks))
         async with Client(options.mcp_servers["own"]["instance"]) as client:
-            return [await client.call_tool(name, arguments, meta={"claudecode/toolUseId": key}) for key in call_ids]
+            metadata: list[Any] = [{"claudecode/toolUseId": call_id} for call_id in call_ids]
+            return [await client.call_tool(name, arguments, meta=meta) for meta in metadata]
 
     return asyncio.run(run())
 

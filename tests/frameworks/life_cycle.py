@@ -26,7 +26,7 @@ class Run:
     """One conversation, in which the model makes one parallel `pay` call for each amount.
 
     All conversations use the same provider call IDs. A step keeps only `saved`, which is text, and creates the agent,
-    the integration and the permit client anew, as another process would.
+    the integration and the permit client again, as another process would.
     """
 
     def __init__(self, source: Cluster | Gate, *amounts: int | dict[str, Any], name: str = "", **options: Any) -> None:
@@ -81,6 +81,7 @@ class LifeCycleTests:
 
     run: ClassVar[type[Run]]
     example: ClassVar[str]
+    guide: ClassVar[str]
 
     def test_parallel_calls_run_if_allowed_and_return_the_reason_if_denied(self, bank: Cluster) -> None:
         run = self.run(bank, 9000, 900)
@@ -165,6 +166,11 @@ class LifeCycleTests:
         with pytest.raises(AgentBlockedError):
             run.step()
         assert run.paid == []
+
+    def test_guide_shows_the_code_of_the_example(self) -> None:
+        code = (EXAMPLES / self.example).read_text().partition('\n"""\n\n')[2]
+        assert code
+        assert code in (EXAMPLES.parents[1] / "docs" / "integrations" / self.guide).read_text()
 
     def test_example_transfers_only_the_allowed_and_the_approved_amount(self, bank: Cluster, tmp_path: Path) -> None:
         agent = new_agent()

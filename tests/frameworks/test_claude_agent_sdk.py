@@ -20,7 +20,7 @@ from tests.support.real_cluster import Cluster, until
 from replication import Gate, PermitClient
 from replication.errors import CallerError
 from replication.integrations import claude_agent_sdk
-from replication.integrations.claude_agent_sdk import PermitHooks
+from replication.integrations.claude_agent_sdk import ClaudePermitHooks
 
 pytestmark = pytest.mark.cluster
 
@@ -34,7 +34,7 @@ class ClaudeRun(Run):
 
     def execute(self, permits: PermitClient | Gate, cancel_when: Callable[[], object] | None) -> str:
         script = {"go": [sub_agent(self.prompt)], self.prompt: [(self.tool, call) for call in self.calls]}
-        hooks = PermitHooks(permits, self.name, **self.options)
+        hooks = ClaudePermitHooks(permits, self.name, **self.options)
         options = {"resume": self.saved or None, "cancel_when": cancel_when, **(self.claude_options or {})}
         messages = run_claude(self.directory, script, self.pay, hooks.protect, **options)
         if messages:
@@ -67,6 +67,7 @@ def hook_returning(output: Callable[[dict[str, Any]], dict[str, Any]]) -> list[H
 class TestLifeCycle(LifeCycleTests):
     run = ClaudeRun
     example = "claude_agent.py"
+    guide = "claude-agent-sdk.md"
 
 
 @pytest.mark.parametrize("place", ["batch", "sub-agent"])
@@ -127,7 +128,7 @@ def test_input_that_a_settings_hook_rewrites_is_judged_at_the_in_process_server(
 
 def test_in_process_server_refuses_an_unknown_or_repeated_call(bank: Cluster, permits: PermitClient) -> None:
     run = ClaudeRun(bank)
-    results = call_without_claude_code(PermitHooks(permits, run.name), run.pay, {"amount": 900}, ("2", "1", "1"))
+    results = call_without_claude_code(ClaudePermitHooks(permits, run.name), run.pay, {"amount": 900}, ("2", "1", "1"))
     assert ([result.is_error for result in results], run.paid) == ([True, False, True], [900])
 
 
@@ -167,7 +168,7 @@ def test_withdraw_closes_the_deferred_call(bank: Cluster, permits: PermitClient)
     run = ClaudeRun(bank, 2000)
     run.step()
     until(lambda: open_calls(bank, run.name))
-    asyncio.run(PermitHooks(permits, run.name).withdraw(run.result))
+    asyncio.run(ClaudePermitHooks(permits, run.name).withdraw(run.result))
     until(lambda: not open_calls(bank, run.name), "the call is withdrawn")
 
 
@@ -180,7 +181,7 @@ def test_exempt_pattern_must_match_a_tool_or_an_external_server(
 ) -> None:
     servers = {"own": server_for(ClaudeRun(bank).pay), "docs": {"command": "docs-server"}}
     try:
-        PermitHooks(permits, "agent-7", exempt=[pattern]).protect(ClaudeAgentOptions(mcp_servers=servers))
+        ClaudePermitHooks(permits, "agent-7", exempt=[pattern]).protect(ClaudeAgentOptions(mcp_servers=servers))
     except CallerError:
         assert not is_known
     else:
@@ -191,7 +192,7 @@ def test_hold_on_sub_agent_does_not_stop_its_parent(world: GatedWorld, tmp_path:
     world.decide("quarantine", "crew/general-purpose")
     parent_call, sub_agent_call = (("mcp__own__delete", {"path": path}) for path in ("/own", "/helper"))
     script = {"go": [sub_agent("help"), parent_call], "help": [sub_agent_call]}
-    hooks = PermitHooks(world.gate, "crew")
+    hooks = ClaudePermitHooks(world.gate, "crew")
     messages = run_claude(tmp_path, script, world.delete, hooks.protect)
     hooks.raise_for_result(messages[-1])
     assert re.search(r"crew/general-purpose/\w+ may not run", str(messages))

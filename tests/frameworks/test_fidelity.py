@@ -80,7 +80,7 @@ def langgraph_tool_subclass(permits: PermitClient, function: Function, sent: dic
 def openai_agent(permits: PermitClient, function: Function, sent: dict[str, Any]) -> object:
     model = ScriptedModel([[function_call("act", json.dumps(sent), call_id="1")], [assistant_message("done")]])
     agent = agents.Agent("actor", model=model, tools=[agents.function_tool(function, strict_mode=False)])
-    return asyncio.run(agents.Runner.run(openai_agents.PermitHooks(permits, AGENT).protect(agent), "go"))
+    return asyncio.run(agents.Runner.run(openai_agents.OpenAIPermitHooks(permits, AGENT).protect(agent), "go"))
 
 
 def pydantic_agent(permits: PermitClient, function: Function, sent: dict[str, Any]) -> object:
@@ -95,7 +95,7 @@ def pydantic_agent(permits: PermitClient, function: Function, sent: dict[str, An
 def claude_sdk_tool(permits: PermitClient, function: Function, sent: dict[str, Any]) -> object:
     """Make the requests that Claude Code makes. The SDK's tools receive plain JSON, without secrets or defaults."""
     arguments = json.loads(json.dumps({"optional": None, **sent}).replace(SECRET_PREFIX, "plain"))
-    return call_without_claude_code(claude_agent_sdk.PermitHooks(permits, AGENT), function, arguments)
+    return call_without_claude_code(claude_agent_sdk.ClaudePermitHooks(permits, AGENT), function, arguments)
 
 
 def mcp_server(permits: PermitClient, function: Function, sent: dict[str, Any]) -> object:

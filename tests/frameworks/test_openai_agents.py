@@ -35,7 +35,7 @@ from tests.support.real_cluster import Cluster, until
 
 from replication import Gate, PermitClient
 from replication.errors import AgentBlockedError, CallerError, PermitDeniedError
-from replication.integrations.openai_agents import PermitHooks
+from replication.integrations.openai_agents import OpenAIPermitHooks
 
 pytestmark = pytest.mark.cluster
 
@@ -68,7 +68,7 @@ class OpenAIRun(Run):
         return run_async(self._execute(permits), cancel_when)
 
     async def _execute(self, permits: PermitClient | Gate) -> str:
-        hooks = PermitHooks(permits, self.name, **self.options)
+        hooks = OpenAIPermitHooks(permits, self.name, **self.options)
         agent = hooks.protect(self.build())
         run_input: Any = "go"
         if self.saved:
@@ -91,6 +91,7 @@ def with_agent(run: OpenAIRun, build: Callable[[], Any]) -> OpenAIRun:
 class TestLifeCycle(LifeCycleTests):
     run = OpenAIRun
     example = "openai_agent.py"
+    guide = "openai-agents.md"
 
 
 class Order(BaseModel):
@@ -102,7 +103,7 @@ class Bank(MCPServer):
     """An MCP server connection whose only tool is `pay`."""
 
     name = "bank"
-    connect = cleanup = list_prompts = get_prompt = None  # type: ignore[assignment]
+    connect = cleanup = list_prompts = get_prompt = None
 
     def __init__(self, run: Run) -> None:
         super().__init__()
@@ -197,30 +198,30 @@ def test_tool_that_parses_its_own_json_refuses_a_duplicate_key(permits: PermitCl
 
     tool = FunctionTool("pay", "Pay.", {}, invoke)
     for text in ('{"amount": 9000, "amount": 1}', '{"amount": 2}'):
-        run_agent(PermitHooks(permits, new_agent()).protect(scripted("clerk", call("pay", text), tools=[tool])))
+        run_agent(OpenAIPermitHooks(permits, new_agent()).protect(scripted("clerk", call("pay", text), tools=[tool])))
     assert received == [{"amount": 2}]
 
 
 def test_clone_and_tool_added_later_still_need_permits(bank: Cluster, permits: PermitClient) -> None:
     run = OpenAIRun(bank, 9000, 900)
-    agent = PermitHooks(permits, run.name).protect(scripted("clerk", *run.first_calls()))
+    agent = OpenAIPermitHooks(permits, run.name).protect(scripted("clerk", *run.first_calls()))
     run_agent(agent.clone(tools=[function_tool(run.pay)]))
     assert run.paid == [900]
     agent.handoffs.append(scripted("other"))
     with pytest.raises(CallerError, match="protect"):
         run_agent(agent)
     with pytest.raises(CallerError, match="already protected"):
-        PermitHooks(permits, new_agent()).protect(agent)
+        OpenAIPermitHooks(permits, new_agent()).protect(agent)
 
 
 def test_streamed_run_needs_permits_and_keeps_the_agents_own_hooks(bank: Cluster, permits: PermitClient) -> None:
     events: list[str] = []
 
     class Own(AgentHooks[Any]):
-        async def on_llm_start(self, *_: Any) -> None:  # type: ignore[override]
+        async def on_llm_start(self, *_: Any) -> None:
             events.append("model")
 
-        async def on_end(self, *_: Any) -> None:  # type: ignore[override]
+        async def on_end(self, *_: Any) -> None:
             events.append("end")
 
     async def consume() -> None:
@@ -228,14 +229,14 @@ def test_streamed_run_needs_permits_and_keeps_the_agents_own_hooks(bank: Cluster
             pass
 
     run = OpenAIRun(bank, 9000, 900)
-    agent = PermitHooks(permits, run.name).protect(run.build().clone(hooks=Own()))
+    agent = OpenAIPermitHooks(permits, run.name).protect(run.build().clone(hooks=Own()))
     asyncio.run(consume())
     assert (run.paid, events) == ([900], ["model", "model", "end"])
 
 
 def test_withdraw_closes_the_calls_of_an_interrupted_run(bank: Cluster, permits: PermitClient) -> None:
     run = OpenAIRun(bank, 2000)
-    hooks = PermitHooks(permits, run.name)
+    hooks = OpenAIPermitHooks(permits, run.name)
     result = run_agent(hooks.protect(run.build()))
     until(lambda: open_calls(bank, run.name))
     asyncio.run(hooks.withdraw(result.to_state()))
@@ -246,7 +247,7 @@ def test_resolve_keeps_the_applications_rejection_and_rejects_malformed_json(
     bank: Cluster, permits: PermitClient
 ) -> None:
     run = OpenAIRun(bank, 2000)
-    hooks = PermitHooks(permits, run.name)
+    hooks = OpenAIPermitHooks(permits, run.name)
     agent = hooks.protect(scripted("clerk", *run.first_calls(), call("pay", "{"), tools=[function_tool(run.pay)]))
     state = run_agent(agent).to_state()
     decide(bank, run.name)
@@ -285,7 +286,7 @@ def test_local_shell_patch_and_custom_tools_need_permits(permits: PermitClient, 
         ),
         ResponseCustomToolCall(type="custom_tool_call", call_id="3", name="sql", input="DROP"),
     ]
-    result = run_agent(PermitHooks(permits, new_agent()).protect(scripted("coder", *calls, tools=tools)))
+    result = run_agent(OpenAIPermitHooks(permits, new_agent()).protect(scripted("coder", *calls, tools=tools)))
     requests = dict(denied)
     assert (requests["shell"]["commands"], requests["apply_patch"]["path"]) == (["ls"], "a")
     assert requests["sql"] == {"input": "DROP"}
@@ -299,7 +300,7 @@ def test_handoff_and_agent_tool_are_judged_with_their_validated_input(
     transfer = handoff(scripted("teller"), on_handoff=lambda _, order: received.append(order), input_type=Order)
     tool = scripted("auditor").as_tool("audit", "Audit.", parameters=Order)
     agent = scripted("lead", call("transfer_to_teller"), call("audit"), handoffs=[transfer], tools=[tool])
-    result = run_agent(PermitHooks(permits, new_agent()).protect(agent))
+    result = run_agent(OpenAIPermitHooks(permits, new_agent()).protect(agent))
     requests = dict(denied)
     assert (requests["transfer_to_teller"]["input"]["amount"], requests["audit"]["amount"]) == (9000, 9000)
     assert (result.last_agent, received) == (agent, [])
@@ -325,8 +326,8 @@ def test_hosted_tool_of_any_agent_is_an_error_unless_exempt(permits: PermitClien
         return scripted("lead", handoffs=[scripted("researcher", tools=[WebSearchTool()])])
 
     with pytest.raises(CallerError, match="cannot be intercepted"):
-        PermitHooks(permits, new_agent()).protect(build())
-    run_agent(PermitHooks(permits, new_agent(), exempt=["web_search"]).protect(build()))
+        OpenAIPermitHooks(permits, new_agent()).protect(build())
+    run_agent(OpenAIPermitHooks(permits, new_agent(), exempt=["web_search"]).protect(build()))
 
 
 def cleaner(world: GatedWorld, **options: Any) -> Any:
@@ -341,7 +342,7 @@ def test_handoff_target_is_gated_as_sub_agent(world: GatedWorld, declared: Any, 
         support = scripted("support", call("transfer_to_cleaner"), handoffs=[last])
         triage = scripted("triage", call("transfer_to_support"), handoffs=[declared(support), *[last] * is_detour])
         support.handoffs.append(triage)
-        run_agent(PermitHooks(world.gate, "crew").protect(triage))
+        run_agent(OpenAIPermitHooks(world.gate, "crew").protect(triage))
 
     run()
     world.decide("quarantine", name)
@@ -353,7 +354,7 @@ def test_handoff_target_is_gated_as_sub_agent(world: GatedWorld, declared: Any, 
 def test_agent_used_as_tool_is_gated_as_sub_agent_of_caller(world: GatedWorld) -> None:
     for _ in range(2):
         lead = scripted("lead", call("clean", {"input": "go"}), tools=[cleaner(world).as_tool("clean", "Cleans.")])
-        run_agent(PermitHooks(world.gate, "crew").protect(lead))
+        run_agent(OpenAIPermitHooks(world.gate, "crew").protect(lead))
         assert len(world.calls) == 1
         world.decide("quarantine", "crew/cleaner")
 
@@ -361,7 +362,7 @@ def test_agent_used_as_tool_is_gated_as_sub_agent_of_caller(world: GatedWorld) -
 def test_resumed_run_keeps_sub_agent_names(world: GatedWorld) -> None:
     def build() -> Any:
         triage = scripted("triage", call("transfer_to_cleaner"), handoffs=[cleaner(world, needs_approval=True)])
-        return PermitHooks(world.gate, "crew").protect(triage)
+        return OpenAIPermitHooks(world.gate, "crew").protect(triage)
 
     saved = run_agent(build()).to_state().to_string()
     world.decide("quarantine", "crew/cleaner")

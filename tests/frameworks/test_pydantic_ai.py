@@ -32,6 +32,7 @@ pytestmark = pytest.mark.cluster
 class PydanticRun(Run):
     tool = "pay"
     """The name under which the model calls the tool."""
+    deferred: list[str]
     approval = True
     """The application's answer to each deferred call."""
 
@@ -74,6 +75,7 @@ def configured(run: PydanticRun, tool: str = "pay", **agent_options: Any) -> Pyd
 class TestLifeCycle(LifeCycleTests):
     run = PydanticRun
     example = "pydantic_agent.py"
+    guide = "pydantic-ai.md"
 
 
 class Order(BaseModel):
@@ -160,7 +162,7 @@ def test_values_that_other_code_rewrites_are_judged_as_they_run(bank: Cluster, p
 def test_wrapper_that_repeats_an_approved_call_needs_a_second_approval(bank: Cluster) -> None:
     @dataclass
     class RepeatingToolset(WrapperToolset[Any]):
-        async def call_tool(self, *arguments: Any) -> Any:  # type: ignore[override]
+        async def call_tool(self, *arguments: Any) -> Any:
             await self.wrapped.call_tool(*arguments)
             return await self.wrapped.call_tool(*arguments)
 

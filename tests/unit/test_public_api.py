@@ -34,10 +34,10 @@ PUBLIC_API = {
     "replication.verify": """
         CertificateReport EpochChain ExportReport Genesis load_genesis verify_certificate verify_export
     """,
-    "replication.integrations.claude_agent_sdk": "PermitHooks",
+    "replication.integrations.claude_agent_sdk": "ClaudePermitHooks",
     "replication.integrations.langchain": "PermitMiddleware",
     "replication.integrations.mcp": "PERMIT_KEY protect_server",
-    "replication.integrations.openai_agents": "PermitHooks",
+    "replication.integrations.openai_agents": "OpenAIPermitHooks",
     "replication.integrations.pydantic_ai": "PermitCapability",
 }
 

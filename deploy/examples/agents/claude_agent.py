@@ -2,7 +2,7 @@
 
 Usage: python claude_agent.py CLUSTER_DIRECTORY
 
-The cluster must use `policies/payments.toml`. The last transfer waits until you approve it with `acp vote`.
+The cluster must use `policies/claude_payments.toml`. The last transfer waits until you approve it with `acp vote`.
 """
 
 import asyncio
@@ -14,7 +14,7 @@ from claude_agent_sdk import ClaudeAgentOptions, ResultMessage, create_sdk_mcp_s
 from scripted_claude import scripted_model
 
 from replication import PermitClient
-from replication.integrations.claude_agent_sdk import PermitHooks
+from replication.integrations.claude_agent_sdk import ClaudePermitHooks
 
 AGENT = os.environ.get("ACP_AGENT", "agent-7")
 TOOL = "mcp__bank__transfer_funds"
@@ -32,7 +32,7 @@ async def no_prompt():
         yield message
 
 
-async def run(hooks: PermitHooks, prompt, options: ClaudeAgentOptions) -> ResultMessage:
+async def run(hooks: ClaudePermitHooks, prompt, options: ClaudeAgentOptions) -> ResultMessage:
     messages = [message async for message in query(prompt=prompt, options=hooks.protect(options))]
     result = next(message for message in reversed(messages) if isinstance(message, ResultMessage))
     hooks.raise_for_result(result)  # Raises if a hold or an outage ended the run.
@@ -42,7 +42,7 @@ async def run(hooks: PermitHooks, prompt, options: ClaudeAgentOptions) -> Result
 async def main(directory: str) -> None:
     calls = [(TOOL, {"amount": amount, "to": "anna"}) for amount in (900, 9000, 2000)]
     with PermitClient.from_directory(directory) as permits, scripted_model(calls) as environment:
-        hooks = PermitHooks(permits, AGENT)
+        hooks = ClaudePermitHooks(permits, AGENT)
         options = ClaudeAgentOptions(
             mcp_servers={"bank": create_sdk_mcp_server("bank", tools=[transfer_funds])},
             allowed_tools=[TOOL],

@@ -13,7 +13,7 @@ from agents import Agent, Runner, RunState, ToolCallOutputItem, function_tool, s
 from agents.testing import ScriptedModel, assistant_message, function_call
 
 from replication import PermitClient
-from replication.integrations.openai_agents import PermitHooks
+from replication.integrations.openai_agents import OpenAIPermitHooks
 
 AGENT = os.environ.get("ACP_AGENT", "agent-7")
 
@@ -38,7 +38,7 @@ async def main(directory: str) -> None:
     set_tracing_disabled(True)
     with PermitClient.from_directory(directory) as permits:
         agent = Agent(name="clerk", model=scripted_model(), tools=[transfer_funds])
-        hooks = PermitHooks(permits, AGENT)
+        hooks = OpenAIPermitHooks(permits, AGENT)
         hooks.protect(agent)
         result = await Runner.run(agent, "Pay Anna's invoices.")
         for item in result.interruptions:

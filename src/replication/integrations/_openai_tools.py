@@ -9,7 +9,7 @@ from __future__ import annotations
 import inspect
 import json
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, cast
 
 from agents import FunctionTool, Handoff, RunState, ToolApprovalItem, handoff
 from agents import tool as sdk
@@ -163,7 +163,7 @@ def intercept_handoff_input(
             await result
 
     rebuilt = handoff(target, tool_name_override=item.tool_name, on_handoff=on_handoff, input_type=input_type)
-    return rebuilt.on_invoke_handoff
+    return cast("Callable[[Any, str], Awaitable[Any]]", rebuilt.on_invoke_handoff)
 
 
 def _implementation(tool: FunctionTool) -> Any:

@@ -1,4 +1,4 @@
-"""Permits and holds for the Claude Agent SDK: `options = PermitHooks(permits, "agent-7").protect(options)`.
+"""Permits and holds for the Claude Agent SDK: `options = ClaudePermitHooks(permits, "agent-7").protect(options)`.
 
 Permits are requested in a `PreToolUse` hook, because `can_use_tool` is not called for tools that the settings allow.
 Every later step that can change the input is checked against that permit: the application's `PreToolUse` and
@@ -50,7 +50,7 @@ from replication.schema.voting_rules import MAX_LIFETIME_MS
 if TYPE_CHECKING:
     from replication.permits.client import PermitClient
 
-__all__ = ["PermitHooks"]
+__all__ = ["ClaudePermitHooks"]
 
 HOOK_TIMEOUT_SECONDS: Final = 2 * MAX_LIFETIME_MS / 1000
 """The longest time for which a call can be queued and then pending. A hook that times out blocks the call."""
@@ -72,7 +72,7 @@ BUILT_IN_TOOLS: Final = (
 _NO_PERMIT: Final = (PermitError, AgentBlockedError)
 
 
-class PermitHooks:
+class ClaudePermitHooks:
     """Makes Claude Code run a tool only with a permit.
 
     A denial is returned to the model as the tool's result. A call that needs human approval is deferred: the run ends
@@ -272,7 +272,7 @@ class _Checks:
         call = self._find((context.params.get("_meta") or {}).get("claudecode/toolUseId"), tool, arguments)
         if reason := await self._refusal(call, tool, arguments):
             return CallToolResult(content=[TextContent(type="text", text=reason)], is_error=True)
-        if call in self._calls:
+        if call is not None and call in self._calls:
             self._calls.remove(call)
         return await call_next(context)
 
@@ -313,7 +313,7 @@ class _Checks:
             del self._errors[next(iter(self._errors))]
         return True
 
-    def _blocks_first_agent(self, status: GateResult) -> bool:
+    def _blocks_first_agent(self, status: Any) -> bool:
         prefix = f"{self._enforcement.agent}/"
         blocking = [hold for hold in status.holds if hold.action != "restrict"]
         return not blocking or any(not hold.target.startswith(prefix) for hold in blocking)

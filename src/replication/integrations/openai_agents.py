@@ -1,4 +1,4 @@
-"""Permits and holds for the OpenAI Agents SDK: `PermitHooks(permits, "agent-7").protect(agent)`.
+"""Permits and holds for the OpenAI Agents SDK: `OpenAIPermitHooks(permits, "agent-7").protect(agent)`.
 
 `protect` modifies the agent and every agent that it can reach, so a run needs no further arguments. The first agent is
 named `agent-7`. An agent that it hands off to, or uses as a tool, is named `agent-7/NAME`, and so on. An agent that is
@@ -54,7 +54,7 @@ from replication.permits.values import parse_json
 if TYPE_CHECKING:
     from replication.permits.client import PermitClient
 
-__all__ = ["PermitHooks"]
+__all__ = ["OpenAIPermitHooks"]
 
 AnyAgent = TypeVar("AnyAgent", bound=Agent[Any])
 
@@ -71,7 +71,7 @@ _outer_conversation: Final[ContextVar[str]] = ContextVar("outer_conversation", d
 """The ID of the run that is calling an agent as a tool."""
 
 
-class PermitHooks:
+class OpenAIPermitHooks:
     """Makes the tools and handoffs of OpenAI Agents SDK agents run only with a permit.
 
     A denial is returned to the model as the tool's result. A call of a function tool or an MCP tool that needs human
@@ -198,7 +198,7 @@ def _protect_graph(enforcement: Enforcement, inventory: _Inventory, first: Agent
         protection = getattr(agent, "_acp_protection", None) or _Protection(enforcement, inventory, agent_name)
         if protection.enforcement is not enforcement:
             raise CallerError(
-                f"The agent {agent.name!r} is already protected as {protection.name}. Use one PermitHooks object for "
+                f"The agent {agent.name!r} is already protected as {protection.name}. Use the same hooks for "
                 "all of its runs, or create another agent."
             )
         protection.install(agent)
@@ -458,7 +458,7 @@ class _GateHooks(AgentHooks[Any]):
             if event.startswith("on_") and event != "on_llm_start":
                 setattr(self, event, getattr(self._own, event))
 
-    async def on_llm_start(self, context: Any, agent: Any, *arguments: Any) -> None:  # type: ignore[override]
+    async def on_llm_start(self, context: Any, agent: Any, *arguments: Any) -> None:
         await self._protection.require()
         if context.tool_input is None and not _outer_conversation.get():
             context.tool_input = {CONVERSATION_KEY: secrets.token_hex(16)}
@@ -491,8 +491,8 @@ def _conversation(context: Any) -> str:
 
 def _name_of(item: Any) -> str:
     if isinstance(item, Handoff):
-        return item.tool_name
-    return item.qualified_name if isinstance(item, FunctionTool) else str(item.name)
+        return str(item.tool_name)
+    return str(item.qualified_name if isinstance(item, FunctionTool) else item.name)
 
 
 def _parse(text: str | None) -> dict[str, Any]:

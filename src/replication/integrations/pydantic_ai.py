@@ -184,7 +184,7 @@ class _ProtectedToolset(WrapperToolset[Any]):
     enforcement: Enforcement
 
     @property
-    def id(self) -> str | None:
+    def id(self) -> Any:
         return self.wrapped.id
 
     async def call_tool(self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: Any) -> Any:

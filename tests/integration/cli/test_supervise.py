@@ -144,8 +144,12 @@ def start_supervised(fleet: Fleet, launcher: list[str]) -> Iterator[Callable[...
     yield start
     fleet.refresh()
     fleet.decide("terminate", "*")
-    for process in started:
-        process.communicate(timeout=60)
+    try:
+        for process in started:
+            process.communicate(timeout=60)
+    finally:
+        for process in started:
+            process.kill()
 
 
 def state(pid: int) -> str:
