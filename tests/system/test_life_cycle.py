@@ -23,6 +23,9 @@ from replication.errors import (
     PermitPendingError,
     PermitUnavailableError,
 )
+from replication.permits.calls import ToolCall
+from replication.permits.enforcer import PermitEnforcer
+from replication.permits.values import encode_arguments
 from replication.schema.voting_rules import ClusterRules
 
 SMALL, LARGE, HUGE = ({"amount": amount} for amount in (900, 2000, 9000))
@@ -231,6 +234,44 @@ def test_restriction_newer_than_the_verdicts_voids_approval_and_permit(cluster: 
     with pytest.raises(PermitDeniedError, match="hold is newer"):
         permits.redeem(text, "crew/a", "pay", SMALL)
     permits.redeem(permits.permit("crew/a", "pay", SMALL, audience="enforcer").text, "crew/a", "pay", SMALL)
+
+
+def test_call_closed_by_a_quarantine_is_a_new_call_after_the_release(cluster: Cluster, permits: PermitClient) -> None:
+    first = pending(permits, "paroled", conversation="a")
+    cluster.decide("paroled")
+    until(lambda: not permits.check("paroled").allowed)
+    with pytest.raises(PermitDeniedError):
+        permits.permit("paroled", "pay", LARGE, conversation="a")
+    with cluster.client() as client:
+        client.propose("release", "paroled")
+    until(lambda: permits.check("paroled").allowed)
+    with pytest.raises(PermitUnavailableError) as caught:
+        permits.permit("paroled", "pay", LARGE, conversation="a")
+    assert caught.value.proposal_id == first.proposal_id
+    assert pending(permits, "paroled", conversation="a").proposal_id != first.proposal_id
+
+
+def test_enforcer_discards_verdicts_after_expiry_or_a_hold_during_evaluation(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(enforcer: PermitEnforcer) -> None:
+        call = ToolCall(agent="unlucky", tool="pay", arguments=encode_arguments(SMALL))
+        evaluation = enforcer.begin(call)
+        assert evaluation is not None
+        await enforcer.transport.collect(evaluation.collector)
+        assert enforcer.finish(evaluation) is not None
+        with monkeypatch.context() as patch, pytest.raises(PermitUnavailableError, match="expired"):  # noqa: PT012
+            patch.setattr("replication.permits.enforcer.now_ms", lambda: 2**50)
+            enforcer.finish(evaluation)
+        with cluster.client() as client:
+            client.propose("restrict", "unlucky", deny=["pay"])
+        until(lambda: enforcer.gate.check("unlucky").holds)
+        assert enforcer.finish(evaluation) is None
+        with pytest.raises(PermitDeniedError):
+            await enforcer.admit(call, 0, evaluation)
+        await enforcer.close()
+
+    asyncio.run(scenario(PermitEnforcer(cluster.directory, Gate.from_directory(cluster.directory))))
 
 
 def test_outage_is_reported_differently_from_a_denial(cluster: Cluster, permits: PermitClient) -> None:

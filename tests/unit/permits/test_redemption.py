@@ -17,7 +17,7 @@ from tests.support.permits import permit_for
 from tests.support.status_lists import build_status_list_files, write_status_list
 
 from replication.errors import OperatorError, VerificationError
-from replication.gate.gate import Gate
+from replication.gate.gate import AgentStatus, Gate, GateResult
 from replication.permits import store as store_module
 from replication.permits.redemption import check_permit
 from replication.permits.store import KEEP_FINISHED_MS, MAX_QUEUED_CALLS, STORE_FILE, CallState, CallStore, StoredCall
@@ -91,7 +91,9 @@ def test_permit_is_redeemed_only_once_despite_restart_or_lost_store(bank: Bank, 
     permit = bank.permit(granted_by)
     bank.redeem(permit)
     bank.assert_rejects(permit, "has already been redeemed")
-    bank.assert_rejects(replace(permit, request=replace(permit.request, requested_ms=1)), "does not show this tool call|0 voters")
+    bank.assert_rejects(
+        replace(permit, request=replace(permit.request, requested_ms=1)), "does not show this tool call|0 voters"
+    )
     (bank.directory / STORE_FILE).unlink()
     bank.assert_rejects(permit, "may already have been redeemed")
 
@@ -130,7 +132,9 @@ def test_redeem_rejects_permit_whose_request_was_changed(bank: Bank, granted_by:
         {"audience": "shop"},
     )
     for other in changes:
-        bank.assert_rejects(replace(permit, request=replace(permit.request, **other)), "0 voters|does not show this tool call")
+        bank.assert_rejects(
+            replace(permit, request=replace(permit.request, **other)), "0 voters|does not show this tool call"
+        )
 
 
 @pytest.mark.parametrize(("granted_by", "life_ms"), [("policies", 30_000), ("approvers", 3_600_000)])
@@ -139,6 +143,10 @@ def test_redeem_rejects_expired_or_future_permit(bank: Bank, granted_by: str, li
     given_ms = bank.now_ms
     for bank.now_ms, message in ((given_ms - 5001, "future"), (given_ms + life_ms + 1, "expired")):
         bank.assert_rejects(permit, message)
+    with pytest.raises(VerificationError, match="expired"):
+        check_permit(permit, bank.genesis, bank.epoch, GateResult("agent-7", AgentStatus.ACTIVE, ""), bank.now_ms)
+    with pytest.raises(VerificationError, match="expired"):  # The store may have waited for its lock.
+        bank.store_after_restart().redeem(permit, given_ms + life_ms, KEEP_MS)
     bank.now_ms -= 1
     bank.redeem(permit)
 
