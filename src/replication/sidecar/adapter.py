@@ -62,6 +62,13 @@ MAX_KEY_LENGTH: Final = 1024
 VOTER_SECONDS_PER_BYTE: Final = 1e-6
 """The CPU time that an account pays for each byte that it sends to the voters, which all have to parse that byte."""
 
+ORDINARY_STEP_SECONDS: Final = 0.002
+SLOW_CALL_FACTOR: Final = 4
+"""The surcharge on the enforcer's CPU time above `ORDINARY_STEP_SECONDS`.
+
+Arguments that are slow for the enforcer to validate are just as slow for each voter.
+"""
+
 PROPOSAL_SECONDS: Final = 0.01
 """The CPU time that an account pays for a pending or withdrawn call, which can cost the voters a consensus round."""
 
@@ -230,7 +237,8 @@ class Request:
                 return await self._enforcer().redeem(call, permit)
             seconds_left = self.deadline - asyncio.get_running_loop().time() - RESPONSE_SECONDS
             try:
-                return await self._enforcer().admit(call, max(0, min(wait_seconds, seconds_left)))
+                admitting = self._enforcer().admit(call, max(0, min(wait_seconds, seconds_left)))
+                return await metered(admitting, self._charge_for_voters)
             except PermitPendingError:
                 self._account.charge(PROPOSAL_SECONDS)
                 raise
@@ -265,6 +273,9 @@ class Request:
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(run(step)) for step in steps]
         return [task.result() for task in tasks]
+
+    def _charge_for_voters(self, cpu_seconds: float) -> None:
+        self._account.charge(SLOW_CALL_FACTOR * max(0, cpu_seconds - ORDINARY_STEP_SECONDS))
 
     def _bind(self, call: ToolCall) -> ToolCall:
         """Return the call with the agent name and account that the caller has proved."""
