@@ -22,7 +22,7 @@ def render() -> Iterator[str]:
     )
     yield _metrics_table(metric for metric in metrics.describe_metrics() if metric.name.startswith("acp_"))
     yield "## Status list metrics"
-    yield "`acp service publish` and `acp service follow` serve these metrics at the address in `--metrics`."
+    yield "`acp service publish` and `acp sidecar` serve these metrics at the address in `--metrics`."
     yield _metrics_table(status_list.describe_metrics())
 
 

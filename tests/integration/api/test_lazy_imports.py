@@ -37,7 +37,7 @@ def test_permit_client_does_not_fall_back_when_grpc_is_missing() -> None:
 import sys
 sys.modules["grpc"] = None
 from replication import PermitClient
-PermitClient.from_socket("permits.sock").close()
+PermitClient.from_sidecar("unix:permits.sock").close()
 try:
     PermitClient.from_directory("cluster", gate=object())
 except ImportError as error:
