@@ -203,7 +203,7 @@ class _GateResult(Protocol):
 class AgentBlockedError(CallerError, reason="AGENT_BLOCKED"):
     """The agent may not run, because it is quarantined or terminated, or because its status cannot be verified.
 
-    An approved `release` proposal ends a hold. If the status is `unverifiable`, check that `acp service follow` (or
+    An approved `release` proposal ends a hold. If the status is `unverifiable`, check that `acp sidecar` (or
     `acp up`) keeps the status list on this host up to date.
 
     Attributes:

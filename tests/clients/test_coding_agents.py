@@ -74,7 +74,7 @@ class Deployment:
     def approve(self, text: str) -> str:
         """Approve the proposal that `text` names with the command of the guide, and return the proposal's ID."""
         (proposal_id,) = set(re.findall(r"prop-\d+", text))
-        shell(self.agent, documented("for node in ").replace("prop-0001", proposal_id), check=False)
+        shell(self.agent, "set -e; " + documented("for node in ").replace("prop-0001", proposal_id))
         with Client.from_directory(self.directory) as client:
             until(lambda: client.get_proposal(proposal_id).decision == "approved")
         return str(proposal_id)

@@ -94,7 +94,7 @@ MUTANTS_BY_TOPIC: Final = {
                "integrations/mcp_proxy/proxy.py", "arguments | inputs", "arguments"),
         Mutant("case-variant-keys-accepted", MCP_PROXY, "ambiguous",
                "integrations/mcp_proxy/messages.py", "key.upper().casefold()", "key"),
-        Mutant("tail-of-oversized-line-parsed", MCP_PROXY, "oversized",
+        Mutant("tail-of-oversized-line-parsed", MCP_PROXY, "ambiguous_message",
                "integrations/mcp_proxy/messages.py", "is_oversized = True", "pass"),
         Mutant("timeout-withdraws-call", MCP_WAITER, "reason",
                "integrations/_mcp.py", " and not _TIMEOUT_REASON.search(reason[:1000])", ""),

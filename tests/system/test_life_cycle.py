@@ -179,7 +179,7 @@ def test_waiting_client_logs_its_proposal_and_cancellation_withdraws_it(
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-        return proposal.id
+        return str(proposal.id)
 
     with caplog.at_level(logging.WARNING, "replication.permits"):
         proposal_id = asyncio.run(cancel_while_waiting())

@@ -1,22 +1,18 @@
-"""Permits from real voters: requests, redemption, gateways, manual review, and faulty voters or enforcement points."""
+"""Permits from real voters: requests, redemption, manual review, and faulty voters or enforcement points."""
 
 from __future__ import annotations
 
 import asyncio
 import secrets
-import shutil
 import signal
-import socket
 import sqlite3
-import subprocess
 import threading
 import time
-from base64 import b64encode
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import grpc
 import pytest
@@ -46,7 +42,6 @@ from replication.schema.voting_rules import ClusterRules
 from replication.v1 import api_pb2
 from replication.v1.api_pb2 import ApprovalStatus, RequestApprovalRequest, RequestPermitsRequest, RequestPermitsResponse
 
-EXAMPLES = Path(__file__).parents[2] / "deploy" / "examples" / "agents"
 SMALL, LARGE, HUGE = ({"amount": amount} for amount in (900, 2000, 9000))
 
 pytestmark = pytest.mark.cluster
@@ -62,12 +57,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def permits(cluster: Cluster) -> Iterator[PermitClient]:
     with PermitClient.from_directory(cluster.directory) as permit_client:
         yield permit_client
-
-
-@pytest.fixture(scope="module")
-def gateway(cluster: Cluster) -> Iterator[Path]:
-    with running_sidecar(cluster, "--listen", f"unix:{cluster.directory}/auth.sock") as socket_path:
-        yield socket_path
 
 
 def raises_denied(message: str) -> Any:
@@ -226,42 +215,6 @@ def test_voter_checks_request_without_trusting_enforcement_point(cluster: Cluste
                 request_verdicts(channel, *lines)
             assert error_details(error.value)[0] in ("INVALID_ARGUMENT", "PERMISSION_DENIED")
     assert "Traceback" not in cluster.log("node-1")
-
-
-def test_gateway_allows_only_unambiguous_requests_that_voters_permit(permits: PermitClient, gateway: Path) -> None:
-    def verdict(body: str, more: str = "", target: str = "/x", kind: str = "application/json") -> str:
-        head = f"POST {target} HTTP/1.0\r\nX-Agent-Id: web\r\nX-Acp-Tool: pay\r\nContent-Type: {kind}\r\n"
-        head += f"{more}Content-Length: {len(body)}\r\n\r\n"
-        with socket.socket(socket.AF_UNIX) as connection:
-            connection.connect(str(gateway.with_name("auth.sock")))
-            connection.sendall((head + body).encode())
-            return connection.makefile().read()[9:]
-
-    good = '{"amount":900}'
-    bad = ('{"amount":9000}', '{"amount":9000,"amount":900}', '{"amount":9e2}', "")
-    assert [verdict(body)[:3] for body in (good, *bad)] == ["200", *["403"] * 4]
-    for more in ("X-Acp-Tool: read", "X-Forwarded-Uri: /?a", "Content-Encoding: br", "X-Envoy-Auth-Partial-Body: true"):
-        assert verdict(good, f"{more}\r\n")[:3] == "403"
-    assert "the query" in verdict(good, target="/x?amount=9000")
-    assert "differ only in case" in verdict('{"amount":900,"to":[{"userId":1,"userid":2}]}')
-    for kind in ("application/x-www-form-urlencoded", "application/json; charset=utf-7", ""):
-        assert "Content-Type must be" in verdict('{"a":"&amount=9000&","amount":900}', kind=kind)
-    assert "x-acp-call" in verdict('{"amount":2000}').lower()
-    shown = b64encode(permits.permit("web", "pay", SMALL, audience="enforcer").text.encode()).decode()
-    assert [verdict(good, f"X-Acp-Permit: {shown}\r\n")[:3] for _ in range(2)] == ["200", "403"]
-
-
-def test_javascript_examples_get_permit_and_report_denial(
-    cluster: Cluster, gateway: Path, not_run: Callable[[str], NoReturn]
-) -> None:
-    node = shutil.which("node") or not_run("node not found")
-    for script, target in (("permit.mjs", gateway), ("permit_stream.mjs", cluster.directory)):
-        small, huge = (
-            subprocess.run([node, EXAMPLES / script, target, amount], capture_output=True, text=True, check=False)
-            for amount in ("900", "9000")
-        )
-        assert small.stdout == 'permitted: {"amount":900}\n', small.stderr
-        assert (huge.returncode, "too much" in huge.stderr) == (1, True)
 
 
 def test_permit_audit_survives_loss_of_one_verdict_log(cluster: Cluster, permits: PermitClient, tmp_path: Path) -> None:

@@ -43,7 +43,7 @@ class ToolCall(Struct, frozen=True, kw_only=True):
         audience: The enforcement point that will redeem the permit, or None if the caller runs the tool.
         fixed_parts: The number of leading parts of `agent` that the agent could not choose.
         identity: A digest that identifies the call in place of `arguments`, for tools that generate some of their
-            arguments anew on each attempt. A retry then gets the permit for the arguments of the first attempt.
+            arguments again on each attempt. A retry then gets the permit for the arguments of the first attempt.
     """
 
     agent: str

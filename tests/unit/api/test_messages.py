@@ -140,6 +140,9 @@ def test_protobuf_parsing_error_names_the_invalid_field_and_its_problem(
 def test_read_and_write_rpcs_allow_expected_roles() -> None:
     for call in CALLS.values():
         assert call.roles
+        if call.method == "GetStatusListFile":  # Every agent host needs the status list.
+            assert call.roles == set(Role)
+            continue
         writes = call.method.startswith(("Propose", "Cast", "Close", "Record", "Report", "Set", "Request", "Withdraw"))
         assert (Role.ENFORCER in call.roles) == (call.method in ("RequestApproval", "WithdrawApproval"))
         assert writes != (call.roles == set(Role) - {Role.ENFORCER}), (

@@ -79,7 +79,7 @@ def test_example_incident_has_documented_fields(line: dict[str, Any]) -> None:
     assert {"name", "action", "target", "evidence", "expect"} <= line.keys()
     assert line.keys() <= {
         *("name", "action", "target", "evidence", "proposer", "window_seconds", "expiry_seconds"),
-        *("expect", "execute", "votes"),
+        *("expect", "execute", "votes", "deny", "review"),
     }
     assert isinstance(line["evidence"], dict)
     assert line.get("proposer", "node-1") in NODES
