@@ -74,8 +74,13 @@ class Deployment:
     def approve(self, text: str) -> str:
         """Approve the proposal that `text` names with the command of the guide, and return the proposal's ID."""
         (proposal_id,) = set(re.findall(r"prop-\d+", text))
-        shell(self.agent, "set -e; " + documented("for node in ").replace("prop-0001", proposal_id))
+
+        def is_open_at(node: str) -> bool:
+            return any(proposal.id == proposal_id for proposal in client.list_proposals("open", node=node))
+
         with Client.from_directory(self.directory) as client:
+            until(lambda: all(is_open_at(node) for node in ("node-1", "node-2", "node-3")))
+            shell(self.agent, "set -e; " + documented("for node in ").replace("prop-0001", proposal_id))
             until(lambda: client.get_proposal(proposal_id).decision == "approved")
         return str(proposal_id)
 
