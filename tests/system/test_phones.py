@@ -38,6 +38,7 @@ from replication.admin.addresses import pick_free_ports
 from replication.admin.provision import parse_policy
 from replication.api import messages
 from replication.consensus.approval import ApprovalRules
+from replication.crypto.keys import SigningKey
 from replication.errors import RemoteError
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.epochs import UpdateRules

@@ -57,7 +57,7 @@ from replication.permits.transport import PermitTransport
 from replication.schema.permits import (
     Permit,
     PermitRequest,
-    read_request,
+    read_envelope,
     summarize_reasons,
     tool_name,
     withdrawal_hash,
@@ -266,7 +266,7 @@ class PermitEnforcer:
                 withdrawal_hash(withdrawal_key),
                 previous,
             )
-            read_request(request.line)  # A malformed request would end the streams, which other agents' calls share.
+            read_envelope(request.line)  # A malformed request would end the streams, which other agents' calls share.
             voters = self.gate.voters()
         except (MalformedError, TypeError, UnicodeError) as error:
             raise _error(InvalidToolCallError, call, error) from error
