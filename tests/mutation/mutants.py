@@ -402,7 +402,7 @@ MUTANTS_BY_TOPIC: Final = {
         Mutant("conversations-share-approvals", LIFE_CYCLE, "any_other_call",
                "permits/calls.py", "self.tool, self.conversation, ", "self.tool, "),
         Mutant("canceled-call-stays-pending", LIFE_CYCLE, "cancellation_withdraws",
-               "permits/client.py", "await self._withdraw(call)", "pass"),
+               "permits/client.py", "isinstance(error, asyncio.CancelledError) or not", "not"),
         Mutant("log-excerpt-root-unchecked", VERDICT_LOG, "",
                "verify/permits.py", "_segment_root(verdict, steps) == record.root", "True"),
         Mutant("verdict-numbers-reused-after-log-loss", VERDICT_LOG, "",

@@ -15,9 +15,10 @@ import pytest
 from tests.support.permits import approvers_decide, bank_cluster
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
 
-from replication import Gate, PermitClient
+from replication import AgentStatus, Gate, GateResult, PermitClient
 from replication.api.messages import ProposalInfo
 from replication.errors import (
+    CallerError,
     InvalidToolCallError,
     PermitDeniedError,
     PermitPendingError,
@@ -215,6 +216,19 @@ def test_ctrl_c_withdraws_the_call_before_the_process_exits(cluster: Cluster) ->
     assert not open_calls(cluster, "interrupted")
 
 
+def test_outage_withdraws_a_waiting_call_that_cannot_be_resumed(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gate = Gate.from_directory(cluster.directory)
+    with PermitClient.from_directory(cluster.directory, gate) as client, ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(client.permit, "orphan", "pay", LARGE)
+        until(lambda: open_calls(cluster, "orphan"))
+        monkeypatch.setattr(gate, "check", lambda agent: GateResult(agent, AgentStatus.UNVERIFIABLE, "stale"))
+        with pytest.raises(PermitUnavailableError):
+            waiting.result(WAIT_SECONDS)
+    until(lambda: not open_calls(cluster, "orphan"))
+
+
 def test_timeout_leaves_the_call_pending(cluster: Cluster, permits: PermitClient) -> None:
     with pytest.raises(PermitPendingError):
         permits.permit("timed", "pay", LARGE, conversation="a", wait=0.2)
@@ -274,17 +288,33 @@ def test_enforcer_discards_verdicts_after_expiry_or_a_hold_during_evaluation(
     asyncio.run(scenario(PermitEnforcer(cluster.directory, Gate.from_directory(cluster.directory))))
 
 
+@pytest.mark.parametrize("steps", range(4))
+def test_closing_the_client_ends_a_request_in_flight(cluster: Cluster, steps: int) -> None:
+    async def scenario(client: PermitClient) -> None:
+        task = asyncio.create_task(client.apermit("closing", "pay", LARGE))
+        for _ in range(steps):
+            await asyncio.sleep(0)
+        client.close()
+        with pytest.raises((PermitUnavailableError, CallerError)):
+            await asyncio.wait_for(task, WAIT_SECONDS)
+
+    asyncio.run(scenario(PermitClient.from_directory(cluster.directory)))
+
+
 def test_outage_is_reported_differently_from_a_denial(cluster: Cluster, permits: PermitClient) -> None:
     first = pending(permits, "stranded", conversation="a")
+    pending(permits, "abandoned", conversation="a")
     cluster.kill("node-2", "node-3", "node-4")
     try:
         with pytest.raises(PermitUnavailableError) as caught:
             permits.permit("stranded", "pay", SMALL)
         assert {"node-2", "node-3", "node-4"} <= caught.value.reasons.keys()
         with pytest.raises(PermitUnavailableError) as caught:
-            permits.permit("stranded", "pay", LARGE, conversation="a", wait=False)
+            permits.permit("stranded", "pay", LARGE, conversation="a", wait=0.01)
         assert caught.value.proposal_id == first.proposal_id
+        permits.withdraw("abandoned", "pay", LARGE, conversation="a")
     finally:
         cluster.start()
+    until(lambda: not open_calls(cluster, "abandoned"), "the withdrawal is delivered after the outage")
     decide(cluster, "stranded")
     assert permits.permit("stranded", "pay", LARGE, conversation="a").certificate

@@ -95,6 +95,8 @@ class PermitClient:
         if local is not None:
             local.transport.bind(self._loop)
         self._is_closed = False
+        self._lock = threading.Lock()
+        """The lock that orders the start of a task and `close`, so that no task starts after the loop has stopped."""
         self._closing = asyncio.Event()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._thread = threading.Thread(target=self._run_loop, name="permit-client", daemon=True)
@@ -156,8 +158,8 @@ class PermitClient:
         """Request a permit for a tool call, and block until the call is allowed or denied.
 
         A call that needs human approval is pending until approvers decide. Repeating it with the same agent, tool,
-        arguments, `conversation`, `idempotency_key` and `audience` resumes it, even after a restart. An approval is
-        used once, and the next repeat is a new call. Interrupting this method withdraws a pending call.
+        arguments and options resumes it, even after a restart. An approval is used once,
+        and the next repeat is a new call. Interrupting this method withdraws a pending call.
 
         Args:
             agent: The name of the agent that makes the call.
@@ -166,7 +168,8 @@ class PermitClient:
             wait: Whether to wait for human approval, or for how many seconds.
             **options: Any of the following.
 
-                * `context`: A JSON object with information about the agent's run, for the voters' policies.
+                * `context`: A JSON object with information about the agent's run, for the voters' policies. A
+                  call with another context is another call, so omit values that change between retries.
                 * `conversation`: Your ID for the conversation. Do not use an ID that a model provider chooses.
                 * `idempotency_key`: Your ID for the call. Without a key or a conversation, every request is a new call.
                 * `audience`: The name of the enforcement point that will `redeem` the permit. By default, the permit is
@@ -218,7 +221,7 @@ class PermitClient:
             agent: The name of the agent that made the call.
             tool: The name of the tool.
             arguments: The arguments of the call.
-            **options: The `conversation`, `idempotency_key` and `audience` with which the permit was requested.
+            **options: The `context`, `conversation`, `idempotency_key` and `audience` of the permit request.
 
         Raises:
             PermitError: The withdrawal could not be recorded.
@@ -234,14 +237,22 @@ class PermitClient:
             agent: The name of the agent that made the call.
             tool: The name of the tool.
             arguments: The arguments of the call.
-            **options: The `conversation`, `idempotency_key` and `audience` with which the permit was requested.
+            **options: The `context`, `conversation`, `idempotency_key` and `audience` of the permit request.
 
         Raises:
             PermitError: The withdrawal could not be recorded.
         """
         await self.awithdraw_call(_tool_call(agent, tool, arguments, options))
 
-    def redeem(self, permit: str, agent: str, tool: str, arguments: Mapping[str, Any]) -> Permit:
+    def redeem(
+        self,
+        permit: str,
+        agent: str,
+        tool: str,
+        arguments: Mapping[str, Any],
+        *,
+        context: Mapping[str, Any] | None = None,
+    ) -> Permit:
         """Verify and use up a permit that accompanies a tool call.
 
         Args:
@@ -249,17 +260,21 @@ class PermitClient:
             agent: The name of the agent that makes the call.
             tool: The name of the tool.
             arguments: The arguments of the call.
+            context: The context in which the call will run. The permit must have been requested with exactly this
+                context. The default is the empty context.
 
         Returns:
             The verified permit.
 
         Raises:
-            PermitDeniedError: The permit is invalid, expired or already redeemed, it is for another call or audience,
-                or a hold on the agent is newer than its verdicts.
+            PermitDeniedError: The permit is invalid, expired or already redeemed, it is for another call, context or
+                audience, or a hold on the agent is newer than its verdicts.
             PermitUnavailableError: The permit could not be checked or recorded.
             CallerError: The client is closed or was created before a fork.
         """
-        return self._run(self._enforcer.redeem, _tool_call(agent, tool, arguments, {}), permit or "")
+        return self._run(
+            self._enforcer.redeem, _tool_call(agent, tool, arguments, {"context": context or {}}), permit or ""
+        )
 
     def check(self, agent: str) -> GateResult:
         """Return the status of an agent, like `Gate.check`.
@@ -314,8 +329,9 @@ class PermitClient:
         Calls that raised `PermitPendingError` stay pending.
         """
         if not self._is_closed and self._process_id == os.getpid():
-            self._is_closed = True
-            self._loop.call_soon_threadsafe(self._closing.set)
+            with self._lock, suppress(RuntimeError):  # Another thread may have closed the loop.
+                self._is_closed = True
+                self._loop.call_soon_threadsafe(self._closing.set)
             self._thread.join()
 
     def __enter__(self) -> Self:
@@ -362,7 +378,7 @@ class PermitClient:
 
         Unlike the future of `asyncio.run_coroutine_threadsafe`, this one is done only after the task has cleaned up.
         """
-        self._require_open()
+        self._require_open()  # Before the lock, which a fork may have copied in the locked state.
         future = Future[T]()
         future.set_running_or_notify_cancel()
         tasks: list[asyncio.Task[T]] = []
@@ -383,7 +399,9 @@ class PermitClient:
             with suppress(RuntimeError):  # The loop is closed, so the task has ended.
                 self._loop.call_soon_threadsafe(lambda: tasks[0].cancel())
 
-        self._loop.call_soon_threadsafe(start)
+        with self._lock:
+            self._require_open()
+            self._loop.call_soon_threadsafe(start)
         return future, cancel
 
     def _track(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
@@ -406,9 +424,22 @@ class PermitClient:
         await asyncio.sleep(0.05)  # gRPC needs the loop to finish closing its streams.
 
     async def _follow(self, call: ToolCall, wait_seconds: float, evaluation: Evaluation | None) -> Permit:
-        """Follow a call that may need approvers, and withdraw it if the task is canceled."""
-        if not call.is_resumable:
+        """Follow a call that may need approvers. Withdraw it if the task is canceled or the caller cannot resume it."""
+        has_own_key = call.is_resumable
+        if not has_own_key:
             call = structs.replace(call, idempotency_key=secrets.token_hex(16))
+        try:
+            return await self._wait(call, wait_seconds, evaluation)
+        except PermitPendingError as pending:
+            pending.idempotency_key = call.idempotency_key
+            raise
+        except (asyncio.CancelledError, PermitUnavailableError) as error:
+            if isinstance(error, asyncio.CancelledError) or not has_own_key:
+                with suppress(PermitError):
+                    await self._withdraw(call)
+            raise
+
+    async def _wait(self, call: ToolCall, wait_seconds: float, evaluation: Evaluation | None) -> Permit:
         deadline = self._loop.time() + wait_seconds
         step = min(wait_seconds, FIRST_WAIT_SECONDS)
         logged = None
@@ -418,16 +449,13 @@ class PermitClient:
                     return await self._local.admit(call, step, evaluation)
                 return await self._enforcer.admit(call, step)
             except PermitPendingError as pending:
-                pending.idempotency_key = call.idempotency_key
-                if (step := min(deadline - self._loop.time(), WAIT_STEP_SECONDS)) <= 0:
+                # The last attempt does not wait, because only such an attempt reports an outage.
+                if not step:
                     raise
                 if pending.proposal_id != logged:
                     logged = pending.proposal_id
                     logger.warning("%s", pending)  # A warning is visible even if logging is not configured.
-            except asyncio.CancelledError:
-                with suppress(PermitError):
-                    await self._withdraw(call)
-                raise
+            step = max(0.0, min(deadline - self._loop.time(), WAIT_STEP_SECONDS))
             evaluation = None
 
     async def _withdraw(self, call: ToolCall) -> None:

@@ -45,6 +45,7 @@ from replication.errors import (
     PermitPendingError,
     PermitUnavailableError,
     ReplicationError,
+    StorageError,
     VerificationError,
 )
 from replication.gate.gate import AgentStatus, Gate, GateResult
@@ -72,6 +73,12 @@ POLL_SECONDS: Final = 1.0
 
 FIRST_POLL_SECONDS: Final = 0.125
 """The first interval between two lookups. It doubles up to `POLL_SECONDS`."""
+
+MAX_WITHDRAWAL_DELAY_SECONDS: Final = 10.0
+"""The longest interval between two attempts to deliver a withdrawal."""
+
+STORE_CHECK_SECONDS: Final = 1.0
+"""The shortest interval between two integrity checks of the store."""
 
 _STOPPED: Final = (AgentStatus.QUARANTINED, AgentStatus.TERMINATED)
 
@@ -115,14 +122,18 @@ class PermitEnforcer:
         self._store = CallStore(Path(directory) / STORE_FILE)
         # One thread keeps the store's operations in order, so a withdrawal finds a call whose task was just canceled.
         self._store_thread = ThreadPoolExecutor(1, "permit-store")
+        self._store_check: asyncio.Future[str] | None = None
+        self._next_store_check = 0.0
         self._lookups: dict[str, asyncio.Task[Review]] = {}
         """The running request to the voters for each pending call, by the digest of the permit request."""
+        self._withdrawals: set[asyncio.Task[None]] = set()
+        """The withdrawals that have not reached the voters yet."""
         self._submitters: dict[str, asyncio.Task[None]] = {}
         """The task that submits the queued calls of each account."""
 
     async def close(self) -> None:
         """Close the connections to the voters. Pending calls stay pending."""
-        tasks = [*self._submitters.values(), *self._lookups.values()]
+        tasks = [*self._submitters.values(), *self._lookups.values(), *self._withdrawals]
         for task in tasks:
             task.cancel()
         self.transport.close()
@@ -133,6 +144,15 @@ class PermitEnforcer:
     async def check(self, agent: str) -> GateResult:
         """Return the status of an agent."""
         return self.gate.check(agent)
+
+    async def check_store(self) -> None:
+        """Raise `StorageError` if the store is unusable. Callers share one check per `STORE_CHECK_SECONDS`."""
+        loop = asyncio.get_running_loop()
+        if self._store_check is None or (self._store_check.done() and loop.time() >= self._next_store_check):
+            self._store_check = loop.run_in_executor(self._store_thread, self._store.problem)
+            self._next_store_check = loop.time() + STORE_CHECK_SECONDS
+        if problem := await asyncio.shield(self._store_check):
+            raise StorageError(problem)
 
     async def admit(self, call: ToolCall, wait_seconds: float = 0, evaluation: Evaluation | None = None) -> Permit:
         """Return the permit for a call that the voters allowed, or that approvers approved.
@@ -193,10 +213,10 @@ class PermitEnforcer:
             if (lookup := self._lookups.get(stored.request)) is not None:
                 await asyncio.wait([lookup])
             if await self._stored(self._store.finish, stored):
-                await self._withdraw(stored.permit, stored.withdrawal_key)
+                await self._withdraw(stored.permit, stored)
 
     async def redeem(self, call: ToolCall, permit: str) -> Permit:
-        """Verify and use up a permit whose audience is this enforcement point.
+        """Verify and use up a permit for this agent, tool, arguments and context, whose audience is this enforcer.
 
         Raises:
             PermitError: The call must not run.
@@ -212,8 +232,10 @@ class PermitEnforcer:
                     is_same_call and bytes(request.arguments) == call.arguments,
                     "the permit is for a different tool call",
                 )
+                require(bytes(request.context) == call.context, "the permit is for a different context")
                 require(request.audience == self._name, f"the permit's audience is not {self._name}")
                 _, expires_ms = check_permit(presented, self.gate.genesis, voters, status, now_ms())
+                await _sleep_until(request.requested_ms)
                 await self._stored(self._store.redeem, presented, expires_ms, _lifetime_ms(voters.rules))
                 check_permit(presented, self.gate.genesis, voters, self._require_running(call), now_ms())
             except (MalformedError, VerificationError) as error:
@@ -266,7 +288,9 @@ class PermitEnforcer:
                 withdrawal_hash(withdrawal_key),
                 previous,
             )
-            read_envelope(request.line)  # A malformed request would end the streams, which other agents' calls share.
+            # A malformed request would end the streams, which other agents' calls share.
+            if structs.astuple(read_envelope(request.line)) != structs.astuple(request):
+                raise MalformedError("the arguments and the context must each be one JSON object")
             voters = self.gate.voters()
         except (MalformedError, TypeError, UnicodeError) as error:
             raise _error(InvalidToolCallError, call, error) from error
@@ -339,6 +363,7 @@ class PermitEnforcer:
         voters = self.gate.voters()
         try:
             approved_ms, _ = check_permit(permit, genesis, voters, self._require_running(call), now_ms())
+            await _sleep_until(approved_ms)
             if not await self._stored(partial(self._store.finish, stored, approved_ms=approved_ms)):
                 return None
             check_permit(permit, genesis, voters, self._require_running(call), now_ms())  # The write takes time.
@@ -379,19 +404,33 @@ class PermitEnforcer:
             return review
         if review.proposal_id:
             if not await self._stored(self._store.set_proposal, stored, review.proposal_id):
-                await self._withdraw(permit, stored.withdrawal_key)  # The call was withdrawn while it was queued.
+                await self._withdraw(permit, stored)  # The call was withdrawn while it was queued.
         elif review.decision is not Decision.NO_QUORUM:
             self._submit_later(permit.request.account)
         return review
 
-    async def _withdraw(self, permit: Permit, key: str) -> None:
-        review = await self._approvals.withdraw(permit, key, self.gate.voters())
-        if review.decision is None:
-            logger.warning(
-                "approvers may still see a withdrawn call of %s: %s",
-                permit.request.agent,
-                summarize_reasons(review.reasons),
-            )
+    async def _withdraw(self, permit: Permit, stored: StoredCall) -> None:
+        """Withdraw a call from the approvers. During an outage, keep trying in the background."""
+        if not await self._try_withdrawal(permit, stored):
+            logger.warning("a withdrawn call of %s stays visible until the voters can be reached", permit.request.agent)
+            task = asyncio.create_task(self._retry_withdrawal(permit, stored))
+            self._withdrawals.add(task)
+            task.add_done_callback(self._withdrawals.discard)
+
+    async def _retry_withdrawal(self, permit: Permit, stored: StoredCall) -> None:
+        delay = POLL_SECONDS
+        while now_ms() < stored.keep_until_ms:
+            await asyncio.sleep(delay)
+            if await self._try_withdrawal(permit, stored):
+                return
+            delay = min(2 * delay, MAX_WITHDRAWAL_DELAY_SECONDS)
+
+    async def _try_withdrawal(self, permit: Permit, stored: StoredCall) -> bool:
+        try:
+            review = await self._approvals.withdraw(permit, stored.withdrawal_key, self.gate.voters())
+        except ReplicationError:
+            return False
+        return review.decision not in (None, Decision.PENDING)
 
     def _submit_later(self, account: str) -> None:
         if account not in self._submitters:
@@ -422,6 +461,11 @@ class PermitEnforcer:
 
     async def _stored(self, operation: Callable[..., T], *arguments: object) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._store_thread, operation, *arguments)
+
+
+async def _sleep_until(time_ms: int) -> None:
+    while (remaining_ms := time_ms - now_ms()) > 0:  # A sleep can end slightly early.
+        await asyncio.sleep(remaining_ms / 1000)
 
 
 def _lifetime_ms(rules: ClusterRules) -> int:

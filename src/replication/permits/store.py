@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from enum import StrEnum
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
 import msgspec
 from msgspec import Struct, structs
@@ -33,6 +33,14 @@ KEEP_FINISHED_MS: Final = 24 * 3600 * 1000
 
 MAX_QUEUED_CALLS: Final = 256
 """The maximum number of one account's calls that wait for a slot in the approvers' queue."""
+
+LOCK_SECONDS: Final = 20.0
+"""The time to wait for another process that is using the store."""
+
+REPAIR_ADVICE: Final = (
+    "Check the directory's permissions and the disk. If the file is corrupt, delete it. Pending calls and unused "
+    "permits must then be requested again."
+)
 
 _SCHEMA: Final = (
     "CREATE TABLE IF NOT EXISTS calls (key TEXT PRIMARY KEY, queue TEXT, keep_until_ms INTEGER, call BLOB)",
@@ -82,6 +90,9 @@ class CallStore:
 
     All processes with the same TLS certificate must share the file. Every method except `may_contain` blocks, and
     raises `StorageError` if the file cannot be used.
+
+    Record the use of a permit or an approval only after its time has passed on this host. Otherwise a later replacement
+    of the file could be dated before the permit.
     """
 
     def __init__(self, path: Path) -> None:
@@ -96,6 +107,15 @@ class CallStore:
     def may_contain(self, key: str) -> bool:
         """Return False if the store certainly has no call with this key. This takes one system call."""
         return file_version(self._path_text) != self._version or key in self._keys
+
+    def problem(self) -> str:
+        """Return why the store cannot be used, or an empty string. This reads the whole file, and raises nothing."""
+        try:
+            with self._transaction() as database:
+                _check_integrity(database)
+        except StorageError as error:
+            return str(error)
+        return ""
 
     def find(self, key: str) -> StoredCall | None:
         """Return the most recent call with this key, or None."""
@@ -147,7 +167,6 @@ class CallStore:
             Whether the call was still pending and its approval, if any, is certainly unused.
         """
         state = CallState.FINISHED if rejection is None else CallState.REJECTED
-        _wait_until(approved_ms)
         with self._transaction() as database:
             if (current := _pending(database, call)) is None:
                 return False
@@ -174,7 +193,6 @@ class CallStore:
             VerificationError: The permit has expired, or has or may have been redeemed before.
         """
         request = permit.request
-        _wait_until(request.requested_ms)
         with self._transaction() as database:
             require(now_ms() <= expires_ms, "the permit has expired")
             replaced_ms, forgotten_ms = database.execute("SELECT * FROM horizon").fetchone()
@@ -197,8 +215,7 @@ class CallStore:
         cannot set either, even if it restores both files.
         """
         try:
-            with os.fdopen(os.open(f"{self._path}.stamp", os.O_RDWR | os.O_CREAT, 0o600), "r+b", 0) as stamp:
-                fcntl.flock(stamp, fcntl.LOCK_EX)
+            with _locked(f"{self._path}.stamp") as stamp:
                 if not self._path.exists():
                     self._path.touch(0o600)
                 version = file_version(self._path_text)
@@ -215,12 +232,49 @@ class CallStore:
                 if self._version != version:
                     self._write_stamp(stamp.fileno())
         except (sqlite3.Error, OSError, msgspec.DecodeError) as error:
-            raise StorageError(
-                f"cannot use {self._path}: {error}. Check the directory's permissions and the disk."
-            ) from error
+            raise StorageError(f"cannot use {self._path}: {error}. {REPAIR_ADVICE}") from error
 
     def _write_stamp(self, descriptor: int) -> None:
         os.pwrite(descriptor, _stamp_of(file_version(self._path_text)), 0)
+
+
+@contextmanager
+def _locked(path: str) -> Iterator[BinaryIO]:
+    """Open a file and hold its exclusive lock, or raise `OSError`."""
+    with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "r+b", 0) as file:
+        deadline = time.monotonic() + LOCK_SECONDS
+        while not _try_lock(file):
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"another process has held its lock for {LOCK_SECONDS:g} s")
+            time.sleep(0.002)
+        try:
+            yield file
+        finally:
+            # Closing the file would not release the lock if this process has forked in the meantime.
+            fcntl.flock(file, fcntl.LOCK_UN)
+
+
+def _try_lock(file: BinaryIO) -> bool:
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def inspect_store(path: Path) -> str:
+    """Return why an existing store cannot be read, or an empty string. Unlike `CallStore`, this writes nothing."""
+    try:
+        with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)) as database:
+            _check_integrity(database)
+    except sqlite3.Error as error:
+        return str(error)
+    return ""
+
+
+def _check_integrity(database: sqlite3.Connection) -> None:
+    if database.execute("PRAGMA quick_check(1)").fetchone() != ("ok",):
+        raise sqlite3.DatabaseError("the file is corrupt")
 
 
 def _stamp_of(version: object) -> bytes:
@@ -258,11 +312,6 @@ def _queue_of(call: StoredCall) -> str | None:
 def _save(database: sqlite3.Connection, call: StoredCall) -> None:
     row = call.key, _queue_of(call), call.keep_until_ms, msgspec.json.encode(call)
     database.execute("INSERT OR REPLACE INTO calls VALUES (?, ?, ?, ?)", row)
-
-
-def _wait_until(time_ms: int) -> None:
-    """Wait until a permit's time has passed on this host, so that any later replacement of the store is newer."""
-    time.sleep(max(time_ms - now_ms(), 0) / 1000)
 
 
 def now_ms() -> int:

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Generic, TypeVar
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -41,6 +41,12 @@ This is Nagle's algorithm (RFC 896). One message costs as much as ten requests i
 calls that are out of step would never be batched. Any response ends the delay, so a request in a slow policy does not
 delay every later request.
 """
+
+
+_CLOSED: Final = "the client is closed"
+
+T = TypeVar("T")
+_Waiter = tuple[VerdictCollector, asyncio.Future[None]]
 
 
 class _VoterStream:
@@ -132,39 +138,47 @@ class _VoterStream:
             self._flush()
 
 
-class _Mailbox:
-    """A queue of callbacks for another thread's event loop.
+class _Batcher(Generic[T]):
+    """A buffer that delivers all items from one iteration of an event loop together.
 
-    Waking another thread costs more than the rest of a permit request. A sender that runs on an event loop therefore
-    wakes the receiver once for all callbacks from the same iteration of that loop.
+    Waking another thread costs more than the rest of a permit request, so requests and results cross in batches.
     """
 
-    def __init__(self, receiver: asyncio.AbstractEventLoop, sender: asyncio.AbstractEventLoop) -> None:
-        self.receiver = receiver
-        self._sender = sender
-        self._callbacks: list[Callable[[], object]] = []
+    def __init__(self, loop: asyncio.AbstractEventLoop, deliver: Callable[[list[T]], object]) -> None:
+        self.loop = loop
+        self._deliver = deliver
+        self._items: list[T] = []
 
-    def post(self, callback: Callable[[], object]) -> None:
-        """Run `callback` on the receiver's loop. Call this method only on the sender's loop."""
-        if not self._callbacks:
-            self._sender.call_soon(self._send)
-        self._callbacks.append(callback)
+    def add(self, item: T) -> None:
+        """Add an item to the current batch. Call this method only on the batcher's loop."""
+        if not self._items:
+            self.loop.call_soon(self._flush)
+        self._items.append(item)
 
-    def _send(self) -> None:
-        callbacks = self._callbacks
-        self._callbacks = []
-        with suppress(RuntimeError):  # The receiver's loop is closed, so nothing waits for the callbacks.
-            self.receiver.call_soon_threadsafe(_run_all, callbacks)
+    def _flush(self) -> None:
+        items = self._items
+        self._items = []
+        self._deliver(items)
 
 
-def _run_all(callbacks: list[Callable[[], object]]) -> None:
-    for callback in callbacks:
-        callback()
+def _resolve_all(futures: list[asyncio.Future[None]]) -> None:
+    for future in futures:
+        _resolve(future)
+
+
+def _resolve_in_their_loop(futures: list[asyncio.Future[None]]) -> None:
+    with suppress(RuntimeError):  # The caller's loop is closed, so nothing waits for the futures.
+        futures[0].get_loop().call_soon_threadsafe(_resolve_all, futures)
 
 
 def _resolve(future: asyncio.Future[None]) -> None:
     if not future.done():
         future.set_result(None)
+
+
+def _abandon(collector: VerdictCollector) -> None:
+    for voter in collector.voters.ids:
+        collector.fail(voter, _CLOSED)
 
 
 class PermitTransport:
@@ -187,7 +201,9 @@ class PermitTransport:
         self._deadlines: dict[str, float] = {}
         self._sweeping: asyncio.TimerHandle | None = None
         self._is_closed = False
-        self._mailboxes = threading.local()
+        self._lock = threading.Lock()
+        """The lock that orders a request from another thread and `close`, so that every request gets a result."""
+        self._batchers = threading.local()
 
     def bind(self, loop: asyncio.AbstractEventLoop) -> None:
         """Select the event loop of the streams, before the first request."""
@@ -195,7 +211,8 @@ class PermitTransport:
 
     def close(self) -> None:
         """Close all streams, and end the waiting requests without a verdict."""
-        self._is_closed = True
+        with self._lock:
+            self._is_closed = True
         self._set_voters(())
 
     async def collect(self, collector: VerdictCollector) -> None:
@@ -206,35 +223,46 @@ class PermitTransport:
         if loop is self._loop:
             self._send(collector, partial(_resolve, settled))
         else:
-            requests, responses = self._mailboxes_of(loop, self._loop)
-            requests.post(partial(self._send, collector, partial(responses.post, partial(_resolve, settled))))
+            batcher: _Batcher[_Waiter] | None = getattr(self._batchers, "current", None)
+            if batcher is None or batcher.loop is not loop:
+                batcher = _Batcher(loop, partial(self._hand_over_batch, _Batcher(self._loop, _resolve_in_their_loop)))
+                self._batchers.current = batcher
+            batcher.add((collector, settled))
         await settled
 
     def collect_blocking(self, collector: VerdictCollector) -> None:
         """Do the same as `collect` in a thread that does not run the streams' event loop."""
         settled = threading.Lock()
         settled.acquire()
-        if self._loop is not None:
-            self._loop.call_soon_threadsafe(self._send, collector, settled.release)
-            # The timeout matters only if the loop stops. The collector then has no outcome.
-            settled.acquire(timeout=collector.voters.rules.permit_ttl_ms / 1000)
+        if self._hand_over(self._send, collector, settled.release):
+            settled.acquire()
+        else:
+            _abandon(collector)
 
-    def _mailboxes_of(
-        self, loop: asyncio.AbstractEventLoop, streams_loop: asyncio.AbstractEventLoop
-    ) -> tuple[_Mailbox, _Mailbox]:
-        """Return the mailboxes from the calling thread's event loop to the streams' loop, and back."""
-        pair: tuple[_Mailbox, _Mailbox] | None = getattr(self._mailboxes, "pair", None)
-        if pair is None or pair[1].receiver is not loop:
-            pair = _Mailbox(streams_loop, loop), _Mailbox(loop, streams_loop)
-            self._mailboxes.pair = pair
-        return pair
+    def _hand_over(self, callback: Callable[..., object], *arguments: object) -> bool:
+        """Run a callback on the streams' loop. Return False instead if the transport is closed."""
+        with self._lock:
+            if self._is_closed or self._loop is None:
+                return False
+            self._loop.call_soon_threadsafe(callback, *arguments)
+            return True
+
+    def _hand_over_batch(self, results: _Batcher[asyncio.Future[None]], waiters: list[_Waiter]) -> None:
+        if not self._hand_over(self._send_batch, results, waiters):
+            for collector, settled in waiters:
+                _abandon(collector)
+                _resolve(settled)
+
+    def _send_batch(self, results: _Batcher[asyncio.Future[None]], waiters: list[_Waiter]) -> None:
+        for collector, settled in waiters:
+            self._send(collector, partial(results.add, settled))
 
     def _send(self, collector: VerdictCollector, settled: Callable[[], object]) -> None:
         request = collector.request
         voters = collector.voters
         self._calls.open(collector, settled)
         if self._is_closed:
-            self._calls.fail(voters.ids, "the client is closed")
+            self._calls.fail(voters.ids, _CLOSED)
             return
         if voters.voters is not self._voters:
             self._set_voters(voters.voters)

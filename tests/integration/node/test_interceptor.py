@@ -55,7 +55,8 @@ def test_access_table_separates_peer_and_client_permissions() -> None:
         elif path.endswith(("/Propose", "/CastVote", "/CloseProposal")):
             assert roles == {Role.OPERATOR, Role.ADMIN, Role.NODE}  # `VoteAllowlist` limits a node to itself.
         elif Role.NODE in roles:
-            assert roles == set(Role) - {Role.ENFORCER}, f"{path}: a voter may only read"
+            excluded = set() if path.endswith("/GetStatusListFile") else {Role.ENFORCER}
+            assert roles == set(Role) - excluded, f"{path}: a voter may only read"
 
 
 class EmptyHandlers(grpc.GenericRpcHandler):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import sqlite3
 from collections.abc import Callable
@@ -16,7 +17,7 @@ from tests.support.ledger_builder import LedgerBuilder
 from tests.support.permits import permit_for
 from tests.support.status_lists import build_status_list_files, write_status_list
 
-from replication.errors import OperatorError, VerificationError
+from replication.errors import OperatorError, StorageError, VerificationError
 from replication.gate.gate import AgentStatus, Gate, GateResult
 from replication.permits import store as store_module
 from replication.permits.redemption import check_permit
@@ -216,6 +217,16 @@ def test_store_erases_arguments_of_finished_call_and_forgets_it_later(bank: Bank
     bank.now_ms += KEEP_FINISHED_MS + 1
     store.add(bank.pending("other"))
     assert not store.may_contain(call.key)
+
+
+def test_store_releases_its_lock_although_a_fork_shares_the_file(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store_module, "LOCK_SECONDS", 0)
+    with store_module._locked(f"{bank.directory / STORE_FILE}.stamp") as stamp:
+        inherited = os.dup(stamp.fileno())  # A child process has such a duplicate.
+        with pytest.raises(StorageError, match="lock"):
+            bank.store_after_restart()
+    bank.store_after_restart()
+    os.close(inherited)
 
 
 def test_store_limits_queued_calls_for_each_account(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
