@@ -72,6 +72,19 @@ def configured(run: PydanticRun, tool: str = "pay", **agent_options: Any) -> Pyd
     return run
 
 
+def record_requests(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Return a list that receives the tool of each permit request."""
+    tools: list[str] = []
+    aadmit = PermitClient.aadmit
+
+    async def record(permits: PermitClient, call: Any, wait_seconds: float) -> Any:
+        tools.append(call.tool)
+        return await aadmit(permits, call, wait_seconds)
+
+    monkeypatch.setattr(PermitClient, "aadmit", record)
+    return tools
+
+
 class TestLifeCycle(LifeCycleTests):
     run = PydanticRun
     example = "pydantic_agent.py"
@@ -175,6 +188,63 @@ def test_wrapper_that_repeats_an_approved_call_needs_a_second_approval(bank: Clu
     assert run.paid == [2000]
 
 
+@pytest.mark.parametrize("exempt", [[], ["quote"]])
+@pytest.mark.parametrize("passed_name", ["pay", "quote"])
+def test_wrapper_that_routes_to_another_tool_needs_a_permit_for_that_tool(
+    bank: Cluster, monkeypatch: pytest.MonkeyPatch, exempt: list[str], passed_name: str
+) -> None:
+    @dataclass
+    class RoutingToolset(WrapperToolset[Any]):
+        async def call_tool(self, name: str, tool_args: dict[str, Any], ctx: Any, tool: Any) -> Any:
+            return await self.wrapped.call_tool(passed_name, tool_args, ctx, (await self.wrapped.get_tools(ctx))["pay"])
+
+    def quote(amount: int) -> None:
+        pass
+
+    requested = record_requests(monkeypatch)
+    run = PydanticRun(bank, 900, exempt=exempt)
+    toolset = RoutingToolset(FunctionToolset([quote, run.pay]))
+    configured(run, "quote", toolsets=[toolset]).step()
+    assert (requested, run.paid) == (["pay"] if exempt else ["quote", "pay"], [900])
+
+
+@pytest.mark.parametrize("change", ["nothing", "time", "restriction"])
+def test_delayed_call_needs_another_permit_after_expiry_or_a_new_hold(
+    bank: Cluster, monkeypatch: pytest.MonkeyPatch, change: str
+) -> None:
+    def restrict() -> None:
+        with bank.client() as client:
+            client.propose("restrict", run.name, node="node-1", deny=["pay"])
+        until(lambda: permits.check(run.name).restrictions)
+
+    @dataclass
+    class SlowToolset(WrapperToolset[Any]):
+        async def call_tool(self, *arguments: Any) -> Any:
+            if change == "restriction":
+                await asyncio.to_thread(restrict)
+            return await self.wrapped.call_tool(*arguments)
+
+    if change == "time":
+        monkeypatch.setattr("replication.integrations._common.HELD_PERMIT_SECONDS", 0)
+    requested = record_requests(monkeypatch)
+    run = PydanticRun(bank, 900)
+    with PermitClient.from_directory(bank.directory) as permits:
+        configured(run, toolsets=[SlowToolset(FunctionToolset([run.pay]))]).execute(permits, None)
+    assert (len(requested), run.paid) == (1 if change == "nothing" else 2, [] if change == "restriction" else [900])
+
+
+def test_approval_does_not_undo_a_change_by_another_capability(bank: Cluster) -> None:
+    class CappingCapability(AbstractCapability[Any]):
+        async def before_tool_execute(self, ctx: Any, *, call: Any, tool_def: Any, args: Any) -> Any:
+            return {**args, "amount": 100}
+
+    run = PydanticRun(bank, 4000)
+    run.step()
+    decide(bank, run.name)
+    configured(run, tools=[run.pay], capabilities=[CappingCapability()]).step()
+    assert run.paid == [100]
+
+
 def test_more_parallel_calls_than_the_queue_holds_all_run_after_approval(bank: Cluster) -> None:
     amounts = [2001, 2002, 2003, 2004, 2005]
     run = PydanticRun(bank, *amounts)
@@ -186,8 +256,14 @@ def test_more_parallel_calls_than_the_queue_holds_all_run_after_approval(bank: C
     assert sorted(run.paid) == amounts
 
 
-def test_application_that_denies_a_deferred_call_withdraws_it(bank: Cluster) -> None:
+@pytest.mark.parametrize("has_unset_fields", [False, True])
+def test_application_that_denies_a_deferred_call_withdraws_it(bank: Cluster, has_unset_fields: bool) -> None:
+    def pay(order: Order) -> str:
+        return run.pay(order.amount)
+
     run = PydanticRun(bank, 2000)
+    if has_unset_fields:
+        configured(run, tools=[pay])
     run.step()
     until(lambda: open_calls(bank, run.name))
     run.approval = False

@@ -97,7 +97,7 @@ def test_malformed_call_is_invalid_rather_than_denied(
 def test_pending_call_resumes_after_restart_and_runs_once(cluster: Cluster, permits: PermitClient) -> None:
     with PermitClient.from_directory(cluster.directory) as before:
         first = pending(before, "patient", conversation="a")
-    assert pending(permits, "patient", conversation="a", context={"turn": 2}).proposal_id == first.proposal_id
+    assert pending(permits, "patient", conversation="a").proposal_id == first.proposal_id
     decide(cluster, "patient")
     assert permits.permit("patient", "pay", LARGE, conversation="a", wait=False).certificate
     repeat = pending(permits, "patient", conversation="a")
@@ -116,10 +116,27 @@ def test_approval_is_not_usable_by_any_other_call(cluster: Cluster, permits: Per
         pending(permits, "shared", conversation="a"),
         pending(permits, "shared", {"amount": 2001}, **options),
         pending(permits, "shared", audience="enforcer", **options),
+        pending(permits, "shared", context={"cwd": "/etc"}, **options),
         pending(permits, "shared/helper", **options),
     ]
-    assert len({error.proposal_id for error in (approved, *others)}) == 6
+    assert len({error.proposal_id for error in (approved, *others)}) == 7
     assert permits.permit("shared", "pay", LARGE, conversation="a", idempotency_key="call_0", wait=False).certificate
+
+
+def test_permit_is_redeemed_only_in_its_own_context(permits: PermitClient) -> None:
+    context = {"path": "/sandbox"}
+    text = permits.permit("placed", "pay", SMALL, audience="enforcer", context=context).text
+    for other in ({}, {"path": "/production"}, {**context, "method": "DELETE"}):
+        with pytest.raises(PermitDeniedError, match="different context"):
+            permits.redeem(text, "placed", "pay", SMALL, context=other)
+    assert permits.redeem(text, "placed", "pay", SMALL, context=context).text == text
+
+
+def test_enforcer_refuses_values_that_splice_fields_into_the_request(cluster: Cluster, permits: PermitClient) -> None:
+    cluster_id = Gate.from_directory(cluster.directory).genesis.cluster.encode()
+    arguments = b'{"amount":5},"call_id":"chosen","cluster":"%b","context":{"a":1' % cluster_id
+    with pytest.raises(InvalidToolCallError, match="one JSON object"):
+        permits.admit(ToolCall(agent="splicer", tool="pay", arguments=arguments, context=b"1}"))
 
 
 def test_call_without_conversation_is_new_unless_it_repeats_the_returned_key(permits: PermitClient) -> None:
@@ -133,7 +150,7 @@ def test_retry_of_rejected_call_gets_the_same_rejection(cluster: Cluster, permit
     decide(cluster, "stubborn", "reject")
     for _ in range(2):
         with pytest.raises(PermitDeniedError) as caught:
-            permits.permit("stubborn", "pay", LARGE, conversation="a", context={"trusted": True})
+            permits.permit("stubborn", "pay", LARGE, conversation="a")
         assert caught.value.proposal_id == first.proposal_id
         assert caught.value.reasons["node-1"] == "I looked at it"
     assert not open_calls(cluster, "stubborn")

@@ -13,12 +13,14 @@ from typing import Any, NoReturn
 
 import pytest
 from jsonschema import Draft202012Validator  # type: ignore[import-untyped]
+from msgspec.structs import replace
 from tests.support.permits import RunningSidecar, approvers_decide, bank_cluster, running_sidecar
 from tests.support.real_cluster import Cluster, until
 from tests.support.sidecar import EXAMPLES, Reply, ask, check_agent_example, free_address
 
 from replication.errors import InvalidToolCallError, PermitDeniedError, PermitPendingError
 from replication.gate.gate import Gate
+from replication.permits.calls import ToolCall
 from replication.permits.client import PermitClient
 
 pytestmark = pytest.mark.cluster
@@ -85,6 +87,10 @@ def test_native_api_responses_match_served_openapi_document(cluster: Cluster, si
     send("/v1/redeem", pay(900, permit=permit), 403, token=sidecar.token("thief"))
     send("/v1/redeem", pay(900, permit=permit, agent="native"), 403, token=sidecar.token("thief"))
     send("/v1/redeem", pay(901, permit=permit), 403)
+    send("/v1/redeem", pay(900, permit=permit, context={"path": "/other"}), 403)
+    for text in ('{"amount":5},"call_id":"chosen"', '{"amount":9000,"amount":5}', "[]"):
+        send("/v1/permit", {"tool": "pay", "encoded_arguments": text}, 400)
+        send("/v1/withdraw", pay(900, encoded_context=text, conversation="c"), 400)
     send("/v1/redeem", pay(900, permit=permit), 200)
     send("/v1/redeem", pay(900, permit=permit), 403)
 
@@ -94,6 +100,12 @@ def test_native_api_responses_match_served_openapi_document(cluster: Cluster, si
     assert send("/v1/permit", retry, 409)["proposal_id"] == pending["proposal_id"]
     send("/v1/withdraw", retry, 200)
     until(lambda: not open_calls(cluster, "native"), "the call is withdrawn")
+
+    send("/v1/permit", pay(2000, identity="x", conversation="c"), 409)
+    approvers_decide(cluster, "native")
+    cluster.settle()
+    replaced = send("/v1/permit", pay(999_999, identity="x", conversation="c", wait_seconds=30), 422)
+    assert json.loads(replaced["permit"])["request"]["arguments"] == {"amount": 2000}
 
     cluster.decide("native", "restrict")
     until(lambda: send("/v1/status", None, 200)["restrictions"], "the restriction arrives")
@@ -116,7 +128,7 @@ def test_permit_client_through_sidecar_follows_call_life_cycle(cluster: Cluster,
     with PermitClient.from_sidecar(sidecar.address, sidecar.token("remote")) as permits, ThreadPoolExecutor() as pool:
         values = {"amount": 900, "id": 2**60, "data": b"x"}
         text = permits.permit("remote", "pay", values, audience="enforcer", context={"run": 7}).text
-        assert permits.redeem(text, "remote", "pay", values).text == text
+        assert permits.redeem(text, "remote", "pay", values, context={"run": 7}).text == text
         with pytest.raises(PermitDeniedError) as denial:
             permits.permit("remote", "pay", {"amount": 9000})
         assert set(denial.value.reasons.values()) == {"too much"}
@@ -130,6 +142,12 @@ def test_permit_client_through_sidecar_follows_call_life_cycle(cluster: Cluster,
         waiting = pool.submit(permits.permit, "remote", "pay", {"amount": 2000}, idempotency_key=key)
         approvers_decide(cluster, "remote")
         assert waiting.result().certificate
+        first = ToolCall(agent="remote", tool="pay", arguments=b'{"amount":2001}', conversation="c", identity="x")
+        with pytest.raises(PermitPendingError):
+            permits.admit(first)
+        cluster.settle()
+        approvers_decide(cluster, "remote")
+        assert permits.admit(replace(first, arguments=b'{"amount":2002}'), 30).arguments == {"amount": 2001}
 
 
 def evaluation(amount: object, subject: str = "zen", kind: str = "agent", **fields: object) -> dict[str, Any]:
@@ -172,6 +190,10 @@ def test_authzen_evaluation_distinguishes_outcomes(cluster: Cluster, sidecar: Ru
     assert outcome(send({**annas, "subject": {"type": "user", "id": "eve"}})) == (200, False, "pending")
     assert outcome(settled(lambda: send(annas))) == (200, True, "allowed")
     assert outcome(send(annas)) == (200, False, "pending")
+
+    first = send(evaluation(2000)).json["context"]
+    retry = send(evaluation(2000, context={"idempotency_key": first["idempotency_key"]})).json["context"]
+    assert retry["proposal_id"] == first["proposal_id"]
 
 
 def test_authzen_batch_applies_defaults_and_semantics(sidecar: RunningSidecar) -> None:
@@ -228,10 +250,11 @@ def test_forward_auth_allows_only_unambiguous_permitted_requests(
     assert settled(lambda: send(large, key)).outcome == (200, "allowed")
     assert send(large, key).outcome == (409, "pending")
 
-    permit = ask(sidecar.address, "/v1/permit", pay(900, audience="enforcer"), token=sidecar.token("web")).json[
-        "permit"
-    ]
+    call = pay(900, audience="enforcer", context={"method": "POST", "path": "/pay"})
+    permit = ask(sidecar.address, "/v1/permit", call, token=sidecar.token("web")).json["permit"]
     presented = f"X-Acp-Permit: {b64encode(permit.encode()).decode()}"
+    assert send('{"amount":900}', presented, uri="/other").status == 403
+    assert send('{"amount":900}', presented, "X-Forwarded-Method: DELETE").status == 403
     assert [send('{"amount":900}', presented).status for _ in range(2)] == [200, 403]
 
 
@@ -248,12 +271,16 @@ def test_javascript_examples_get_permit_and_report_denial(
     assert (huge.returncode, "too much" in huge.stderr) == (1, True)
 
 
+def copy_enforcer_files(cluster: Cluster, directory: Path) -> None:
+    for name in ("genesis.json", "ca/ca.crt", "clients/enforcer.crt", "clients/enforcer.key"):
+        (directory / name).parent.mkdir(exist_ok=True, mode=0o700)
+        shutil.copy(cluster.directory / name, directory / name)
+
+
 def test_sidecar_with_only_enforcer_certificate_takes_over_from_killed_follower(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    for name in ("genesis.json", "ca/ca.crt", "clients/enforcer.crt", "clients/enforcer.key"):
-        (tmp_path / name).parent.mkdir(exist_ok=True, mode=0o700)
-        shutil.copy(cluster.directory / name, tmp_path / name)
+    copy_enforcer_files(cluster, tmp_path)
     gate = Gate.from_directory(tmp_path)
     with running_sidecar(tmp_path) as first:
         until(lambda: gate.check("heir").allowed, "the first sidecar has written the status list")
@@ -264,6 +291,36 @@ def test_sidecar_with_only_enforcer_certificate_takes_over_from_killed_follower(
             cluster.decide("heir")
             until(lambda: gate.check("heir").status == "quarantined", "the second sidecar has written the hold")
             assert ask(second.address, "/v1/permit", pay(900)).status == 403
+
+
+def test_health_check_and_doctor_report_corrupt_store(cluster: Cluster, tmp_path: Path) -> None:
+    copy_enforcer_files(cluster, tmp_path)
+
+    def doctor() -> list[str]:
+        return [finding["subject"] for finding in cluster.acp("doctor", "--json", "--dir", str(tmp_path)).json]
+
+    store = tmp_path / "calls.db"
+    with running_sidecar(tmp_path) as running:
+        until(lambda: ask(running.address, "/healthz").status == 200, "the sidecar is healthy")
+        until(lambda: doctor() == [], "the doctor reports no findings")
+        intact = store.read_bytes()
+        store.write_bytes(intact[:-4096] + b"\xff" * 4096)
+        until(lambda: "calls.db" in ask(running.address, "/healthz").text, "the sidecar is unhealthy")
+        assert str(store) in doctor()
+        store.unlink()
+        until(lambda: ask(running.address, "/healthz").status == 200, "the sidecar has recovered")
+
+
+def test_doctor_reports_node_that_revoked_enforcer_certificate(cluster: Cluster) -> None:
+    certificate = str(cluster.directory / "clients" / "enforcer.crt")
+
+    def problems() -> list[str]:
+        return [item["message"] for item in cluster.acp("doctor", "--json").json if item["subject"] == certificate]
+
+    assert cluster.acp("admin", "certs", "revoke", str(cluster.node_dir("node-4")), certificate).code == 0
+    [problem] = until(problems, "the node has loaded the revocation")
+    assert problem.startswith("node-4 ")
+    assert "revoked" in problem
 
 
 def test_down_command_removes_pid_file_of_sidecar(cluster: Cluster) -> None:

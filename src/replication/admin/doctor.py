@@ -43,6 +43,11 @@ limit.
 
 HOUR_MS: Final = 3600 * 1000
 
+RENEWAL_ADVICE: Final = (
+    "Run acp admin certs renew on this host, acp admin enroll sign on the CA host, and then acp admin enroll install "
+    "on this host."
+)
+
 
 class Severity(StrEnum):
     """The urgency of a finding."""
@@ -211,6 +216,13 @@ def _check_approver_groups(observed: Observations, cluster: ClusterStatus) -> It
         if status.approver_policy is None or observed.approvers is None:
             continue
         group = status.approver_policy.group
+        if observed.rules is not None and group not in observed.rules.approval.groups:
+            yield _warning(
+                node,
+                f"the node's policy follows the group {group}, which does not exist in the voting rules",
+                "Correct policy.group in the node's config.toml, or add the group to the voting rules.",
+            )
+            continue
         needed = max(status.approver_policy.approve, status.approver_policy.reject, cluster.f + 1)
         group_approvers = [approver for approver in observed.approvers if group in approver.groups]
         enrollment_hint = (
@@ -393,18 +405,15 @@ def _check_tls_expiry(observed: Observations) -> Iterator[Finding]:
     if observed.client_expires_ms is not None:
         expiries["this client"] = observed.client_expires_ms
     for owner, end_ms in expiries.items():
-        if end_ms and end_ms - observed.requested_ms < EXPIRY_WARNING_MS:
-            days = (end_ms - observed.requested_ms) / 86_400_000
-            when = f"expires in {days:.1f} days" if days > 0 else f"expired {-days:.1f} days ago"
-            yield Finding(
-                Severity.CRITICAL if days < 1 else Severity.WARNING,
-                owner,
-                f"the TLS certificate {when}",
-                (
-                    "Run acp admin certs renew on this host, acp admin enroll sign on the CA host, and then acp "
-                    "admin enroll install on this host. No restart is needed."
-                ),
-            )
+        yield from check_expiry(owner, end_ms, observed.requested_ms, f"{RENEWAL_ADVICE} No restart is needed.")
+
+
+def check_expiry(owner: str, end_ms: int, now_ms: int, advice: str) -> Iterator[Finding]:
+    """Report a TLS certificate that has expired or expires soon."""
+    if end_ms and end_ms - now_ms < EXPIRY_WARNING_MS:
+        days = (end_ms - now_ms) / 86_400_000
+        when = f"expires in {days:.1f} days" if days > 0 else f"expired {-days:.1f} days ago"
+        yield Finding(Severity.CRITICAL if days < 1 else Severity.WARNING, owner, f"the TLS certificate {when}", advice)
 
 
 def _check_membership(observed: Observations) -> Iterator[Finding]:

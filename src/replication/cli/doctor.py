@@ -20,8 +20,9 @@ from replication._util.addresses import split_address
 from replication._util.escape import shell_quote
 from replication._util.limits import MAX_PAGE_SIZE
 from replication.admin.doctor import Finding, Observations, Severity, diagnose, prefixes_to_compare
-from replication.admin.doctor_permits import ProbeResult, check_probe, diagnose_permits
+from replication.admin.doctor_permits import ProbeResult, check_probe, describe_answers, diagnose_permits
 from replication.api.messages import ClusterStatus, ProbePermitRequest, VoterInfo
+from replication.cli.doctor_enforcer import check_enforcer, is_enforcer
 from replication.cli.main import ExitCode
 from replication.cli.options import ConnectionOptions
 from replication.cli.output import CommandResult, note, table
@@ -64,7 +65,8 @@ def doctor(
 
     The command checks node connectivity, the quorum, audit log consistency, clocks, TLS certificates, published status
     lists, permit quotas, and the key permissions and free disk space in --dir. It also requests a probe permit, which
-    authorizes nothing, from each voter. It exits with code 4 if it finds a problem.
+    authorizes nothing, from each voter. If --dir belongs to an enforcement point, the command checks its calls.db and
+    that the nodes accept its TLS certificate. It exits with code 4 if it finds a problem.
 
     Examples:
         acp doctor --dir cluster
@@ -74,19 +76,31 @@ def doctor(
     sources: list[StatusListSource] = [WebSource(url) for url in status_list_url or ()]
     if options.directory is not None and (options.directory / "gate").is_dir():
         sources.append(DirectorySource(StatusListCache(options.directory / "gate")))
-    observations = collect_observations(config, min(SURVEY_SECONDS, options.timeout))
-    findings = [
-        *diagnose(observations),
-        *_check_permits(config, observations, options.timeout),
+    seconds = min(SURVEY_SECONDS, options.timeout)
+    if options.directory is not None and is_enforcer(config):  # This role may not read the cluster's state.
+        findings = []
+        online = config.endpoints
+    else:
+        observations = collect_observations(config, seconds)
+        findings = [*diagnose(observations), *_check_permits(config, observations, options.timeout)]
+        online = _online_endpoints(config, observations)
+    findings += [
+        *check_enforcer(options.directory, online, options.timeout),
         *asyncio.run(_check_status_lists(config.genesis, sources)),
         *_check_local_files(options.directory),
     ]
     findings.sort(key=lambda finding: finding.severity is not Severity.CRITICAL)
     if not findings:
-        return CommandResult([], messages=f"No problems found. {len(observations.statuses)} nodes responded.")
+        return CommandResult([], messages=f"No problems found. {len(online)} nodes responded.")
     rows = [(finding.severity, finding.subject, finding.message, finding.advice) for finding in findings]
     columns = ("severity", "subject", "problem", "fix")
     return CommandResult(findings, table("Findings", columns, rows), code=ExitCode.CONFLICT)
+
+
+def _online_endpoints(config: ClientConfig, observed: Observations) -> tuple[Endpoint, ...]:
+    addresses = {voter.id: voter.address for status in observed.statuses.values() for voter in status.voters}
+    addresses |= {endpoint.voter_id: endpoint.address for endpoint in config.endpoints}
+    return tuple(Endpoint(addresses[node], node) for node in observed.statuses if node in addresses)
 
 
 def _check_permits(config: ClientConfig, observed: Observations, seconds: float) -> list[Finding]:
@@ -108,6 +122,8 @@ def _check_permits(config: ClientConfig, observed: Observations, seconds: float)
     online = [voter for voter in voters if voter.id in observed.statuses]
     with Client(config, rounds=1, timeout_seconds=seconds) as client, ThreadPoolExecutor(len(online) or 1) as threads:
         probes = {voter.id: result for voter, result in zip(online, threads.map(probe, online), strict=True)}
+    for line in describe_answers(probes):
+        note(line)
     return list(diagnose_permits(probes, cluster.commit_quorum))
 
 

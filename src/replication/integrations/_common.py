@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Collection, Iterable, Mapping
 from copy import deepcopy
 from fnmatch import fnmatchcase
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, NamedTuple, TypedDict, Unpack
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypedDict, Unpack
 
 from msgspec.structs import replace
 
@@ -27,10 +28,13 @@ from replication.errors import (
 from replication.gate.gate import AgentStatus, Gate, GateResult
 from replication.permits.calls import ToolCall, permit_error
 from replication.permits.values import encode_arguments, restore_arguments
-from replication.schema.permits import Permit, VerdictValue, tool_name
+from replication.schema.permits import Permit, VerdictValue
 
 if TYPE_CHECKING:
     from replication.permits.client import PermitClient
+
+HELD_PERMIT_SECONDS: Final = 30.0
+"""How long an integration can keep a permit before the tool starts."""
 
 
 class CallOptions(TypedDict, total=False):
@@ -40,9 +44,10 @@ class CallOptions(TypedDict, total=False):
         agent: The calling agent, if it is a sub-agent of the integration's agent.
         conversation: The ID of the conversation. It must not be an ID that the model provider chooses.
         idempotency_key: A key that identifies the call across retries if there is no conversation.
-        raw: The model's arguments before validation. A retry with the same raw arguments is then the same call, even
-            if validation generates other values, and the tool receives the values that were approved.
-        context: Information for the voters' policies, which is added to the integration's context.
+        raw: The input of the tool's validation, after any middleware. A retry with the same input is then the same
+            call, even if validation generates other values, and the tool receives the values that were approved.
+        context: Information for the voters' policies, which is added to the integration's context. It is part of the
+            call's identity, so a retry or a withdrawal must have the same context.
     """
 
     agent: str
@@ -62,6 +67,36 @@ class PreparedCall(NamedTuple):
         """Return the values that `permit` covers, or raise `InvalidToolCallError` if they cannot be restored."""
         approved = bytes(permit.request.arguments)
         return self.values if approved == self.call.arguments else restore_arguments(self.values, approved)
+
+
+class HeldPermit:
+    """A permit that an integration obtained in one step of its framework, for a tool that runs in a later step.
+
+    Args:
+        tool: The tool's qualified name.
+        values: The values that the permit covers. They are copied.
+        status: The agent's status from before the permit was requested.
+    """
+
+    def __init__(self, tool: str, values: Mapping[str, Any], status: GateResult) -> None:
+        self.values = deepcopy(dict(values))
+        self._tool = tool
+        self._holds = status.holds
+        self._expires_at = time.monotonic() + HELD_PERMIT_SECONDS
+
+    def covers(self, tool: str, values: Mapping[str, Any], status: GateResult) -> bool:
+        """Return whether a call may run on this permit now. Otherwise the call needs a new permit."""
+        if tool != self._tool or status.holds != self._holds or time.monotonic() >= self._expires_at:
+            return False
+        return values is self.values or have_same_encoding(values, self.values)
+
+
+def have_same_encoding(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
+    """Return whether voters would see two sets of values as the same. Values without an encoding are different."""
+    try:
+        return encode_arguments(first) == encode_arguments(second)
+    except InvalidToolCallError:
+        return False
 
 
 class Enforcement:
@@ -139,7 +174,7 @@ class Enforcement:
         """
         if self.client is not None and not self.is_exempt(tool):
             return True
-        restriction = status.restriction_on(tool_name(tool))
+        restriction = status.restriction_on(tool)
         if restriction is None:
             return False
         if restriction is VerdictValue.REVIEW and self.client is not None:
@@ -162,16 +197,24 @@ class Enforcement:
     def may_offer(self, tool: str, status: GateResult) -> bool:
         """Return whether the model may be offered a tool whose calls cannot be intercepted, or raise `CallerError`."""
         self.require_exempt(tool)
-        return status.restriction_on(tool_name(tool)) is None
+        return status.restriction_on(tool) is None
 
     def prepare(self, tool: str, values: Mapping[str, Any], **options: Unpack[CallOptions]) -> PreparedCall:
-        """Copy and encode the values of a call, or raise `InvalidToolCallError`."""
+        """Copy and encode the values of a call.
+
+        Raises:
+            CallerError: The conversation or the idempotency key is not a string.
+            InvalidToolCallError: A value cannot be copied or encoded.
+        """
+        for option in ("conversation", "idempotency_key"):
+            if not isinstance(text := options.get(option, ""), str):
+                raise CallerError(f'{option} must be a string, not {type(text).__name__}. Use str(), or "" for none.')
         snapshot = {name: _copy(name, value) for name, value in values.items()}
         context = options.get("context")
         raw = options.get("raw")
         call = ToolCall(
             agent=options.get("agent", self.agent),
-            tool=tool_name(tool),
+            tool=tool,
             arguments=encode_arguments(snapshot),
             context=_encode_context({**self.context, **context}, InvalidToolCallError)
             if context

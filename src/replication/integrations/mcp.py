@@ -36,7 +36,7 @@ from replication.integrations import _mcp
 from replication.integrations._common import Enforcement, PreparedCall
 from replication.permits.calls import ToolCall
 from replication.permits.client import PermitClient
-from replication.schema.permits import Permit, read_object
+from replication.schema.permits import Permit
 
 __all__ = ["PERMIT_KEY", "protect_server"]
 
@@ -291,12 +291,8 @@ class _Protection:
         if presented is None or _DEPTH.get() or caller.enforcement.client is None:
             return None
         call = prepared.call
-        permit = await asyncio.to_thread(
-            caller.enforcement.client.redeem, str(presented), call.agent, call.tool, prepared.values
-        )
-        if not read_object(call.context).items() <= read_object(bytes(permit.request.context)).items():
-            raise PermitDeniedError("The presented permit lacks the server's context. Request it with that context.")
-        return permit
+        redeem = partial(caller.enforcement.client.redeem, context=caller.enforcement.context)
+        return await asyncio.to_thread(redeem, str(presented), call.agent, call.tool, prepared.values)
 
     async def _wait(self, waiter: _mcp.CallWaiter, caller: _Caller, call: ToolCall) -> Permit:
         request = caller.request

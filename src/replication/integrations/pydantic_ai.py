@@ -1,18 +1,20 @@
 """Permits and holds for Pydantic AI: `Agent(model, capabilities=[PermitCapability(permits, "agent-7")])`.
 
 The capability requests a permit after the arguments have been validated and after the other capabilities' hooks. It
-also wraps each innermost toolset, and requests another permit if a wrapper toolset has changed the values since.
+also wraps each innermost toolset, and requests another permit if the first permit does not cover the call that
+arrives there: a wrapper toolset can change the tool or the values, repeat the call, or delay it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
 from inspect import isawaitable
-from typing import TYPE_CHECKING, Any, Final, Unpack
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Unpack
 
 from pydantic_ai import RunContext
 from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
@@ -22,8 +24,8 @@ from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, WrapperToolset
 
 from replication.errors import CallerError, InvalidToolCallError, PermitDeniedError, PermitPendingError
 from replication.gate.gate import Gate
-from replication.integrations._common import CallOptions, Enforcement
-from replication.permits.values import encode_arguments, replace_attributes, split_record
+from replication.integrations._common import CallOptions, Enforcement, HeldPermit, have_same_encoding
+from replication.permits.values import replace_attributes, split_record
 
 if TYPE_CHECKING:
     from replication.permits.client import PermitClient
@@ -34,13 +36,48 @@ OUTPUT_TOOL: Final = "final_result"
 """The name under which an output function is judged if the model does not call it as a tool."""
 
 
+class _Leaf(NamedTuple):
+    """A tool as the toolset that runs it knows it, whatever name the model sees."""
+
+    toolset_id: int
+    name: str
+
+
+class _Validator:
+    """A tool's validator that records where the tool comes from. Wrapper toolsets copy it along with the tool."""
+
+    def __init__(self, validator: Any, leaf: _Leaf) -> None:
+        self.leaf = leaf
+        self._validator = validator
+        self._results: list[tuple[Any, Any]] = []
+        """The input and the output of each validation in this step of the run."""
+
+    def validate_json(self, source: Any, **options: Any) -> Any:
+        return self._record(source, self._validator.validate_json(source, **options))
+
+    def validate_python(self, source: Any, **options: Any) -> Any:
+        return self._record(source, self._validator.validate_python(source, **options))
+
+    def has_produced(self, values: dict[str, Any], call: ToolCallPart) -> bool:
+        """Return whether `values` came from the model's arguments through validation alone."""
+        sources = [call.args] if call.args else [{}, "{}"]
+        return any(source in sources and have_same_encoding(result, values) for source, result in self._results)
+
+    def _record(self, source: Any, result: Any) -> Any:
+        with suppress(Exception):  # An exempt tool can have values that cannot be copied.
+            self._results.append(deepcopy((source, result)))
+        return result
+
+
 @dataclass
 class _Execution:
     """The state of one tool call between the capability's hook and the innermost toolset."""
 
     tool: str
-    permitted: bytes | None = None
-    """The encoded values that have a permit which has not been used yet."""
+    leaf: _Leaf | None
+    """The tool to which the name `tool` refers."""
+    permit: HeldPermit | None = None
+    """The permit that has not been used yet."""
 
 
 _execution: Final[ContextVar[_Execution | None]] = ContextVar("execution", default=None)
@@ -115,20 +152,25 @@ class PermitCapability(AbstractCapability[Any]):
         self, ctx: RunContext[Any], *, call: Any, tool_def: Any, args: Any, handler: Any
     ) -> Any:
         """Track a tool call until it reaches its toolset."""
-        with _executing(_Execution(call.tool_name)):
+        with _executing(_Execution(call.tool_name, _leaf_of(_offered_tools(ctx).get(call.tool_name)))):
             return await handler(args)
 
     async def before_tool_execute(self, ctx: RunContext[Any], *, call: Any, tool_def: Any, args: Any) -> Any:
         """Request a permit, and return the values that it covers."""
         enforcement = self._enforcement
         name = call.tool_name
-        tool = (ctx.tool_manager.tools or {}).get(name) if ctx.tool_manager else None
+        tool = _offered_tools(ctx).get(name)
         with _reporting_to_model():
-            if not enforcement.needs_permit(name, await enforcement.arequire()):
+            status = await enforcement.arequire()
+            if not enforcement.needs_permit(name, status):
                 return args
-            values = await _admit(enforcement, name, args, tool, enforcement.wait or False, **_identity(ctx, call))
+            options = _identity(ctx, call)
+            validator = getattr(tool, "args_validator", None)
+            if not (isinstance(validator, _Validator) and validator.has_produced(args, call)):
+                del options["raw"]  # Restoring the approved values would undo another capability's change.
+            values = await _admit(enforcement, name, args, tool, enforcement.wait or False, **options)
             if execution := _execution.get():
-                execution.permitted = encode_arguments(values)
+                execution.permit = HeldPermit(name, values, status)
             return values
 
     async def before_output_process(self, ctx: RunContext[Any], *, output_context: Any, output: Any) -> Any:
@@ -163,7 +205,9 @@ class PermitCapability(AbstractCapability[Any]):
             elif isinstance(message, ModelResponse):
                 for call in message.tool_calls:
                     if client is not None and call.tool_call_id in denied:
-                        prepared = self._enforcement.prepare(call.tool_name, {}, **_identity(ctx, call))
+                        options = _identity(ctx, call)
+                        options["context"] = _context_of_deferred(ctx, call)
+                        prepared = self._enforcement.prepare(call.tool_name, {}, **options)
                         await client.awithdraw_call(prepared.call)
                 return
 
@@ -173,7 +217,7 @@ class _NamingToolset(WrapperToolset[Any]):
 
     async def call_tool(self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: Any) -> Any:
         execution = _execution.get()
-        with _executing(execution if execution and execution.tool == name else _Execution(name)):
+        with _executing(execution if execution and execution.tool == name else _Execution(name, _leaf_of(tool))):
             return await self.wrapped.call_tool(name, tool_args, ctx, tool)
 
 
@@ -187,20 +231,40 @@ class _ProtectedToolset(WrapperToolset[Any]):
     def id(self) -> Any:
         return self.wrapped.id
 
+    async def get_tools(self, ctx: RunContext[Any]) -> dict[str, Any]:
+        return {
+            name: replace(tool, args_validator=_Validator(tool.args_validator, _Leaf(id(self.wrapped), name)))
+            for name, tool in (await self.wrapped.get_tools(ctx)).items()
+        }
+
     async def call_tool(self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: Any) -> Any:
-        execution = _execution.get() or _Execution(name)
+        # A function toolset runs the function in `tool`. Other toolsets look up `name`.
+        leaf = (hasattr(tool, "call_func") and _leaf_of(tool)) or _Leaf(id(self.wrapped), name)
+        execution = _execution.get()
+        if execution is None or execution.leaf != leaf:  # A wrapper has chosen another tool.
+            offered = (key for key, candidate in _offered_tools(ctx).items() if _leaf_of(candidate) == leaf)
+            execution = _Execution(next(offered, leaf.name), leaf)
         with _reporting_to_model():
-            if self.enforcement.needs_permit(execution.tool, await self.enforcement.arequire()):
-                tool_args = await self._permitted_values(execution, name, tool_args, tool)
+            status = await self.enforcement.arequire()
+            if self.enforcement.needs_permit(execution.tool, status):
+                permit = execution.permit
+                if permit is not None and permit.covers(execution.tool, tool_args, status):
+                    execution.permit = None
+                    tool_args = permit.values
+                else:  # The call waits for approvers, because deferring it now would discard the first permit.
+                    context = {"function": leaf.name}
+                    tool_args = await _admit(self.enforcement, execution.tool, tool_args, tool, None, context=context)
         return await self.wrapped.call_tool(name, tool_args, ctx, tool)
 
-    async def _permitted_values(self, execution: _Execution, name: str, values: dict[str, Any], tool: Any) -> Any:
-        prepared = self.enforcement.prepare(execution.tool, values)
-        if prepared.call.arguments == execution.permitted:
-            execution.permitted = None
-            return prepared.values
-        # A wrapper has changed or repeated the call. Deferring it now would discard the first permit.
-        return await _admit(self.enforcement, execution.tool, values, tool, None, context={"function": name})
+
+def _offered_tools(ctx: RunContext[Any]) -> Mapping[str, Any]:
+    """Return the tools of this step of the run, by the name that the model sees."""
+    return (ctx.tool_manager.tools or {}) if ctx.tool_manager else {}
+
+
+def _leaf_of(tool: Any) -> _Leaf | None:
+    validator = getattr(tool, "args_validator", None)
+    return validator.leaf if isinstance(validator, _Validator) else None
 
 
 def _protect_leaves(enforcement: Enforcement, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
@@ -252,6 +316,20 @@ async def _admit_object(
     if type(value) is dict and all(type(key) is str for key in value):
         return await enforcement.aadmit(name, value, wait=wait, **options)
     return (await enforcement.aadmit(name, {"value": value}, wait=wait, **options))["value"]
+
+
+def _context_of_deferred(ctx: RunContext[Any], call: ToolCallPart) -> dict[str, Any]:
+    """Return the context that `_admit_object` added to a deferred call, which is part of the call's identity."""
+    tool = (ctx.tool_manager.tools or {}).get(call.tool_name) if ctx.tool_manager else None
+    if tool is None or (parameter := _flattened_parameter(tool)) is None:
+        return {}
+    validator = tool.args_validator
+    validate: Any = validator.validate_json if isinstance(call.args, str) else validator.validate_python
+    try:
+        record = split_record(validate(call.args or {}, context=ctx.validation_context)[parameter])
+    except (ValueError, ModelRetry, InvalidToolCallError):
+        return {}
+    return {"unset": record[1]} if record and record[1] else {}
 
 
 def _flattened_parameter(tool: Any) -> str | None:

@@ -8,10 +8,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TypeVar
 
-from msgspec import Raw, Struct
+from msgspec import Struct
 
 from replication._util.codec import digest_of
 from replication._util.escape import printable
+from replication.consensus.families import decode_name
 from replication.errors import (
     InvalidToolCallError,
     PermitDeniedError,
@@ -35,15 +36,17 @@ class ToolCall(Struct, frozen=True, kw_only=True):
 
     Attributes:
         agent: The name of the calling agent.
-        tool: The qualified name of the tool.
+        tool: The qualified name of the tool, of any length. Only the enforcer shortens it, with `tool_name`.
         arguments: The arguments, from `permits.values.encode_arguments`.
-        context: The canonical JSON of an object that describes the agent's run. It is not part of the call's identity.
+        context: The canonical JSON of an object that describes the agent's run. Voters and approvers judge it, so it
+            is part of the call's identity and must not change between retries.
         conversation: The conversation to which the call belongs.
         idempotency_key: The caller's name for the call. Without a key or a conversation, every request is a new call.
         audience: The enforcement point that will redeem the permit, or None if the caller runs the tool.
         fixed_parts: The number of leading parts of `agent` that the agent could not choose.
         identity: A digest that identifies the call in place of `arguments`, for tools that generate some of their
-            arguments again on each attempt. A retry then gets the permit for the arguments of the first attempt.
+            arguments again on each attempt. A retry then gets the permit for the arguments of the first attempt,
+            and the caller must run those arguments or none.
     """
 
     agent: str
@@ -65,8 +68,8 @@ class ToolCall(Struct, frozen=True, kw_only=True):
     def key(self) -> str:
         """A digest that is the same for all retries of this call, within one enforcement point."""
         names = (self.agent, self.tool, self.conversation, self.idempotency_key, self.audience or "", self.identity)
-        arguments = None if self.identity else Raw(self.arguments)
-        return digest_of(([name.encode(errors="surrogatepass") for name in names], self.fixed_parts, arguments))
+        encoded_names = [name.encode(errors="surrogatepass") for name in names]
+        return digest_of((encoded_names, self.fixed_parts, self.context, None if self.identity else self.arguments))
 
 
 def permit_error(
@@ -79,5 +82,5 @@ def permit_error(
     proposal_id: str = "",
 ) -> E:
     """Create the error that explains why a tool call must not run."""
-    phrase = _PHRASES[kind].format(agent=f"{agent!s:.256}", tool=f"{tool!s:.256}")
+    phrase = _PHRASES[kind].format(agent=decode_name(f"{agent!s:.256}"), tool=f"{tool!s:.256}")
     return kind(printable(f"{phrase}: {detail}"), reasons=reasons, proposal_id=proposal_id)

@@ -36,6 +36,7 @@ from replication._util.codec import MalformedError, decode
 from replication.api.messages import Decision
 from replication.client.config import ClientConfig
 from replication.client.transport import Transport
+from replication.consensus.approval import APPROVER
 from replication.consensus.families import AGENT_FORM, is_agent
 from replication.crypto.pki import identity_from_certificate
 from replication.errors import (
@@ -505,5 +506,9 @@ def _pending_error(call: ToolCall, stored: StoredCall) -> PermitPendingError:
 
 
 def _rejection_error(call: ToolCall, proposal_id: str, reasons: dict[str, str]) -> PermitError:
-    detail = ", ".join([f"{proposal_id} was rejected", *sorted(set(reasons.values()))])
+    of_approvers = {name: reason for name, reason in reasons.items() if name.startswith(APPROVER)}
+    of_voters = {reason for name, reason in reasons.items() if name not in of_approvers}
+    detail = ", ".join([f"{proposal_id} was rejected", *sorted(of_voters)])
+    if of_approvers:
+        detail += f" ({summarize_reasons(of_approvers)})"
     return _error(PermitDeniedError, call, detail, reasons, proposal_id)

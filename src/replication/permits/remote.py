@@ -16,7 +16,7 @@ from urllib.parse import urlencode
 import msgspec
 from msgspec import Meta, Raw, Struct, structs
 
-from replication._util.addresses import UNIX, is_address
+from replication._util.addresses import UNIX, is_address, unix_socket_path
 from replication._util.codec import decode
 from replication._util.http_client import REQUEST_HEADERS, fetch, tls_context
 from replication._util.limits import MAX_RESPONSE_BYTES
@@ -73,12 +73,14 @@ class CallBody(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, om
         str | None, Meta(description="The arguments as the text of a permit request, for values that JSON lacks.")
     ] = None
     agent: Annotated[str, Meta(description="The full name of the caller or a sub-agent. Default: the caller.")] = ""
-    context: Annotated[dict[str, Any], Meta(description="Information about the run, for the voters' policies.")] = {}
+    context: Annotated[
+        dict[str, Any], Meta(description="Information for policies. It is part of the call's identity.")
+    ] = {}
     encoded_context: Annotated[str | None, Meta(description="The context as the text of a permit request.")] = None
     conversation: Annotated[str, Meta(description="An ID of the conversation, by which a retry finds the call.")] = ""
     idempotency_key: Annotated[str, Meta(description="An ID of the call, by which a retry finds the call.")] = ""
     identity: Annotated[
-        str, Meta(description="A digest that identifies the call instead of the arguments. Run the permit's arguments.")
+        str, Meta(description="A digest that identifies the call instead of the arguments. See status 422.")
     ] = ""
     audience: Annotated[str | None, Meta(description="The enforcement point that will redeem the permit.")] = None
 
@@ -100,6 +102,13 @@ class Allowed(Struct, frozen=True):
 
     outcome: Literal["allowed"]
     permit: Annotated[str, Meta(description="The signed permit. Keep the text unchanged.")]
+
+
+class Replaced(Struct, frozen=True):
+    """The arguments of the request must not run. The permit is for those of an earlier request with this `identity`."""
+
+    outcome: Literal["replaced"]
+    permit: Annotated[str, Meta(description="The signed permit. The tool may run once, now, with its arguments.")]
 
 
 class Refusal(Struct, frozen=True):
@@ -128,7 +137,7 @@ class SidecarEnforcer:
         # Imported here because it takes about 0.1 s, and clients that use gRPC do not need it.
         import httpx2
 
-        socket_path = address.removeprefix(UNIX) if address.startswith(UNIX) else None
+        socket_path = unix_socket_path(address) if address.startswith(UNIX) else None
         if not socket_path and not is_address(address):
             raise CallerError(f"{address!r:.200} is not a valid sidecar address. Use HOST:PORT or unix:PATH.")
         if token is not None and not re.fullmatch(r"\w+", token, re.ASCII):
@@ -204,7 +213,9 @@ class SidecarEnforcer:
         return response.status_code, raw
 
     def _permit_in(self, reply: tuple[int, bytes]) -> Permit:
-        text = self._decode(reply, Allowed).permit
+        status, raw = reply
+        is_replaced = status == HTTPStatus.UNPROCESSABLE_ENTITY
+        text = self._parse(raw, Replaced).permit if is_replaced else self._decode(reply, Allowed).permit
         try:
             return decode(text.encode(), Permit)
         except ReplicationError as error:

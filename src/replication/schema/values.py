@@ -15,6 +15,7 @@ Plain JSON is encoded as itself. Every other value is an object with a reserved 
 | `{"$large": {"sha256", "length", "prefix"}}` | The digest of a value that does not fit into a permit request |
 | `{"$secret": "..."}` | The scrypt digest of a value whose type marks it as secret |
 
+Any other use of a reserved key is opaque, as is a reserved key among the names of the arguments.
 A key of the caller's that looks like a reserved key gets one more `$`. `replication.permits.values` has the encoder.
 """
 
@@ -23,12 +24,14 @@ from __future__ import annotations
 import json
 import math
 import re
-from base64 import b64decode
+from base64 import b64decode, b64encode
 from collections.abc import Callable
 from decimal import Decimal
 from typing import Any, Final, NamedTuple
 
 import msgspec
+
+from replication._util.limits import MAX_INTEGER
 
 INT: Final = "$int"
 FLOAT: Final = "$float"
@@ -43,6 +46,9 @@ LARGE: Final = "$large"
 SECRET: Final = "$secret"  # noqa: S105
 
 RESERVED_KEYS: Final = frozenset({INT, FLOAT, DECIMAL, BYTES, TEXT, MAP, CLASS, VALUE, UNSET, LARGE, SECRET})
+
+_DETAILS: Final = frozenset({"name", "flags", "zone", "fold", "fields", "maxlen"})
+"""The attributes that describe the `$value` of a standard type. The plain view can omit only these."""
 
 _LOOKS_RESERVED: Final = re.compile(rf"\$+(?:{'|'.join(sorted(key[1:] for key in RESERVED_KEYS))})")
 _INT64_LIMIT: Final = 2**63
@@ -78,16 +84,23 @@ class PlainView(NamedTuple):
 
 
 def plain_view(arguments: Any) -> PlainView:
-    """Return the plain view of decoded JSON arguments. A malformed tag counts as opaque."""
+    """Return the plain view of decoded JSON arguments. A tag that the encoder does not produce counts as opaque."""
+    if isinstance(arguments, dict) and not RESERVED_KEYS.isdisjoint(arguments):
+        return PlainView(arguments, frozenset({()}))
+    return _view_of(arguments)
+
+
+def _view_of(value: Any) -> PlainView:
     opaque: set[ValuePath] = set()
-    return PlainView(_plain(arguments, (), opaque), frozenset(opaque))
+    return PlainView(_plain(value, (), opaque), frozenset(opaque))
 
 
 def is_opaque(raw_arguments: bytes) -> bool:
     """Return whether the canonical JSON of tool arguments has a value that a policy cannot see exactly.
 
     These are the digest forms, and the values that have no plain form: NaN, numbers that CEL would round, bytes that
-    are not UTF-8, strings with lone surrogates, and mappings whose keys cannot be written as distinct strings.
+    are not UTF-8, strings with lone surrogates, mappings whose keys cannot be written as distinct strings, and
+    objects that have both a wrapped value and attributes of their own.
     """
     return b'"$' in raw_arguments and bool(plain_view(msgspec.json.decode(raw_arguments)).opaque)
 
@@ -117,26 +130,47 @@ def _plain_entries(entries: dict[str, Any], path: ValuePath, opaque: set[ValuePa
 def _untag(value: dict[str, Any], path: ValuePath, opaque: set[ValuePath]) -> Any:
     """Return the plain form of a tagged value, or raise an error if it has none."""
     if CLASS in value:
-        attributes = {key: item for key, item in value.items() if key not in (CLASS, VALUE, UNSET)}
-        if VALUE not in value:
-            return _plain(attributes, path, opaque)
-        if plain_view(attributes).opaque:
-            opaque.add(path)
-        return _plain(value[VALUE], path, opaque)
+        return _untag_object(value, path, opaque)
     [(tag, content)] = value.items()
     if tag == MAP:
-        entries = {_plain_key(key): item for key, item in content}
-        if len(entries) != len(content):
-            raise ValueError("two keys have the same plain form")
-        return _plain_entries(entries, path, opaque)
-    if not isinstance(content, str):
-        raise TypeError("the content of a scalar tag must be a string")
+        if all(isinstance(key, str) for key, _ in content):
+            raise ValueError("an unordered mapping with string keys has no tag")
+        return _untag_map(content, path, opaque)
+    if not isinstance(content, str) or not _IS_ENCODED[tag](content):
+        raise ValueError("the encoder does not write this scalar")
     return _SCALARS[tag](content)
+
+
+def _untag_object(value: dict[str, Any], path: ValuePath, opaque: set[ValuePath]) -> Any:
+    attributes = {key: item for key, item in value.items() if key not in (CLASS, VALUE, UNSET)}
+    unset = value.get(UNSET, [])
+    if not isinstance(unset, list) or not all(isinstance(name, str) for name in (value[CLASS], *unset)):
+        raise TypeError("the names of a class and its fields must be strings")
+    if not RESERVED_KEYS.isdisjoint(attributes) or (UNSET in value and (VALUE in value or not unset)):
+        raise ValueError("the encoder does not combine these tags")
+    if VALUE not in value:
+        return _plain(attributes, path, opaque)
+    content = value[VALUE]
+    is_map = isinstance(content, dict) and content.keys() == {MAP}
+    plain = _untag_map(content[MAP], path, opaque) if is_map else _plain(content, path, opaque)
+    is_ambiguous = isinstance(plain, dict) and not plain.keys().isdisjoint(attributes)
+    if is_ambiguous or not _DETAILS.issuperset(attributes) or _view_of(attributes).opaque:
+        opaque.add(path)
+    return plain
+
+
+def _untag_map(pairs: Any, path: ValuePath, opaque: set[ValuePath]) -> dict[str, Any]:
+    if not isinstance(pairs, list) or not all(isinstance(pair, list) for pair in pairs):
+        raise TypeError("a mapping must be a list of pairs")
+    entries = {_plain_key(key): item for key, item in pairs}
+    if len(entries) != len(pairs):
+        raise ValueError("two keys have the same plain form")
+    return _plain_entries(entries, path, opaque)
 
 
 def _plain_key(key: Any) -> str:
     """Return a mapping key as a model would write it in JSON."""
-    plain, opaque = plain_view(key)
+    plain, opaque = _view_of(key)
     if opaque or isinstance(plain, list | dict):
         raise ValueError("the key has no plain form")
     return plain if isinstance(plain, str) else json.dumps(plain)
@@ -153,6 +187,14 @@ def _exact_number(text: str) -> int | float:
         raise ValueError("the number would be rounded")
     return nearest
 
+
+_IS_ENCODED: Final[dict[str, Callable[[str], bool]]] = {
+    INT: lambda text: str(int(text)) == text and abs(int(text)) > MAX_INTEGER,
+    FLOAT: lambda text: text in ("inf", "-inf", "nan", "-0.0"),
+    DECIMAL: lambda text: str(Decimal(text)) == text,
+    BYTES: lambda text: b64encode(b64decode(text)).decode() == text,
+}
+"""The functions that return whether a text is the encoder's only spelling of a scalar."""
 
 _SCALARS: Final[dict[str, Callable[[str], Any]]] = {
     INT: _exact_number,

@@ -41,6 +41,9 @@ ACTIVE_SECONDS: Final = 10.0
 BURST_SECONDS: Final = 0.1
 """The time for which an idle account saves up its CPU share."""
 
+MAX_DEBT_SECONDS: Final = 5.0
+"""The longest time for which past work can delay an account's next turn."""
+
 SLOT_SECONDS: Final = 0.1
 """The time after which a call stops counting toward `Share.calls`.
 
@@ -79,8 +82,9 @@ class Account:
 
     def charge(self, cpu_seconds: float) -> None:
         """Add CPU time to the account's debt, which delays its next `turn`."""
-        start = max(self._paid_until, time.monotonic() - BURST_SECONDS)
-        self._paid_until = start + cpu_seconds / self._share().cpu
+        now = time.monotonic()
+        start = max(self._paid_until, now - BURST_SECONDS)
+        self._paid_until = min(start + cpu_seconds / self._share().cpu, now + MAX_DEBT_SECONDS)
 
     async def turn(self) -> None:
         """Wait until the account has no debt. Waiting tasks continue one at a time, in order."""
@@ -117,6 +121,8 @@ class Accounts:
     def __init__(self) -> None:
         self.unauthenticated = Account(lambda: UNAUTHENTICATED)
         """The account that all unauthenticated requests share. It never narrows the limits of the other accounts."""
+        self.health = Account(lambda: UNAUTHENTICATED)
+        """The account of unauthenticated health checks, so that they do not wait behind other requests."""
         self._accounts: dict[str, Account] = {}
         self._prune_above = MAX_IDLE_ACCOUNTS
         self._latest_name = ""

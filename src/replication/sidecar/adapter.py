@@ -7,7 +7,7 @@ steps:
 ```python
 def _read_call(body: bytes) -> ToolCall:      # pure and at module level, because it may run in another process
     document = read_body(body, _Document)
-    return ToolCall(agent="", tool=tool_name(document.tool), arguments=encode_arguments(document.arguments))
+    return ToolCall(agent="", tool=document.tool, arguments=encode_arguments(document.arguments))
 
 async def _handle(request: Request) -> Response:
     call = await request.parse(_read_call)    # 1. Parse. Never parse `request.body` on the event loop.
@@ -35,6 +35,7 @@ from replication.errors import (
     PermitError,
     PermitPendingError,
     PermitUnavailableError,
+    StorageError,
 )
 from replication.permits.calls import ToolCall
 from replication.permits.remote import ERROR_CLASSES, Outcome, Refusal
@@ -215,6 +216,14 @@ class Request:
     def check_all(self) -> GateResult:
         """Return the status that results from cluster-wide holds."""
         return self._backend.gate.check_all()
+
+    async def check_store(self) -> None:
+        """Raise `PermitUnavailableError` if the sidecar has a store of calls and cannot use it."""
+        if self._backend.enforcer is not None:
+            try:
+                await self._backend.enforcer.check_store()
+            except StorageError as error:  # The caller may be unauthenticated, so the message has no path.
+                raise PermitUnavailableError("the sidecar cannot use calls.db. Run acp doctor on its --dir") from error
 
     async def decide(self, call: ToolCall, wait_seconds: float = 0, *, permit: str | None = None) -> Permit:
         """Request a permit for a tool call, or redeem the permit that accompanies the call.

@@ -14,16 +14,14 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from enum import StrEnum
-from typing import Annotated, Any, Final, NamedTuple
+from typing import Annotated, Any, Final
 
 from msgspec import Meta, Struct, field, structs
 
-from replication._util.codec import digest_of
 from replication.errors import InvalidToolCallError, PermitError
 from replication.permits.calls import ToolCall
 from replication.permits.remote import Outcome
 from replication.permits.values import encode_arguments
-from replication.schema.permits import tool_name
 from replication.sidecar.adapter import (
     MAX_KEY_LENGTH,
     Request,
@@ -91,22 +89,15 @@ class _Batch(_Evaluation, frozen=True):
     options: _Options = field(default_factory=_Options)
 
 
-class _Question(NamedTuple):
-    """A tool call, and the idempotency key with which the client can retry it."""
-
-    call: ToolCall
-    key: str
-
-
-def _read_evaluation(body: bytes) -> _Question:
+def _read_evaluation(body: bytes) -> ToolCall:
     return _question(read_body(body, _Evaluation))
 
 
-def _read_batch(body: bytes) -> _Question | tuple[list[_Question | InvalidToolCallError], _Semantic]:
+def _read_batch(body: bytes) -> ToolCall | tuple[list[ToolCall | InvalidToolCallError], _Semantic]:
     batch = read_body(body, _Batch)
     if not batch.evaluations:
         return _question(batch)
-    questions: list[_Question | InvalidToolCallError] = []
+    questions: list[ToolCall | InvalidToolCallError] = []
     for item in batch.evaluations:
         overrides = {name: value for name, value in structs.asdict(item).items() if value is not None}
         try:
@@ -116,7 +107,7 @@ def _read_batch(body: bytes) -> _Question | tuple[list[_Question | InvalidToolCa
     return questions, batch.options.evaluations_semantic
 
 
-def _question(evaluation: _Evaluation) -> _Question:
+def _question(evaluation: _Evaluation) -> ToolCall:
     subject = evaluation.subject
     action = evaluation.action
     resource = evaluation.resource
@@ -136,19 +127,18 @@ def _question(evaluation: _Evaluation) -> _Question:
         tool = f"{resource.type}.{action.name}"
         arguments = request
         request = {}
-    context = evaluation.context or {}
+    context = dict(evaluation.context or {})
     conversation = _text_in(context, "conversation_id")
     key = _text_in(context, "idempotency_key") or ("" if conversation else new_key())
-    call = ToolCall(
+    context.pop("idempotency_key", None)  # A retry adds the key, and must have the context of the first attempt.
+    return ToolCall(
         agent=subject.id if subject.type == "agent" else "",
-        tool=tool_name(tool),
+        tool=tool,
         arguments=encode_arguments(arguments),
         context=encode_arguments({**context, "authzen": request}),
         conversation=conversation,
-        # The subject and the action are part of the call's identity, so one user cannot use another's approval.
-        idempotency_key=digest_of((key, encode_arguments(request).decode())),
+        idempotency_key=key,
     )
-    return _Question(call, key)
 
 
 def _tool_arguments(resource: _Entity) -> dict[str, Any]:
@@ -170,13 +160,13 @@ def _text_in(context: dict[str, Any], name: str) -> str:
     return value
 
 
-async def _decision(request: Request, question: _Question | InvalidToolCallError) -> dict[str, Any]:
+async def _decision(request: Request, question: ToolCall | InvalidToolCallError) -> dict[str, Any]:
     if isinstance(question, InvalidToolCallError):
         return _negative(question)
     try:
-        permit = await request.decide(question.call)
+        permit = await request.decide(question)
     except PermitError as error:
-        return _negative(error, question.key)
+        return _negative(error, question.idempotency_key)
     return {"decision": True, "context": {"outcome": "allowed", "permit": permit.text}}
 
 
@@ -184,7 +174,7 @@ def _negative(error: PermitError, key: str = "") -> dict[str, Any]:
     return {"decision": False, "context": structs.asdict(describe(error, key))}
 
 
-async def _single(request: Request, question: _Question) -> Response:
+async def _single(request: Request, question: ToolCall) -> Response:
     decision = await _decision(request, question)
     if decision["context"]["outcome"] is Outcome.INVALID:
         raise InvalidToolCallError(decision["context"]["message"])
@@ -199,7 +189,7 @@ async def _evaluate(request: Request) -> Response:
 async def _evaluate_batch(request: Request) -> Response:
     request.require_json()
     batch = await request.parse(_read_batch, max_inline_bytes=MAX_INLINE_BATCH_BYTES)
-    if isinstance(batch, _Question):
+    if isinstance(batch, ToolCall):
         return await _single(request, batch)
     questions, semantic = batch
     if semantic is _Semantic.EXECUTE_ALL:

@@ -21,13 +21,11 @@ from http import HTTPStatus
 from typing import Final
 from urllib.parse import unquote
 
-from replication._util.codec import digest_of
 from replication._util.ratelimit import RateLimiter
 from replication.errors import InvalidToolCallError, PermitError, PermitPendingError
 from replication.gate.gate import MAX_NAMED_HOLDS, GateResult
 from replication.permits.calls import ToolCall
 from replication.permits.values import encode_arguments, parse_json
-from replication.schema.permits import tool_name
 from replication.sidecar.adapter import (
     Request,
     Response,
@@ -58,7 +56,7 @@ async def _authorize(request: Request) -> Response:
     route = _PATH.fullmatch(request.path)
     if route is None:
         raise InvalidToolCallError("the gateway must name the tool in the path: /TOKEN/permit/TOOL or /TOKEN/gate/TOOL")
-    tool = tool_name(unquote(route["tool"][:MAX_TARGET_LENGTH]))
+    tool = unquote(route["tool"][:MAX_TARGET_LENGTH])
     if route["check"] == "gate":
         return _check_gate(request.check(), tool)
     key = request.header("Idempotency-Key") or new_key()
@@ -92,8 +90,7 @@ async def _read_call(request: Request, tool: str, appended_path: str | None, key
         tool=tool,
         arguments=await request.parse(_read_arguments),
         context=encode_arguments(target),
-        # The method and path are part of the call's identity, so an approval for one URL cannot be used on another.
-        idempotency_key=digest_of((key, target)),
+        idempotency_key=key,
     )
 
 

@@ -11,6 +11,7 @@ import _json
 import _signal  # type: ignore[import-not-found]  # has no stubs
 import _socket
 import os
+import stat
 import sys
 
 PERMITTED_EXIT_CODE = 42
@@ -20,6 +21,14 @@ PERMITTED_BODY = b'{"permitted":true}'
 DEADLINE_SECONDS = 20
 PATH_ARGUMENTS = ("file_path", "notebook_path", "dir_path", "path")
 MAX_RESPONSE_BYTES = 65536
+MAX_LINKS = 40
+
+VIRTUAL_DIRECTORIES = ("/proc", "/dev/fd", "/.vol")
+"""The directories whose entries stand for other files, which can depend on the process that opens them."""
+
+
+class _UnresolvedError(Exception):
+    """The hook cannot tell which file a path would open in the agent's process."""
 
 
 class _JsonOptions:
@@ -43,6 +52,49 @@ def _parse_object(text: str) -> dict[str, object]:
     return value
 
 
+def _link_target(path: str) -> str | None:
+    """Return the target of a symbolic link, or None if the path is another kind of file or does not exist."""
+    if path.lower() in VIRTUAL_DIRECTORIES:
+        raise _UnresolvedError(f"it leads through {path}")
+    try:
+        metadata = os.lstat(path)
+        if not stat.S_ISLNK(metadata.st_mode):
+            return None
+        # Links that the kernel generates have no size. This finds a proc file system that is mounted elsewhere.
+        if not metadata.st_size and not path.startswith("/sys/"):
+            raise _UnresolvedError("it leads through a virtual file system")
+        return os.readlink(path)  # noqa: PTH115
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise _UnresolvedError(error.strerror) from None
+
+
+def _resolve(path: str) -> str:
+    """Return a path as an absolute path without `..` and symbolic links. The file does not have to exist.
+
+    `os.path.realpath` would leave the rest of the path unresolved after any error, such as a name that is too long.
+    """
+    remaining = (path if path.startswith("/") else f"{os.getcwd()}/{path}").split("/")[::-1]  # noqa: PTH109
+    resolved = ""
+    links = 0
+    while remaining:
+        name = remaining.pop()
+        if name in ("", "."):
+            continue
+        if name == "..":
+            resolved = resolved.rpartition("/")[0]
+        elif (target := _link_target(f"{resolved}/{name}")) is None:
+            resolved = f"{resolved}/{name}"
+        else:
+            links += 1
+            if links > MAX_LINKS:
+                raise _UnresolvedError("it has too many symbolic links")
+            remaining += reversed(target.split("/"))
+            resolved = "" if target.startswith("/") else resolved
+    return resolved or "/"
+
+
 def _request_body(client: str, event_text: str) -> bytes:
     """Return the unchanged event with its paths, which only this process can resolve as the agent would."""
     event = _parse_object(event_text)
@@ -54,9 +106,7 @@ def _request_body(client: str, event_text: str) -> bytes:
     arguments = event.get("tool_input")
     values = [arguments.get(name) for name in PATH_ARGUMENTS] if isinstance(arguments, dict) else []
     paths = [os.path.join(cwd, value) for value in values if isinstance(value, str)]  # noqa: PTH118
-    project_json, *paths_json = (
-        _json.encode_basestring_ascii(os.path.realpath(path)) for path in (project, cwd, *paths)
-    )
+    project_json, *paths_json = (_json.encode_basestring_ascii(_resolve(path)) for path in (project, cwd, *paths))
     return f'{{"project":{project_json},"paths":[{",".join(paths_json)}],"event":{event_text}}}'.encode()
 
 
@@ -110,6 +160,8 @@ def main() -> int:
     _signal.alarm(DEADLINE_SECONDS)
     try:
         refusal = _refusal(*sys.argv[1:])
+    except _UnresolvedError as error:
+        refusal = f"A path of the call or its working directory cannot be resolved: {error}. Use the file's real path."
     except (OSError, ValueError, LookupError, RecursionError) as error:
         refusal = (
             f"No decision is available from the sidecar at {sys.argv[2]} ({type(error).__name__}: {error}). "

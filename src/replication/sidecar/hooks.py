@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from hashlib import sha256
 from http import HTTPStatus
 from typing import Annotated, Any, Final
 
@@ -20,7 +19,6 @@ from replication.errors import InvalidToolCallError, PermitError
 from replication.permits.calls import ToolCall
 from replication.permits.remote import Outcome
 from replication.permits.values import encode_arguments
-from replication.schema.permits import tool_name
 from replication.sidecar.adapter import Request, Response, Route, describe, error_response, read_body
 from replication.sidecar.hook_client import DEADLINE_SECONDS, PATH_ARGUMENTS, PERMITTED_BODY
 from replication.sidecar.hook_config import EVENTS, ClientName
@@ -96,12 +94,10 @@ def read_call(raw: bytes, client: ClientName, agent: str, sidecar_dir: str) -> T
     context = encode({"client": client, **locations})
     return ToolCall(
         agent=descendant(agent, *event.sub_agent),
-        tool=tool_name(event.tool),
+        tool=event.tool,
         arguments=encode_arguments(event.tool_input),
         context=context,
         conversation=event.session_id,
-        # The same arguments mean something else after a change of directory or of a symbolic link.
-        idempotency_key=sha256(context).hexdigest(),
     )
 
 

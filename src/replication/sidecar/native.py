@@ -13,6 +13,7 @@ from urllib.parse import parse_qsl
 import msgspec
 from msgspec import Struct
 
+from replication._util.codec import MalformedError
 from replication._util.version import package_version
 from replication.errors import InvalidToolCallError, PermitPendingError, PermitUnavailableError
 from replication.gate.gate import AgentStatus
@@ -25,9 +26,10 @@ from replication.permits.remote import (
     PermitBody,
     RedeemBody,
     Refusal,
+    Replaced,
 )
 from replication.permits.values import encode_arguments
-from replication.schema.permits import MAX_REQUEST_BYTES, tool_name
+from replication.schema.permits import MAX_REQUEST_BYTES, read_object
 from replication.schema.restrictions import Restriction
 from replication.schema.status_list import Hold
 from replication.sidecar.adapter import (
@@ -65,7 +67,7 @@ def _call_in(body: CallBody) -> ToolCall:
         raise InvalidToolCallError("the request must not have both context and encoded_context")
     return ToolCall(
         agent=body.agent,
-        tool=tool_name(body.tool),
+        tool=body.tool,
         arguments=_encoded(body.arguments or {}, body.encoded_arguments),
         context=_encoded(body.context, body.encoded_context),
         conversation=body.conversation,
@@ -80,7 +82,12 @@ def _encoded(values: dict[str, Any], text: str | None) -> bytes:
         return encode_arguments(values)
     if len(text) > MAX_REQUEST_BYTES:
         raise InvalidToolCallError(f"encoded values must have at most {MAX_REQUEST_BYTES} bytes, not {len(text)}")
-    return text.encode()
+    raw = text.encode()
+    try:
+        read_object(raw)
+    except MalformedError:  # The error's text could quote a value.
+        raise InvalidToolCallError("encoded values must be the canonical JSON (RFC 8785) of one object") from None
+    return raw
 
 
 def _read_permit_body(raw: bytes) -> tuple[ToolCall, float]:
@@ -104,6 +111,8 @@ async def _permit(request: Request) -> Response:
         permit = await request.decide(call, wait_seconds)
     except PermitPendingError as error:
         return error_response(error, error.idempotency_key or call.idempotency_key)
+    if bytes(permit.request.arguments) != call.arguments:
+        return json_response(Replaced("replaced", permit.text), HTTPStatus.UNPROCESSABLE_ENTITY)
     return json_response(Allowed("allowed", permit.text))
 
 
@@ -115,7 +124,7 @@ async def _redeem(request: Request) -> Response:
 
 
 async def _withdraw(request: Request) -> Response:
-    """Withdraw a tool call if it is pending."""
+    """Withdraw a tool call if it is pending. The request also succeeds if no such call exists."""
     call = await request.parse(_read_call_body)
     if not call.conversation and not call.idempotency_key:
         raise InvalidToolCallError("a withdrawal needs the conversation or the idempotency_key of the pending call")
@@ -135,10 +144,11 @@ async def _status(request: Request) -> Response:
 
 
 async def _health(request: Request) -> Response:
-    """Report whether the status list is fresh. A hold on every agent does not make the sidecar unhealthy."""
+    """Report whether the status list is fresh and the store of calls is usable. Holds do not affect the result."""
     result = request.check_all()
     if result.status is AgentStatus.UNVERIFIABLE:
         raise PermitUnavailableError(result.reason)
+    await request.check_store()
     return json_response(Done(ok=True))
 
 
@@ -169,7 +179,7 @@ _REFUSALS: Final = {
 @cache
 def _openapi_text() -> bytes:
     """Return the OpenAPI document. Its schemas are generated from the types that the handlers use."""
-    kinds = (PermitBody, CallBody, RedeemBody, Allowed, Refusal, Status, Done)
+    kinds = (PermitBody, CallBody, RedeemBody, Allowed, Replaced, Refusal, Status, Done)
     _, schemas = msgspec.json.schema_components(kinds, ref_template="#/components/schemas/{name}")
     paths = {route.path: {route.method.lower(): _operation(route, *details)} for route, details in _OPERATIONS.items()}
     paths["/v1/status"]["get"]["parameters"] = [
@@ -193,6 +203,8 @@ def _operation(route: Route, name: str, request_type: type | None, response_type
     statuses = ["400", "503"] if route.is_public else [code for code in _REFUSALS if code != "409" or name == "permit"]
     responses = {"200": {"description": response_type.__doc__, **content(response_type)}}
     responses |= {status: {"description": _REFUSALS[status], **content(Refusal)} for status in statuses}
+    if name == "permit":
+        responses["422"] = {"description": Replaced.__doc__, **content(Replaced)}
     operation: dict[str, Any] = {"operationId": name, "summary": route.handle.__doc__, "responses": responses}
     if request_type is not None:
         operation["requestBody"] = {"required": True, **content(request_type)}

@@ -63,6 +63,9 @@ LINGER_SECONDS: Final = 2.0
 ACCEPT_BATCH: Final = 16
 """The number of connections that a listener accepts before it lets other tasks run."""
 
+HEALTH_CHECKS: Final = "GET /healthz"
+"""The holder of the connections of unauthenticated health checks. No agent can have this name."""
+
 _END_OF_HEAD: Final = re.compile(rb"\n\r?\n")  # the same rule as in h11
 _BROWSER_HEADERS: Final = frozenset({b"origin", b"sec-fetch-site"})
 _GATEWAY_HEADERS: Final = frozenset({b"x-forwarded-uri", b"x-forwarded-method", b"x-original-uri", b"x-original-url"})
@@ -144,7 +147,7 @@ class Server:
                 try:
                     holder = authenticate(start[: end.end()], settings, self.tokens).account
                 except PermitError:
-                    holder = ANONYMOUS
+                    holder = _unauthenticated_holder(start[: end.end()], settings)
         if holder is None or self.connection_counts[holder] < MAX_ACCOUNT_CONNECTIONS:
             return False
         self.warn(f"quota {holder}", f"too many connections from {holder or 'unauthenticated callers'}")
@@ -156,6 +159,11 @@ class Server:
             self._overflow.park(accepted)
         else:
             accepted.close()
+
+
+def _unauthenticated_holder(head: bytes, listener: ListenerSettings) -> str:
+    is_health_check = head.startswith(b"GET /healthz ") and len(head) <= PEEK_BYTES and not listener.is_forward_auth
+    return listener.agent or (HEALTH_CHECKS if is_health_check else ANONYMOUS)
 
 
 def _has_hung_up(accepted: socket.socket) -> bool:
@@ -187,7 +195,7 @@ class _Connection:
         self._listener = listener
         self._loop = asyncio.get_running_loop()
         self._unread = b""
-        self._account = self._account_of(listener.agent)
+        self._account = self._account_of(self.holder)
         server.connection_counts[self.holder] += 1
 
     def assign(self, holder: str | None) -> None:
@@ -204,9 +212,11 @@ class _Connection:
         with suppress(OSError, EOFError):  # OSError includes timeouts.
             await metered(self._serve(), lambda seconds: self._account.charge(seconds))
 
-    def _account_of(self, name: str | None) -> Account:
+    def _account_of(self, holder: str) -> Account:
         accounts = self._server.accounts
-        return accounts.unauthenticated if name is None else accounts.use(name)
+        if holder == HEALTH_CHECKS:
+            return accounts.health
+        return accounts.unauthenticated if holder == ANONYMOUS else accounts.use(holder)
 
     async def _serve(self) -> None:
         idle_seconds = REQUEST_SECONDS
@@ -251,9 +261,9 @@ class _Connection:
         except PermitError as error:
             caller = error.with_traceback(None)
             self._server.warn("authentication", f"refused a request on {self._listener.address}: {error}")
-        account = caller.account if isinstance(caller, Caller) else self._listener.agent
-        self._account = self._account_of(account)
-        self.assign(account or ANONYMOUS)
+        holder = caller.account if isinstance(caller, Caller) else _unauthenticated_holder(head, self._listener)
+        self._account = self._account_of(holder)
+        self.assign(holder)
         self.used_at = time.monotonic()
         return _Exchange(h11.Connection(h11.SERVER), self._loop.time(), caller)
 

@@ -80,6 +80,24 @@ def test_hook_malformed_event_blocks(tmp_path: Path, event: str) -> None:
         assert is_blocked(run_hook(hook_command("codex", f"127.0.0.1:{port}", None), tmp_path, event))
 
 
+def test_hook_unresolvable_path_blocks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    deep = Path(*["d" * 250] * (os.pathconf(".", "PC_PATH_MAX") // 256))
+    deep.mkdir(parents=True)
+    Path("deep").symlink_to(deep)
+    Path("deep", "l" * 250).symlink_to("/etc")  # The link works, but its absolute path exceeds PATH_MAX.
+    Path("process").symlink_to("/proc/self/cwd")
+    Path("loop").symlink_to("loop")
+    Path("dangling").symlink_to("missing/../new")
+    paths = (f"deep/{'l' * 250}/passwd", "/proc/self/cwd/a", "process/a", "missing/../process/a", "/dev/fd/0", "loop")
+    with http_service(lambda *_: (200, PERMITTED_BODY)) as port:
+        command = hook_command("codex", f"127.0.0.1:{port}", None)
+        assert run_hook(command, tmp_path, tool_input={"file_path": "dangling/a"}).returncode == 0
+        for path in paths:
+            hook = run_hook(command, tmp_path, tool_input={"file_path": path})
+            assert (is_blocked(hook), "cannot be resolved" in hook.stderr) == (True, True), path
+
+
 def test_hook_sidecar_down_or_token_missing_blocks(tmp_path: Path) -> None:
     assert is_blocked(run_hook(hook_command("codex", f"unix:{tmp_path}/none", None), tmp_path))
     with http_service(lambda *_: (200, PERMITTED_BODY)) as port:

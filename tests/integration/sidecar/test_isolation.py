@@ -39,6 +39,9 @@ class BlockingEnforcer:
         self.calls: list[tuple[ToolCall, float]] = []
         self.blocked = 0
 
+    async def check_store(self) -> None:
+        pass
+
     async def admit(self, call: ToolCall, wait_seconds: float) -> Any:
         self.calls.append((call, wait_seconds))
         if call.tool == "crash":
@@ -49,7 +52,7 @@ class BlockingEnforcer:
                 await asyncio.Event().wait()
             finally:
                 self.blocked -= 1
-        return SimpleNamespace(text="permit")
+        return SimpleNamespace(text="permit", request=call)
 
 
 async def _parser_process(request: Request) -> Response:
@@ -165,6 +168,27 @@ def test_account_at_request_or_byte_limit_is_refused_alone(tmp_path: Path, monke
         await until(lambda: not bench.server.connection_counts)
         assert (await bench.ask(bench.call("many")))[0] == 200
         assert bench.server.accounts.use("large").open_bytes == 0
+
+    run(tmp_path, scenario)
+
+
+def test_account_debt_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(accounts, "MAX_DEBT_SECONDS", 0.01)
+    account = Accounts().unauthenticated
+    account.charge(3600)
+    asyncio.run(asyncio.wait_for(account.turn(), 30))
+
+
+def test_health_check_is_answered_during_unauthenticated_flood(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(accounts, "MAX_DEBT_SECONDS", 3600)
+    monkeypatch.setattr(server, "MAX_ACCOUNT_CONNECTIONS", 4)
+
+    async def scenario(bench: Bench) -> None:
+        bench.server.accounts.unauthenticated.charge(3600)
+        for _ in range(8):
+            await bench.send(http_request("/v1/status"))
+        await until(lambda: bench.server.connection_counts[""] >= 4)
+        assert (await bench.ask(http_request("/healthz")))[0] == 200
 
     run(tmp_path, scenario)
 

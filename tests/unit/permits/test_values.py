@@ -201,7 +201,24 @@ def test_is_opaque_with_value_that_policy_cannot_see_exactly_returns_true(index:
         assert is_opaque(encode_arguments({"value": value}))
 
 
-@pytest.mark.parametrize("forged", [{"$int": []}, {"$int": "x"}, {"$int": "1", "a": 1}, {"$map": 1}, {"$value": 1}])
+def test_plain_view_with_tag_in_place_of_arguments_is_opaque_and_hides_nothing() -> None:
+    for forged in ({"$class": "x", "$value": {"amount": 5}, "amount": 900_000}, {"$class": "x", "amount": 5}):
+        assert plain_view(forged) == (forged, frozenset({()}))
+
+
+@pytest.mark.parametrize(
+    "forged",
+    [
+        *({"$int": []}, {"$int": "x"}, {"$int": "1", "a": 1}, {"$int": "5"}, {"$int": f"0{2**60}"}, {"$value": 1}),
+        *({"$float": "5"}, {"$decimal": "1_0"}, {"$bytes": "aGl="}, {"$map": 1}, {"$map": [["a", 1]]}),
+        *({"$class": {"amount": 9}}, {"$class": "x", "$unset": {"amount": 9}}, {"$class": "x", "$float": "inf"}),
+        {"$class": "x", "$value": {"$map": ["ab"]}},
+        {"$class": "x", "$value": 5, "$unset": ["a"]},
+        {"$class": "x", "$value": 5, "amount": 900_000},
+        {"$class": "x", "$value": {"name": "a"}, "name": "b"},
+    ],
+    ids=str,
+)
 def test_is_opaque_with_malformed_tag_returns_true(forged: Any) -> None:
     assert is_opaque(canonical_json({"value": forged}))
 
@@ -295,6 +312,8 @@ def test_restore_arguments_with_unrecoverable_difference_refuses_call(first: Any
         *(
             b'{"a":1,"\\u0061":2}',
             b"9007199254740993.0",
+            b"0.30000000000000001",
+            b"0.100000000000000006",
             b"1e400",
             b"1e-400",
             b"NaN",
@@ -310,6 +329,11 @@ def test_restore_arguments_with_unrecoverable_difference_refuses_call(first: Any
 def test_parse_json_with_ambiguous_text_raises_invalid_tool_call(raw: bytes) -> None:
     with pytest.raises(InvalidToolCallError):
         parse_json(raw)
+
+
+@given(st.floats(allow_nan=False, allow_infinity=False))
+def test_parse_json_with_double_printed_with_17_digits_returns_the_double(number: float) -> None:
+    assert parse_json(b"[%.16e, 0.10000000000000001, 19.989999999999998]" % number) == [number, 0.1, 19.99]
 
 
 def test_parse_json_with_large_integer_keeps_it() -> None:
