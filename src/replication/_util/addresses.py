@@ -6,6 +6,7 @@ Configuration files, command-line options and signed records all use this syntax
 from __future__ import annotations
 
 import ipaddress
+import os
 import re
 from typing import Final
 
@@ -14,6 +15,11 @@ UNIX: Final = "unix:"
 
 _NAME: Final = re.compile(r"(?!-)[A-Za-z0-9_-]{1,63}(?:\.(?!-)[A-Za-z0-9_-]{1,63})*\.?", re.ASCII)
 _PORT: Final = re.compile(r"[1-9][0-9]{0,4}", re.ASCII)
+
+
+def unix_socket_path(address: str) -> str:
+    """Return the path of a ``unix:PATH`` address. A leading ``~`` is expanded, which a shell does not do there."""
+    return os.path.expanduser(address.removeprefix(UNIX))  # noqa: PTH111  # `Path` raises for an unknown user.
 
 
 def is_address(text: object) -> bool:

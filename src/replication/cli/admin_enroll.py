@@ -11,7 +11,7 @@ from replication._util.escape import shell_quote
 from replication.admin import enrollment
 from replication.admin.provision import parse_policy
 from replication.admin.rules_file import read_rules
-from replication.cli.options import ApproversOption, PolicyOption, RulesOption
+from replication.cli.options import ApproversOption, PolicyOption, RulesOption, parse_agent_name
 from replication.cli.output import CommandResult
 from replication.crypto.roles import Role
 
@@ -106,7 +106,11 @@ def sign(
         bool, "Allow a new key for a name that is already in use, to replace a node or renew a client."
     ] = False,
     agent: Annotated[
-        list[str] | None, "Allow the enforcer to request permits for this agent and its sub-agents. Can be repeated."
+        list[str] | None,
+        typer.Option(
+            help="Allow the enforcer to request permits for this agent and its sub-agents. Can be repeated.",
+            callback=parse_agent_name,
+        ),
     ] = None,
 ) -> CommandResult:
     """Issue a TLS certificate for a join or renewal request.

@@ -9,11 +9,10 @@ import typer
 
 from replication._util.escape import concat
 from replication.cli.main import ExitCode
-from replication.cli.options import DirectoryOption, GenesisOption, load_trusted_genesis
+from replication.cli.options import DirectoryOption, GenesisOption, load_trusted_genesis, parse_agent_name
 from replication.cli.output import CommandResult
-from replication.consensus.families import AGENT_FORM, encode_name, is_agent
 from replication.errors import CallerError
-from replication.ui.text.calls import render_restriction
+from replication.ui.text.calls import render_agent, render_restriction
 
 if TYPE_CHECKING:
     from replication.gate.gate import Gate
@@ -29,7 +28,9 @@ GateDirectoryOption = Annotated[
 
 
 def gate(
-    agent: Annotated[str, typer.Argument(metavar="AGENT", help="Name of the agent to check.")],
+    agent: Annotated[
+        str, typer.Argument(metavar="AGENT", help="Name of the agent to check.", callback=parse_agent_name)
+    ],
     gate_dir: GateDirectoryOption = None,
     genesis: GenesisOption = None,
     directory: DirectoryOption = None,
@@ -48,8 +49,6 @@ def gate(
 
 
 def _check_agent(gate: Gate, agent: str) -> CommandResult:
-    agent = encode_name(agent)
-    require_agent_name(agent)
     result = gate.check(agent)
     age = gate.age_seconds()
     document = {
@@ -61,22 +60,17 @@ def _check_agent(gate: Gate, agent: str) -> CommandResult:
         "restrictions": result.restrictions,
         "status_list_age_seconds": age and round(age, 3),
     }
-    line = f"{'ALLOWED' if result.allowed else 'BLOCKED'}: {agent} is {result.status.value}: {result.reason}"
+    label = "ALLOWED: " if result.allowed else "BLOCKED: "
+    line = concat(label, render_agent(agent), f" is {result.status.value}: {result.reason}")
     if not result.allowed and not result.holds:
         return CommandResult(document, line, code=ExitCode.UNAVAILABLE)
-    line += f" (the status list is {age or 0:.0f} s old)"
+    line = concat(line, f" (the status list is {age or 0:.0f} s old)")
     patterns = [
         concat(f"  {hold.proposal_id}: ", render_restriction(hold.restriction))
         for hold in result.holds
         if hold.restriction is not None
     ]
     return CommandResult(document, line, *patterns, code=ExitCode.OK if result.allowed else ExitCode.CONFLICT)
-
-
-def require_agent_name(name: str) -> None:
-    """Raise `CallerError` unless `name` is a valid agent name."""
-    if not is_agent(name):
-        raise CallerError(f"{name!r:.100} is not a valid agent name. An agent name is {AGENT_FORM}.")
 
 
 def open_gate(gate_dir: Path | None, genesis: Path | None, directory: Path | None) -> Gate:

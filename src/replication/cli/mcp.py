@@ -12,7 +12,14 @@ import typer
 
 from replication._util.logs import configure_logging
 from replication.cli.main import ExitCode
-from replication.cli.options import MAX_SECONDS, ConnectionOptions, DirectoryOption, require_extra, voter_ids
+from replication.cli.options import (
+    MAX_SECONDS,
+    ConnectionOptions,
+    DirectoryOption,
+    parse_agent_name,
+    require_extra,
+    voter_ids,
+)
 from replication.cli.output import note
 from replication.errors import CallerError
 
@@ -26,7 +33,10 @@ def proxy(
     command: Annotated[
         list[str], typer.Argument(metavar="SERVER", help="MCP server and its arguments. Put -- before them.")
     ],
-    agent: Annotated[str, "Name of the agent that the MCP client runs as.", "NAME"],
+    agent: Annotated[
+        str,
+        typer.Option(help="Name of the agent that the MCP client runs as.", metavar="NAME", callback=parse_agent_name),
+    ],
     directory: Annotated[
         Path | None, typer.Option("--dir", help="Cluster directory. Default: $ACP_DIR, unless --sidecar is set.")
     ] = None,
@@ -58,12 +68,10 @@ def proxy(
         acp mcp proxy --agent agent-7 --dir cluster -- python server.py
         acp mcp proxy --agent agent-7 --sidecar unix:acp.sock --exempt 'list_*' -- python server.py
     """
-    from replication.cli.gate import require_agent_name
     from replication.cli.signals import until_stopped
     from replication.integrations.mcp_proxy.process import ServerStartError, run_proxy
     from replication.integrations.mcp_proxy.proxy import ProxySettings
 
-    require_agent_name(agent)
     if not 0 <= wait <= MAX_SECONDS:
         raise CallerError(f"--wait {wait:g} is out of range. Specify a number of seconds from 0 to {MAX_SECONDS}.")
     if "" in (namespace, conversation):

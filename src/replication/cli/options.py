@@ -73,8 +73,8 @@ ApproversOption = Annotated[
     typer.Option(
         help=(
             "Group of approvers that the voter follows on everything that its policy leaves undecided, with the "
-            "numbers of approvals and rejections that it waits for, such as oncall:2:1. The voting rules define the "
-            "group."
+            "numbers of approvals and rejections that it waits for, such as oncall:2:1. The voting rules must define "
+            "the group."
         ),
         metavar="GROUP:YES:NO",
     ),
@@ -157,6 +157,29 @@ def normalize_proposal_id(value: str | None) -> str | None:
     """
     match = re.fullmatch(r"(?:prop-)?([0-9]{1,15})", value or "", re.ASCII)
     return format_proposal_id(int(match[1])) if match else value
+
+
+def parse_agent_name(value: str | list[str] | None) -> str | list[str] | None:
+    """Convert agent names from the form that commands display to the form that the cluster stores.
+
+    Every parameter that names an agent has this callback.
+
+    Raises:
+        CallerError: A name is invalid.
+    """
+    if isinstance(value, list):
+        return [stored_agent_name(text) for text in value]
+    return None if value is None else stored_agent_name(value)
+
+
+def stored_agent_name(text: str) -> str:
+    """Return the stored form of one agent name, or raise `CallerError` if the name is invalid."""
+    from replication.consensus.families import AGENT_FORM, encode_name, is_agent
+
+    name = encode_name(text)
+    if not is_agent(name):
+        raise CallerError(f"{text!r:.100} is not a valid agent name. An agent name is {AGENT_FORM}.")
+    return name
 
 
 ProposalArgument = Annotated[

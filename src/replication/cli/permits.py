@@ -16,7 +16,7 @@ from replication._util.codec import encode
 from replication.api.messages import Decision, ListVerdictsRequest
 from replication.cli.audit import write_lines
 from replication.cli.main import ExitCode
-from replication.cli.options import ConnectionOptions
+from replication.cli.options import ConnectionOptions, parse_agent_name
 from replication.cli.output import CommandResult, table
 from replication.client import Client
 from replication.errors import CallerError, ReplicationError
@@ -39,7 +39,13 @@ from replication.verify.permits import (
 
 def permits(
     options: ConnectionOptions,
-    agent: Annotated[str, "Show only the tool calls of this agent and its sub-agents. Default: all agents."] = "",
+    agent: Annotated[
+        str | None,
+        typer.Option(
+            help="Show only the tool calls of this agent and its sub-agents. Default: all agents.",
+            callback=parse_agent_name,
+        ),
+    ] = None,
     tool: Annotated[str, "Show only calls to this tool. Default: all tools."] = "",
     since: Annotated[
         datetime | None,
@@ -82,7 +88,7 @@ def permits(
             f"{check} contains no permits. Write the value of permit.text to the file, one permit per line."
         )
     # Voters log concurrent calls in different orders, so fetch extra verdicts to complete the oldest rows.
-    query = ListVerdictsRequest(2 * last, 0, _milliseconds(since), _milliseconds(until), agent, tool)
+    query = ListVerdictsRequest(2 * last, 0, _milliseconds(since), _milliseconds(until), agent or "", tool)
     audit, problems = asyncio.run(audit_permits(config, config.genesis, query, saved_permits, options.timeout))
     verdicts = verify_audit(audit, config.genesis)
     waiting = dict[str, str]()

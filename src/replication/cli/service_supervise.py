@@ -7,14 +7,17 @@ from typing import Annotated
 import typer
 
 from replication._util.logs import configure_logging
-from replication.cli.gate import GateDirectoryOption, open_gate, require_agent_name
+from replication.cli.gate import GateDirectoryOption, open_gate
 from replication.cli.main import ExitCode
-from replication.cli.options import DirectoryOption, GenesisOption
+from replication.cli.options import DirectoryOption, GenesisOption, parse_agent_name
 from replication.cli.output import note
 
 
 def supervise(
-    agent: Annotated[str, typer.Argument(metavar="AGENT", help="Name of the agent that the program runs as.")],
+    agent: Annotated[
+        str,
+        typer.Argument(metavar="AGENT", help="Name of the agent that the program runs as.", callback=parse_agent_name),
+    ],
     command: Annotated[
         list[str], typer.Argument(metavar="PROGRAM", help="Program and its arguments. Put -- before them.")
     ],
@@ -60,7 +63,6 @@ def supervise(
     from replication.gate import supervisor
     from replication.gate.process_tree import User
 
-    require_agent_name(agent)
     account = None if user is None else User.resolve(user)
     configure_logging("warning", agent)
     gate = open_gate(gate_dir, genesis, directory)

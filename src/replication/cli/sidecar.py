@@ -16,12 +16,14 @@ from replication._util.addresses import is_address, is_loopback, split_address
 from replication._util.escape import shell_quote
 from replication._util.logs import configure_logging
 from replication._util.plural import pluralize
-from replication.cli.gate import GateDirectoryOption, open_gate, require_agent_name
+from replication.cli.gate import GateDirectoryOption, open_gate
 from replication.cli.options import (
     DirectoryOption,
     EpochOption,
     GenesisOption,
     RequiredDirectoryOption,
+    parse_agent_name,
+    stored_agent_name,
 )
 from replication.cli.output import CommandResult
 from replication.cli.signals import until_stopped
@@ -109,7 +111,7 @@ def _listeners(listen: str | None, agents: list[str], forward_auth: str | None) 
     names = []
     for text in agents:
         if pair := re.fullmatch(r"(.+?)=(unix:.+|[^=]+:[0-9]+)", text):
-            listeners.append(ListenerSettings(pair[2], "--agent", pair[1]))
+            listeners.append(ListenerSettings(pair[2], "--agent", stored_agent_name(pair[1])))
         else:
             names.append(text)
     if len(names) > (listen is not None):
@@ -117,7 +119,7 @@ def _listeners(listen: str | None, agents: list[str], forward_auth: str | None) 
             f"--agent {names[-1]!s:.100} has no address of its own. Use --agent NAME=ADDRESS or --listen."
         )
     if listen is not None:
-        listeners.insert(0, ListenerSettings(listen, "--listen", names[0] if names else None))
+        listeners.insert(0, ListenerSettings(listen, "--listen", stored_agent_name(names[0]) if names else None))
     if forward_auth is not None:
         listeners.append(ListenerSettings(forward_auth, "--forward-auth", is_forward_auth=True))
     for listener in listeners:
@@ -130,7 +132,6 @@ def _check_listener(listener: ListenerSettings) -> None:
         raise CallerError(f"{listener.address!r:.200} is not valid for {listener.option}. Use HOST:PORT or unix:PATH.")
     if listener.agent is None:
         return
-    require_agent_name(listener.agent)
     if not _is_local(listener):
         raise CallerError(
             f"Every host that can reach {listener.address} could act as {listener.agent}. Use a loopback address or a "
@@ -192,8 +193,14 @@ def _advise(listeners: list[ListenerSettings], directory: Path | None, tokens: T
 def token(
     directory: RequiredDirectoryOption,
     name: Annotated[
-        str, typer.Argument(metavar="AGENT", help="Name of the agent, or a label for a gateway.", show_default=False)
-    ] = "",
+        str | None,
+        typer.Argument(
+            metavar="AGENT",
+            help="Name of the agent, or a label for a gateway.",
+            show_default=False,
+            callback=parse_agent_name,
+        ),
+    ] = None,
     gateway: Annotated[bool, "Trust the holder to name any agent. Never give such a token to an agent."] = False,
     revoke: Annotated[bool, "Revoke all tokens for the name instead of creating one."] = False,
 ) -> CommandResult:

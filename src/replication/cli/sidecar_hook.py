@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import socket
 from pathlib import Path
 from typing import Annotated, Literal
 
 import typer
 
-from replication._util.addresses import is_address
+from replication._util.addresses import UNIX, is_address, split_address, unix_socket_path
 from replication._util.escape import shell_quote
 from replication.cli.options import JsonOption
 from replication.cli.output import CommandResult, print_verbatim
 from replication.errors import CallerError
+
+PROBE_SECONDS = 2.0
+"""The time in seconds that --install waits for a connection to the sidecar."""
 
 ClientArgument = Annotated[
     Literal["claude-code", "codex", "gemini-cli"],
@@ -46,7 +50,8 @@ def hook(
 
     if scope is not None and not install:
         raise CallerError(f"--scope {scope} has no effect without --install. Add --install, or omit --scope.")
-    command = hook_command(coding_agent, _absolute_address(sidecar), token_file and _checked_token_file(token_file))
+    address = _absolute_address(sidecar)
+    command = hook_command(coding_agent, address, token_file and _checked_token_file(token_file))
     if not install:
         advice = "A coding agent can skip a hook that you add by hand. Use --install, or managed settings."
         if not as_json:
@@ -55,7 +60,26 @@ def hook(
     installation = install_hook(coding_agent, command, scope or "user", Path.cwd())
     summary = "Installed the hook in" if installation.changed else "The hook is already installed in"
     next_step = f"Restart the coding agent. Its tools now run only while the sidecar listens on {sidecar}."
-    return CommandResult(installation, messages=[f"{summary} {installation.file}.", *installation.notes, next_step])
+    messages = [f"{summary} {installation.file}.", *installation.notes, next_step]
+    if not _is_listening(address):
+        messages.append(
+            f"Warning: nothing listens on {address} yet, so the hook blocks every tool call. Check the address, or "
+            f"start the sidecar with: acp sidecar --listen {shell_quote(address)} --agent NAME"
+        )
+    return CommandResult(installation, messages=messages)
+
+
+def _is_listening(address: str) -> bool:
+    try:
+        if address.startswith(UNIX):
+            with socket.socket(socket.AF_UNIX) as probe:
+                probe.settimeout(PROBE_SECONDS)
+                probe.connect(unix_socket_path(address))
+        else:
+            socket.create_connection(split_address(address), PROBE_SECONDS).close()
+    except OSError:
+        return False
+    return True
 
 
 def _absolute_address(address: str) -> str:
@@ -64,7 +88,7 @@ def _absolute_address(address: str) -> str:
         return address
     if path in (address, ""):
         raise CallerError(f"--sidecar {address!r:.200} is not a valid address. Use unix:PATH or HOST:PORT.")
-    absolute = Path(path).expanduser().absolute()
+    absolute = Path(unix_socket_path(address)).absolute()
     if len(bytes(absolute)) > 103:  # the limit of macOS; Linux allows 107 bytes
         raise CallerError(f"The socket path {absolute} is longer than 103 bytes. Use a shorter path for the sidecar.")
     return f"unix:{absolute}"

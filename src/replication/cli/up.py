@@ -8,11 +8,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated
 
+from replication._util.addresses import split_address
 from replication._util.escape import shell_quote
 from replication._util.plural import pluralize
 from replication.admin.ca import is_ca_dir
 from replication.admin.enrollment import renew_expiring
 from replication.admin.local_cluster import LocalCluster, is_gate, running_pid, stop_pids
+from replication.admin.node_policy import has_policy, install_policy, require_same_approvers, validate_policy
 from replication.admin.provision import list_node_dirs, list_process_dirs, parse_policy, provision_cluster
 from replication.admin.rules_file import read_rules
 from replication.api.messages import ClusterStatus
@@ -22,6 +24,7 @@ from replication.cli.signals import StoppableRunner
 from replication.client import ClientConfig, wait_until_ready
 from replication.errors import CallerError, OperatorError
 from replication.gate.gate import AgentStatus, Gate
+from replication.verify.genesis_file import load_genesis
 
 DEFAULT_POLICY_FILE = Path(__file__).parents[1] / "examples" / "first_rules.toml"
 
@@ -44,6 +47,9 @@ def up(
     If the directory does not contain a cluster, the command creates one. Stop the cluster with Ctrl-C, or with `acp
     down` if you used --detach.
 
+    Each node runs its own copy of the policy file. To apply an edited or different policy, stop the cluster and start
+    it with --policy. The other options for a new cluster must match an existing cluster.
+
     The default policy allows only the demonstration tool `demo_echo`. It sends every other tool call to review, and
     leaves all proposals to manual voting.
 
@@ -52,7 +58,11 @@ def up(
         acp up --dir cluster --nodes 7 --policy cel:policy.toml --detach
         acp up --dir cluster --policy cel:policy.toml --approvers oncall:2:1 --rules rules.toml
     """
-    _create_if_missing(directory, nodes, policy, approvers, rules, base_port)
+    if (directory / "genesis.json").exists():
+        _require_same_cluster(directory, nodes, rules, base_port)
+        _update_policy(directory, policy, approvers)
+    else:
+        _create(directory, nodes, policy, approvers, rules, base_port)
     node_dirs = list_process_dirs(directory)
     _renew_certificates(directory)
     cluster = LocalCluster(node_dirs)
@@ -84,24 +94,58 @@ async def _wait_for_gate(directory: Path, cluster: LocalCluster, seconds: float)
         await asyncio.sleep(0.05)
 
 
-def _create_if_missing(
+def _create(
     directory: Path, nodes: int | None, policy: str, approvers: str, rules: Path | None, base_port: int | None
 ) -> None:
-    if not (directory / "genesis.json").exists():
-        count = 4 if nodes is None else nodes
-        chosen = parse_policy(policy or f"cel:{DEFAULT_POLICY_FILE}", approvers)
-        provision_cluster(directory, nodes=count, policy=chosen, rules=read_rules(rules), base_port=base_port)
-        note(f"Created a new cluster in {directory}.")
-        if not policy:
-            note("The default policy allows only the tool demo_echo. Every other tool call waits for your review.")
-        return
+    count = 4 if nodes is None else nodes
+    chosen = parse_policy(policy or f"cel:{DEFAULT_POLICY_FILE}", approvers)
+    provision_cluster(directory, nodes=count, policy=chosen, rules=read_rules(rules), base_port=base_port)
+    note(f"Created a new cluster in {directory}.")
+    if not policy:
+        note("The default policy allows only the tool demo_echo. Every other tool call waits for your review.")
+
+
+def _require_same_cluster(directory: Path, nodes: int | None, rules: Path | None, base_port: int | None) -> None:
+    """Raise `CallerError` if an option that applies only at creation differs from the existing cluster."""
     existing = len(list_node_dirs(directory))
     if nodes is not None and nodes != existing:
         raise CallerError(
             f"The cluster in {directory} has {existing} nodes, not {nodes}. Omit --nodes, or specify a different --dir."
         )
-    if policy or approvers or rules or base_port is not None:
-        note("Ignoring --policy, --approvers, --rules and --base-port because the cluster already exists.")
+    genesis = load_genesis(directory / "genesis.json").document
+    port = split_address(genesis.voters[0].address)[1]
+    if base_port is not None and base_port != port:
+        raise CallerError(
+            f"The first port of the cluster in {directory} is {port}, not {base_port}. Omit --base-port, or specify a "
+            "different --dir."
+        )
+    if rules is not None and read_rules(rules) != genesis.rules:
+        raise CallerError(
+            f"The cluster in {directory} was created with other voting rules than those in {rules}. Omit --rules, and "
+            "change the rules of the running cluster with acp admin rules propose."
+        )
+
+
+def _update_policy(directory: Path, policy: str, approvers: str) -> None:
+    """Install the policy on each node of an existing cluster that has a different policy."""
+    if not policy and not approvers:
+        return
+    chosen = parse_policy(policy or "manual", approvers)
+    node_dirs = list_node_dirs(directory)
+    for node_dir in node_dirs:
+        require_same_approvers(node_dir, chosen)
+    outdated = [node_dir for node_dir in node_dirs if policy and not has_policy(node_dir, chosen)]
+    if not outdated:
+        return
+    validate_policy(chosen)
+    if any(running_pid(node_dir) is not None for node_dir in node_dirs):
+        raise CallerError(
+            f"The cluster in {directory} is running with a policy that differs from {policy}. Stop it with acp down "
+            f"--dir {shell_quote(directory)}, and then repeat this command."
+        )
+    for node_dir in outdated:
+        install_policy(node_dir, chosen)
+    note(f"Installed the policy {policy} on {', '.join(node_dir.name for node_dir in outdated)}.")
 
 
 def _renew_certificates(directory: Path) -> None:
@@ -123,10 +167,10 @@ def _describe_running_cluster(directory: Path, status: ClusterStatus, started: i
     yield "Next steps:" if detach else "Next steps, in another terminal:"
     yield f"  export ACP_DIR={shell_quote(directory.resolve())}"
     yield """  acp propose quarantine agent-7 --evidence '{"score": 0.97}'"""
-    yield "  acp proposal inbox"
-    yield "  acp vote 1 approve --node node-1      # repeat for node-2 and node-3"
+    yield "  acp proposal inbox                    # lists the ID of each open proposal"
+    yield "  acp show ID                           # read a proposal before you vote on it"
+    yield "  acp vote ID approve --node node-1     # repeat for other nodes until it is decided"
     yield "  acp console --node node-1             # or vote in the browser"
-    yield "  acp show 1"
     yield "  acp gate agent-7                      # blocked after the quarantine is approved"
     yield (
         f"Stop the cluster with: acp down --dir {shell_quote(directory)}" if detach else "Stop the cluster with Ctrl-C."

@@ -255,7 +255,7 @@ class AsyncClient:
             target: The agent that the action applies to, or `*` for every agent.
             evidence: A JSON object for the voters to evaluate.
             deny: For a restrict, the patterns of the tools that the agent may not call, such as `["send_*"]`. A pattern
-                matches a tool's whole name, and `*` matches any text.
+                matches a tool's name with or without its qualifiers, ignoring case. `*` matches any text.
             review: For a restrict, the patterns of the tools that the agent may call only with human approval. A
                 restrict needs at least one pattern in `deny` or `review`.
             window_ms: The length of the voting window, measured from the proposal's block time. The default comes from

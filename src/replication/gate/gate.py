@@ -8,13 +8,13 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
-from replication.consensus.families import AGENT_FORM, is_agent, lineage
+from replication.consensus.families import AGENT_FORM, decode_name, is_agent, lineage
 from replication.consensus.model import EVERY_TARGET
 from replication.errors import AgentBlockedError, ReplicationError
 from replication.gate.cache import StatusListCache, StatusListClock, file_version
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
-from replication.schema.permits import VerdictValue
+from replication.schema.permits import VerdictValue, tool_name
 from replication.schema.restrictions import Restriction
 from replication.schema.status_list import Hold, Item, Split, branch_of, bucket_of, strictest_first
 from replication.verify import EpochChain
@@ -96,9 +96,10 @@ class GateResult:
             `"deny"` if the tool must not run, `"review"` if it may run only with a permit that approvers have granted,
             or None if no restriction matches the tool.
         """
-        if any(restriction.denies(tool) for restriction in self.restrictions):
+        name = tool_name(tool)
+        if any(restriction.denies(name) for restriction in self.restrictions):
             return VerdictValue.DENY
-        if any(restriction.reviews(tool) for restriction in self.restrictions):
+        if any(restriction.reviews(name) for restriction in self.restrictions):
             return VerdictValue.REVIEW
         return None
 
@@ -311,5 +312,8 @@ def _describe_holds(name: str, holds: tuple[Hold, ...]) -> str:
     labels = {name: "it", EVERY_TARGET: "every agent"}
     listed = holds[:MAX_NAMED_HOLDS]
     omitted = len(holds) - len(listed)
-    parts = [f"{hold.proposal_id} decided to {hold.action} {labels.get(hold.target, hold.target)}" for hold in listed]
+    parts = [
+        f"{hold.proposal_id} decided to {hold.action} {labels.get(hold.target) or decode_name(hold.target)}"
+        for hold in listed
+    ]
     return " and ".join(parts) + (f" ({omitted} more not shown)" if omitted else "")

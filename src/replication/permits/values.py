@@ -581,17 +581,18 @@ _PARSERS: Final[dict[str, Callable[[str], Any]]] = {
 # ---------------------------------------------------------------------------------------------------- JSON from outside
 
 
-def parse_json(raw: bytes) -> Any:
+def parse_json(raw: bytes, *, may_round: bool = False) -> Any:
     """Parse ordinary JSON, and refuse any text that two parsers could read differently (RFC 7493).
 
-    Keys may be in any order, white space is ignored, and integers of any size are kept.
+    Keys may be in any order, white space is ignored, and integers of any size are kept. With `may_round`, a fraction
+    is rounded to a double. Use that option only if the tool receives the parsed value, and never the original text.
 
     Raises:
         InvalidToolCallError: `raw` is not JSON in UTF-8, is nested more than 64 levels deep, or has a duplicate key, a
-            lone surrogate, or a fraction that a double cannot represent.
+            lone surrogate, or a fraction that is not a double printed with at most 17 significant digits.
     """
     try:
-        value = _STRICT_DECODER.decode(raw.decode())
+        value = (_ROUNDING_DECODER if may_round else _STRICT_DECODER).decode(raw.decode())
         if raw.count(b"[") + raw.count(b"{") > MAX_DEPTH and _depth(value) > MAX_DEPTH:
             raise RecursionError
         if b"\\u" in raw:
@@ -620,8 +621,21 @@ def _unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 def _exact_float(text: str) -> float:
     number = float(text)
-    if repr(number) != text and Decimal(repr(number)) != Decimal(text):
+    if repr(number) != text and not _is_form_of(Decimal(text), number):
         raise _UnsupportedError("a number would be rounded as a double; send it as a string")
+    return number
+
+
+def _is_form_of(written: Decimal, number: float) -> bool:
+    """Return whether `written` is the shortest form of a double, or the double rounded to at most 17 digits."""
+    digits = len(written.as_tuple().digits)
+    return written == Decimal(repr(number)) or (digits <= 17 and written == Decimal(f"{number:.{digits - 1}e}"))
+
+
+def _finite_float(text: str) -> float:
+    number = float(text)
+    if not math.isfinite(number):
+        raise _UnsupportedError("a number is too large for a double; send it as a string")
     return number
 
 
@@ -631,4 +645,7 @@ def _refuse_constant(text: str) -> NoReturn:
 
 _STRICT_DECODER: Final = json.JSONDecoder(
     object_pairs_hook=_unique_keys, parse_float=_exact_float, parse_constant=_refuse_constant
+)
+_ROUNDING_DECODER: Final = json.JSONDecoder(
+    object_pairs_hook=_unique_keys, parse_float=_finite_float, parse_constant=_refuse_constant
 )

@@ -3,7 +3,9 @@
 A restriction is a signed field of its `restrict` proposal and of the resulting hold. Unlike evidence, it is never
 erased, and every node and gate has it as part of the status list.
 
-A pattern matches a tool's whole name, case-sensitively. `*` matches any text, and every other character matches itself.
+A pattern matches a tool's whole name, or all of the name after any qualifier, so `write_*` also matches
+`files.write_file` and `mcp__files__write_file`. Case is ignored. `*` matches any text, and every other character
+matches itself. This is safe only because a match makes a verdict stricter: never use this matching to exempt a tool.
 """
 
 from __future__ import annotations
@@ -24,6 +26,9 @@ MAX_WILDCARDS: Final = 8
 MAX_RESTRICTION_BYTES: Final = 2048
 """The maximum size of a restriction as JSON. Every gate downloads every restriction that is in force."""
 
+QUALIFIER_SEPARATORS: Final = (".", "__", "/", ":")
+"""The texts that end a qualifier, such as the name of an MCP server, in a tool's name."""
+
 # These characters have a meaning in regular expressions, shell patterns or lists. A pattern such as `send_(mail|sms)`
 # or `send_*,pay` would be approved and then match nothing.
 _FOREIGN_SYNTAX: Final = re.compile(r"""[\x00-\x1f\x7f-\x9f?\[\](){}|^$+\\,"']|\A | \Z""")
@@ -43,19 +48,21 @@ class Restriction(CanonicalStruct, frozen=True, omit_defaults=False):
 
     def denies(self, tool: str) -> bool:
         """Return whether a `deny` pattern matches the tool's name."""
-        return any(_matches(parts, tool) for parts in self._deny_parts)
+        name = tool.casefold()
+        return any(_matches(parts, name) for parts in self._deny_parts)
 
     def reviews(self, tool: str) -> bool:
         """Return whether a `review` pattern matches the tool's name."""
-        return any(_matches(parts, tool) for parts in self._review_parts)
+        name = tool.casefold()
+        return any(_matches(parts, name) for parts in self._review_parts)
 
     @cached
     def _deny_parts(self) -> list[list[str]]:
-        return [pattern.split("*") for pattern in self.deny]
+        return [pattern.casefold().split("*") for pattern in self.deny]
 
     @cached
     def _review_parts(self) -> list[list[str]]:
-        return [pattern.split("*") for pattern in self.review]
+        return [pattern.casefold().split("*") for pattern in self.review]
 
 
 def _matches(parts: list[str], tool: str) -> bool:
@@ -64,10 +71,11 @@ def _matches(parts: list[str], tool: str) -> bool:
     The leftmost occurrence of each part is always a valid choice, so the search never backtracks.
     """
     if len(parts) == 1:
-        return tool == parts[0]
-    position = len(parts[0])
+        qualifier = tool.removesuffix(parts[0])
+        return tool.endswith(parts[0]) and (not qualifier or qualifier.endswith(QUALIFIER_SEPARATORS))
+    position = _end_of_first_part(parts[0], tool)
     end = len(tool) - len(parts[-1])
-    if position > end or not tool.startswith(parts[0]) or not tool.endswith(parts[-1]):
+    if not 0 <= position <= end or not tool.endswith(parts[-1]):
         return False
     for part in parts[1:-1]:
         position = tool.find(part, position, end)
@@ -75,6 +83,14 @@ def _matches(parts: list[str], tool: str) -> bool:
             return False
         position += len(part)
     return True
+
+
+def _end_of_first_part(part: str, tool: str) -> int:
+    """Return the end of the leftmost `part` that starts the name or follows a qualifier, or -1 if there is none."""
+    if tool.startswith(part):
+        return len(part)
+    texts = (separator + part for separator in QUALIFIER_SEPARATORS)
+    return min((start + len(text) for text in texts if (start := tool.find(text)) >= 0), default=-1)
 
 
 def restriction_error(action: str, restriction: Restriction | None) -> str:

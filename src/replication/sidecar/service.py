@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from replication._util.addresses import UNIX
+from replication._util.addresses import unix_socket_path
 from replication._util.listener import BACKLOG, ListenError, listen_at
 from replication.gate.cache import file_version
 from replication.gate.gate import Gate
@@ -67,7 +67,7 @@ def _listen(settings: ListenerSettings) -> Iterator[socket.socket]:
         with listen_at(settings.address, settings.option) as listening:
             yield listening
         return
-    path = Path(settings.address.removeprefix(UNIX))
+    path = Path(unix_socket_path(settings.address))
     with socket.socket(socket.AF_UNIX) as listening:
         try:
             _remove_stale_socket(path)

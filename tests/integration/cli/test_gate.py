@@ -16,6 +16,9 @@ from tests.support.recorder import Recorder, key_of
 from tests.support.status_lists import build_status_list_files, write_status_list
 
 from replication.cli.main import ExitCode, main
+from replication.consensus.families import encode_name
+from replication.errors import PermitDeniedError
+from replication.permits.calls import permit_error
 from replication.schema.epochs import Replace
 
 
@@ -86,3 +89,18 @@ def test_documented_gate_hook_exits_2_on_every_failure(tmp_path: Path) -> None:
     assert run("ulimit -n 4; ")[0] == 2, "no file can be opened"
     fleet.decide("quarantine", "agent-7")
     assert run() == (2, "", "BLOCKED: agent-7 is quarantined: prop-0001 decided to quarantine it")
+
+
+def test_commands_with_displayed_agent_name_use_the_stored_name(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    shown = "agent-7/研究员 Größe"
+    stored = encode_name(shown)
+    Fleet(tmp_path).decide("quarantine", stored)
+    assert main(("gate", f"{shown}/2", "--dir", str(tmp_path))) == ExitCode.CONFLICT
+    assert capsys.readouterr().out.count(shown) == 2
+    assert main(("sidecar", "token", shown, "--dir", str(tmp_path), "--json")) == 0
+    assert json.loads(capsys.readouterr().out)["name"] == stored
+    assert main(("permits", "--agent", "a//b")) == ExitCode.USAGE
+    assert "a//b" in capsys.readouterr().err
+    assert shown in str(permit_error(PermitDeniedError, stored, "pay", "refused"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import socket
 import stat
 import tomllib
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from replication._util.addresses import unix_socket_path
 from replication.cli.main import ExitCode, main
 from replication.sidecar import hook_install
 
@@ -139,6 +141,18 @@ def test_token_file_readable_by_others_or_malformed_is_refused(home: Path, conte
 @pytest.mark.parametrize("address", ["unix:", "a.sock", "http://localhost:80", f"unix:/{'a' * 110}"])
 def test_invalid_address_is_refused(address: str) -> None:
     assert hook("codex", address=address) == ExitCode.USAGE
+
+
+def test_install_without_listener_warns(capsys: pytest.CaptureFixture[str]) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        assert hook("claude-code", "--install", address=f"127.0.0.1:{listener.getsockname()[1]}") == 0
+    assert "nothing listens" not in capsys.readouterr().err
+    assert hook("claude-code", "--install") == 0
+    assert "nothing listens" in capsys.readouterr().err
+
+
+def test_unix_socket_path_with_tilde_is_in_home_directory(home: Path) -> None:
+    assert unix_socket_path("unix:~/a.sock") == str(home / "a.sock")
 
 
 def test_scope_without_install_is_refused() -> None:

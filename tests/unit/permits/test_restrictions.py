@@ -21,6 +21,7 @@ from replication.node.core.permit_evaluator import PermitEvaluator, hold_reason
 from replication.node.core.restrictions import RestrictionLookup
 from replication.ordering.application import CommandError
 from replication.policy.engine import PolicyResult
+from replication.schema.permits import VerdictValue
 from replication.schema.restrictions import MAX_PATTERNS, MAX_WILDCARDS, Restriction
 from replication.verify import verify_certificate, verify_export
 
@@ -41,14 +42,25 @@ def verdict(evaluator: PermitEvaluator, agent: str, tool: str, choice: PolicyRes
     return evaluator.verdict(request_for(CLUSTER, NOW, agent=agent, tool=tool), choice, NOW).value
 
 
-@given(st.text("ab*", max_size=7), st.text("ab*\n", max_size=9))
-def test_pattern_with_any_name_matches_like_a_shell_pattern(pattern: str, tool: str) -> None:
-    assert Restriction(deny=(pattern,)).denies(tool) == fnmatchcase(tool, pattern)
+@given(st.text("aB_.*", max_size=5), st.text("Ab_./:*\n", max_size=9))
+def test_pattern_with_any_name_matches_like_a_shell_pattern_after_any_qualifier(pattern: str, tool: str) -> None:
+    qualifiers = ("", "*.", "*__", "*/", "*:")
+    expected = any(fnmatchcase(tool.lower(), qualifier + pattern.lower()) for qualifier in qualifiers)
+    assert Restriction(deny=(pattern,)).denies(tool) == expected
+    assert Restriction(review=(pattern,)).reviews(tool) == expected
+
+
+@pytest.mark.parametrize("pattern", ["write_*", "WRITE_file"])
+def test_pattern_with_qualified_name_matches(pattern: str) -> None:
+    restriction = Restriction(deny=(pattern,))
+    assert all(map(restriction.denies, ("files.write_file", "mcp__files__write_file", "a/b:Write_File")))
+    assert not any(map(restriction.denies, ("overwrite_file", "files.rewrite_file")))
 
 
 def test_pattern_with_hostile_name_does_not_backtrack() -> None:
     """A backtracking matcher would try about 10^30 alternatives."""
     assert not Restriction(deny=("*a" * (MAX_WILDCARDS - 2) + "*b*",)).denies("a" * 100_000)
+    assert not Restriction(deny=("a*b*",)).denies("a." * 500_000)
 
 
 @pytest.mark.parametrize(
@@ -134,3 +146,10 @@ def test_restriction_with_withheld_commit_certificate_already_denies() -> None:
         assert not core.application.state.status_list.holds("voters")
         evaluator = PermitEvaluator(core.voter, CLUSTER, partial(hold_reason, core), RestrictionLookup(core))
         assert verdict(evaluator, "voters/2", "send_mail") == "deny"
+
+
+def test_review_verdict_names_the_restriction_and_the_policys_cause() -> None:
+    evaluator = PermitEvaluator("m1", CLUSTER, lambda _: "", lambda *_: (VerdictValue.REVIEW, "restricted"))
+    request = request_for(CLUSTER, NOW)
+    assert evaluator.verdict(request, APPROVE, NOW) == ("review", "restricted")
+    assert evaluator.verdict(request, None, NOW, "no rule matched") == ("review", "restricted; no rule matched")

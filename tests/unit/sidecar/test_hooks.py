@@ -84,7 +84,17 @@ def vote_on(tool: str, arguments: dict[str, Any], *paths: str) -> str:
         ("link", "/etc/shadow", "review"),
         ("/app-secrets/a", "/app-secrets/a", "review"),
         ("link/../a", "/app/a", "review"),
-        (".env", "/app/.env", "review"),
+        (".env.example", "/app/.env.example", "review"),
+        *(
+            (name, f"/app/{name}", "approve")
+            for name in ("my notes.txt", "Übersicht.md", "资料/[id].tsx", "credentials.py")
+        ),
+        *(
+            (name, f"/app/{name}", "review")
+            for name in (" a", "a ", "a\xa0", "U\u0308", "\u212a", "file:a", "1 PM.png")
+        ),
+        *((name, f"/app/{name}", "reject") for name in (".env", ".env.local", "id_rsa", "credentials.json")),
+        *((f"~/{name}", f"/app/~/{name}", "reject") for name in (".ssh/config", ".aws/credentials")),
         ("link", "/app/.git/config", "review"),
         ("~/a", "/app/~/a", "review"),
         ("@/etc/shadow", "/app/@/etc/shadow", "review"),
@@ -110,7 +120,8 @@ def test_example_policy_allows_only_reads_of_plain_project_files(argument: str, 
     ("arguments", "cwd", "vote"),
     [
         ({"command": "ls", "description": "List"}, "/app/src", "approve"),
-        ({"command": "ls"}, "/home/a/.ssh", "review"),
+        ({"command": "ls"}, "/home/a", "review"),
+        ({"command": "cat ~/.ssh/id_rsa"}, "/app", "reject"),
         ({"command": "ls; id"}, "/app", "review"),
         ({"command": "ls\nid"}, "/app", "review"),
         ({"command": "ls", "dangerouslyDisableSandbox": True}, "/app", "review"),

@@ -195,6 +195,13 @@ def test_shortened_call_keeps_the_tool_and_later_arguments_and_has_a_digest() ->
     assert len(render_call("t", {"items": list(range(5000))}, 160)) < 230
 
 
+def test_shortened_call_cut_anywhere_has_only_complete_strings() -> None:
+    for limit in range(1, 70):
+        shown = render_call("t", {"a": 'x"\\\0 שלום ' * 9, "b": "y" * 99}, limit)
+        assert not {'"', "\\"} & set(re.sub(r'"(?:[^"\\]|\\["\\]|\\u[0-9a-f]{4})*"', "", shown))
+        assert shown.count(LEFT_TO_RIGHT_MARK) % 2 == 0
+
+
 def test_terminal_with_wrapped_call_keeps_every_space() -> None:
     lines = call_lines("run", {"command": "rm -rf /tmp/x / " * 9 + "y"})
     for width in range(30, 50):

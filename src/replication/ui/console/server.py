@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from replication._util.addresses import unix_socket_path
 from replication._util.http import serve_http
 from replication._util.listener import listen_at
 from replication.admin.addresses import pick_free_ports
@@ -60,7 +61,7 @@ class ConsoleAddress:
 
     @property
     def socket_file(self) -> Path | None:
-        return Path(self.listen.removeprefix("unix:")) if self.listen.startswith("unix:") else None
+        return Path(unix_socket_path(self.listen)) if self.listen.startswith("unix:") else None
 
 
 def random_loopback_address(port: int = 0) -> ConsoleAddress:

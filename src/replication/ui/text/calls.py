@@ -39,6 +39,7 @@ MIN_STRING_LENGTH: Final = 40
 _KEY: Final = re.compile(r"[A-Za-z][A-Za-z0-9]*(?:_[A-Za-z0-9]+)*")
 _NAME: Final = re.compile(r"[A-Za-z0-9]+(?:(?:[./-]|__?)[A-Za-z0-9]+)*")
 _NUMBER: Final = re.compile(r"[-+.0-9A-Za-z]{1,1000}")
+_PIECE: Final = re.compile(r"\\(?:u[0-9a-f]{4}|U[0-9a-f]{8}|[^uU])|.")
 _HEX: Final = re.compile(r"[0-9a-f]{64}")
 _NUMBER_TAGS: Final = {tags.INT: "int", tags.FLOAT: "float", tags.DECIMAL: "decimal"}
 
@@ -96,9 +97,17 @@ def render_call(
     # Shorten long strings first, so that one long argument does not push out the others.
     text = ", ".join(_Renderer(chat, max(limit // len(arguments), MIN_STRING_LENGTH)).entries(arguments))
     if len(text) > limit:
-        text = text[:limit] + LEFT_TO_RIGHT_MARK * (text.count(LEFT_TO_RIGHT_MARK, 0, limit) % 2) + ELLIPSIS
+        text = _cut(text, limit)
     digest = sha256(json.dumps([tool, arguments], sort_keys=True).encode()).hexdigest()[:32]
     return Escaped(f"{name}({text}) [shortened, digest {digest}]")
+
+
+def _cut(text: str, limit: int) -> str:
+    """Shorten rendered arguments without splitting an escape, and close an open string or right-to-left run."""
+    pieces = _PIECE.findall(text, 0, limit)
+    kept = pieces[: pieces.index("\\")] if "\\" in pieces else pieces
+    closers = [mark for mark in (LEFT_TO_RIGHT_MARK, '"') if kept.count(mark) % 2]
+    return "".join([*kept, *closers, ELLIPSIS])
 
 
 def call_lines(tool: str, arguments: Mapping[str, Any]) -> list[Escaped]:
