@@ -7,6 +7,9 @@ connection. Each round measures that agent on an idle sidecar and then during a 
 measurements see the same background load. The target is a ratio of the medians of at most five, without failures.
 
 The benchmark starts with the rate of a lone busy agent, which the isolation must not throttle.
+
+The `policy-` floods are expensive for the policy. They run on a second cluster, whose policy is the example for coding
+agents. With `--python`, that cluster has a Python policy of about the same cost instead.
 """
 
 from __future__ import annotations
@@ -29,16 +32,40 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.support.permits import RunningSidecar, bank_cluster, running_sidecar
+from tests.support.real_cluster import Cluster, provisioned_cluster
 
 from replication._util.addresses import split_address
 from replication._util.listener import connection_limit
+from replication.policy.engine import PolicyInput
+from replication.policy.settings import PolicyKind, PolicySettings
 
 PAUSE_SECONDS = 0.02
 """The well-behaved agent's pause between two calls."""
 
 
+CODING_POLICY = Path(__file__).resolve().parents[2] / "deploy/examples/policies/coding_agent.toml"
+PAYMENT = '{"tool":"pay","arguments":{"amount":1}}'
+
+
+def spin_per_path(policy_input: PolicyInput) -> str:
+    """Approve a call after 0.7 ms of CPU time for each of its paths."""
+    deadline = time.thread_time() + 0.0007 * len(policy_input.evidence.get("context", {}).get("paths", ()))
+    while time.thread_time() < deadline:
+        pass
+    return "approve"
+
+
+def todo(paths: int) -> str:
+    """Return a call that the policy for coding agents allows, after it has matched each path against its patterns."""
+    return json.dumps({"tool": "TodoWrite", "arguments": {}, "context": {"sidecar_dir": "/x", "paths": ["a"] * paths}})
+
+
 def post(token: str, arguments: str, more_headers: str = "") -> bytes:
-    body = f'{{"tool":"pay","arguments":{arguments}}}'.encode()
+    return post_call(token, f'{{"tool":"pay","arguments":{arguments}}}', more_headers)
+
+
+def post_call(token: str, call: str, more_headers: str = "") -> bytes:
+    body = call.encode()
     head = f"POST /v1/permit HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n{more_headers}"
     return f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body
 
@@ -74,6 +101,12 @@ FLOODS = {
     "hang-ups": Flood(1, lambda token: post(token, '{"amount":1}'), hangs_up=True),
     "anonymous": Flood(1900, lambda _: post("none", '{"amount":1}')),
     "idle": Flood(1900, lambda _: b"P"),
+    "policy-kill": Flood(1, lambda token: post_call(token, todo(1500))),
+    "policy-kills": Flood(16, lambda token: post_call(token, todo(1500))),
+    "policy-slow": Flood(16, lambda token: post_call(token, todo(250))),
+    "policy-medium": Flood(16, lambda token: post_call(token, todo(20))),
+    "policy-short": Flood(16, lambda token: post_call(token, todo(7))),
+    "policy-free": Flood(16, lambda token: post_call(token, todo(4))),
 }
 
 
@@ -130,7 +163,7 @@ def flooding(sidecar: RunningSidecar, name: str, agent: str) -> Iterator[dict[st
         rates |= json.loads(process.communicate()[0])
 
 
-def sample(address: str, token: str, seconds: float) -> tuple[list[float], int]:
+def sample(address: str, token: str, body: str, seconds: float) -> tuple[list[float], int]:
     """Return the latencies of sequential permit requests in milliseconds, and the number of failures."""
     latencies = []
     failures = 0
@@ -139,7 +172,6 @@ def sample(address: str, token: str, seconds: float) -> tuple[list[float], int]:
         started = time.perf_counter()
         with closing(HTTPConnection(address, timeout=60)) as connection:
             try:
-                body = '{"tool":"pay","arguments":{"amount":1}}'
                 connection.request("POST", "/v1/permit", body.encode(), {"Authorization": f"Bearer {token}"})
                 failures += connection.getresponse().status != 200
             except OSError:
@@ -149,25 +181,34 @@ def sample(address: str, token: str, seconds: float) -> tuple[list[float], int]:
     return latencies, failures
 
 
-def measure(sidecar: RunningSidecar, name: str, rounds: int, seconds: float) -> None:
+def measure(sidecar: RunningSidecar, name: str, body: str, rounds: int, seconds: float) -> None:
     token = sidecar.token("bob")
     idle: list[float] = []
     flooded: list[float] = []
     failures = 0
     for _ in range(rounds):
-        sample(sidecar.address, token, 1)  # The previous flood drains.
-        idle += sample(sidecar.address, token, seconds)[0]
+        sample(sidecar.address, token, body, 1)  # The previous flood drains.
+        idle += sample(sidecar.address, token, body, seconds)[0]
         with flooding(sidecar, name, f"mallory-{name}") as rates:
-            latencies, failed = sample(sidecar.address, token, seconds)
+            latencies, failed = sample(sidecar.address, token, body, seconds)
         flooded += latencies
         failures += failed
     before = statistics.median(idle)
     during = statistics.median(flooded)
     print(
-        f"{name:12} p50 {before:5.1f} ms idle, {during:6.1f} ms flooded, ratio {during / before:4.1f}, "
+        f"{name:13} p50 {before:5.1f} ms idle, {during:6.1f} ms flooded, ratio {during / before:4.1f}, "
         f"max {max(flooded):5.0f} ms, {failures} failures; the flood's responses per second: {rates}",
         flush=True,
     )
+
+
+def measure_all(cluster: Cluster, lone_flood: str, floods: list[str], body: str, options: argparse.Namespace) -> None:
+    with running_sidecar(cluster) as sidecar:
+        with flooding(sidecar, lone_flood, "alice") as rates:
+            time.sleep(options.seconds)
+        print(f"a lone agent that sends the flood {lone_flood}, responses per second: {rates}", flush=True)
+        for name in floods:
+            measure(sidecar, name, body, options.rounds, options.seconds)
 
 
 def main() -> None:
@@ -175,21 +216,26 @@ def main() -> None:
     parser.add_argument("floods", nargs="*", default=list(FLOODS), help=", ".join(FLOODS))
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=3)
+    parser.add_argument("--python", action="store_true", help="use a Python policy for the policy- floods")
     parser.add_argument("--as-flood", nargs=2, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.as_flood:
         asyncio.run(run_flood(options.floods[0], *options.as_flood))
         return
-    with (
-        tempfile.TemporaryDirectory() as directory,
-        bank_cluster(Path(directory)) as cluster,
-        running_sidecar(cluster) as sidecar,
-    ):
-        with flooding(sidecar, "small", "alice") as rates:
-            time.sleep(options.seconds)
-        print(f"a lone agent with 64 connections, responses per second: {rates}", flush=True)
-        for name in options.floods:
-            measure(sidecar, name, options.rounds, options.seconds)
+    policy_floods = [name for name in options.floods if name.startswith("policy-")]
+    if other_floods := [name for name in options.floods if name not in policy_floods]:
+        with tempfile.TemporaryDirectory() as directory, bank_cluster(Path(directory)) as cluster:
+            measure_all(cluster, "small", other_floods, PAYMENT, options)
+    if policy_floods:
+        policy = PolicySettings(PolicyKind.CEL, str(CODING_POLICY))
+        if options.python:
+            policy = PolicySettings(PolicyKind.PYTHON, entry=f"{__spec__.name}:spin_per_path")
+        with (
+            tempfile.TemporaryDirectory() as directory,
+            provisioned_cluster(Path(directory) / "c", policy=policy) as cluster,
+        ):
+            cluster.start_gate()
+            measure_all(cluster, "policy-medium", policy_floods, todo(1), options)
 
 
 if __name__ == "__main__":

@@ -25,6 +25,10 @@ def decide(policy_input: PolicyInput) -> str:
             float(arguments["text"])
         case "crash_next":
             _planned_crashes.append(None)
+        case "spin":
+            deadline = time.thread_time() + arguments["seconds"]
+            while time.thread_time() < deadline:
+                pass
         case "forbidden":
             return "reject"
     return "approve"

@@ -202,6 +202,16 @@ def test_account_with_expensive_arguments_gets_errors_and_neighbor_does_not(clus
         assert stream.ask("neighbor").value == "allow"
 
 
+def test_account_in_policy_debt_gets_errors_for_all_sub_agents_and_neighbor_does_not(cluster: Cluster) -> None:
+    with stream_to(cluster) as stream:
+        stream.ask("neighbor")
+        running = [stream.send(f"spinner/{name}", "spin", {"seconds": 1})[0] for name in "ab"]
+        verdicts = stream.verdicts(running + stream.send("spinner/c", count=5))
+        assert outcomes(verdicts) == {"allow": 2, "policy_quota": 5}
+        assert outcomes([stream.ask("spinner/d")]) == {"policy_quota": 1}
+        assert stream.ask("neighbor").value == "allow"
+
+
 def test_hold_answers_queued_requests_and_clears_denials_of_family(cluster: Cluster, tmp_path: Path) -> None:
     with stream_to(cluster) as stream, cluster.client() as client:
         for _ in range(4):

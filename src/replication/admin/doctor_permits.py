@@ -27,6 +27,7 @@ MAX_CLOCK_LEAD_MS: Final = 5_000
 _CLOCK_ADVICE: Final = "Run a time service such as chrony or systemd-timesyncd on the node's host and on its clients."
 _POLICY_ADVICE: Final = "Read the policy's errors in the node's log, and check the policy with acp policy test."
 _CAPACITY_ADVICE: Final = "Slow down or quarantine the agent, or increase permits.workers in the node's config.toml."
+_BUDGET_ADVICE: Final = "Quarantine the agent, or increase permits.policy_cpu_percent in the node's config.toml."
 _DENIAL_ADVICE: Final = "List the denied calls with acp permits --agent NAME, and correct or quarantine the agent."
 _LOG_ADVICE: Final = "Increase permits.max_log_mib or reduce permits.retention_days in the node's config.toml."
 _PENDING_ADVICE: Final = "Decide the calls that acp proposal inbox lists, or quarantine the agent to close its calls."
@@ -35,6 +36,7 @@ _PROBLEMS: Final[Mapping[str, tuple[str, str]]] = {
     Problem.CLOCK_SKEW: ("permit requests refused because the clocks differ", _CLOCK_ADVICE),
     Problem.QUEUE_QUOTA: ("permit requests refused because too many waited for the policy", _CAPACITY_ADVICE),
     Problem.CPU_QUOTA: ("permit requests refused because they took too long to parse", "Slow down the agent."),
+    Problem.POLICY_QUOTA: ("permit requests refused because the policy used too much CPU time", _BUDGET_ADVICE),
     Problem.DENIAL_QUOTA: ("permit requests refused because too many calls were denied", _DENIAL_ADVICE),
     Problem.POLICY_OVERLOADED: ("permit requests that expired while they waited for the policy", _CAPACITY_ADVICE),
     Problem.POLICY_FAILED: ("permit requests on which the policy failed", _POLICY_ADVICE),
@@ -60,10 +62,12 @@ class ProbeResult:
     Attributes:
         failure: The reason why the voter cannot answer permit requests, or an empty string.
         health: The state that the node reported, or None if the node did not respond.
+        answer: The policy's answer to the probe, or an empty string if the probe failed.
     """
 
     failure: str
     health: PermitHealth | None = None
+    answer: str = ""
 
 
 def check_probe(request: PermitRequest, response: PermitProbe, public_key: bytes) -> ProbeResult:
@@ -75,7 +79,18 @@ def check_probe(request: PermitRequest, response: PermitProbe, public_key: bytes
     verdict = batch.verdicts[0]
     if not verdict.is_about(request) or not batch.verifies(request.cluster, public_key):
         return ProbeResult("the verdict is not signed with the voter's key for this probe", response.health)
-    return ProbeResult("" if verdict.reason == PROBE_PASSED else verdict.reason or "no reason", response.health)
+    if not verdict.reason.startswith(PROBE_PASSED):
+        return ProbeResult(verdict.reason or "no reason", response.health)
+    return ProbeResult("", response.health, verdict.reason.removeprefix(PROBE_PASSED))
+
+
+def describe_answers(probes: Mapping[str, ProbeResult]) -> list[str]:
+    """Return a line for each distinct answer that the voters' policies gave to the probe."""
+    nodes: dict[str, list[str]] = {}
+    for node, probe in sorted(probes.items()):
+        if probe.answer:
+            nodes.setdefault(probe.answer, []).append(node)
+    return [f"Policy of {', '.join(names)} on the probe: {answer}" for answer, names in nodes.items()]
 
 
 def diagnose_permits(probes: Mapping[str, ProbeResult], quorum: int) -> Iterator[Finding]:
@@ -97,6 +112,10 @@ def diagnose_permits(probes: Mapping[str, ProbeResult], quorum: int) -> Iterator
         if probe.failure:
             _, advice = _PROBLEMS.get(probe.failure.partition(":")[0], ("", "Read the node's log, and run acp status."))
             yield Finding(Severity.WARNING, node, f"the permit probe failed: {probe.failure.rstrip('.')}", advice)
+        problem, _, summary = probe.answer.partition(": ")
+        if problem == Problem.POLICY_FAILED:
+            advice = "Make the policy return a result for every tool, and check the policy with acp policy test."
+            yield Finding(Severity.WARNING, node, f"the policy failed on the probe: {summary}", advice)
         if probe.health is not None:
             yield from _check_health(node, probe.health)
 

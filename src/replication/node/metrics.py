@@ -287,9 +287,9 @@ _SNAPSHOT_METRICS: Final = (
     _counter(
         "acp_permit_problems_total",
         "The number of problems with permit requests since the process started. The causes invalid_request, "
-        "clock_skew, queue_quota, cpu_quota, denial_quota and policy_overloaded count `error` verdicts. policy_failed "
-        "counts exceptions, crashes and timeouts of the policy. verdicts_dropped counts the verdicts that the full "
-        "verdict log dropped before their retention period ended.",
+        "clock_skew, queue_quota, cpu_quota, policy_quota, denial_quota and policy_overloaded count `error` verdicts. "
+        "policy_failed counts exceptions, crashes and timeouts of the policy. verdicts_dropped counts the verdicts "
+        "that the full verdict log dropped before their retention period ended.",
         lambda node: {cause.value: node.permit_problems[cause] for cause in Problem},
         label="cause",
     ),

@@ -9,6 +9,7 @@ that the enforcement point fixed (`PermitRequest.account`), together with all of
 | Unanswered requests | `MAX_UNANSWERED_BYTES`: its streams are not read | |
 | The node's CPU time | `ENFORCER_CPU_SHARE`: its streams are paused | `ACCOUNT_CPU_SHARE`: errors |
 | Policy time | Fair queuing (`policy_queue`) | Fair queuing |
+| The policy's CPU time | `PolicyBudget`: errors | `PolicyBudget`: errors |
 | Remembered denials | The largest accounts forget (`core.denials`) | The agent that filled it gets errors |
 | Verdict log | The largest loses verdicts (`storage.verdict_log`) | The largest loses verdicts |
 
@@ -19,13 +20,16 @@ stream, and one account reaches its own limits first.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections import Counter, deque
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 
+from replication._util.ratelimit import RateLimiter
 from replication.api.messages import PermitProblem
+from replication.policy.engine import Evaluation
 
 Key = TypeVar("Key", bound=Hashable)
 
@@ -59,6 +63,24 @@ and is slowed down instead of refused.
 
 ACCOUNT_INLINE_SHARE: Final = 0.3
 """The fraction of the node's time that inline CEL rules may take for one account. Further requests are queued."""
+
+FREE_POLICY_SECONDS: Final = 0.003
+"""The CPU time up to which an evaluation is not charged. Fair queuing is enough for such short evaluations."""
+
+FREE_POLICY_FRACTION: Final = 0.05
+"""The fraction of an evaluation's duration that is never charged, for a policy that mostly waits for a service."""
+
+POLICY_BURST_MS: Final = 500
+"""The policy CPU time that an account may use at once."""
+
+MAX_CEL_CHARGE_SECONDS: Final = 1.0
+"""The highest charge for one evaluation of a CEL policy, which covers its CPU time limit and a restart."""
+
+ENFORCER_POLICY_SHARES: Final = 4
+"""An enforcement point's budget of policy CPU time, as a multiple of an account's budget."""
+
+ALONE_SECONDS: Final = 600
+"""The time without requests from others after which an account or an enforcement point has the policy to itself."""
 
 RECENT_SECONDS: Final = 300
 """How long `acp doctor` reports a problem after its last occurrence."""
@@ -132,6 +154,68 @@ class EnforcerQuota(Generic[Key]):
         """Return the name and the queued bytes of the largest account, or an empty name and 0."""
         sizes = ((name, usage.used_bytes) for name, usage in self._accounts.items())
         return max(sizes, key=lambda item: item[1], default=("", 0))
+
+
+class _SharedBudget:
+    """One level of a `PolicyBudget`: a budget in milliseconds for each name, and the two names that asked last."""
+
+    def __init__(self, share: float, burst_ms: int) -> None:
+        self.limiter = RateLimiter(1000 * share, burst_ms, math.inf)
+        self._last_name = ""
+        self._last_time = -math.inf
+        self._other_time = -math.inf
+
+    def note_request(self, name: str, now: float) -> None:
+        if name != self._last_name:
+            self._other_time = self._last_time
+            self._last_name = name
+        self._last_time = now
+
+    def is_alone(self, name: str, now: float) -> bool:
+        return now - (self._other_time if name == self._last_name else self._last_time) > ALONE_SECONDS
+
+
+class PolicyBudget:
+    """The CPU time that accounts and enforcement points may use in the policy processes.
+
+    A running evaluation cannot be interrupted, so a neighbor gets a prompt verdict only if the processes are usually
+    free. The cost is known only afterward: an account goes into debt, and is refused until its share has repaid it.
+    Time that no neighbor competes for is free, unless the evaluation kills the process.
+
+    Args:
+        share: The fraction of one core that an account may use.
+        max_charge_seconds: The highest charge for one evaluation.
+        workers: The number of evaluations that can run at once.
+    """
+
+    def __init__(self, share: float, max_charge_seconds: float, workers: int) -> None:
+        self._max_charge_seconds = max_charge_seconds
+        self._accounts = _SharedBudget(share, POLICY_BURST_MS)
+        # This exceeds what one account can use at once, so one account cannot put its enforcement point in debt.
+        burst_ms = 2 * (POLICY_BURST_MS + math.ceil(1000 * max_charge_seconds * workers))
+        self._enforcers = _SharedBudget(ENFORCER_POLICY_SHARES * share, burst_ms)
+
+    def note_request(self, enforcer: str, account: str, now: float) -> None:
+        """Record that an account competes for the policy."""
+        self._accounts.note_request(f"{enforcer}/{account}", now)
+        self._enforcers.note_request(enforcer, now)
+
+    def charge(self, enforcer: str, account: str, evaluation: Evaluation, seconds: float, now: float) -> None:
+        """Charge for an evaluation that occupied a policy process for `seconds`."""
+        cost_seconds = evaluation.cpu_seconds - FREE_POLICY_FRACTION * seconds
+        if cost_seconds <= FREE_POLICY_SECONDS:
+            return
+        charge_ms = 1000 * min(cost_seconds, self._max_charge_seconds)
+        name = f"{enforcer}/{account}"
+        if evaluation.is_lost or not self._accounts.is_alone(name, now):
+            self._accounts.limiter.reserve(name, now, charge_ms)
+        if not self._enforcers.is_alone(enforcer, now):
+            self._enforcers.limiter.reserve(enforcer, now, charge_ms)
+
+    def is_in_debt(self, enforcer: str, account: str, now: float) -> bool:
+        """Return whether an account or its enforcement point has used more than its budget."""
+        is_account_in_debt = self._accounts.limiter.is_exhausted(f"{enforcer}/{account}", now)
+        return is_account_in_debt or self._enforcers.limiter.is_exhausted(enforcer, now)
 
 
 class ProblemCounter:

@@ -1,7 +1,7 @@
 """Schedules policy evaluations fairly among proposers, and among the accounts of each proposer.
 
-An input that is expensive to evaluate therefore delays only its own account. For a permit request, the proposer is the
-enforcement point.
+For a permit request, the proposer is the enforcement point. An input waits for about one evaluation of each other
+account. `permit_quotas.PolicyBudget` limits how often an account may cause a long wait.
 """
 
 from __future__ import annotations
@@ -9,24 +9,26 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Sequence
+from contextlib import suppress
 from heapq import nlargest
 from typing import Final, Generic, NamedTuple, TypeVar
 
-from replication.policy.engine import Evaluation, PolicyErrorLog, PolicyInput
+from replication.policy.engine import Evaluation, PolicyError, PolicyErrorLog, PolicyInput
 from replication.policy.settings import PolicyKind
 from replication.policy.worker import PolicyProcess
 
 Key = TypeVar("Key", bound=Hashable)
 
 INITIAL_BATCH_SIZE: Final = 8
-"""The initial number of inputs per batch for a CEL policy, where one input can take a quarter of a second.
+"""The initial number of inputs per batch for a CEL policy.
 
-The size doubles after each batch that takes less than `FAST_BATCH_SECONDS`. A Python policy can take seconds per input,
-so it gets one input at a time.
+The worker returns the inputs that it had no time for (`worker.BATCH_SECONDS`), so each batch has twice as many inputs
+as the worker completed of the previous batch. A Python policy can take seconds per input, so it gets one at a time.
 """
 
 MAX_BATCH_SIZE: Final = 256
-FAST_BATCH_SECONDS: Final = 0.05
+
+MIN_WEIGHT_SECONDS: Final = 1e-6
 
 MAX_IDLE_OWNERS: Final = 256
 """The number of owners without queued inputs whose recent use of the policy is remembered."""
@@ -83,6 +85,7 @@ class PolicyQueue(Generic[Key]):
         policies: The policy processes, which evaluate inputs in parallel.
         is_wanted: A function that returns whether the input with a given key still needs to be evaluated.
         on_evaluation: A function that receives each key and its evaluation.
+        on_cost: A function that first receives the key, the evaluation and the seconds for which it occupied a worker.
 
     Attributes:
         errors: The log of the policy's errors.
@@ -93,11 +96,13 @@ class PolicyQueue(Generic[Key]):
         policies: Sequence[PolicyProcess],
         is_wanted: Callable[[Key], bool],
         on_evaluation: Callable[[Key, Evaluation], None],
+        on_cost: Callable[[Key, Evaluation, float], None] = lambda *_: None,
     ) -> None:
         self.errors = PolicyErrorLog(policies[0].name if policies else "")
         self._policies = policies
         self._is_wanted = is_wanted
         self._on_evaluation = on_evaluation
+        self._on_cost = on_cost
         self._batch_size = INITIAL_BATCH_SIZE
         self._proposers = _Shares()
         self._accounts: dict[str, _Shares] = {}
@@ -164,14 +169,17 @@ class PolicyQueue(Generic[Key]):
             for owner, key, policy_input in reversed(batch[len(evaluations) :]):
                 self._add(owner, key, policy_input)
                 self._inputs[owner].move_to_end(key, last=False)
-            # The input that killed the worker is the last one, and it took nearly all of the time.
-            culprit = batch[len(evaluations) - 1][1] if evaluations[-1].is_lost else None
-            for (owner, key, policy_input), evaluation in zip(batch, evaluations, strict=False):
-                self._charge(owner, seconds / len(evaluations) if culprit is None else seconds * (key == culprit))
+            weights = [max(evaluation.cpu_seconds, MIN_WEIGHT_SECONDS) for evaluation in evaluations]
+            seconds_per_weight = seconds / sum(weights)
+            for (owner, key, policy_input), evaluation, weight in zip(batch, evaluations, weights, strict=False):
+                self._charge(owner, weight * seconds_per_weight)
                 self.errors.add(policy_input, evaluation)
+                self._on_cost(key, evaluation, weight * seconds_per_weight)
                 self._on_evaluation(key, evaluation)
-            is_fast = seconds <= FAST_BATCH_SECONDS
-            self._batch_size = min(2 * self._batch_size, MAX_BATCH_SIZE) if is_fast else INITIAL_BATCH_SIZE
+            self._batch_size = min(2 * len(evaluations), MAX_BATCH_SIZE)
+            if evaluations[-1].is_lost:
+                with suppress(PolicyError):  # The next evaluation tries again, and reports the error.
+                    await policy.start()
 
     def _charge(self, owner: _Owner, seconds: float) -> None:
         self._proposers.charge(owner.proposer, seconds)

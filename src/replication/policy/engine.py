@@ -179,13 +179,17 @@ class Evaluation:
     """The outcome of evaluating a policy once.
 
     `result` is None if the policy casts no vote. `rule` is the number of the deciding rule, or None for the default.
-    `is_lost` is true if the worker process crashed, timed out or could not start.
+    `cause` explains why there is no result. It is shown to approvers, and never quotes the evidence.
+    `is_lost` is true if the worker process crashed, timed out or could not start. `cpu_seconds` is the CPU time
+    that the evaluation cost a worker process, including the restart that it caused.
     """
 
     result: PolicyResult | None
     rule: int | None = None
     diagnostics: tuple[Diagnostic, ...] = ()
+    cause: str = field(default="", compare=False)
     is_lost: bool = field(default=False, compare=False)
+    cpu_seconds: float = field(default=0.0, compare=False)
 
     @property
     def has_failed(self) -> bool:
@@ -195,7 +199,7 @@ class Evaluation:
 
 def failed_evaluation(problem: str, summary: str) -> Evaluation:
     """Return the evaluation of a policy that failed as a whole and therefore casts no vote. See `Diagnostic`."""
-    return Evaluation(None, diagnostics=(Diagnostic(None, problem, summary=summary),))
+    return Evaluation(None, diagnostics=(Diagnostic(None, problem, summary=summary),), cause="the policy failed")
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,7 +209,10 @@ class _RuleVote:
     vote: str
     """The vote to cast: "approve", "reject", "abstain", or "none" to cast no vote."""
     reason: str = ""
-    """The explanation that is stored in the audit log with the vote. Required unless `vote` is "none"."""
+    """The explanation that is stored in the audit log with the vote. Required unless `vote` is "none".
+
+    With "none", approvers see the reason next to the tool call that they review.
+    """
     deny_cache_seconds: int = DENY_CACHE_SECONDS
     """The time for which a denied tool call stays denied without a new evaluation, from 0 to 86,400 seconds."""
     allow_opaque: bool = False
@@ -259,8 +266,13 @@ class CelPolicy:
 
     kind: Final = PolicyKind.CEL
 
-    def __init__(self, rules: tuple[tuple[Expression, PolicyResult | None], ...], default: PolicyResult | None) -> None:
-        """Create a policy from parsed CEL rules."""
+    def __init__(
+        self,
+        rules: tuple[tuple[Expression, PolicyResult | None], ...],
+        default: PolicyResult | None,
+        reasons: Mapping[int | None, str],
+    ) -> None:
+        """Create a policy from parsed CEL rules. `reasons` has their reasons by number, and the default's at None."""
         # A top-level import would slow every node's startup, and one in `evaluate` would use up the CPU time limit.
         import cel
 
@@ -269,6 +281,7 @@ class CelPolicy:
         self._shared_strings: dict[str, str] = {}
         self._rules = rules
         self._default = default
+        self._reasons = reasons
         self.rules = tuple(when.source for when, _ in rules)
         """The condition of each rule, in order."""
         conditions = [when for when, _ in rules]
@@ -311,16 +324,27 @@ class CelPolicy:
                 diagnostics.append(problem)
                 if not _approves(result):
                     failed_checks.append((number, when))
+        broken = [diagnostic.rule for diagnostic in diagnostics if not diagnostic.missing]
+        cause = self._describe_no_vote(rule) if chosen is None else ""
         for number, when in failed_checks:
             if _approves(chosen) and when.is_broken(context):
                 message = f"approval withheld because the earlier rule {number} could not be evaluated"
                 diagnostics.append(Diagnostic(rule, message))
+                broken = [number]
                 chosen = None
         if opaque and _approves(chosen) and (blind := self._first_blind_rule(rule, values, opaque)):
             message = f"approval withheld because the earlier rule {blind} reads an opaque argument"
             diagnostics.append(Diagnostic(rule, message, missing=True))
+            cause = f"rule {blind} reads an opaque argument"
             chosen = None
-        return Evaluation(chosen, rule, tuple(diagnostics))
+        if chosen is None and broken:
+            others = f" (and {len(broken) - 1} more)" if len(broken) > 1 else ""
+            cause = "; ".join(filter(None, (f"rule {broken[0]}{others} could not be evaluated", cause)))
+        return Evaluation(chosen, rule, tuple(diagnostics), cause)
+
+    def _describe_no_vote(self, rule: int | None) -> str:
+        summary = "no rule matched" if rule is None else f"rule {rule} asked for review"
+        return _with_reason(summary, self._reasons.get(rule, ""))
 
     def _context_with(self, values: Mapping[str, Any]) -> cel.Context:
         """Set every variable in the shared CEL context. A string is costly to convert, and seldom changes."""
@@ -357,6 +381,10 @@ def _with_plain_arguments(policy_input: PolicyInput) -> tuple[PolicyInput, froze
     return replace(policy_input, evidence=evidence), view.opaque
 
 
+def _with_reason(summary: str, reason: str) -> str:
+    return f"{summary}: {truncate_text(reason)}" if reason else summary
+
+
 def _approves(result: PolicyResult | None) -> bool:
     return result is not None and result.value is VoteValue.APPROVE
 
@@ -387,7 +415,10 @@ class PythonPolicy:
         except BaseException as error:  # including SystemExit, to avoid restarting the worker
             return failed_evaluation(f"raised {type(error).__name__}: {short_text(error)}", f"raised {describe(error)}")
         try:
-            return Evaluation(_to_result(result))
+            if (chosen := _to_result(result)) is not None:
+                return Evaluation(chosen)
+            reason = result[1] if isinstance(result, tuple) else ""
+            return Evaluation(None, cause=_with_reason("the policy asked for review", reason))
         except ValueError as error:
             return failed_evaluation(str(error), f"returned an unsupported {type(result).__name__}")
 
@@ -443,10 +474,13 @@ def parse_cel_policy(text: str, origin: str) -> CelPolicy:
         raise PolicyError(f'{origin} has no rules and no default. To cast all votes by hand, set kind = "manual".')
     default = None
     rules = []
+    reasons: dict[int | None, str] = {}
     location = "default"
     try:
         if document.default is not None:
-            default = from_builtins(document.default, _RuleVote).result
+            default_vote = from_builtins(document.default, _RuleVote)
+            default = default_vote.result
+            reasons[None] = default_vote.reason
         for number, table in enumerate(document.rule, 1):
             location = f"rule {number}"
             if "default" in table:
@@ -455,11 +489,12 @@ def parse_cel_policy(text: str, origin: str) -> CelPolicy:
             if not rule.when.strip():
                 raise ValueError("when is required and must be a CEL expression in quotes")
             rules.append((Expression(rule.when), rule.result))
+            reasons[number] = rule.reason
     except ExpressionError as error:
         raise PolicyError(f"{origin}: {location}: when is not a valid CEL expression: {error}") from error
     except ValueError as error:
         raise PolicyError(f"{origin}: {location}: {error}") from error
-    return CelPolicy(tuple(rules), default)
+    return CelPolicy(tuple(rules), default, reasons)
 
 
 def _evaluate(number: int, when: Expression, context: cel.Context) -> tuple[bool, Diagnostic | None]:

@@ -2,11 +2,12 @@
 
 Hostile evidence can make a policy slow: one regular expression over 64 KiB can hold the GIL for ten seconds. A policy
 that exceeds `RULES_CPU_SECONDS` (CEL only) or `EVALUATION_TIMEOUT_SECONDS` casts no vote. Its process is killed and
-restarted for the next input, so a Python policy loses its in-memory state.
+restarted, so a Python policy loses its in-memory state.
 
 The round trip to the child costs more than most rules do. `InlineRules` avoids it if the cost is known to be small.
 
-Parent and child exchange JSON lines: first the policy and its load result, then lists of inputs and of evaluations.
+Parent and child exchange JSON lines: first the policy and its load result, then lists of inputs, and a `_Response`
+for each input. The first input without a response is therefore the one that killed the worker.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import resource
 import signal
 import sys
 import time
@@ -24,7 +26,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Final
 
-from msgspec import convert
+from msgspec import Struct, convert
 from msgspec.json import Decoder, encode
 
 from replication.consensus.approval import PERMIT
@@ -52,8 +54,8 @@ RULES_CPU_SECONDS: Final = 0.25
 STOP_GRACE_SECONDS: Final = 0.5
 """The time that the worker process gets to exit before it is killed."""
 
-FLUSH_SECONDS: Final = 0.01
-"""The interval within which the worker batches finished evaluations into one line."""
+BATCH_SECONDS: Final = 0.003
+"""The time after which the worker starts no further input of a batch, so that the node can schedule other inputs."""
 
 MAX_LINE_BYTES: Final = 4 * 1024 * 1024
 
@@ -65,6 +67,14 @@ INLINE_INPUT_BYTES: Final = 2048
 _read_input: Final = Decoder(PolicyInput).decode
 _read_evidence: Final = Decoder(dict[str, Any]).decode
 _read_inputs: Final = Decoder(list[PolicyInput]).decode
+
+
+class _Response(Struct, array_like=True):
+    """The worker's response to one input. `total_cpu_seconds` is the CPU time of the worker since it started."""
+
+    evaluation: Evaluation
+    total_cpu_seconds: float
+    ends_batch: bool
 
 
 class InlineRules:
@@ -111,6 +121,8 @@ class PolicyProcess:
             self._source["text"] = read_rules(file)
         self._timeout_seconds = timeout_seconds
         self._process: asyncio.subprocess.Process | None = None
+        self._load_cpu_seconds = 0.0
+        self._reported_cpu_seconds = 0.0
 
     @cached_property
     def inline(self) -> InlineRules | None:
@@ -156,50 +168,47 @@ class PolicyProcess:
             await self.end()
             raise PolicyError(f"{self.name}: {problem}" if loaded is None else loaded["problem"])
         self.rules = tuple(loaded["rules"])
+        self._load_cpu_seconds = loaded["cpu_seconds"]
+        self._reported_cpu_seconds = loaded["cpu_seconds"]
 
     async def evaluate(self, policy_inputs: Sequence[PolicyInput]) -> list[Evaluation]:
-        """Evaluate the policy on each input, and return the evaluations in order.
+        """Evaluate the first input, and further inputs for up to `BATCH_SECONDS`. Return the evaluations in order.
 
         If an input causes a timeout or a crash, its failed evaluation is the last in the list.
         """
-        evaluations: list[Evaluation] = []
         try:
             await self.start()
-            evaluations, problem = await self._send_batch(policy_inputs)
-            rest = policy_inputs[len(evaluations) :]
-            if problem and len(rest) > 1:
-                for policy_input in rest:  # retry individually to find the failing input
-                    await self.start()
-                    retried, problem = await self._send_batch([policy_input])
-                    evaluations += retried
-                    if problem:
-                        break
         except PolicyError as error:  # the policy loaded earlier, but fails on restart
-            problem = str(error)
-        return [*evaluations, replace(failed_evaluation(problem, problem), is_lost=True)] if problem else evaluations
-
-    async def _send_batch(self, policy_inputs: Sequence[PolicyInput]) -> tuple[list[Evaluation], str]:
-        """Evaluate a batch of inputs in the worker process.
-
-        Returns:
-            The evaluations that completed, and a failure message, which is empty if the worker did not fail.
-        """
-        evaluations: list[Evaluation] = []
+            return [_lost(str(error), 0.0)]
+        evaluations = []
+        ends_batch = False
         try:
             self._write(policy_inputs)
-            while len(evaluations) < len(policy_inputs):
-                async with asyncio.timeout(self._timeout_seconds):
-                    response = await self._read()
-                if response is None:
-                    return evaluations, _describe_exit(await self.end())
-                evaluations += convert(response, list[Evaluation])
-        except TimeoutError:
-            await self.end()
-            return evaluations, f"did not finish within {self._timeout_seconds:g} s and was killed"
+            while not ends_batch:
+                evaluation, ends_batch = await self._next_evaluation()
+                evaluations.append(evaluation)
         except BaseException:
             await self.end()  # otherwise the next input would receive this response
             raise
-        return evaluations, ""
+        return evaluations
+
+    async def _next_evaluation(self) -> tuple[Evaluation, bool]:
+        """Return the worker's next evaluation, and whether that evaluation is the last of its batch."""
+        started = time.monotonic()
+        try:
+            async with asyncio.timeout(self._timeout_seconds):
+                line = await self._read()
+        except TimeoutError:
+            used_seconds = max(self.cpu_seconds - self._reported_cpu_seconds, 0.0)
+            await self.end()
+            problem = f"did not finish within {self._timeout_seconds:g} s and was killed"
+            return _lost(problem, used_seconds + self._load_cpu_seconds), True
+        if line is None:
+            used_seconds = time.monotonic() - started  # The CPU time of a process that has exited is not available.
+            return _lost(_describe_exit(await self.end()), used_seconds + self._load_cpu_seconds), True
+        response = convert(line, _Response)
+        self._reported_cpu_seconds = response.total_cpu_seconds
+        return response.evaluation, response.ends_batch
 
     @property
     def cpu_seconds(self) -> float:
@@ -259,6 +268,10 @@ def policy_evaluator(
             runner.run(process.end())
 
 
+def _lost(problem: str, cpu_seconds: float) -> Evaluation:
+    return replace(failed_evaluation(problem, problem), is_lost=True, cpu_seconds=cpu_seconds)
+
+
 def _describe_exit(code: int | None) -> str:
     if code == -signal.SIGPROF:
         return f"exceeded the CPU time limit of {RULES_CPU_SECONDS:g} s and was killed"
@@ -266,6 +279,12 @@ def _describe_exit(code: int | None) -> str:
 
 
 # ---------------------------------------------------------------------------------------------------- the child process
+
+
+def _own_cpu_seconds() -> float:
+    """Return the CPU time of this process and of its finished subprocesses."""
+    usages = resource.getrusage(resource.RUSAGE_SELF), resource.getrusage(resource.RUSAGE_CHILDREN)
+    return sum(usage.ru_utime + usage.ru_stime for usage in usages)
 
 
 def _serve() -> None:
@@ -289,23 +308,28 @@ def _serve() -> None:
     except PolicyError as error:
         send({"problem": str(error)})
         return
-    send({"problem": "", "rules": policy.rules})
+    send({"problem": "", "rules": policy.rules, "cpu_seconds": _own_cpu_seconds()})
     for line in requests:
-        evaluations = []
-        flushed_at = time.monotonic()
-        for policy_input in _read_inputs(line):
+        policy_inputs = _read_inputs(line)
+        deadline = time.monotonic() + BATCH_SECONDS
+        total_cpu_seconds = _own_cpu_seconds()
+        for policy_input in policy_inputs:
             # These signals kill the process even inside native code. The wall-clock timer covers a dead parent.
             signal.setitimer(signal.ITIMER_PROF, RULES_CPU_SECONDS if policy.kind == PolicyKind.CEL else 0)
             signal.setitimer(signal.ITIMER_REAL, 2 * source["seconds"])
-            evaluations.append(policy.evaluate(policy_input))
-            if time.monotonic() - flushed_at > FLUSH_SECONDS:
-                send(evaluations)
-                evaluations = []
-                flushed_at = time.monotonic()
-        signal.setitimer(signal.ITIMER_PROF, 0)
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        if evaluations:
-            send(evaluations)
+            started = time.monotonic()
+            evaluation = policy.evaluate(policy_input)
+            signal.setitimer(signal.ITIMER_PROF, 0)
+            signal.setitimer(signal.ITIMER_REAL, 0)
+            finished = time.monotonic()
+            previous_cpu_seconds = total_cpu_seconds
+            total_cpu_seconds = _own_cpu_seconds()
+            # Some kernels count CPU time in ticks that are longer than an evaluation.
+            cpu_seconds = min(total_cpu_seconds - previous_cpu_seconds, finished - started)
+            ends_batch = policy_input is policy_inputs[-1] or finished > deadline
+            send(_Response(replace(evaluation, cpu_seconds=cpu_seconds), total_cpu_seconds, ends_batch))
+            if ends_batch:
+                break
 
 
 if __name__ == "__main__":

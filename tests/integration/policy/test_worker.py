@@ -7,6 +7,7 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from msgspec import Raw
@@ -31,6 +32,8 @@ def decide(incident):
             raise SystemExit(4)
         case "read":
             return sys.stdin.read() or "reject"
+        case "sleep":
+            return time.sleep(0.1)
         case "pid":
             from replication.policy.engine import PolicyResult, VoteValue
             return PolicyResult(VoteValue.ABSTAIN, str(os.getpid()))
@@ -137,13 +140,14 @@ def test_slow_cel_rule_does_not_block_event_loop(rules: PolicySettings, tmp_path
         await process.start()
         (tmp_path / "rules.toml").write_text("what was loaded counts", encoding="utf-8")
         asked = [incident(all=[], score=1), incident(**SLOW), incident(all=[], score=1)]
-        task = asyncio.ensure_future(process.evaluate(asked))
+        first = await process.evaluate(asked[:1])
+        task = asyncio.ensure_future(process.evaluate(asked[1:]))
         while not task.done():
             await asyncio.sleep(0.001)
             rounds += 1
         rest = await process.evaluate(asked[2:])
         await process.end()
-        return rounds, task.result(), rest
+        return rounds, first + task.result(), rest
 
     rounds, evaluations, rest = asyncio.run(scenario())
     assert rounds > 10, "the loop went on"
@@ -151,6 +155,33 @@ def test_slow_cel_rule_does_not_block_event_loop(rules: PolicySettings, tmp_path
     assert first.result == rest[0].result == PolicyResult(VoteValue.APPROVE, "sure")
     assert slow.result is None
     assert "CPU time limit of 0.25 s" in str(slow.diagnostics[0])
+    assert slow.cpu_seconds > policy_process.RULES_CPU_SECONDS
+
+
+def test_policy_queue_with_fatal_input_in_batch_restarts_worker_once(rules: PolicySettings, tmp_path: Path) -> None:
+    async def scenario() -> None:
+        process = PolicyProcess(rules, tmp_path, timeout_seconds=60.0)
+        results = asyncio.Queue[bool]()
+        queue = PolicyQueue[int]([process], lambda _: True, lambda _, result: results.put_nowait(result.is_lost))
+        with patch("asyncio.create_subprocess_exec", wraps=asyncio.create_subprocess_exec) as spawn:
+            for key, evidence in enumerate(({"all": []}, SLOW, {"all": []})):
+                queue.ask(key, incident(**evidence))
+            assert [await results.get() for _ in range(3)] == [False, True, False]
+        await process.end()
+        assert spawn.call_count == 2
+
+    asyncio.run(scenario())
+
+
+def test_policy_worker_ends_batch_after_slow_input_and_charges_no_waiting(code: PolicySettings) -> None:
+    async def scenario() -> list[Evaluation]:
+        process = PolicyProcess(code, Path())
+        evaluations = await process.evaluate([incident(do="sleep"), incident(do="approve")])
+        await process.end()
+        return evaluations
+
+    [evaluation] = asyncio.run(scenario())
+    assert evaluation.cpu_seconds < 0.05
 
 
 # ----------------------------------------------------------------------------------------------- whose turn

@@ -22,7 +22,7 @@ from replication.consensus.families import lineage
 from replication.consensus.model import VoteValue
 from replication.node.core.denials import DenialMemory
 from replication.node.core.state_machine import Core
-from replication.policy.engine import PolicyInput, PolicyResult
+from replication.policy.engine import Evaluation, PolicyInput, PolicyResult
 from replication.schema.permits import PermitRequest, VerdictValue
 from replication.schema.records import MAX_REASON
 from replication.schema.status_list import Hold
@@ -52,6 +52,8 @@ class Problem(StrEnum):
     """Too many of the account's requests wait for the policy."""
     CPU_QUOTA = "cpu_quota"
     """The account's arguments take too long to parse."""
+    POLICY_QUOTA = "policy_quota"
+    """The account or its enforcement point has used too much of the policy's CPU time."""
     DENIAL_QUOTA = "denial_quota"
     """The agent has filled its account's memory of denials."""
     POLICY_OVERLOADED = "policy_overloaded"
@@ -133,22 +135,25 @@ class PermitEvaluator:
         """Return the input that the policy evaluates for a permit request."""
         return call_input(request, self._voter, self.denials.count(request, now_ms))
 
-    def verdict(self, request: PermitRequest, choice: PolicyResult | None, now_ms: int) -> Judgment:
+    def verdict(self, request: PermitRequest, choice: PolicyResult | None, now_ms: int, cause: str = "") -> Judgment:
         """Turn the policy's result for a permit request into a verdict and a reason.
 
-        The caller must sign the verdict before it processes other input.
+        `cause` explains why the policy has no result. The caller must sign the verdict before it processes other input.
         """
         # During the evaluation, the agent may have been quarantined, or an identical call may have been denied.
         restricted = self._restriction_on(request.agent, request.tool)
         if known := self._held(request, restricted) or self._remembered(request, now_ms):
             return known
-        judgment = self._policy_verdict(request, choice, now_ms)
+        judgment = self._policy_verdict(request, choice, now_ms, cause)
+        if restricted is None or judgment.value is VerdictValue.DENY:
+            return judgment
         # Votes derive from the signed verdict, so the policy's allow cannot approve a call that needs a review.
-        return judgment if restricted is None or judgment.value is VerdictValue.DENY else Judgment(*restricted)
+        policy_cause = judgment.reason if judgment.value is VerdictValue.REVIEW else ""
+        return Judgment(VerdictValue.REVIEW, "; ".join(filter(None, (restricted[1], policy_cause))))
 
-    def _policy_verdict(self, request: PermitRequest, choice: PolicyResult | None, now_ms: int) -> Judgment:
+    def _policy_verdict(self, request: PermitRequest, choice: PolicyResult | None, now_ms: int, cause: str) -> Judgment:
         if choice is None:
-            return Judgment(VerdictValue.REVIEW, "")
+            return Judgment(VerdictValue.REVIEW, cause)
         if choice.value is VoteValue.APPROVE:
             if not choice.allow_opaque and is_opaque(bytes(request.arguments)):
                 return Judgment(VerdictValue.REVIEW, "an argument is opaque, and the policy does not set allow_opaque")
@@ -178,6 +183,17 @@ def call_input(request: PermitRequest, voter: str, refusals: int) -> PolicyInput
     """Return the policy input for a permit request. `refusals` is the number of the agent's recent denials."""
     evidence = {**request.evidence, "refusals": refusals}
     return PolicyInput(request.enforcer, PERMIT, request.agent, evidence, True, 0, 0, request.requested_ms, voter)
+
+
+def describe_evaluation(evaluation: Evaluation) -> str:
+    """Describe the policy's answer to a probe. If the policy failed, the text starts with `Problem.POLICY_FAILED`."""
+    if evaluation.has_failed:
+        return f"{Problem.POLICY_FAILED}: {evaluation.diagnostics[0].summary}"
+    result = evaluation.result
+    if result is None:
+        return f"{VerdictValue.REVIEW} ({evaluation.cause})"
+    value = VerdictValue.ALLOW if result.value is VoteValue.APPROVE else VerdictValue.DENY
+    return f"{value} ({result.reason})" if result.reason else value.value
 
 
 def hold_reason(core: Core, agent: str) -> str:

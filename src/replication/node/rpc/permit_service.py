@@ -29,17 +29,18 @@ from replication.ledger.state import State
 from replication.node import permit_quotas
 from replication.node.core import NotSigningError
 from replication.node.core.denials import MAX_ACCOUNT_DENIALS
-from replication.node.core.permit_evaluator import Judgment, PermitEvaluator, Problem, hold_reason
+from replication.node.core.permit_evaluator import Judgment, PermitEvaluator, Problem, describe_evaluation, hold_reason
 from replication.node.core.restrictions import RestrictionLookup
 from replication.node.directory import CheckedNodeDirectory
 from replication.node.driver import Driver
-from replication.node.permit_quotas import REQUEST_OVERHEAD_BYTES, EnforcerQuota, ProblemCounter
+from replication.node.permit_quotas import REQUEST_OVERHEAD_BYTES, EnforcerQuota, PolicyBudget, ProblemCounter
 from replication.node.policy_queue import PolicyQueue
 from replication.node.quotas import CALLER
 from replication.node.rpc.caller import Caller, Context, caller_of
 from replication.node.rpc.status import RequestRejectedError, RpcReason, field_error
 from replication.node.verdict_keeper import VerdictKeeper, host_time_ms
 from replication.policy.engine import Evaluation
+from replication.policy.settings import PolicyKind
 from replication.policy.worker import INLINE_INPUT_BYTES, InlineRules, PolicyProcess
 from replication.schema.permits import (
     MAX_BATCH_BYTES,
@@ -78,9 +79,10 @@ MAX_CACHED_AGENTS: Final = 4096
 PROBES: Final = "acp doctor"
 """The name that all probes are charged to. It contains a space, so it is not the name of an enforcement point."""
 
-_NO_POLICY: Final = Evaluation(None)
+_NO_POLICY: Final = Evaluation(None, cause="the voter has no policy for tool calls")
 _INVALID: Final = Problem.INVALID_REQUEST.error("the arguments or the context are not a JSON object in canonical form")
 _TOO_EXPENSIVE: Final = Problem.CPU_QUOTA.error("the agent's requests take too much of the node's time; retry later")
+_IN_DEBT: Final = Problem.POLICY_QUOTA.error("recent requests took too much of the policy's CPU time; retry later")
 _QUEUE_FULL: Final = Problem.QUEUE_QUOTA.error("too many of the agent's requests wait for the policy; retry later")
 _OVERLOADED: Final = Problem.POLICY_OVERLOADED.error("the request expired while it waited for the policy")
 
@@ -146,7 +148,13 @@ class PermitService:
             for _ in range(config.permits.workers if config.policy.runs_in_worker else 0)
         ]
         self._inline: InlineRules | None = None
-        self._queue = PolicyQueue(self._policies, self._should_evaluate, self._on_evaluation)
+        self._queue = PolicyQueue(self._policies, self._should_evaluate, self._on_evaluation, self._on_cost)
+        is_cel = config.policy.kind == PolicyKind.CEL
+        self._budget = PolicyBudget(
+            config.permits.policy_cpu_percent / 100,
+            permit_quotas.MAX_CEL_CHARGE_SECONDS if is_cel else config.permits.timeout_seconds,
+            config.permits.workers,
+        )
         self._quotas = defaultdict[str, EnforcerQuota[_QueuedRequest]](EnforcerQuota)
         self._handlers: dict[_Stream, asyncio.Task[Any] | None] = {}
         self._is_stopping = False
@@ -253,7 +261,12 @@ class PermitService:
             name = f"{stream.owner}/{account}"
             now = time.monotonic()
             started = time.thread_time()
-            admitted = self._admit(stream, account, group, now_ms, self._parsing_ms.is_exhausted(name, now))
+            refusal = _TOO_EXPENSIVE if self._parsing_ms.is_exhausted(name, now) else None
+            if self._budget.is_in_debt(stream.owner, account, now):
+                refusal = _IN_DEBT
+            admitted = self._admit(stream, account, group, now_ms, refusal)
+            if admitted and not stream.prober:
+                self._budget.note_request(stream.owner, account, now)
             parsed = time.thread_time()
             if parsed - started > FREE_SECONDS:
                 self._parsing_ms.reserve(name, now, 1000 * (parsed - started))
@@ -263,7 +276,7 @@ class PermitService:
                 self._inline_ms.reserve(name, now, 1000 * seconds)
 
     def _admit(
-        self, stream: _Stream, account: str, requests: list[PermitRequest], now_ms: int, is_exhausted: bool
+        self, stream: _Stream, account: str, requests: list[PermitRequest], now_ms: int, refusal: Judgment | None
     ) -> list[PermitRequest]:
         """Return the requests of one account that need the policy, and make the others ready for their verdicts."""
         max_skew_ms = self._core.application.epoch.rules.max_clock_skew_ms
@@ -273,7 +286,7 @@ class PermitService:
                 judgment = self._evaluator.check_origin(request, stream.agents, now_ms, max_skew_ms)
             else:
                 judgment = self._evaluator.precheck(request, stream.agents, now_ms, max_skew_ms)
-            judgment = judgment or (_TOO_EXPENSIVE if is_exhausted else _check_contents(request))
+            judgment = judgment or refusal or _check_contents(request)
             if judgment is None:
                 admitted.append(request)
             else:
@@ -317,12 +330,19 @@ class PermitService:
         return is_waiting
 
     def _should_evaluate(self, queued: _QueuedRequest) -> bool:
-        """Return whether to evaluate a queued request. Answer it with an error if it expired or its stream ended."""
+        """Return whether to evaluate a queued request. If not, answer the request with an error."""
         expires_ms = queued.request.requested_ms + self._core.application.epoch.rules.permit_ttl_ms
-        if queued.stream in self._handlers and host_time_ms() <= expires_ms:
-            return True
-        self._on_evaluation(queued, _OVERLOADED)
-        return False
+        if queued.stream not in self._handlers or host_time_ms() > expires_ms:
+            self._on_evaluation(queued, _OVERLOADED)
+            return False
+        if self._budget.is_in_debt(queued.stream.owner, queued.account, time.monotonic()):
+            self._on_evaluation(queued, _IN_DEBT)
+            return False
+        return True
+
+    def _on_cost(self, queued: _QueuedRequest, evaluation: Evaluation, seconds: float) -> None:
+        if not queued.stream.prober:  # A prober does not choose the input, and has its own rate limit.
+            self._budget.charge(queued.stream.owner, queued.account, evaluation, seconds, time.monotonic())
 
     def _on_evaluation(self, queued: _QueuedRequest, outcome: Evaluation | Judgment) -> None:
         stream = queued.stream
@@ -378,7 +398,7 @@ class PermitService:
             if outcome.diagnostics and outcome.has_failed:
                 self.problems.add(Problem.POLICY_FAILED, request.enforcer, request.account)
             started = time.thread_time() if len(request.line) > INLINE_INPUT_BYTES else 0.0
-            outcome = self._evaluator.verdict(request, outcome.result, now_ms)
+            outcome = self._evaluator.verdict(request, outcome.result, now_ms, outcome.cause)
             if started:  # The check for opaque values parses the arguments again.
                 spent_ms = 1000 * (time.thread_time() - started)
                 self._parsing_ms.reserve(f"{request.enforcer}/{request.account}", time.monotonic(), spent_ms)
@@ -389,7 +409,7 @@ class PermitService:
     def _judge_probe(self, request: PermitRequest, outcome: Evaluation | Judgment, _now_ms: int) -> Judgment:
         """Return the verdict on a probe, which is never `allow` or `review`, whatever the policy returned.
 
-        An exception in the policy does not fail the probe, because the policy need not expect the probe's tool.
+        An exception in the policy does not fail the probe, because the voter can still sign `review` verdicts.
         """
         if not isinstance(outcome, Evaluation):
             return outcome
@@ -400,7 +420,7 @@ class PermitService:
         restricted = self._restriction_on(EVERY_TARGET, request.tool)
         if restricted is not None and restricted[0] is VerdictValue.DENY:
             return Judgment(*restricted)
-        return Judgment(VerdictValue.DENY, PROBE_PASSED)
+        return Judgment(VerdictValue.DENY, f"{PROBE_PASSED}{describe_evaluation(outcome)}")
 
     def _begin_turn(self) -> int:
         """Check that this node may sign verdicts, and return the current time.
