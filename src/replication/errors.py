@@ -223,7 +223,8 @@ class PermitError(ReplicationError, reason="NO_PERMIT"):
     message contains no argument values, and is suitable for returning to the agent's model.
 
     Attributes:
-        reasons: The reason that each voter gave for not allowing the call, by the voter's name.
+        reasons: The reason that each voter gave for not allowing the call, by the voter's name. The reason of an
+            approver who rejected the call is under `@NAME`.
         proposal_id: The proposal on which approvers vote, or an empty string if the call has none.
     """
 

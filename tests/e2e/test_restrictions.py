@@ -93,6 +93,7 @@ def test_restriction_with_permissive_policy_denies_and_waits_for_humans(
     assert permits.permit("crew/2", "pay", {"amount": 5}, conversation="c").certificate
     repeated = cluster.acp("show", pending(permits, "crew/2", "pay", {"amount": 5}, conversation="c")).out
     assert "allow pay(amount=5) once for crew/2" in repeated
+    assert f"the restriction {created['id']} requires a review" in repeated
     assert f"{proposal_id}, an earlier call" in repeated
 
 
@@ -162,6 +163,7 @@ def test_console_with_look_alike_calls_draws_different_pixels(
         for proposal_id in calls[-2:]:
             page.goto(f"{served.url}/proposals/{proposal_id}")
             assert page.evaluate(LEFT_EDGE, "9000") < page.evaluate(LEFT_EDGE, "10")
+        assert page.get_by_text("rule 1 asked for review").count() >= 3
         page.click("#approve")
         assert "9000 10" in page.inner_text("#ask-approve .call")
         browser.close()

@@ -127,6 +127,22 @@ def test_nodes_with_a_policy_follow_approvers_on_calls_and_proposals_left_undeci
     assert "group oncall" not in cluster.acp("doctor").out
 
 
+def test_approver_sees_why_a_call_needs_review_and_vetoes_it_with_a_reason(cluster: Cluster) -> None:
+    agent = new_agent()
+    with PermitClient.from_directory(cluster.directory) as permits, cluster.client() as client:
+        call = pending(cluster, permits, agent)
+        shown = " ".join(cluster.acp("show", call.id).out.split())
+        assert shown.count("review no rule matched") >= 3
+        assert f"decides for {', '.join(cluster.ids)}:" in shown
+        assert "--device" in cluster.acp("proposal", "inbox").err
+        client.submit_statement(encode(phones(cluster)[1].approval(call.digest, "reject", reason="wrong invoice")))
+        with pytest.raises(PermitDeniedError, match="@bob: wrong invoice") as raised:
+            permits.permit(agent, "pay", {}, conversation="c", wait=60)
+    assert raised.value.reasons["@bob"] == "wrong invoice"
+    doctor = cluster.acp("doctor")
+    assert "on the probe: review (no rule matched)" in " ".join(doctor.err.split())
+
+
 def test_node_that_denied_a_call_votes_reject_although_approvers_approve(cluster: Cluster) -> None:
     with PermitClient.from_directory(cluster.directory) as permits:
         call = pending(cluster, permits, new_agent(), "export")

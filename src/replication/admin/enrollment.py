@@ -42,6 +42,7 @@ from replication._util.addresses import is_loopback, split_address
 from replication._util.codec import encode_pretty
 from replication._util.escape import shell_quote
 from replication._util.files import read_private, write_file, write_private
+from replication._util.plural import pluralize
 from replication.admin.addresses import wildcard
 from replication.admin.ca import (
     CertificateAuthority,
@@ -64,6 +65,7 @@ from replication.admin.enrollment_files import (
     parse_invitation,
     parse_request,
 )
+from replication.consensus.approval import APPROVER
 from replication.crypto.keys import SigningKey
 from replication.crypto.pki import (
     LEAF_DAYS,
@@ -81,7 +83,7 @@ from replication.node.config import MonitoringSettings, NodeConfig, read_config,
 from replication.node.directory import NodeDirectory
 from replication.policy.engine import load_cel_policy
 from replication.policy.settings import PolicySettings
-from replication.schema.epochs import ExecutorIdentity, Voter
+from replication.schema.epochs import Epoch, ExecutorIdentity, Voter
 from replication.schema.genesis import Genesis, GenesisDocument, build_genesis, parse_genesis
 from replication.schema.voting_rules import ClusterRules
 from replication.storage.database import Store
@@ -449,6 +451,8 @@ def install(
         )
     is_new = not paths.config.exists()
     renewed = files.certificate.exists()
+    if is_new and is_voter:  # The voting rules may have changed by the time that another node joins.
+        _check_approver_group(policy, genesis.epoch)
     if join_request.role is Role.NODE:
         config = (
             _new_config(paths, join_request, policy, join_existing=not is_voter)
@@ -471,6 +475,29 @@ def install(
     if join_request.role is Role.NODE and (is_new or settings):
         write_config(paths.config, config)  # Written last, because it marks the directory as complete.
     return EnrollmentResult(identity, is_voter, renewed)
+
+
+def _check_approver_group(policy: PolicySettings, epoch: Epoch) -> None:
+    """Check that the voting rules list enough approvers in the group that a policy follows."""
+    if not policy.group:
+        return
+    groups = epoch.rules.approval.groups
+    if policy.group not in groups:
+        raise EnrollmentError(
+            f"The voting rules have no group {policy.group} (groups: {', '.join(sorted(groups)) or 'none'}). Correct "
+            "the name, or define the group under [approval.groups] in the cluster's --rules file."
+        )
+    size = sum(member.startswith(APPROVER) for member in groups[policy.group])
+    for needed, purpose in (
+        (policy.min_approvals or 0, "to approve"),
+        (policy.min_rejections or 0, "to reject"),
+        (epoch.max_faulty + 1, "to cover f + 1 trust domains"),
+    ):
+        if size < needed:
+            raise EnrollmentError(
+                f"The policy needs {pluralize(needed, 'approver')} {purpose}, but the group {policy.group} has {size}. "
+                "List more approvers as @NAME in the cluster's --rules file, or lower the number."
+            )
 
 
 def _new_config(

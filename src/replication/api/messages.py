@@ -79,6 +79,14 @@ class ApprovalInfo(Struct, frozen=True):
     entry: int
 
 
+class VerdictInfo(Struct, frozen=True):
+    """A voter's signed verdict on the tool call of a permit proposal. `reason` is untrusted text."""
+
+    voter_id: Name
+    value: Literal["allow", "review"]
+    reason: str
+
+
 class TallyInfo(Struct, frozen=True):
     """The final count of the votes on a proposal.
 
@@ -208,6 +216,8 @@ class ProposalInfo(Struct, frozen=True):
     """For a restrict: the patterns of the tools to `deny` and to `review`."""
     tool: str = ""
     """For a permit proposal: the name of the tool. Unlike the evidence, it is included in lists."""
+    verdicts: tuple[VerdictInfo, ...] = ()
+    """For a permit proposal: the verdicts that it carries, each with a `voter_id`, a `value` and a `reason`."""
 
     def __post_init__(self) -> None:
         if (self.status is ProposalStatus.OPEN) != (self.decision is Decision.PENDING):

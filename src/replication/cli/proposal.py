@@ -63,6 +63,7 @@ def inbox(
     ]  # lists omit the arguments
     epochs = client.epochs_for(*shown)
     hints = ["", f"View:  acp show {first}{flags}", f"Vote:  acp vote {first} approve{vote_flags}"]
+    hints.append(f"As an approver:  acp vote {first} approve{flags} --device KEY_FILE")
     if len(shown) < len(waiting):
         hints.append(f"{len(waiting) - len(shown)} more not shown:  acp proposal inbox --all{flags}")
     return CommandResult(
@@ -98,7 +99,7 @@ def _list_item(proposal: ProposalInfo) -> dict[str, object]:
     Fields that list responses do not include are omitted, so that they are not mistaken for empty values.
     """
     omitted = {"evidence", "tally", "receipts", *(("votes", "approvals", "missing") if proposal.decided else ())}
-    omitted.add("remaining")
+    omitted |= {"remaining", "verdicts"}
     return {name: getattr(proposal, name) for name in proposal.__struct_fields__ if name not in omitted}
 
 

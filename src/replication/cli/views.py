@@ -31,6 +31,9 @@ if TYPE_CHECKING:
 MAX_DETAIL = 100
 """The maximum number of characters shown of a receipt's detail. JSON output is not truncated."""
 
+SURVEY_SECONDS = 1.0
+"""The time that each node gets to report which group of approvers it follows."""
+
 
 def _proposal_fields(
     proposal: ProposalInfo, membership: Membership, epochs: EpochChain | None = None
@@ -69,12 +72,12 @@ def call_fields(call: Call) -> dict[str, object]:
 
 
 def awaited_approvals(client: Client, proposal: ProposalInfo) -> str:
-    """Describe the human approvals that the connected node needs before it votes, or return "" if none."""
+    """Describe the human approvals that the nodes wait for. Return "" if the connected node follows no approvers."""
     if proposal.decided or (cluster := client.status()).approver_policy is None:
         return ""
-    return status.describe_awaited_approvals(
-        proposal, {cluster.node_id: cluster.approver_policy}, client.approvers(), cluster.f
-    )
+    statuses = client.survey(timeout_seconds=SURVEY_SECONDS) | {cluster.node_id: cluster}
+    policies = {node: report.approver_policy for node, report in statuses.items() if report.approver_policy}
+    return status.describe_awaited_approvals(proposal, policies, client.approvers(), cluster.f)
 
 
 def render_proposal(
@@ -95,6 +98,7 @@ def render_proposal(
         for vote in proposal.votes
     ]
     votes += [(name, "did not vote" if proposal.decided else "pending", "", "") for name in not_voted]
+    verdicts = [(verdict.voter_id, verdict.value, verdict.reason) for verdict in proposal.verdicts]
     receipts = [
         (
             status.receipt_signer(item.executor_id, membership),
@@ -106,6 +110,7 @@ def render_proposal(
     ]
     return [
         pairs({name: value for name, value in lines.items() if value}),
+        table("Verdicts", ("voter", "verdict", "reason"), verdicts),
         table("Votes", ("voter", "vote", "time", "reason"), votes),
         table("Receipts", ("reported by", "outcome", "time", "detail"), receipts),
     ]

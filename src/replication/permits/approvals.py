@@ -14,11 +14,12 @@ from replication.api import messages
 from replication.api.messages import ApprovalStatus, Decision
 from replication.client.config import Endpoint
 from replication.client.transport import Transport, hedged
+from replication.consensus.approval import APPROVER
 from replication.errors import InvalidArgumentError, ReplicationError
 from replication.schema.epochs import Epoch, Voter
 from replication.schema.genesis import Genesis
 from replication.schema.permits import Permit
-from replication.schema.records import MAX_REASON
+from replication.schema.records import MAX_REASON, Approval, Vote
 from replication.verify.certificate import DecisionCertificate, verify_certificate
 from replication.verify.errors import require
 from replication.verify.permits import verify_permit
@@ -40,6 +41,7 @@ class Review:
         proposal_id: The call's proposal, or an empty string if it has none.
         permit: The permit with its verified decision certificate, if the call is approved.
         reasons: Each voter's reason for rejecting the call, or for ending it, or the error of the request to it.
+            The reasons of approvers who rejected the call are under `@NAME`.
     """
 
     decision: Decision | None
@@ -122,10 +124,10 @@ class Approvals:
         for status in statuses.values():
             with suppress(ReplicationError):
                 if verify_certificate(status.certificate, self._genesis).proposal_id == proposal_id:
-                    votes = decode(status.certificate.strip().encode(), DecisionCertificate).votes
+                    certificate = decode(status.certificate.strip().encode(), DecisionCertificate)
+                    votes: dict[str, Vote | Approval] = {vote.signed.signer: vote.item for vote in certificate.votes}
+                    votes |= {APPROVER + signed.record.approver: signed.record for signed in certificate.approvals}
                     return {
-                        vote.signed.signer: vote.item.reason or "no reason given"
-                        for vote in votes
-                        if vote.item.value == "reject"
+                        name: vote.reason or "no reason given" for name, vote in votes.items() if vote.value == "reject"
                     }
         return {}

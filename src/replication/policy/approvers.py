@@ -4,21 +4,29 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Final
 
 from replication._util.limits import truncate_text
-from replication.consensus.approval import APPROVER, GOVERNANCE
+from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
+from replication.consensus.holds import RELEASE
 from replication.consensus.model import VoteValue
 from replication.schema.epochs import Epoch
 from replication.schema.records import CountedApproval
 from replication.schema.status_list import Approver, count_trust_domains
+
+SAFE_TO_REJECT: Final = frozenset({PERMIT, RELEASE})
+"""The actions whose rejection gives an agent nothing, so that rejections from a single trust domain suffice."""
 
 
 @dataclass(frozen=True, slots=True)
 class ApproverPolicy:
     """A policy that votes once enough approvers of a group have voted the same way.
 
-    The approvers' device keys must span at least f + 1 trust domains. The policy votes on governance proposals only if
-    `vote_on_governance` is set, because control over governance implies control over everything else.
+    The approvers' device keys must span at least f + 1 trust domains, unless they reject an action in `SAFE_TO_REJECT`.
+    The policy never approves while `min_rejections` approvers have rejected, whatever their trust domains.
+
+    The policy votes on governance proposals only if `vote_on_governance` is set, because control over governance
+    implies control over everything else.
     """
 
     group: str
@@ -33,17 +41,14 @@ class ApproverPolicy:
         if action == GOVERNANCE and not self.vote_on_governance:
             return None
         group = epoch.rules.approval.groups.get(self.group, ())
-        for value, needed in (
-            (VoteValue.REJECT, self.min_rejections),
-            (VoteValue.APPROVE, self.min_approvals),
-        ):  # Rejection is checked first, so it wins if both thresholds are met.
-            names = sorted(
-                name for name, approval in approvals.items() if approval.value == value and APPROVER + name in group
-            )
-            devices = filter(None, (approvers[name].device(approvals[name].key) for name in names))
-            if (
-                len(names) >= needed
-                and count_trust_domains(device.trust_domains for device in devices) > epoch.max_faulty
-            ):
-                return value, truncate_text(f"follows {self.group}: {', '.join(names)}")
-        return None
+        members = {name: approval for name, approval in approvals.items() if APPROVER + name in group}
+        is_vetoed = sum(approval.value == VoteValue.REJECT for approval in members.values()) >= self.min_rejections
+        value = VoteValue.REJECT if is_vetoed else VoteValue.APPROVE
+        names = sorted(name for name, approval in members.items() if approval.value == value)
+        devices = filter(None, (approvers[name].device(members[name].key) for name in names))
+        spans_domains = count_trust_domains(device.trust_domains for device in devices) > epoch.max_faulty
+        if is_vetoed:
+            is_decided = spans_domains or action in SAFE_TO_REJECT
+        else:
+            is_decided = spans_domains and len(names) >= self.min_approvals
+        return (value, truncate_text(f"follows {self.group}: {', '.join(names)}")) if is_decided else None

@@ -59,7 +59,11 @@ class PolicySettings:
     min_approvals: int | None = None
     """The number of approvers (1 to 1,000) who must approve before the voter approves. Required with `group`."""
     min_rejections: int | None = None
-    """The number of approvers (1 to 1,000) who must reject before the voter rejects. Required with `group`."""
+    """The number of approvers (1 to 1,000) whose rejection is a veto. Required with `group`.
+
+    The voter then rejects a tool call or a release. On any other proposal, the voter no longer follows approvals, and
+    rejects once the rejections come from f + 1 trust domains.
+    """
     vote_on_governance: bool = False
     """Whether the voter also follows `group` on changes to voters, approvers and voting rules."""
 

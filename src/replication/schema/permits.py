@@ -66,8 +66,8 @@ MAX_UNCOMMITTED_VERDICT_MS: Final = 600_000
 PROBE_NAME: Final = "acp-doctor"
 """The enforcement point and the agent that a probe names."""
 
-PROBE_PASSED: Final = "the probe passed; it authorizes nothing"
-"""The reason of the `deny` verdict on a probe that met no problem."""
+PROBE_PASSED: Final = "the probe passed; it authorizes nothing; policy: "
+"""The start of the reason of the `deny` verdict on a probe that met no problem. The policy's answer follows."""
 
 Agent = Annotated[str, Meta(max_length=256)]
 _ProposalId = Annotated[str, Meta(pattern=r"\A(prop-[0-9]{1,16})?\Z")]

@@ -355,8 +355,8 @@ Global___ProposeRequest: _TypeAlias = ProposeRequest  # noqa: Y015
 
 @_typing.final
 class Restriction(_message.Message):
-    """The limits that a restrict places on an agent and its sub-agents. A pattern matches a tool's whole name, and "*"
-    matches any text. A restriction has 1 to 32 patterns.
+    """The limits that a restrict places on an agent and its sub-agents. A pattern matches a tool's name with or without
+    its qualifiers, ignoring case, and "*" matches any text. A restriction has 1 to 32 patterns.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -794,6 +794,7 @@ class ProposalInfo(_message.Message):
     REMAINING_FIELD_NUMBER: _builtins.int
     RESTRICTION_FIELD_NUMBER: _builtins.int
     TOOL_FIELD_NUMBER: _builtins.int
+    VERDICTS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The ID of the proposal. IDs follow the order of the audit log: prop-0001, prop-0002, and so on."""
     proposer_id: _builtins.str
@@ -862,6 +863,10 @@ class ProposalInfo(_message.Message):
     def restriction(self) -> Global___Restriction:
         """For a restrict: the tools to deny and to review."""
 
+    @_builtins.property
+    def verdicts(self) -> _containers.RepeatedCompositeFieldContainer[Global___VerdictInfo]:
+        """For a permit proposal: the verdicts that sent the tool call to review. Lists omit them."""
+
     def __init__(
         self,
         *,
@@ -890,14 +895,45 @@ class ProposalInfo(_message.Message):
         remaining: _abc.Iterable[Global___HoldInfo] | None = ...,
         restriction: Global___Restriction | None = ...,
         tool: _builtins.str = ...,
+        verdicts: _abc.Iterable[Global___VerdictInfo] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["restriction", b"restriction", "tally", b"tally"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "approvals", b"approvals", "closes_ms", b"closes_ms", "created_ms", b"created_ms", "decided_ms", b"decided_ms", "decision", b"decision", "digest", b"digest", "ends", b"ends", "entry", b"entry", "evidence_json", b"evidence_json", "expires_ms", b"expires_ms", "id", b"id", "missing", b"missing", "proposer_id", b"proposer_id", "receipts", b"receipts", "remaining", b"remaining", "request_id", b"request_id", "requested_by", b"requested_by", "restriction", b"restriction", "seen", b"seen", "status", b"status", "tally", b"tally", "target", b"target", "tool", b"tool", "votes", b"votes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "approvals", b"approvals", "closes_ms", b"closes_ms", "created_ms", b"created_ms", "decided_ms", b"decided_ms", "decision", b"decision", "digest", b"digest", "ends", b"ends", "entry", b"entry", "evidence_json", b"evidence_json", "expires_ms", b"expires_ms", "id", b"id", "missing", b"missing", "proposer_id", b"proposer_id", "receipts", b"receipts", "remaining", b"remaining", "request_id", b"request_id", "requested_by", b"requested_by", "restriction", b"restriction", "seen", b"seen", "status", b"status", "tally", b"tally", "target", b"target", "tool", b"tool", "verdicts", b"verdicts", "votes", b"votes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ProposalInfo: _TypeAlias = ProposalInfo  # noqa: Y015
+
+@_typing.final
+class VerdictInfo(_message.Message):
+    """A voter's signed verdict on the tool call of a permit proposal."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOTER_ID_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    voter_id: _builtins.str
+    """The ID of the voter."""
+    value: _builtins.str
+    """The verdict: "allow" or "review"."""
+    reason: _builtins.str
+    """The voter's explanation. Treat it as untrusted text."""
+    def __init__(
+        self,
+        *,
+        voter_id: _builtins.str = ...,
+        value: _builtins.str = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason", "value", b"value", "voter_id", b"voter_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VerdictInfo: _TypeAlias = VerdictInfo  # noqa: Y015
 
 @_typing.final
 class HoldInfo(_message.Message):

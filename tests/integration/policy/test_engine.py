@@ -546,3 +546,22 @@ def test_inline_rules_evaluate_tool_call_like_the_worker(arguments: dict[str, An
     for target in ("other", "agent", "other"):  # The evaluations share one CEL context.
         policy_input = incident({"arguments": arguments}, action="permit", target=target)
         assert inline.evaluate(policy_input) == policy(*rules).evaluate(policy_input)
+
+
+@pytest.mark.parametrize(
+    ("amount", "last_rule", "cause"),
+    [
+        (2000, rule("false"), "no rule matched"),
+        (2000, rule("true", "none", "large payment"), "rule 2 asked for review: large payment"),
+        ("9000", rule("true"), "rule 1 could not be evaluated"),
+        ("9000", rule("true", "none", ""), "rule 1 could not be evaluated; rule 2 asked for review"),
+    ],
+)
+def test_cel_policy_without_a_result_names_the_cause(amount: object, last_rule: str, cause: str) -> None:
+    subject = policy(rule("evidence.arguments.amount > 5000", "reject"), last_rule)
+    assert subject.evaluate(incident({"arguments": {"amount": amount}}, action="permit")).cause == cause
+
+
+def test_python_policy_without_a_result_names_the_cause_but_no_value() -> None:
+    assert PythonPolicy(lambda _: ("none", "new payee")).evaluate(incident()).cause.endswith("review: new payee")
+    assert PythonPolicy(lambda _: int("secret")).evaluate(incident()).cause == "the policy failed"

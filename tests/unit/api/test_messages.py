@@ -51,6 +51,8 @@ def sample(kind: Any, name: str = "") -> Any:
         return sample(arguments[0], name)
     if origin is tuple:
         return (sample(arguments[0], name.rstrip("s")),) * 2
+    if origin is typing.Literal:
+        return arguments[0]
     if origin is dict:
         return {"a": [1, {"b": "ä"}]}
     if isinstance(kind, type) and issubclass(kind, Struct):

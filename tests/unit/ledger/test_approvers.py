@@ -19,7 +19,7 @@ from replication.node.core.local_voter import LocalVoter
 from replication.ordering.application import CommandError
 from replication.policy.approvers import ApproverPolicy
 from replication.schema.epochs import UpdateRules
-from replication.schema.records import EnrollApprover, Relay, RemoveApprover, Signed
+from replication.schema.records import CountedApproval, EnrollApprover, Relay, RemoveApprover, Signed
 from replication.schema.voting_rules import ClusterRules
 from replication.storage.database import Store
 from replication.storage.scrubber import scrub
@@ -362,6 +362,22 @@ def test_approver_policy_requires_enough_approvers_and_trust_domains(builder: Le
         vote_of_policy(builder, ApproverPolicy("oncall", 2, 2, vote_on_governance=True), anna, carl, **change)
         == "approve"
     )
+
+
+@pytest.mark.parametrize(
+    ("action", "vote"),
+    [("permit", "reject"), ("release", "reject"), ("quarantine", None), ("escalate", None), ("governance", None)],
+)
+def test_approver_policy_with_a_veto_from_one_trust_domain_never_approves(
+    builder: LedgerBuilder, action: str, vote: str | None
+) -> None:
+    for name in ("anna", "bob", "carl"):
+        enrolled(builder, name)
+    state = builder.store.state
+    votes = {"anna": "approve", "bob": "reject", "carl": "approve"}
+    approvals = {name: CountedApproval(value, 1, state.approvers[name].devices[0].key) for name, value in votes.items()}
+    policy = ApproverPolicy("oncall", 2, 1, vote_on_governance=True)
+    assert policy.vote(action, approvals, state.approvers, state.epoch) == (vote and (vote, "follows oncall: bob"))
 
 
 def test_devices_added_through_one_console_count_as_one_trust_domain(builder: LedgerBuilder) -> None:

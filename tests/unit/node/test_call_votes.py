@@ -126,6 +126,13 @@ def test_voter_follows_approvers_on_a_call_that_it_sent_to_review(node: Node, va
     assert (node.vote(), node.voter.policy_requests) == (value, [])
 
 
+def test_policy_approval_that_arrives_after_a_veto_becomes_a_rejection(node: Node) -> None:
+    proposal = node.commits(node.builder.proposal())
+    node.approvers_vote(proposal, "reject")
+    node.voter.policy_voted(proposal.digest, VoteValue.APPROVE, "", node.builder.now_ms)
+    assert node.vote() == "reject"
+
+
 def test_approvers_do_not_override_a_denial(node: Node) -> None:
     node.signs(DENY)
     node.approvers_vote(node.commits_call(None))

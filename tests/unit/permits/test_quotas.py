@@ -18,9 +18,9 @@ from replication.api.messages import PermitHealth, PermitProbe, PermitProblem, Q
 from replication.consensus import VoteValue
 from replication.crypto.keys import SigningKey
 from replication.node.core import denials
-from replication.node.core.permit_evaluator import PermitEvaluator
+from replication.node.core.permit_evaluator import PermitEvaluator, describe_evaluation
 from replication.node.permit_quotas import MAX_ENFORCER_BYTES, EnforcerQuota
-from replication.policy.engine import PolicyResult
+from replication.policy.engine import Evaluation, PolicyResult, failed_evaluation
 from replication.schema.permits import PROBE_PASSED, PermitVerdict, SignedVerdicts, VerdictValue, probe_request
 
 CLUSTER = "ab" * 32
@@ -141,6 +141,8 @@ def test_check_probe_accepts_only_the_voters_signature_on_this_probe() -> None:
         (ProbeResult("", PermitHealth(problems=(PermitProblem("verdicts_dropped", 1),))), ["warning"]),
         (ProbeResult("", PermitHealth(uncommitted_ms=300_000)), ["warning"]),
         (ProbeResult("", PermitHealth(clock_lead_ms=60_000)), ["warning"]),
+        (ProbeResult("", answer=describe_evaluation(failed_evaluation("", "raised KeyError"))), ["warning"]),
+        (ProbeResult("", answer=describe_evaluation(Evaluation(None, cause="no rule matched"))), []),
         (ProbeResult("the node is not signing"), ["critical", "warning"]),
     ],
 )

@@ -23,6 +23,7 @@ from replication.api.messages import (
 )
 from replication.client import AsyncClient
 from replication.errors import NotFoundError, UnavailableError
+from replication.schema.voting_rules import ClusterRules
 from replication.ui.text.status import describe_awaited_approvals
 
 
@@ -100,3 +101,15 @@ def test_doctor_warns_if_approver_group_has_only_one_trust_domain() -> None:
     approvers = [approver("anna", "https://one"), approver("bob", "https://one")]
     assert "requires 2 trust domains" in only_finding(observations(statuses, approvers=approvers))[2]
     assert diagnose(observations(statuses, approvers=[*approvers, approver("carl")])) == []
+
+
+def test_approver_status_after_a_veto_asks_for_no_more_approvals() -> None:
+    proposal = replace(OPEN, approvals=(ApprovalInfo("bob", VoteValue.REJECT, "", 0, b"", 1),))
+    approvers = [approver(name) for name in ("anna", "bob", "carl")]
+    text = describe_awaited_approvals(proposal, {"m1": ApproverPolicyInfo("oncall", 2, 1)}, approvers, 1)
+    assert "vetoed by @bob" in text
+
+
+def test_doctor_warns_if_approver_group_does_not_exist() -> None:
+    statuses = statuses_with("node-2", approver_policy=ApproverPolicyInfo("oncal", 2, 2))
+    assert "does not exist" in only_finding(observations(statuses, approvers=[], rules=ClusterRules()))[2]

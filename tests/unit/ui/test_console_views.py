@@ -26,6 +26,7 @@ from replication.schema.records import TallyCause
 from replication.schema.voting_rules import ClusterRules
 from replication.ui.console import views
 from replication.ui.console.cache import SubmittedVote
+from replication.ui.text.status import execution_status, result_label
 
 VOTERS = Membership(0, 0, tuple(VoterInfo(f"node-{k}", "", b"", 1) for k in (1, 2)), (ExecutorInfo("fence-1", b""),))
 MISSING = (UnmetCondition("approvals", 1, ("node-2",)),)
@@ -50,6 +51,12 @@ def decided(decision: Decision, **more: Any) -> ProposalInfo:
 
 def steps(proposal: ProposalInfo, submitted_vote: SubmittedVote | None = None) -> list[str]:
     return [f"{step.name} {step.state}" for step in views.steps(proposal, "node-2", submitted_vote, VOTERS)]
+
+
+def test_approved_tool_call_is_never_shown_as_executed() -> None:
+    call = decided(Decision.APPROVED, action="permit", status=ProposalStatus.EXECUTED)
+    assert steps(call) == ["signed done", "committed done", "decided done"]
+    assert (result_label(call), execution_status(call)) == ("approved", "")
 
 
 def test_vote_progress_marks_a_step_done_only_after_it_happened() -> None:

@@ -268,6 +268,10 @@ class LocalVoter:
         # A proposal that needs an upgrade is evaluated again when the node restarts with the newer release.
         if item is not None and (self._voter in item.votes or _needs_upgrade(item.proposal)):
             return
+        # A verdict or a policy's result can arrive after the approvers have rejected the proposal.
+        veto = self._approvers_vote(item) if item is not None and value is VoteValue.APPROVE else None
+        if veto is not None and veto[0] is VoteValue.REJECT:
+            value, reason = veto
         # The voting rules may require a reason, and a vote without a reason could then never count.
         reason = reason or "decided by policy"
         height = 0 if tracked.is_open else tracked.agenda_height

@@ -86,6 +86,11 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> messages.Propos
         )
         details["approvals"] = _approvals(store, _data(tally, Tally).approvals)
         details["receipts"] = tuple(_receipt(store.entry(entry)) for entry in row.reports)
+    if record.call is not None and not listed:
+        details["verdicts"] = tuple(
+            messages.VerdictInfo(voter, verdict.value, verdict.reason)
+            for voter, verdict in sorted(record.call.verdicts.items())
+        )
     # A list also shows why a call ended without a decision.
     if tally is not None and (not listed or cause in (TallyCause.WITHDRAWN, TallyCause.BLOCKED)):
         close = _data(tally, Tally).close

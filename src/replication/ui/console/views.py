@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 
 from replication.api.messages import ApproverInfo, ApproverPolicyInfo, Decision, Membership, ProposalInfo
 from replication.client import ClusterOverview
+from replication.consensus.approval import PERMIT
 from replication.schema.voting_rules import ClusterRules
 from replication.ui.console.cache import SubmittedVote
 from replication.ui.html import OUTCOME_CLASSES, VOTE_PAST_TENSE
@@ -164,7 +165,7 @@ def steps(
         yield Step(
             "decided", "done", " ".join((state(proposal).replace("_", " "), no_quorum_reason(proposal.tally))).strip()
         )
-    if proposal.approved or not proposal.decided:
+    if proposal.action != PERMIT and (proposal.approved or not proposal.decided):
         has_failed = proposal.receipts or is_superseded(proposal)
         progress = "done" if proposal.status == "executed" else "failed" if has_failed else "waiting"
         yield Step("executed", progress, execution_status(proposal, membership))

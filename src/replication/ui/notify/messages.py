@@ -282,7 +282,7 @@ class NotificationBuilder:
         if not proposal.decided:
             requirements = outlook(proposal, now_ms, membership), notification.awaited_approvals
             lines += [line.replace("@", "") for line in requirements]  # Approver names must not become chat mentions.
-        elif proposal.approved:
+        elif proposal.approved and proposal.action != PERMIT:
             lines.append(f"executed: {execution_status(proposal, membership) or 'by the cluster itself'}")
         elif proposal.tally is not None:
             lines.append(no_quorum_reason(proposal.tally))

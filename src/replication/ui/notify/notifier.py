@@ -358,9 +358,8 @@ class Notifier:
         """Describe the human approvals that the connected node needs before it votes, or return "" if none."""
         if proposal.decided or (status := await self._client.status()).approver_policy is None:
             return ""
-        return describe_awaited_approvals(
-            proposal, {status.node_id: status.approver_policy}, await self._client.approvers(), status.f
-        )
+        policies = {status.node_id: status.approver_policy}  # A survey would let a slow node delay the notification.
+        return describe_awaited_approvals(proposal, policies, await self._client.approvers(), status.f, is_partial=True)
 
     async def _with_details(self, notification: Notification) -> Notification:
         """Return a notification with the proposal's evidence and receipts, which list responses omit."""

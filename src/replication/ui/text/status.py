@@ -105,11 +105,13 @@ def describe_awaited_approvals(
     approver_policies: Mapping[str, ApproverPolicyInfo],
     approvers: Sequence[ApproverInfo],
     max_faulty: int,
+    *,
+    is_partial: bool = False,
 ) -> str:
     """Describe the approvals that nodes with the `approvers` policy are waiting for, or return "" if there are none.
 
     Each node reports its own policy, which cannot be verified. Every sentence therefore names the nodes that it applies
-    to, and groups without enrolled approvers are omitted.
+    to, and groups without enrolled approvers are omitted. `is_partial` means that the caller has not asked all nodes.
     """
     nodes: dict[ApproverPolicyInfo, list[str]] = {}
     for node, policy in sorted(approver_policies.items()):
@@ -118,9 +120,19 @@ def describe_awaited_approvals(
     sentences = []
     for policy, names in nodes.items():
         group = [approver for approver in approvers if policy.group in approver.groups]
-        if group and (shortfall := _describe_group_shortfall(proposal, policy.approve, group, max_faulty + 1)):
-            sentences.append(f"Group {policy.group} decides for {', '.join(names)}: {shortfall}.")
+        shortfall = _describe_veto(proposal, policy.reject, group)
+        shortfall = shortfall or _describe_group_shortfall(proposal, policy.approve, group, max_faulty + 1)
+        if group and shortfall:
+            followers = f"{'at least ' if is_partial else ''}{', '.join(names)}"
+            sentences.append(f"Group {policy.group} decides for {followers}: {shortfall}.")
     return " ".join(sentences)
+
+
+def _describe_veto(proposal: ProposalInfo, needed: int, group: Sequence[ApproverInfo]) -> str:
+    """Describe the rejections that keep nodes from following a group's approvals, or return "" if there are too few."""
+    rejecting = {approval.approver for approval in proposal.approvals if approval.value == "reject"}
+    names = [f"@{approver.name}" for approver in group if approver.name in rejecting]
+    return f"vetoed by {', '.join(names)}, so further approvals have no effect" if names[needed - 1 :] else ""
 
 
 def _describe_group_shortfall(
@@ -240,8 +252,10 @@ def is_executed(proposal: ProposalInfo) -> bool | None:
     """Return whether the audit log shows that an approved proposal was executed.
 
     The result is None if the proposal was not approved, or if it is a governance change that the cluster applied
-    itself.
+    itself. It is also None for a tool call, because the audit log does not show whether the tool ran.
     """
+    if proposal.action == PERMIT:
+        return None
     if not proposal.approved or (proposal.action == GOVERNANCE and not is_superseded(proposal)):
         return None
     return proposal.status is ProposalStatus.EXECUTED
