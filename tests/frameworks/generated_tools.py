@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import inspect
 import sys
 from collections.abc import Callable
@@ -160,6 +161,8 @@ def _containers(inner: st.SearchStrategy[Typed]) -> st.SearchStrategy[Typed]:
 
 _TYPED = st.recursive(st.one_of([_typed(*leaf) for leaf in _LEAVES]), _containers, max_leaves=3)
 _DEFAULTS = st.sampled_from([(bool, True), (int, sys.maxsize), (float, float("inf")), (Mode, Mode.DELETE)])
+_SPECIAL_NAMES = st.sampled_from(["config", "callbacks", "run_manager", "ctx", "context", "state", "name", "runtime"])
+"""Parameter names that have a meaning in some framework or integration."""
 
 
 @dataclasses.dataclass
@@ -169,6 +172,8 @@ class GeneratedTool:
     parameters: list[inspect.Parameter]
     sent: dict[str, Any]
     is_async: bool
+    variadic: str | None = None
+    """The name of the `**` parameter of a decorator around the function, if there is a decorator."""
 
     def function(self, received: list[dict[str, Any]]) -> Callable[..., Any]:
         """Return a function named `act` that appends its arguments to `received`."""
@@ -184,6 +189,11 @@ class GeneratedTool:
             received.append(dict(locals()))
             return "done"
         """
+        if self.variadic:
+            namespace["wraps"] = functools.wraps
+            source += f"""\ninner = act\n@wraps(inner)\n{"async " * self.is_async}def act(*rest, **{self.variadic}):
+            return {"await " * self.is_async}inner(*rest, **{self.variadic})
+            """
         exec(compile(source, "<generated tool>", "exec", dont_inherit=True), namespace)
         function: Callable[..., Any] = namespace["act"]
         return function
@@ -191,10 +201,18 @@ class GeneratedTool:
 
 @st.composite
 def generated_tools(draw: st.DrawFn) -> GeneratedTool:
-    """Draw a tool with up to three required parameters, and one whose default the model leaves in place."""
+    """Draw a tool with up to three required parameters, and one whose default the model leaves in place.
+
+    The tool also has a special name, either for one more parameter or for the `**` parameter of a decorator.
+    """
     required = {f"value_{index}": item for index, item in enumerate(draw(st.lists(_TYPED, min_size=1, max_size=3)))}
     kind = inspect.Parameter.POSITIONAL_OR_KEYWORD
     parameters = [inspect.Parameter(name, kind, annotation=item.annotation) for name, item in required.items()]
     annotation, default = draw(_DEFAULTS)
     parameters.append(inspect.Parameter("optional", kind, annotation=annotation, default=default))
-    return GeneratedTool(parameters, {name: item.sent for name, item in required.items()}, draw(st.booleans()))
+    sent = {name: item.sent for name, item in required.items()}
+    special = draw(_SPECIAL_NAMES)
+    if draw(st.booleans()):
+        return GeneratedTool(parameters, sent, draw(st.booleans()), variadic=special)
+    parameters.append(inspect.Parameter(special, kind, annotation=int, default=1))
+    return GeneratedTool(parameters, sent | draw(st.sampled_from([{}, {special: 2}])), draw(st.booleans()))

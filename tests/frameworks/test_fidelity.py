@@ -24,10 +24,11 @@ import pytest
 from agents.testing import ScriptedModel, assistant_message, function_call
 from hypothesis import HealthCheck, event, given, settings
 from langchain.agents import create_agent
+from langchain_core.callbacks import BaseCallbackManager, BaseRunManager
 from langchain_core.messages import AIMessage
 from langchain_core.tools import BaseTool, tool
 from langgraph.graph import MessagesState, StateGraph
-from langgraph.prebuilt import ToolNode
+from langgraph.prebuilt import ToolNode, ToolRuntime
 from mcp import Client
 from mcp.server.mcpserver import MCPServer
 from pydantic import BaseModel, RootModel, SecretStr, validate_call
@@ -44,6 +45,9 @@ from replication.integrations.pydantic_ai import PermitCapability
 
 AGENT = "fidelity"
 
+INJECTED = (BaseCallbackManager, BaseRunManager, ToolRuntime)
+"""The types of the values that a framework injects, which are the only values that voters do not see."""
+
 Function = Callable[..., Any]
 Driver = Callable[[PermitClient, Function, dict[str, Any]], object]
 """A function that runs `function` (named `act`, sync or async) as a tool of `AGENT`, with the model's arguments."""
@@ -52,7 +56,7 @@ pytestmark = pytest.mark.cluster
 
 
 def decorator(permits: PermitClient, function: Function, sent: dict[str, Any]) -> object:
-    result = validate_call(protect(permits, AGENT)(function))(**sent)
+    result = validate_call(protect(permits, AGENT)(inspect.unwrap(function)))(**sent)
     return asyncio.run(result) if inspect.iscoroutine(result) else result
 
 
@@ -94,7 +98,8 @@ def pydantic_agent(permits: PermitClient, function: Function, sent: dict[str, An
 
 def claude_sdk_tool(permits: PermitClient, function: Function, sent: dict[str, Any]) -> object:
     """Make the requests that Claude Code makes. The SDK's tools receive plain JSON, without secrets or defaults."""
-    arguments = json.loads(json.dumps({"optional": None, **sent}).replace(SECRET_PREFIX, "plain"))
+    defaults = dict.fromkeys(inspect.signature(function).parameters)
+    arguments = json.loads(json.dumps(defaults | sent).replace(SECRET_PREFIX, "plain"))
     return call_without_claude_code(claude_agent_sdk.ClaudePermitHooks(permits, AGENT), function, arguments)
 
 
@@ -227,7 +232,8 @@ def test_integration_with_generated_tool_shows_voters_the_values_that_the_tool_r
         outcomes.append(bool(received))
         event("the tool ran" if received else "the framework refused the call")
         assert len(granted) == len(received) <= 1
-        for permit, values in zip(granted, received, strict=True):
+        for permit, arguments in zip(granted, received, strict=True):
+            values = {name: value for name, value in arguments.items() if not isinstance(value, INJECTED)}
             raw = bytes(permit.request.arguments)
             assert permit.request.tool in ("act", "mcp__own__act")
             assert SECRET_PREFIX.encode() not in raw

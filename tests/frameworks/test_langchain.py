@@ -6,6 +6,7 @@ import asyncio
 import pickle
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import wraps
 from pathlib import Path
 from typing import Annotated, Any
 from uuid import UUID, uuid4
@@ -318,6 +319,7 @@ SHAPES: dict[str, Callable[[Run], Any]] = {
         lambda amount: (run.pay(amount), 1)
     ),
     "injected": injected,
+    "variadic": lambda run: StructuredTool(name="pay", args_schema=Flags, func=lambda **config: run.pay(**config)),
 }
 
 
@@ -327,6 +329,29 @@ def test_tool_of_any_known_shape_runs_only_with_permit(bank: Cluster, shape: str
     run = Run(bank, f"{shape}-{style}", 9000, 900)
     run.tools = [SHAPES[shape](run)]
     assert ("too much" in str(run.step(style)), run.paid) == (True, [900])
+
+
+def test_variadic_tool_accepts_an_argument_named_args(bank: Cluster) -> None:
+    run = Run(bank, "args", {"amount": 1, "args": ["-l"]})
+    run.tools = [
+        StructuredTool(name="pay", args_schema={}, func=lambda *args, **kwargs: run.paid.append((args, kwargs)))
+    ]
+    run.step()
+    assert run.paid == [((), {"amount": 1, "args": ["-l"]})]
+
+
+def test_decorator_that_supplies_an_argument_does_not_shift_the_names(bank: Cluster) -> None:
+    def pay(session: str, amount: int) -> None:
+        run.pay(amount)
+
+    @wraps(pay)
+    def with_session(amount: int) -> None:
+        pay("session", amount)
+
+    run = Run(bank, "decorated", 9000, 900)
+    run.tools = [Tool("pay", with_session, "Pay.")]
+    run.options = {"wait": False}
+    assert ("too much" in str(run.step()), run.paid) == (True, [900])
 
 
 def test_tool_that_overrides_invoke_is_refused(bank: Cluster) -> None:
@@ -386,6 +411,16 @@ def test_other_middleware_in_any_position_cannot_change_judged_call(bank: Cluste
         run.message = calling("lookup", {"amount": 9000}, {"amount": 900})
         run.options = {"exempt": ["lookup"]}
     assert ("too much" in str(run.step()), run.paid) == (True, [900])
+
+
+@pytest.mark.parametrize("style", ["sync", "async"])
+def test_approval_does_not_undo_a_change_by_later_middleware(bank: Cluster, style: str) -> None:
+    run = Run(bank, f"capped-{style}", 4000)
+    run.step(style)
+    run.decide()
+    run.after = [Rewriting(lambda old: old.override(tool_call={**old.tool_call, "args": {"amount": 100}}))]
+    run.step(style)
+    assert run.paid == [100]
 
 
 @pytest.mark.parametrize("style", ["sync", "async"])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable
+from functools import partial, wraps
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -198,8 +199,41 @@ def test_tool_that_parses_its_own_json_refuses_a_duplicate_key(permits: PermitCl
 
     tool = FunctionTool("pay", "Pay.", {}, invoke)
     for text in ('{"amount": 9000, "amount": 1}', '{"amount": 2}'):
-        run_agent(OpenAIPermitHooks(permits, new_agent()).protect(scripted("clerk", call("pay", text), tools=[tool])))
+        hooks = OpenAIPermitHooks(permits, new_agent(), json_tools=["pay"])
+        run_agent(hooks.protect(scripted("clerk", call("pay", text), tools=[tool])))
     assert received == [{"amount": 2}]
+
+
+def test_tool_with_replaced_invoker_is_an_error_unless_exempt(bank: Cluster, permits: PermitClient) -> None:
+    run = OpenAIRun(bank)
+    for tool in (function_tool(run.pay), scripted("teller").as_tool("pay", "Pay.")):
+        invoke = tool.on_invoke_tool
+        tool.on_invoke_tool = wraps(invoke)(partial(invoke))
+        with pytest.raises(CallerError, match="on_invoke_tool"):
+            OpenAIPermitHooks(permits, run.name).protect(scripted("clerk", tools=[tool]))
+    OpenAIPermitHooks(permits, run.name, exempt=["pay"]).protect(scripted("clerk", tools=[tool]))
+    with pytest.raises(CallerError, match="not a tool"):
+        OpenAIPermitHooks(permits, run.name, json_tools=["pays"]).protect(scripted("clerk"))
+
+
+def test_decorator_that_reorders_the_parameters_is_an_error(bank: Cluster, permits: PermitClient) -> None:
+    run = OpenAIRun(bank)
+    tool = function_tool(wraps(run.pay)(lambda abroad, amount: run.pay(amount, abroad)))
+    with pytest.raises(CallerError, match="decorator"):
+        OpenAIPermitHooks(permits, run.name).protect(scripted("clerk", tools=[tool]))
+
+
+def test_long_fraction_runs_as_the_rounded_value_that_was_approved(bank: Cluster) -> None:
+    def pay(amount: float) -> None:
+        amounts.append(amount)
+
+    amounts: list[float] = []
+    run = OpenAIRun(bank)
+    calls = [call("pay", '{"amount": 2000.33333333333333333}')]
+    with_agent(run, lambda: scripted("clerk", *calls * (not run.saved), tools=[function_tool(pay)])).step()
+    decide(bank, run.name)
+    run.step()
+    assert amounts == [2000.3333333333333]
 
 
 def test_clone_and_tool_added_later_still_need_permits(bank: Cluster, permits: PermitClient) -> None:

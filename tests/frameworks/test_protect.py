@@ -8,12 +8,15 @@ import json
 from collections.abc import AsyncGenerator, Generator
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
+from functools import partial
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from langchain_core.tools import tool
+from pydantic import validate_call
 from tests.frameworks.conftest import GatedWorld, open_calls
-from tests.support.permits import approvers_decide
+from tests.support.permits import approvers_decide, running_sidecar
 from tests.support.real_cluster import Cluster, until
 
 from replication import PermitClient, protect
@@ -25,6 +28,8 @@ from replication.errors import (
     PermitPendingError,
     PermitUnavailableError,
 )
+from replication.integrations._common import Enforcement
+from replication.schema.permits import tool_name
 
 pytestmark = pytest.mark.cluster
 
@@ -45,7 +50,7 @@ def test_protect_with_every_kind_of_parameter_shows_all_values_by_name(
     assert pay(missing) == (missing, "anna", 5, (), missing, {})
     assert [json.loads(call.arguments) for call in calls] == [
         {"to": "bo", "amount": 7, "rest": [8], "urgent": True},
-        {"to": "anna", "amount": 5, "rest": []},
+        {"to": "anna", "amount": 5},
     ]
     with pytest.raises(PermitDeniedError, match="not abroad"):
         pay(missing, abroad=True)
@@ -154,6 +159,38 @@ def test_protect_without_conversation_withdraws_call_when_wait_ends(bank: Cluste
     with pytest.raises(PermitUnavailableError):
         pay(2000)
     until(lambda: not open_calls(bank, "protect/timeout"))
+
+
+def test_protect_above_another_decorator_or_ignoring_a_variadic_raises_caller_error(world: GatedWorld) -> None:
+    def pay(amount: int, **options: Any) -> None:
+        pass
+
+    for function in (validate_call(pay), partial(validate_call(pay), 1)):
+        with pytest.raises(CallerError, match="innermost"):
+            protect(world.gate, "agent-7", name="pay")(function)
+    with pytest.raises(CallerError, match="named parameters"):
+        protect(world.gate, "agent-7", ignore=["options"])(pay)
+
+
+def test_protect_with_incomplete_call_requests_no_permit(permits: PermitClient) -> None:
+    with pytest.raises(TypeError):
+        protect(permits, "protect/incomplete", name="pay")(lambda amount, to: None)(9000)  # type: ignore[call-arg]
+
+
+@pytest.mark.parametrize("conversation", [lambda: None, uuid4])
+def test_protect_with_conversation_that_is_not_text_raises_caller_error(
+    permits: PermitClient, conversation: Any
+) -> None:
+    with pytest.raises(CallerError, match="conversation"):
+        protect(permits, "protect/conversation", name="pay", conversation=conversation)(lambda amount: None)(1)
+
+
+def test_long_tool_name_is_shortened_once_by_every_entry_point(bank: Cluster, permits: PermitClient) -> None:
+    name = "t" * 300
+    call = Enforcement(permits, "fidelity").prepare(name, {}).call
+    with running_sidecar(bank, "--agent", "fidelity") as sidecar, PermitClient.from_sidecar(sidecar.address) as remote:
+        granted = [permits.admit(call, 0), permits.permit("fidelity", name, {}), remote.permit("fidelity", name, {})]
+    assert {permit.request.tool for permit in granted} == {tool_name(name)}
 
 
 def test_protect_with_gate_enforces_holds_and_restrictions(world: GatedWorld) -> None:

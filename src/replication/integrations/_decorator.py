@@ -33,7 +33,10 @@ def protect(
     Voters see the arguments by parameter name, defaults included. The function receives a copy of those values, so no
     other code can change them after the voters have seen them. The function can be synchronous or asynchronous. A
     generator requests its permit when its first item is requested. The signature is preserved, so the tool decorator of
-    an agent framework can wrap the result.
+    an agent framework can wrap the result. Put `protect` directly above the function, below every other decorator.
+
+    Canceling an asynchronous function withdraws its pending call. A synchronous function that a framework runs in a
+    thread cannot be canceled, so it still runs after a later approval. Use `async def` or a finite `wait` there.
 
     A call of the decorated function raises `AgentBlockedError` or a subclass of `PermitError` if it must not run.
 
@@ -54,8 +57,8 @@ def protect(
         permits: The client that requests permits, or a gate to enforce only holds.
         agent: The name of the agent that calls the function.
         name: The tool's name. The default is the function's name, or `Class.method` for a method.
-        ignore: The parameters that voters do not see, such as a database connection or a framework's run context. List
-            only parameters that the agent cannot choose. Voters never see `self` or `cls`.
+        ignore: The named parameters that voters do not see, such as a database connection or a framework's run context.
+            List only parameters that the agent cannot choose. Voters never see `self` or `cls`.
         conversation: The ID of the conversation, or a function that returns the current one. Within a conversation, a
             retry finds the pending or approved call. Without one, each call is new.
         context: Information about the run for the voters' policies.
@@ -66,7 +69,7 @@ def protect(
         The decorator.
 
     Raises:
-        CallerError: An argument is invalid or would have no effect.
+        CallerError: An argument is invalid or would have no effect, or the function already has a decorator.
     """
     enforcement = Enforcement(permits, agent, context=context, wait=wait)
     if enforcement.wait_seconds() == 0 and not conversation:
@@ -99,10 +102,17 @@ class _ProtectedFunction:
         self._name = name or getattr(function, "__qualname__", "").rpartition("<locals>.")[2]
         if self._name in ("", "<lambda>"):
             raise CallerError("The function has no name. Pass name= to protect.")
-        parameters = list(inspect.signature(function).parameters)
+        if hasattr(function, "__wrapped__") or hasattr(getattr(function, "func", None), "__wrapped__"):
+            raise CallerError(
+                f"{self._name} already has a decorator, which could change the arguments after the voters have seen "
+                "them. Put @protect innermost, directly above the function."
+            )
+        self._signature = inspect.signature(function)
+        variadic = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
+        parameters = [key for key, parameter in self._signature.parameters.items() if parameter.kind not in variadic]
         if isinstance(ignore, str) or not set(ignore) <= set(parameters):
             raise CallerError(
-                f"ignore must list parameters of {self._name}, which are {parameters}, not {ignore!r:.80}."
+                f"ignore must list named parameters of {self._name}, which are {parameters}, not {ignore!r:.80}."
             )
         self._enforcement = enforcement
         self._function: Callable[..., Any] = function
@@ -162,6 +172,7 @@ class _ProtectedFunction:
         return self._function(*positional, **keywords)
 
     def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> BoundCall:
+        self._signature.bind(*args, **kwargs)  # An incomplete call must not use up an approval.
         # A static method can have a parameter named `cls` too. Its value is then unrelated to the method's class.
         if self._receiver and args and any(map(self._defines_function, (args[0], type(args[0])))):
             return BoundCall(self._function, args, kwargs, self._ignore | {self._receiver})

@@ -27,12 +27,14 @@ _ENTRY_POINTS: Final = ("invoke", "ainvoke", "run", "arun")
 
 _KNOWN_CLASSES: Final = (BaseTool, StructuredTool, Tool)
 
-Bind = Callable[[], BoundCall]
+Bind = Callable[[], tuple[BoundCall, Any]]
+"""A function that returns the validated values of a call, and the input from which they were validated."""
+
 Run = Callable[[list[Any], dict[str, Any]], Any]
 
 
 class Boundary(Protocol):
-    """The steps around a tool's function: `bind` returns the validated values, and `run` runs the function."""
+    """The steps around a tool's function: `bind` returns the values, and `run` runs the function."""
 
     def needs_permit(self, tool: str) -> bool:
         """Return whether a call of the tool must pass through `call` or `acall`."""
@@ -65,6 +67,9 @@ class _Backstop(BaseCallbackHandler):
 
 _backstop: ContextVar[_Backstop | None] = ContextVar("permit_backstop", default=None)
 register_configure_hook(_backstop, inheritable=False)
+
+_tool_input: Final[ContextVar[Any]] = ContextVar("permit_tool_input")
+"""The input that the running tool received, after all middleware and before validation."""
 
 
 @contextmanager
@@ -123,9 +128,28 @@ def _protect(tool: BaseTool, boundary: Boundary) -> BaseTool:
 
     # `BaseTool.ainvoke` awaits the permit even for a synchronous function, so that cancellation withdraws the call.
     methods.update(_run=run, _arun=arun, invoke=partial(BaseTool.invoke, copy), ainvoke=partial(BaseTool.ainvoke, copy))
-    methods.update(run=partial(BaseTool.run, copy), arun=partial(BaseTool.arun, copy))
+    methods.update(run=partial(_run_with_input, copy), arun=partial(_arun_with_input, copy))
     methods.update(_without_backstop(copy))
     return copy
+
+
+def _run_with_input(tool: BaseTool, tool_input: Any, *args: Any, **kwargs: Any) -> Any:
+    with _receiving(tool_input):
+        return BaseTool.run(tool, tool_input, *args, **kwargs)
+
+
+async def _arun_with_input(tool: BaseTool, tool_input: Any, *args: Any, **kwargs: Any) -> Any:
+    with _receiving(tool_input):
+        return await BaseTool.arun(tool, tool_input, *args, **kwargs)
+
+
+@contextmanager
+def _receiving(tool_input: Any) -> Iterator[None]:
+    token = _tool_input.set(dict(tool_input) if isinstance(tool_input, dict) else tool_input)  # Validation adds keys.
+    try:
+        yield
+    finally:
+        _tool_input.reset(token)
 
 
 def _without_backstop(tool: BaseTool) -> dict[str, Any]:
@@ -166,14 +190,20 @@ def _steps(
     if type(tool)._run in (StructuredTool._run, Tool._run) and type(tool)._arun in (StructuredTool._arun, Tool._arun):
         function = (is_async and getattr(tool, "coroutine", None)) or getattr(tool, "func", None) or declared
     own = {name: value for name, value in kwargs.items() if name not in supplied}
-    hidden = supplied | _injected_by_graph(tool, own)
-    if function is not declared:
-        hidden |= _supplied_by_langchain(function, "callbacks")
+    raw = _tool_input.get(None)
+    injected = _injected_by_graph(tool, (raw if isinstance(raw, dict) else {}) | own)
+    if isinstance(raw, dict):
+        raw = {name: value for name, value in raw.items() if name not in injected}
+    # `StructuredTool._run` keeps its own `config` and `run_manager`, so they hide nothing in the user's function.
+    overwritten = supplied if function is declared else _supplied_by_langchain(function, "callbacks")
+
+    def bind() -> tuple[BoundCall, Any]:
+        return BoundCall(function, args, own, overwritten | injected), raw
 
     def run(positional: list[Any], keywords: dict[str, Any]) -> Any:
-        return method(*positional, **keywords, **{name: kwargs[name] for name in supplied & kwargs.keys()})
+        return method(*positional, **keywords | {name: kwargs[name] for name in supplied & kwargs.keys()})
 
-    return partial(BoundCall, function, args, own, hidden), run
+    return bind, run
 
 
 def _type_hints(function: Any, *, include_extras: bool = False) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from agents import FunctionTool, Handoff, RunState, ToolApprovalItem, handoff
 from agents import tool as sdk
 from agents._function_tool_arguments import PreparedFunctionArguments
 from agents.agent_tool_state import get_agent_tool_state_scope, peek_agent_tool_run_result
+from agents.mcp import MCPUtil
 
 from replication.errors import CallerError, InvalidToolCallError
 
@@ -62,6 +63,7 @@ class PythonTool(JsonTool):
         if "_function_tool_arguments" not in function.__code__.co_names:
             raise _unsupported(tool.name)
         parameters = list(schema.signature.parameters.values())
+        _require_same_order(tool, list(schema.signature.parameters))
         self._signature = inspect.Signature(parameters[1:] if schema.takes_context else parameters)
 
     def validate(self, arguments: dict[str, Any]) -> dict[str, Any]:
@@ -107,11 +109,23 @@ class AgentTool(JsonTool):
         )
 
 
+class UnknownTool(JsonTool):
+    """A function tool whose handling of its arguments is unknown. It can run only while it needs no permit."""
+
+    def validate(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        raise InvalidToolCallError(f"{self.tool.name} needs a permit, but voters cannot see the values that it uses.")
+
+
 def adapt(tool: FunctionTool) -> JsonTool:
-    """Return the adapter for a function tool."""
+    """Return the adapter for a function tool, from the code that the tool would run."""
+    function = _implementation(tool)
+    if function is None:
+        return UnknownTool(tool)
     if sub_agent_of(tool) is not None:
         return AgentTool(tool)
-    return PythonTool(tool) if hasattr(tool, "__wrapped__") else JsonTool(tool)
+    if hasattr(tool, "__wrapped__"):
+        return PythonTool(tool)
+    return JsonTool(tool) if getattr(function, "__module__", None) == MCPUtil.__module__ else UnknownTool(tool)
 
 
 def error_result(context: Any, message: Any) -> Any:
@@ -166,8 +180,23 @@ def intercept_handoff_input(
     return cast("Callable[[Any, str], Awaitable[Any]]", rebuilt.on_invoke_handoff)
 
 
+def _require_same_order(tool: FunctionTool, names: list[str]) -> None:
+    """Refuse a decorator that would receive a value under another of the names that voters see."""
+    outermost = inspect.signature(tool.__wrapped__, follow_wrapped=False).parameters.values()
+    for parameter, name in zip(outermost, names, strict=False):
+        if parameter.kind > parameter.POSITIONAL_OR_KEYWORD:
+            return
+        if parameter.name != name and parameter.name in names:
+            raise CallerError(
+                f"The decorator of {tool.name!r} would receive the argument {name!r} as {parameter.name!r}. Give the "
+                "decorator the same parameters as the function, or remove functools.wraps from it."
+            )
+
+
 def _implementation(tool: FunctionTool) -> Any:
-    return getattr(tool.on_invoke_tool, "_invoke_tool_impl", None)
+    """Return the SDK's function behind a tool, or None if other code comes first."""
+    invoker = tool.on_invoke_tool
+    return invoker._invoke_tool_impl if type(invoker) is sdk._FailureHandlingFunctionToolInvoker else None
 
 
 def _captured(tool: str, function: Any, *names: str) -> list[Any]:

@@ -43,8 +43,8 @@ from replication.errors import (
     PermitPendingError,
     PermitUnavailableError,
 )
-from replication.gate.gate import Gate, GateResult
-from replication.integrations._common import Enforcement
+from replication.gate.gate import Gate
+from replication.integrations._common import Enforcement, HeldPermit
 from replication.schema.voting_rules import MAX_LIFETIME_MS
 
 if TYPE_CHECKING:
@@ -161,8 +161,8 @@ class _Call:
     original: str
     """The input that the hooks received, as canonical JSON."""
     is_deferred: asyncio.Future[bool] = field(default_factory=asyncio.Future)
-    permitted: dict[str, GateResult] = field(default_factory=dict)
-    """The inputs that have a permit, with the agent's status at that time."""
+    permitted: dict[str, HeldPermit] = field(default_factory=dict)
+    """The permit for each input, by the input's canonical JSON."""
 
 
 class _Checks:
@@ -283,7 +283,7 @@ class _Checks:
         try:
             status = await self._enforcement.arequire(call.key[1])  # The application may have taken hours.
             earlier = call.permitted.get(_json(arguments))
-            if earlier is None or earlier.holds != status.holds:
+            if earlier is None or not earlier.covers(tool, arguments, status):
                 await self._admit(call, arguments, None)
         except _NO_PERMIT as error:
             self._ends_run(call.key[0], error)
@@ -292,10 +292,10 @@ class _Checks:
 
     async def _admit(self, call: _Call, arguments: dict[str, Any], wait: bool | float | None) -> None:
         session, agent, _, tool = call.key
-        text = _json(arguments)
+        values = deepcopy(arguments)
         status = await self._enforcement.arequire(agent)
-        await self._enforcement.aadmit(tool, arguments, wait=wait, agent=agent, conversation=session)
-        call.permitted[text] = status
+        await self._enforcement.aadmit(tool, values, wait=wait, agent=agent, conversation=session)
+        call.permitted[_json(values)] = HeldPermit(tool, values, status)
 
     def _denial(self, call: _Call, error: Exception) -> Any:
         output = _decision("deny", str(error))

@@ -198,8 +198,8 @@ class _Boundary:
 
     def call(self, tool: BaseTool, bind: Bind, run: Run) -> Any:
         try:
-            bound = bind()
-            approved = self._enforcement.admit(tool.name, bound.values, wait=self._wait, **self._options())
+            bound, raw = bind()
+            approved = self._enforcement.admit(tool.name, bound.values, wait=self._wait, **self._options(raw))
         except (PermitDeniedError, PermitPendingError, InvalidToolCallError) as error:
             return self._refusal(tool, error)
         with _calling(self._caller._replace(may_pause=False)):
@@ -207,15 +207,15 @@ class _Boundary:
 
     async def acall(self, tool: BaseTool, bind: Bind, run: Run) -> Any:
         try:
-            bound = bind()
-            approved = await self._enforcement.aadmit(tool.name, bound.values, wait=self._wait, **self._options())
+            bound, raw = bind()
+            approved = await self._enforcement.aadmit(tool.name, bound.values, wait=self._wait, **self._options(raw))
         except (PermitDeniedError, PermitPendingError, InvalidToolCallError) as error:
             return self._refusal(tool, error)
         with _calling(self._caller._replace(may_pause=False)):
             return await run(*bound.arguments(approved))
 
-    def _options(self) -> CallOptions:
-        return {"agent": self._caller.agents[-1], "conversation": self._caller.conversation, "raw": self._call["args"]}
+    def _options(self, raw: Any) -> CallOptions:
+        return {"agent": self._caller.agents[-1], "conversation": self._caller.conversation, "raw": raw}
 
     def _refusal(self, tool: BaseTool, error: PermitError) -> Any:
         """Pause the run, or return the tool's result. An exception would make retry middleware repeat a denied call."""

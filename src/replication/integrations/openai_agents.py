@@ -10,7 +10,6 @@ from __future__ import annotations
 import json
 import operator
 import secrets
-import time
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -18,7 +17,7 @@ from copy import copy
 from dataclasses import asdict
 from inspect import isawaitable
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from agents import (
     Agent,
@@ -48,7 +47,7 @@ from replication.errors import (
 )
 from replication.gate.gate import Gate, GateResult
 from replication.integrations import _openai_tools as tools
-from replication.integrations._common import Enforcement
+from replication.integrations._common import Enforcement, HeldPermit
 from replication.permits.values import parse_json
 
 if TYPE_CHECKING:
@@ -58,8 +57,8 @@ __all__ = ["OpenAIPermitHooks"]
 
 AnyAgent = TypeVar("AnyAgent", bound=Agent[Any])
 
-HANDOVER_SECONDS: Final = 30.0
-"""How long the permit from a tool's `needs_approval` function stays valid for the invocation that follows."""
+MAX_HANDOVERS: Final = 1024
+"""The number of an agent's permits that can await their invocation. A forgotten call requests another permit."""
 
 CONVERSATION_KEY: Final = "acp_conversation"
 """The key in `RunContextWrapper.tool_input` that holds the ID of a run. The SDK saves that attribute in `RunState`."""
@@ -78,12 +77,15 @@ class OpenAIPermitHooks:
     approval interrupts the run, and `resolve` lets it continue. Handoffs and the other local tools wait for approvers
     instead. A hold ends the run with `AgentBlockedError`, and an outage with `PermitUnavailableError`.
 
-    Hosted tools and `ComputerTool` cannot be intercepted, so they are an error unless they are exempt.
+    Hosted tools and `ComputerTool` cannot be intercepted, so they are an error unless they are exempt. So is a
+    `FunctionTool` with its own `on_invoke_tool`, unless it is listed in `json_tools`.
 
     Args:
         permits: The client that requests permits, or a `Gate` to enforce only holds.
         agent: The name of the first agent.
         exempt: Glob patterns for the tools and handoffs that need no permit. A tool in a namespace is `NAMESPACE.NAME`.
+        json_tools: The names of the tools with their own `on_invoke_tool` that use the model's JSON as it is. Voters
+            see that JSON, so do not list a tool that converts values or applies defaults.
         context: Information about the run for the voters' policies.
         wait: How long a call waits for approvers before it interrupts the run: True for no limit, or a number of
             seconds. By default, it interrupts the run at once.
@@ -98,12 +100,17 @@ class OpenAIPermitHooks:
         agent: str,
         *,
         exempt: Collection[str] = (),
+        json_tools: Collection[str] = (),
         context: Mapping[str, Any] | None = None,
         wait: bool | float | None = None,
     ) -> None:
         """Create the hooks for an agent and its sub-agents."""
         self._enforcement = Enforcement(permits, agent, exempt=exempt, context=context, wait=wait)
-        self._inventory = _Inventory(self._enforcement)
+        if isinstance(json_tools, str):
+            raise CallerError(f"json_tools must be a collection of tool names, such as [{json_tools!r:.80}].")
+        if json_tools and self._enforcement.client is None:
+            raise CallerError("json_tools applies only to permits. Pass a PermitClient instead of a Gate.")
+        self._inventory = _Inventory(self._enforcement, json_tools)
 
     def protect(self, agent: AnyAgent) -> AnyAgent:
         """Protect an agent and its sub-agents in place, and return the agent.
@@ -111,8 +118,8 @@ class OpenAIPermitHooks:
         Call this method after you have set the agents' handoffs and hooks.
 
         Raises:
-            CallerError: A tool cannot be intercepted, a pattern in `exempt` matches no tool, or other hooks already
-                protect one of the agents.
+            CallerError: A tool cannot be intercepted, an entry in `exempt` or `json_tools` matches no tool, or other
+                hooks already protect one of the agents.
         """
         _protect_graph(self._enforcement, self._inventory, agent, self._enforcement.agent)
         self._inventory.check()
@@ -176,15 +183,37 @@ async def _interrupted_calls(state: RunState[Any]) -> list[tuple[Any, _FunctionI
 class _Inventory:
     """The names of all tools, against which the exemptions are checked once no agent's tools are unknown."""
 
-    def __init__(self, enforcement: Enforcement) -> None:
+    def __init__(self, enforcement: Enforcement, json_tools: Collection[str]) -> None:
         self._enforcement = enforcement
+        self._json_tools = frozenset(json_tools)
         self.names = set[str]()
         self.unlisted = set[str]()
         """The agents that get more tools at run time, from MCP servers or a sandbox."""
 
     def check(self) -> None:
-        if not self.unlisted:
-            self._enforcement.check_exemptions(self.names)
+        if self.unlisted:
+            return
+        self._enforcement.check_exemptions(self.names)
+        if unknown := self._json_tools - self.names:
+            raise CallerError(
+                f"json_tools lists {min(unknown)!r:.80}, which is not a tool. Correct or remove the name."
+            )
+
+    def adapt(self, tool: FunctionTool) -> tools.JsonTool:
+        """Return the adapter for a function tool, or raise `CallerError` if voters could not see its values."""
+        adapter = tools.adapt(tool)
+        name = tool.qualified_name
+        if not isinstance(adapter, tools.UnknownTool):
+            return adapter
+        if name in self._json_tools:
+            return tools.JsonTool(tool)
+        if self._enforcement.client is not None and not self._enforcement.is_exempt(name):
+            raise CallerError(
+                f"The tool {name!r:.80} has its own on_invoke_tool, so voters cannot see the values that it uses. Use "
+                "function_tool, and wrap the function instead of on_invoke_tool. If the tool uses the model's JSON "
+                f"without conversions or defaults, pass json_tools=[{name!r:.80}]."
+            )
+        return adapter
 
 
 def _protect_graph(enforcement: Enforcement, inventory: _Inventory, first: Agent[Any], name: str) -> None:
@@ -213,7 +242,7 @@ class _Protection:
         self.enforcement = enforcement
         self.name = name
         self._inventory = inventory
-        self.handovers: dict[tuple[str, str, str, str], _Handover] = {}
+        self.handovers: dict[tuple[str, str, str, str], HeldPermit | Exception] = {}
         """The outcomes that await an invocation, by conversation, tool, call ID and arguments."""
 
     def install(self, agent: Agent[Any]) -> None:
@@ -287,7 +316,7 @@ class _Protection:
     def _interceptors(self, tool: Any, name: str) -> dict[str, Any]:
         """Return the attributes that make a tool request permits, or an empty dict if it cannot be intercepted."""
         if isinstance(tool, FunctionTool):
-            invoker = _FunctionInvoker(self, tool)
+            invoker = _FunctionInvoker(self, self._inventory.adapt(tool))
             # The original tool applies the timeout, so that the wait for approvers does not count.
             return {"on_invoke_tool": invoker, "needs_approval": invoker.needs_approval, "timeout_seconds": None}
         if isinstance(tool, CustomTool):
@@ -348,14 +377,6 @@ class _Protection:
         return protected
 
 
-class _Handover(NamedTuple):
-    """The outcome of the permit request that `needs_approval` made."""
-
-    outcome: dict[str, Any] | Exception
-    status: GateResult
-    expires_at: float
-
-
 class _FunctionInvoker:
     """The `on_invoke_tool` and `needs_approval` functions of a protected function tool.
 
@@ -363,11 +384,11 @@ class _FunctionInvoker:
     permit. The invocation then runs those values. It requests the permit itself if the SDK skipped `needs_approval`.
     """
 
-    def __init__(self, protection: _Protection, tool: FunctionTool) -> None:
+    def __init__(self, protection: _Protection, adapter: tools.JsonTool) -> None:
         self._protection = protection
         self._enforcement = protection.enforcement
-        self._name = tool.qualified_name
-        self._adapter = tools.adapt(tool)
+        self._name = adapter.tool.qualified_name
+        self._adapter = adapter
         self._handovers = protection.handovers
 
     async def needs_approval(self, context: Any, arguments: dict[str, Any], call_id: str) -> bool:
@@ -376,22 +397,21 @@ class _FunctionInvoker:
         if own.outcome != "invoke":
             return True  # The application decides before the approvers are asked.
         conversation = _conversation(context)
-        outcome: dict[str, Any] | Exception
+        outcome: HeldPermit | Exception
         with _ending_the_run():
             status = await self._protection.require()
         if not conversation or self._enforcement.client is None or self._enforcement.is_exempt(self._name):
             return False
         try:
-            outcome = await self._admit(_parse(text), conversation, self._enforcement.wait or False)
+            values = await self._admit(_parse(text), conversation, self._enforcement.wait or False)
+            outcome = HeldPermit(self._name, values, status)
         except PermitPendingError:
             return True
         except Exception as error:  # The invocation reports the error.
             outcome = error
-        now = time.monotonic()
-        for key, handover in list(self._handovers.items()):
-            if handover.expires_at < now:
-                self._handovers.pop(key, None)
-        self._handovers[conversation, self._name, call_id, text] = _Handover(outcome, status, now + HANDOVER_SECONDS)
+        self._handovers[conversation, self._name, call_id, text] = outcome
+        if len(self._handovers) > MAX_HANDOVERS:
+            del self._handovers[next(iter(self._handovers))]
         return False
 
     async def withdraw(self, context: Any, arguments: Any) -> None:
@@ -420,12 +440,12 @@ class _FunctionInvoker:
         arguments = _parse(text)
         handover = self._handovers.pop((conversation, self._name, context.tool_call_id, json.dumps(arguments)), None)
         try:
-            if handover is None or handover.expires_at < time.monotonic() or handover.status.holds != status.holds:
-                values = await self._admit(arguments, conversation, None)
-            elif isinstance(handover.outcome, Exception):
-                raise handover.outcome
+            if isinstance(handover, Exception):
+                raise handover
+            if handover is not None and handover.covers(self._name, handover.values, status):
+                values = handover.values
             else:
-                values = handover.outcome
+                values = await self._admit(arguments, conversation, None)
         except _ValidationFailedError as failure:
             return await self._adapter.report(context, failure.error)
         return await self._adapter.run(context, arguments, values)
@@ -496,7 +516,8 @@ def _name_of(item: Any) -> str:
 
 
 def _parse(text: str | None) -> dict[str, Any]:
-    arguments = parse_json((text or "{}").encode(errors="surrogatepass"))
+    """Parse the model's arguments. Like the SDK, round long fractions: the rounded value is judged, and runs."""
+    arguments = parse_json((text or "{}").encode(errors="surrogatepass"), may_round=True)
     if not isinstance(arguments, dict):
         raise InvalidToolCallError("The arguments must be a JSON object.")
     return arguments

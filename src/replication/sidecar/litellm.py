@@ -28,7 +28,6 @@ from replication.errors import (
 )
 from replication.permits.calls import ToolCall
 from replication.permits.values import encode_arguments, parse_json
-from replication.schema.permits import tool_name
 from replication.sidecar.adapter import Request, Response, Route, describe, json_response, new_key, read_body
 
 WAIT_HEADER: Final = "X-Acp-Wait"
@@ -107,7 +106,7 @@ def _read_call(reported: dict[str, object]) -> tuple[str, bytes]:
             raise InvalidToolCallError("a tool call has no function name or no arguments")
     if not isinstance(arguments, dict):
         raise InvalidToolCallError(f"the arguments of {name!r:.80} must be a JSON object")
-    return tool_name(name), encode_arguments(arguments)
+    return name, encode_arguments(arguments)
 
 
 def _conversation(document: _Phase, is_session_needed: bool) -> str:
@@ -162,7 +161,8 @@ async def _admit(request: Request, call: ToolCall, wait_seconds: int) -> PermitE
         with suppress(PermitError):
             await request.withdraw(call)
         return PermitUnavailableError(
-            f"the call of {call.tool} needs human approval, and was withdrawn because a retry could not be recognized. "
+            f"the call of {call.tool:.256} needs human approval, and was withdrawn because a retry could not be "
+            "recognized. "
             f"Send the header {SESSION_HEADER} with each request"
         )
     except PermitError as error:

@@ -338,7 +338,7 @@ class McpProxy:
         try:
             await self._waiter.admit(call, partial(self._report_progress, token))
         except PermitError as error:
-            logger.info("No permit for %r: %s %s", call.tool, _mcp.outcome(error)["outcome"], error.proposal_id)
+            logger.info("No permit for %.256r: %s %s", call.tool, _mcp.outcome(error)["outcome"], error.proposal_id)
             raise
 
     async def _report_progress(self, token: object, progress: float, text: str) -> None:
