@@ -5,15 +5,22 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.support.permits import running_sidecar
+from tests.support.permits import bank_cluster, running_sidecar
 from tests.support.real_cluster import Cluster
 
 ROOT = Path(__file__).parents[2]
 
 pytestmark = pytest.mark.cluster
+
+
+@pytest.fixture(scope="module")
+def bank(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with bank_cluster(tmp_path_factory.mktemp("bank")) as cluster:
+        yield cluster
 
 
 @pytest.mark.slow
