@@ -76,7 +76,9 @@ def permit_for(builder: LedgerBuilder, request: PermitRequest, values: str = "al
 
 
 @contextmanager
-def bank_cluster(directory: Path, commit_interval_seconds: int = 1, policy_text: str = RULES, **more: Any) -> Iterator[Cluster]:
+def bank_cluster(
+    directory: Path, commit_interval_seconds: int = 1, policy_text: str = RULES, **more: Any
+) -> Iterator[Cluster]:
     """Run a cluster of four voters with the `RULES` policy, and keep its gate up to date."""
     (directory / "rules.toml").write_text(policy_text)
     policy = PolicySettings(PolicyKind.CEL, str(directory / "rules.toml"))
