@@ -9,10 +9,11 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
-from tests.support.permits import approvers_decide, bank_cluster
+from tests.support.permits import approvers_decide, bank_cluster, running_sidecar
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
 
 from replication import AgentStatus, Gate, GateResult, PermitClient
@@ -318,20 +319,35 @@ def test_closing_the_client_ends_a_request_in_flight(cluster: Cluster, steps: in
     asyncio.run(scenario(PermitClient.from_directory(cluster.directory)))
 
 
-def test_outage_is_reported_differently_from_a_denial(cluster: Cluster, permits: PermitClient) -> None:
-    first = pending(permits, "stranded", conversation="a")
-    pending(permits, "abandoned", conversation="a")
-    cluster.kill("node-2", "node-3", "node-4")
-    try:
-        with pytest.raises(PermitUnavailableError) as caught:
-            permits.permit("stranded", "pay", SMALL)
-        assert {"node-2", "node-3", "node-4"} <= caught.value.reasons.keys()
-        with pytest.raises(PermitUnavailableError) as caught:
-            permits.permit("stranded", "pay", LARGE, conversation="a", wait=0.01)
-        assert caught.value.proposal_id == first.proposal_id
-        permits.withdraw("abandoned", "pay", LARGE, conversation="a")
-    finally:
-        cluster.start()
-    until(lambda: not open_calls(cluster, "abandoned"), "the withdrawal is delivered after the outage")
-    decide(cluster, "stranded")
-    assert permits.permit("stranded", "pay", LARGE, conversation="a").certificate
+@pytest.mark.parametrize("route", ["direct", "sidecar"])
+def test_outage_is_reported_differently_from_a_denial(
+    cluster: Cluster, route: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    stranded = f"{route}/stranded"
+    abandoned = f"{route}/abandoned"
+    with ExitStack() as stack:
+        pool = stack.enter_context(ThreadPoolExecutor(1))
+        if route == "direct":
+            permits = stack.enter_context(PermitClient.from_directory(cluster.directory))
+        else:
+            sidecar = stack.enter_context(running_sidecar(cluster, "--agent", route))
+            permits = stack.enter_context(PermitClient.from_sidecar(sidecar.address))
+        first = pending(permits, stranded, conversation="a")
+        pending(permits, abandoned, conversation="a")
+        cluster.kill("node-2", "node-3", "node-4")
+        try:
+            with pytest.raises(PermitUnavailableError) as caught:
+                permits.permit(stranded, "pay", SMALL)
+            assert {"node-2", "node-3", "node-4"} <= caught.value.reasons.keys()
+            with pytest.raises(PermitUnavailableError) as caught:
+                permits.permit(stranded, "pay", LARGE, conversation="a", wait=0.01)
+            assert caught.value.proposal_id == first.proposal_id
+            permits.withdraw(abandoned, "pay", LARGE, conversation="a")
+            caplog.clear()
+            waiting = pool.submit(permits.permit, stranded, "pay", LARGE, conversation="a")
+            until(lambda: "is unknown" in caplog.text, "the waiting call has noticed the outage")
+        finally:
+            cluster.start()
+        until(lambda: not open_calls(cluster, abandoned), "the withdrawal is delivered after the outage")
+        decide(cluster, stranded)
+        assert waiting.result(WAIT_SECONDS).certificate

@@ -23,10 +23,20 @@ from replication.errors import (
 
 E = TypeVar("E", bound=PermitError)
 
+
+class CallStatusUnknownError(PermitUnavailableError, reason="CALL_STATUS_UNKNOWN"):
+    """The tool call needs human approval, but too few voters could be reached to submit it or to read its status.
+
+    The call stays pending. Repeat it later with the same `conversation` or `idempotency_key`, and run `acp doctor` if
+    the error persists.
+    """
+
+
 _PHRASES: dict[type[PermitError], str] = {
     PermitDeniedError: "{agent} may not call {tool}",
     PermitPendingError: "the call of {tool} by {agent} is waiting for human approval",
     PermitUnavailableError: "no decision is available on the call of {tool} by {agent}",
+    CallStatusUnknownError: "the status of the pending call of {tool} by {agent} is unknown",
     InvalidToolCallError: "the call of {tool} by {agent} is invalid",
 }
 

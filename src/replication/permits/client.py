@@ -30,7 +30,7 @@ from replication.errors import (
     PermitUnavailableError,
 )
 from replication.gate.gate import Gate, GateResult
-from replication.permits.calls import ToolCall, permit_error
+from replication.permits.calls import CallStatusUnknownError, ToolCall, permit_error
 from replication.permits.values import encode_arguments
 from replication.schema.permits import Permit
 
@@ -448,14 +448,12 @@ class PermitClient:
                 if self._local is not None:
                     return await self._local.admit(call, step, evaluation)
                 return await self._enforcer.admit(call, step)
-            except PermitPendingError as pending:
-                # The last attempt does not wait, because only such an attempt reports an outage.
-                if not step:
+            except (PermitPendingError, CallStatusUnknownError) as error:  # A long wait outlasts a short outage.
+                if (step := min(deadline - self._loop.time(), WAIT_STEP_SECONDS)) <= 0:
                     raise
-                if pending.proposal_id != logged:
-                    logged = pending.proposal_id
-                    logger.warning("%s", pending)  # A warning is visible even if logging is not configured.
-            step = max(0.0, min(deadline - self._loop.time(), WAIT_STEP_SECONDS))
+                if (error.reason, error.proposal_id) != logged:
+                    logged = error.reason, error.proposal_id
+                    logger.warning("%s", error)  # A warning is visible even if logging is not configured.
             evaluation = None
 
     async def _withdraw(self, call: ToolCall) -> None:

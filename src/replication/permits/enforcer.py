@@ -51,7 +51,7 @@ from replication.errors import (
 )
 from replication.gate.gate import AgentStatus, Gate, GateResult
 from replication.permits.approvals import Approvals, Review
-from replication.permits.calls import ToolCall, permit_error
+from replication.permits.calls import CallStatusUnknownError, ToolCall, permit_error
 from replication.permits.collector import VerdictCollector
 from replication.permits.redemption import check_permit, newest_hold_ms
 from replication.permits.store import STORE_FILE, CallState, CallStore, StoredCall, now_ms
@@ -334,7 +334,6 @@ class PermitEnforcer:
     async def _await_approval(self, call: ToolCall, stored: StoredCall, deadline: float) -> Permit | None:
         """Wait for the approvers' decision. Return None if the stored call is over and a new call must be made."""
         clock = asyncio.get_running_loop().time
-        may_wait = clock() < deadline
         interval = FIRST_POLL_SECONDS
         while stored.permit is not None:
             review = await self._look_up(stored, stored.permit)
@@ -344,10 +343,11 @@ class PermitEnforcer:
             if review.decision in (Decision.REJECTED, Decision.NO_QUORUM):
                 await self._end(call, stored, review)
                 return None
-            if review.decision is None and not may_wait:
+            is_late = clock() >= deadline
+            if is_late and review.decision is None:
                 detail = summarize_reasons(review.reasons) or "the voters disagree on its status"
-                raise _error(PermitUnavailableError, call, detail, review.reasons, stored.proposal_id)
-            if clock() >= deadline:
+                raise _error(CallStatusUnknownError, call, detail, review.reasons, stored.proposal_id)
+            if is_late:
                 raise _pending_error(call, stored)
             await asyncio.sleep(min(interval, deadline - clock()))
             interval = min(2 * interval, POLL_SECONDS)

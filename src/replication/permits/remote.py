@@ -30,7 +30,7 @@ from replication.errors import (
     ReplicationError,
 )
 from replication.gate.gate import AgentStatus, GateResult
-from replication.permits.calls import ToolCall
+from replication.permits.calls import CallStatusUnknownError, ToolCall
 from replication.schema.permits import Permit
 
 T = TypeVar("T")
@@ -227,9 +227,10 @@ class SidecarEnforcer:
         if status == HTTPStatus.OK:
             return self._parse(raw, kind)
         refusal = self._parse(raw, Refusal)
-        error = ERROR_CLASSES[refusal.outcome](
-            refusal.message, reasons=refusal.reasons, proposal_id=refusal.proposal_id
+        kind = (
+            CallStatusUnknownError if refusal.code == CallStatusUnknownError.reason else ERROR_CLASSES[refusal.outcome]
         )
+        error = kind(refusal.message, reasons=refusal.reasons, proposal_id=refusal.proposal_id)
         if isinstance(error, PermitPendingError):
             error.idempotency_key = refusal.idempotency_key
         raise error
