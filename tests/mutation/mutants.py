@@ -24,6 +24,7 @@ VERDICTS: Final = "tests/unit/permits/test_verdicts.py"
 REDEMPTION: Final = "tests/unit/permits/test_redemption.py"
 VERDICT_LOG: Final = "tests/unit/permits/test_verdict_log.py"
 PERMIT_QUOTAS: Final = "tests/unit/permits/test_quotas.py"
+POLICY_BUDGET: Final = "tests/unit/node/test_policy_budget.py"
 QUOTA_CLUSTER: Final = "tests/system/test_permit_quotas.py"
 PENDING_CALLS: Final = "tests/unit/ledger/test_pending_calls.py"
 CALL_VOTES: Final = "tests/unit/node/test_call_votes.py"
@@ -365,6 +366,16 @@ MUTANTS_BY_TOPIC: Final = {
                "node/rpc/permit_service.py", "for queued in list(stream.queued):", "for queued in ():"),
         Mutant("policy-time-is-free", QUOTA_CLUSTER, "policy_debt",
                "node/rpc/permit_service.py", "if not queued.stream.prober:", "if False:"),
+        Mutant("policy-debt-refuses-lone-account", POLICY_BUDGET, "",
+               "node/permit_quotas.py", " and bool(self._neighbors(name, now))", ""),
+        Mutant("policy-budget-ignores-cost-of-neighbor", POLICY_BUDGET, "",
+               "node/permit_quotas.py", "FREE_NEIGHBOR_MULTIPLE * neighbors[0].cpu_seconds", "0"),
+        Mutant("expensive-accounts-excuse-each-other", POLICY_BUDGET, "",
+               "node/permit_quotas.py", "name, now)])[:2]", "name, now)])[-2:]"),
+        Mutant("one-account-indebts-its-enforcer", POLICY_BUDGET, "",
+               "node/permit_quotas.py", "if not self._accounts.limiter.is_exhausted(name, now):", "if True:"),
+        Mutant("waiting-policy-is-charged-restart", "tests/integration/policy/test_worker.py", "no_restart",
+               "policy/worker.py", "used_seconds if was_waiting else ", ""),
         Mutant("probe-is-allowed", QUOTA_CLUSTER, "doctor_probe",
                "node/rpc/permit_service.py",
                "VerdictValue.DENY, f\"{PROBE_PASSED}", "VerdictValue.ALLOW, f\"{PROBE_PASSED}"),

@@ -206,9 +206,9 @@ def test_account_in_policy_debt_gets_errors_for_all_sub_agents_and_neighbor_does
     with stream_to(cluster) as stream:
         stream.ask("neighbor")
         running = [stream.send(f"spinner/{name}", "spin", {"seconds": 1})[0] for name in "ab"]
-        verdicts = stream.verdicts(running + stream.send("spinner/c", count=5))
-        assert outcomes(verdicts) == {"allow": 2, "policy_quota": 5}
-        assert outcomes([stream.ask("spinner/d")]) == {"policy_quota": 1}
+        assert outcomes(stream.verdicts(running)) == {"allow": 2}
+        assert stream.ask("neighbor").value == "allow"
+        assert outcomes(stream.verdicts(stream.send("spinner/c", count=5))) == {"policy_quota": 5}
         assert stream.ask("neighbor").value == "allow"
 
 

@@ -25,11 +25,10 @@ import time
 from collections import Counter, deque
 from collections.abc import Hashable
 from dataclasses import dataclass, field
-from typing import Final, Generic, TypeVar
+from typing import Final, Generic, NamedTuple, TypeVar
 
 from replication._util.ratelimit import RateLimiter
 from replication.api.messages import PermitProblem
-from replication.policy.engine import Evaluation
 
 Key = TypeVar("Key", bound=Hashable)
 
@@ -65,7 +64,10 @@ ACCOUNT_INLINE_SHARE: Final = 0.3
 """The fraction of the node's time that inline CEL rules may take for one account. Further requests are queued."""
 
 FREE_POLICY_SECONDS: Final = 0.003
-"""The CPU time up to which an evaluation is not charged. Fair queuing is enough for such short evaluations."""
+"""The CPU time of each evaluation that is never charged. Fair queuing is enough for such short evaluations."""
+
+FREE_NEIGHBOR_MULTIPLE: Final = 2
+"""The multiple of a neighbor's CPU time per evaluation that is free. Fair queuing is enough for similar costs."""
 
 FREE_POLICY_FRACTION: Final = 0.05
 """The fraction of an evaluation's duration that is never charged, for a policy that mostly waits for a service."""
@@ -79,8 +81,8 @@ MAX_CEL_CHARGE_SECONDS: Final = 1.0
 ENFORCER_POLICY_SHARES: Final = 4
 """An enforcement point's budget of policy CPU time, as a multiple of an account's budget."""
 
-ALONE_SECONDS: Final = 600
-"""The time without requests from others after which an account or an enforcement point has the policy to itself."""
+CONTENTION_SECONDS: Final = 5
+"""How long an account or an enforcement point counts as a neighbor of the others after its last evaluation."""
 
 RECENT_SECONDS: Final = 300
 """How long `acp doctor` reports a problem after its last occurrence."""
@@ -156,31 +158,47 @@ class EnforcerQuota(Generic[Key]):
         return max(sizes, key=lambda item: item[1], default=("", 0))
 
 
+class _Use(NamedTuple):
+    """The last evaluation of an account or an enforcement point."""
+
+    cpu_seconds: float
+    name: str
+    finished: float
+
+
 class _SharedBudget:
-    """One level of a `PolicyBudget`: a budget in milliseconds for each name, and the two names that asked last."""
+    """One level of a `PolicyBudget`: a budget in milliseconds for each name, and the cheapest recent evaluations."""
 
-    def __init__(self, share: float, burst_ms: int) -> None:
-        self.limiter = RateLimiter(1000 * share, burst_ms, math.inf)
-        self._last_name = ""
-        self._last_time = -math.inf
-        self._other_time = -math.inf
+    def __init__(self, share: float, burst_ms: int, max_charge_seconds: float, workers: int) -> None:
+        self.limiter = RateLimiter(1000 * share, burst_ms, max_charge_seconds * workers / share)
+        self._max_charge_seconds = max_charge_seconds
+        self._cheapest: list[_Use] = []
+        """The two cheapest recent names, cheapest first. For any name, at least one of them is a neighbor."""
 
-    def note_request(self, name: str, now: float) -> None:
-        if name != self._last_name:
-            self._other_time = self._last_time
-            self._last_name = name
-        self._last_time = now
+    def charge(self, name: str, cpu_seconds: float, seconds: float, now: float) -> None:
+        neighbors = self._neighbors(name, now - seconds)
+        self._cheapest = sorted([*self._neighbors(name, now), _Use(cpu_seconds, name, now)])[:2]
+        if not neighbors:
+            return
+        free_seconds = max(FREE_POLICY_SECONDS, FREE_NEIGHBOR_MULTIPLE * neighbors[0].cpu_seconds)
+        excess_seconds = cpu_seconds - free_seconds - FREE_POLICY_FRACTION * seconds
+        if excess_seconds > 0:
+            self.limiter.reserve(name, now, 1000 * min(excess_seconds, self._max_charge_seconds))
 
-    def is_alone(self, name: str, now: float) -> bool:
-        return now - (self._other_time if name == self._last_name else self._last_time) > ALONE_SECONDS
+    def must_yield(self, name: str, now: float) -> bool:
+        return self.limiter.is_exhausted(name, now) and bool(self._neighbors(name, now))
+
+    def _neighbors(self, name: str, since: float) -> list[_Use]:
+        return [use for use in self._cheapest if use.name != name and use.finished > since - CONTENTION_SECONDS]
 
 
 class PolicyBudget:
     """The CPU time that accounts and enforcement points may use in the policy processes.
 
-    A running evaluation cannot be interrupted, so a neighbor gets a prompt verdict only if the processes are usually
-    free. The cost is known only afterward: an account goes into debt, and is refused until its share has repaid it.
-    Time that no neighbor competes for is free, unless the evaluation kills the process.
+    A running evaluation cannot be interrupted, so a neighbor with cheap requests gets a prompt verdict only if the
+    processes are usually free. An account therefore pays for the CPU time by which its evaluation exceeds a multiple of
+    its cheapest neighbor's. The cost is known only afterward: the account goes into debt, and is refused until its
+    share has repaid the debt. Without a neighbor, an account is neither charged nor refused.
 
     Args:
         share: The fraction of one core that an account may use.
@@ -189,33 +207,22 @@ class PolicyBudget:
     """
 
     def __init__(self, share: float, max_charge_seconds: float, workers: int) -> None:
-        self._max_charge_seconds = max_charge_seconds
-        self._accounts = _SharedBudget(share, POLICY_BURST_MS)
+        self._accounts = _SharedBudget(share, POLICY_BURST_MS, max_charge_seconds, workers)
         # This exceeds what one account can use at once, so one account cannot put its enforcement point in debt.
         burst_ms = 2 * (POLICY_BURST_MS + math.ceil(1000 * max_charge_seconds * workers))
-        self._enforcers = _SharedBudget(ENFORCER_POLICY_SHARES * share, burst_ms)
+        self._enforcers = _SharedBudget(ENFORCER_POLICY_SHARES * share, burst_ms, max_charge_seconds, workers)
 
-    def note_request(self, enforcer: str, account: str, now: float) -> None:
-        """Record that an account competes for the policy."""
-        self._accounts.note_request(f"{enforcer}/{account}", now)
-        self._enforcers.note_request(enforcer, now)
-
-    def charge(self, enforcer: str, account: str, evaluation: Evaluation, seconds: float, now: float) -> None:
-        """Charge for an evaluation that occupied a policy process for `seconds`."""
-        cost_seconds = evaluation.cpu_seconds - FREE_POLICY_FRACTION * seconds
-        if cost_seconds <= FREE_POLICY_SECONDS:
-            return
-        charge_ms = 1000 * min(cost_seconds, self._max_charge_seconds)
+    def charge(self, enforcer: str, account: str, cpu_seconds: float, seconds: float, now: float) -> None:
+        """Record an evaluation that occupied a policy process for `seconds`, and charge for its excess CPU time."""
         name = f"{enforcer}/{account}"
-        if evaluation.is_lost or not self._accounts.is_alone(name, now):
-            self._accounts.limiter.reserve(name, now, charge_ms)
-        if not self._enforcers.is_alone(enforcer, now):
-            self._enforcers.limiter.reserve(enforcer, now, charge_ms)
+        # An account in debt keeps running between a neighbor's requests, which must not indebt its enforcement point.
+        if not self._accounts.limiter.is_exhausted(name, now):
+            self._enforcers.charge(enforcer, cpu_seconds, seconds, now)
+        self._accounts.charge(name, cpu_seconds, seconds, now)
 
-    def is_in_debt(self, enforcer: str, account: str, now: float) -> bool:
-        """Return whether an account or its enforcement point has used more than its budget."""
-        is_account_in_debt = self._accounts.limiter.is_exhausted(f"{enforcer}/{account}", now)
-        return is_account_in_debt or self._enforcers.limiter.is_exhausted(enforcer, now)
+    def must_yield(self, enforcer: str, account: str, now: float) -> bool:
+        """Return whether an account or its enforcement point is in debt and has a neighbor."""
+        return self._accounts.must_yield(f"{enforcer}/{account}", now) or self._enforcers.must_yield(enforcer, now)
 
 
 class ProblemCounter:

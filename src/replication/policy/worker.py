@@ -51,6 +51,9 @@ EVALUATION_TIMEOUT_SECONDS: Final = 5.0
 RULES_CPU_SECONDS: Final = 0.25
 """The CPU time limit for evaluating all CEL rules on one input. Typical rules need microseconds."""
 
+WAITING_CPU_FRACTION: Final = 0.05
+"""The CPU use below which a timeout is attributed to a slow service, so that the input is not charged the restart."""
+
 STOP_GRACE_SECONDS: Final = 0.5
 """The time that the worker process gets to exit before it is killed."""
 
@@ -202,7 +205,8 @@ class PolicyProcess:
             used_seconds = max(self.cpu_seconds - self._reported_cpu_seconds, 0.0)
             await self.end()
             problem = f"did not finish within {self._timeout_seconds:g} s and was killed"
-            return _lost(problem, used_seconds + self._load_cpu_seconds), True
+            was_waiting = used_seconds < WAITING_CPU_FRACTION * self._timeout_seconds
+            return _lost(problem, used_seconds if was_waiting else used_seconds + self._load_cpu_seconds), True
         if line is None:
             used_seconds = time.monotonic() - started  # The CPU time of a process that has exited is not available.
             return _lost(_describe_exit(await self.end()), used_seconds + self._load_cpu_seconds), True

@@ -34,6 +34,8 @@ def decide(incident):
             return sys.stdin.read() or "reject"
         case "sleep":
             return time.sleep(0.1)
+        case "hang":
+            return time.sleep(60)
         case "pid":
             from replication.policy.engine import PolicyResult, VoteValue
             return PolicyResult(VoteValue.ABSTAIN, str(os.getpid()))
@@ -181,6 +183,13 @@ def test_policy_worker_ends_batch_after_slow_input_and_charges_no_waiting(code: 
         return evaluations
 
     [evaluation] = asyncio.run(scenario())
+    assert evaluation.cpu_seconds < 0.05
+
+
+def test_policy_worker_with_timeout_while_waiting_charges_no_restart(code: PolicySettings) -> None:
+    with policy_evaluator(code, Path(), 0.6) as (evaluate, _):
+        evaluation = evaluate(incident(do="hang"))
+    assert evaluation.is_lost
     assert evaluation.cpu_seconds < 0.05
 
 

@@ -262,11 +262,9 @@ class PermitService:
             now = time.monotonic()
             started = time.thread_time()
             refusal = _TOO_EXPENSIVE if self._parsing_ms.is_exhausted(name, now) else None
-            if self._budget.is_in_debt(stream.owner, account, now):
+            if self._budget.must_yield(stream.owner, account, now):
                 refusal = _IN_DEBT
             admitted = self._admit(stream, account, group, now_ms, refusal)
-            if admitted and not stream.prober:
-                self._budget.note_request(stream.owner, account, now)
             parsed = time.thread_time()
             if parsed - started > FREE_SECONDS:
                 self._parsing_ms.reserve(name, now, 1000 * (parsed - started))
@@ -335,14 +333,14 @@ class PermitService:
         if queued.stream not in self._handlers or host_time_ms() > expires_ms:
             self._on_evaluation(queued, _OVERLOADED)
             return False
-        if self._budget.is_in_debt(queued.stream.owner, queued.account, time.monotonic()):
+        if self._budget.must_yield(queued.stream.owner, queued.account, time.monotonic()):
             self._on_evaluation(queued, _IN_DEBT)
             return False
         return True
 
     def _on_cost(self, queued: _QueuedRequest, evaluation: Evaluation, seconds: float) -> None:
         if not queued.stream.prober:  # A prober does not choose the input, and has its own rate limit.
-            self._budget.charge(queued.stream.owner, queued.account, evaluation, seconds, time.monotonic())
+            self._budget.charge(queued.stream.owner, queued.account, evaluation.cpu_seconds, seconds, time.monotonic())
 
     def _on_evaluation(self, queued: _QueuedRequest, outcome: Evaluation | Judgment) -> None:
         stream = queued.stream
