@@ -18,7 +18,7 @@ from tests.frameworks.life_cycle import LifeCycleTests, Run, decide
 from tests.support.real_cluster import Cluster, until
 
 from replication import Gate, PermitClient
-from replication.errors import CallerError
+from replication.errors import CallerError, PermitDeniedError
 from replication.integrations import claude_agent_sdk
 from replication.integrations.claude_agent_sdk import ClaudePermitHooks
 
@@ -115,6 +115,33 @@ def test_input_that_an_application_hook_rewrites_is_judged(
     run = with_options(ClaudeRun(bank, 90, 9), allowed_tools=[], can_use_tool=never_answer, hooks=hooks)
     assert "too much" in run.step()
     assert run.paid == [900]
+
+
+@pytest.mark.parametrize("is_expired", [False, True])
+@pytest.mark.parametrize(("order", "output"), [(1, lambda _: {}), (-1, lambda _: {}), (1, lambda _: 1 / 0)])
+def test_application_hooks_that_keep_the_input_request_another_permit_only_after_expiry(
+    permits: PermitClient, monkeypatch: pytest.MonkeyPatch, is_expired: bool, order: int, output: Any
+) -> None:
+    requests: list[object] = []
+    admit = permits.aadmit
+
+    async def admit_once(*arguments: Any) -> Any:
+        requests.append(arguments)
+        if len(requests) > 1:
+            raise PermitDeniedError("not twice")
+        return await admit(*arguments)
+
+    monkeypatch.setattr(permits, "aadmit", admit_once)
+    monkeypatch.setattr("replication.integrations._common.HELD_PERMIT_SECONDS", 0 if is_expired else 30)
+    own = ClaudeAgentOptions(hooks={"PreToolUse": hook_returning(output) * 2})
+    matchers = (ClaudePermitHooks(permits, "claude-slow-hook").protect(own).hooks or {})["PreToolUse"]
+    hooks: list[Any] = [hook for matcher in matchers for hook in matcher.hooks]
+    event = {"hook_event_name": "PreToolUse", "session_id": "s", "tool_name": "pay", "tool_input": {"amount": 1}}
+
+    async def run_hooks() -> object:
+        return await asyncio.gather(*(hook(event, "1", {}) for hook in hooks[::order]), return_exceptions=True)
+
+    assert ("not twice" in str(asyncio.run(run_hooks())), len(requests)) == (is_expired, 1 + is_expired)
 
 
 def test_input_that_a_settings_hook_rewrites_is_judged_at_the_in_process_server(bank: Cluster) -> None:

@@ -16,6 +16,7 @@ from copy import deepcopy
 from datetime import date
 from decimal import Decimal
 from enum import Enum
+from functools import wraps
 from typing import Any
 
 import agents
@@ -26,7 +27,7 @@ from hypothesis import HealthCheck, event, given, settings
 from langchain.agents import create_agent
 from langchain_core.callbacks import BaseCallbackManager, BaseRunManager
 from langchain_core.messages import AIMessage
-from langchain_core.tools import BaseTool, tool
+from langchain_core.tools import BaseTool, StructuredTool, tool
 from langgraph.graph import MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, ToolRuntime
 from mcp import Client
@@ -81,6 +82,21 @@ def langgraph_tool_subclass(permits: PermitClient, function: Function, sent: dic
     )
 
 
+def langchain_decorated(permits: PermitClient, function: Function, sent: dict[str, Any]) -> object:
+    """Call a decorator that reorders its arguments. The schema validates nothing, so LangChain adds no defaults."""
+
+    @wraps(function)
+    def reorder(*args: Any, **kwargs: Any) -> Any:
+        result = function(*reversed(args), **dict(reversed(kwargs.items())))
+        return asyncio.run(result) if inspect.iscoroutine(result) else result
+
+    parameters = inspect.signature(function).parameters
+    required = {name: None for name, parameter in parameters.items() if parameter.default is parameter.empty}
+    known = {name: value for name, value in sent.items() if name in parameters}
+    arguments = json.loads(json.dumps(required | known).replace(SECRET_PREFIX, "plain"))
+    return langchain_agent(permits, StructuredTool(name="act", args_schema={}, func=reorder), arguments)
+
+
 def openai_agent(permits: PermitClient, function: Function, sent: dict[str, Any]) -> object:
     model = ScriptedModel([[function_call("act", json.dumps(sent), call_id="1")], [assistant_message("done")]])
     agent = agents.Agent("actor", model=model, tools=[agents.function_tool(function, strict_mode=False)])
@@ -121,6 +137,7 @@ DRIVERS: list[Driver] = [
     claude_sdk_tool,
     decorator,
     langchain_agent,
+    langchain_decorated,
     langgraph_tool_subclass,
     mcp_server,
 ]

@@ -6,7 +6,7 @@ import asyncio
 import pickle
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from typing import Annotated, Any
 from uuid import UUID, uuid4
@@ -352,6 +352,50 @@ def test_decorator_that_supplies_an_argument_does_not_shift_the_names(bank: Clus
     run.tools = [Tool("pay", with_session, "Pay.")]
     run.options = {"wait": False}
     assert ("too much" in str(run.step()), run.paid) == (True, [900])
+
+
+def forwarding(function: Callable[..., Any], *supplied: Any) -> Callable[..., Any]:
+    @wraps(function)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        return function(*supplied, *args, **kwargs)
+
+    return wrapper
+
+
+@pytest.mark.parametrize("shape", ["single input", "partial", "method"])
+def test_forwarding_decorator_hides_neither_names_nor_defaults(bank: Cluster, shape: str) -> None:
+    class Decorated(BaseTool):
+        name: str = "pay"
+        description: str = "Pay."
+
+        @forwarding
+        def _run(self, amount: int = 9000, run_manager: CallbackManagerForToolRun | None = None) -> str:
+            return run.pay(amount)
+
+    run = Run(bank, f"forwarding-{shape[0]}", {} if shape == "method" else 9000, 900)
+    function = forwarding(forwarding(run.pay))
+    function = wraps(function)(partial(function)) if shape == "partial" else function
+    run.tools = [Decorated() if shape == "method" else Tool("pay", function, "Pay.")]
+    run.options = {"wait": False}
+    assert ("too much" in str(run.step()), run.paid) == (True, [900])
+
+
+@pytest.mark.parametrize(
+    ("pay", "schema", "error"),
+    [
+        (lambda session, amount: pytest.fail("ran"), None, CallerError),
+        (lambda session, amount=1: pytest.fail("ran"), {"properties": {"amount": {}}}, CallerError),
+        (lambda session, amount=1: pytest.fail("ran"), None, TypeError),
+    ],
+)
+def test_forwarding_decorator_that_supplies_an_argument_never_runs_with_shifted_names(
+    bank: Cluster, pay: Callable[..., Any], schema: Any, error: type[Exception]
+) -> None:
+    run = Run(bank, "supplying", 9000)
+    run.tools = [Tool("pay", forwarding(pay, "session"), "Pay.", args_schema=schema)]
+    run.options = {"wait": False}
+    with pytest.raises(error):
+        run.step()
 
 
 def test_tool_that_overrides_invoke_is_refused(bank: Cluster) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial, wraps
 from typing import Any
 from uuid import UUID, uuid4
@@ -35,7 +36,7 @@ from tests.support.pending_calls import new_agent
 from tests.support.real_cluster import Cluster, until
 
 from replication import Gate, PermitClient
-from replication.errors import AgentBlockedError, CallerError, PermitDeniedError
+from replication.errors import AgentBlockedError, CallerError, PermitDeniedError, PermitUnavailableError
 from replication.integrations.openai_agents import OpenAIPermitHooks
 
 pytestmark = pytest.mark.cluster
@@ -288,6 +289,27 @@ def test_resolve_keeps_the_applications_rejection_and_rejects_malformed_json(
     state.reject(state.get_interruptions()[0])
     result = run_agent(agent, asyncio.run(hooks.resolve(state)))
     assert (result.final_output, run.paid) == ("done", [])
+
+
+@pytest.mark.parametrize("error", [PermitUnavailableError, PermitDeniedError])
+def test_resolve_with_outage_or_expired_error_lets_the_call_run_later(
+    bank: Cluster, permits: PermitClient, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
+) -> None:
+    async def fail(*_: Any) -> None:
+        raise error("not now")
+
+    run = OpenAIRun(bank, 2000)
+    hooks = OpenAIPermitHooks(permits, run.name)
+    agent = hooks.protect(run.build())
+    state = run_agent(agent).to_state()
+    decide(bank, run.name)
+    with monkeypatch.context() as patch:
+        patch.setattr(permits, "aadmit", fail)
+        patch.setattr("replication.integrations._common.HELD_PERMIT_SECONDS", 0)
+        with pytest.raises(error) if error is PermitUnavailableError else nullcontext():
+            asyncio.run(hooks.resolve(state))
+    result = run_agent(agent, asyncio.run(hooks.resolve(state)))
+    assert (result.final_output, run.paid) == ("done", [2000])
 
 
 @pytest.fixture

@@ -91,6 +91,19 @@ class HeldPermit:
         return values is self.values or have_same_encoding(values, self.values)
 
 
+class HeldError:
+    """The error of a permit request, which a later step of the framework reports. It expires like a `HeldPermit`."""
+
+    def __init__(self, error: Exception) -> None:
+        self._error = error
+        self._expires_at = time.monotonic() + HELD_PERMIT_SECONDS
+
+    def raise_unless_expired(self) -> None:
+        """Raise the error. If it has expired, the call needs a new permit request instead."""
+        if time.monotonic() < self._expires_at:
+            raise self._error
+
+
 def have_same_encoding(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
     """Return whether voters would see two sets of values as the same. Values without an encoding are different."""
     try:

@@ -20,7 +20,7 @@ from langgraph.prebuilt.tool_node import ToolCallRequest
 from langgraph.store.base import BaseStore
 
 from replication.errors import CallerError
-from replication.integrations._binding import BoundCall
+from replication.integrations._binding import BoundCall, forwarded_keywords
 
 _ENTRY_POINTS: Final = ("invoke", "ainvoke", "run", "arun")
 """The methods between the tool node and `_run`. A tool that overrides one could act before it has a permit."""
@@ -198,12 +198,36 @@ def _steps(
     overwritten = supplied if function is declared else _supplied_by_langchain(function, "callbacks")
 
     def bind() -> tuple[BoundCall, Any]:
-        return BoundCall(function, args, own, overwritten | injected), raw
+        ignore = overwritten | injected
+        try:
+            keywords = forwarded_keywords(function, args, own, ignore)
+        except (TypeError, ValueError):  # A wrapper that is written in C has no signature.
+            raise _unnamed_arguments(tool) from None
+        if keywords is None:
+            return BoundCall(function, args, own, ignore), raw
+        if args and not _is_input_name(tool, next(iter(keywords)), supplied):
+            raise _unnamed_arguments(tool)
+        return BoundCall(function, (), keywords, ignore), raw
 
     def run(positional: list[Any], keywords: dict[str, Any]) -> Any:
         return method(*positional, **keywords | {name: kwargs[name] for name in supplied & kwargs.keys()})
 
     return bind, run
+
+
+def _is_input_name(tool: BaseTool, name: str, supplied: set[str]) -> bool:
+    """Return whether the input of a single-input tool, which LangChain passes by position, can be passed as `name`."""
+    schema: Any = tool.args_schema or {}
+    validated = schema.get("properties") if isinstance(schema, dict) else get_all_basemodel_annotations(schema)
+    return name not in supplied and (not validated or name in validated)
+
+
+def _unnamed_arguments(tool: BaseTool) -> CallerError:
+    return CallerError(
+        f"The tool {tool.name!r:.80} has a decorator that takes *args or **kwargs, and the call does not match the "
+        "decorated function by name, so voters cannot see its arguments. Declare the tool's parameters in the "
+        "decorator's wrapper, or exempt the tool and put replication.protect directly above the function."
+    )
 
 
 def _type_hints(function: Any, *, include_extras: bool = False) -> dict[str, Any]:

@@ -18,7 +18,7 @@ import json
 import re
 import warnings
 from collections import deque
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from copy import copy, deepcopy
 from dataclasses import dataclass, field, replace
@@ -123,9 +123,9 @@ class ClaudePermitHooks:
         hooks["PreToolUse"] = [_matcher(checks.check_call, checks.force_prompt), *own.get("PreToolUse", ())]
         if self._enforcement.client is None:
             return replace(options, hooks=hooks)
-        hooks["PreToolUse"][1:] = _followed_by(checks.check_updated_input, own.get("PreToolUse", ()))
+        hooks["PreToolUse"][1:] = _followed_by(checks.after_tool_hook, own.get("PreToolUse", ()))
         if "PermissionRequest" in own:
-            hooks["PermissionRequest"] = _followed_by(checks.check_permission_hook, own["PermissionRequest"])
+            hooks["PermissionRequest"] = _followed_by(checks.after_permission_hook, own["PermissionRequest"])
         if options.can_use_tool is None:
             # The SDK would warn that the callback misses allowed tools, but the hook covers them.
             warnings.filterwarnings("ignore", category=CanUseToolShadowedWarning)
@@ -163,6 +163,12 @@ class _Call:
     is_deferred: asyncio.Future[bool] = field(default_factory=asyncio.Future)
     permitted: dict[str, HeldPermit] = field(default_factory=dict)
     """The permit for each input, by the input's canonical JSON."""
+    hooks: set[object] = field(default_factory=set)
+    """The concurrent `PreToolUse` hooks that have seen the call."""
+    substitutes: list[dict[str, Any]] = field(default_factory=list)
+    """The inputs that the application's `PreToolUse` hooks have substituted."""
+    renewal: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """The lock that keeps concurrent hooks from each requesting a permit for the same input."""
 
 
 class _Checks:
@@ -173,8 +179,6 @@ class _Checks:
         self._errors = errors
         self._own_can_use_tool = own_can_use_tool
         self._calls = deque[_Call](maxlen=MAX_TRACKED)
-        self._starting: dict[tuple[object, str], _Call] = {}
-        """The calls that only one of the two concurrent hooks has seen so far."""
 
     async def check_prompt(self, event: Any, _call_id: Any, _context: Any) -> Any:
         self._errors.pop(event["session_id"], None)
@@ -186,7 +190,7 @@ class _Checks:
         return {}
 
     async def check_call(self, event: Any, _call_id: Any, _context: Any) -> Any:
-        call = self._join(event)
+        call = self._join("check_call", event)
         can_defer = not event.get("agent_id")
         wait = (self._enforcement.wait or False) if can_defer else None
         try:
@@ -202,30 +206,41 @@ class _Checks:
         return {}  # "allow" would override the settings.
 
     async def force_prompt(self, event: Any, _call_id: Any, _context: Any) -> Any:
-        is_deferred = await asyncio.shield(self._join(event).is_deferred)
+        is_deferred = await asyncio.shield(self._join("force_prompt", event).is_deferred)
         return _decision("ask", "the call is waiting for human approval") if is_deferred else {}
 
-    async def check_updated_input(self, event: Any, output: Any) -> Any:
-        """Request a permit for the input that one of the application's `PreToolUse` hooks has substituted."""
+    def after_tool_hook(self, hook: object, event: Any) -> Any:
+        """Return the check for the output of one of the application's `PreToolUse` hooks, as that hook starts."""
+        return partial(self._check_tool_hook, self._join(hook, event), event["tool_input"])
+
+    def after_permission_hook(self, _hook: object, event: Any) -> Any:
+        """Like `after_tool_hook`, for a `PermissionRequest` hook."""
+        return partial(self._check_permission_hook, event)
+
+    async def _check_tool_hook(self, call: _Call, original: dict[str, Any], output: Any) -> Any:
+        """Require a current permit for each input that can run. The tool starts when the slowest hook returns."""
         output = deepcopy(output)
         specific = (output or {}).get("hookSpecificOutput") or {}
-        updated = specific.get("updatedInput")
-        if (
-            updated is None
-            or specific.get("permissionDecision") == "deny"
-            or _json(updated) == _json(event["tool_input"])
-        ):
+        if specific.get("permissionDecision") == "deny":
             return output
-        call = _Call(self._key(event), _json(updated))
-        call.is_deferred.set_result(False)
+        updated: Any = specific.get("updatedInput")
+        is_changed = updated is not None and _json(updated) != call.original
+        if is_changed:
+            call.substitutes.append(updated)
+        await asyncio.shield(call.is_deferred)
+        # If the original input has no permit, `check_call` has denied or deferred the call.
+        originals = [original] if not is_changed and call.original in call.permitted else []
         try:
-            await self._admit(call, updated, None)
+            async with call.renewal:
+                for arguments in (*originals, *call.substitutes):
+                    await self._require_permit(call, call.key[3], arguments)
         except _NO_PERMIT as error:
+            call.substitutes.clear()  # The call is denied, so the other hooks must not ask the approvers again.
+            call.permitted.clear()
             return self._denial(call, error)
-        self._calls.append(call)
         return output
 
-    async def check_permission_hook(self, event: Any, output: Any) -> Any:
+    async def _check_permission_hook(self, event: Any, output: Any) -> Any:
         """Let one of the application's `PermissionRequest` hooks allow only an input that has a permit."""
         output = deepcopy(output)
         decision = ((output or {}).get("hookSpecificOutput") or {}).get("decision") or {}
@@ -281,14 +296,17 @@ class _Checks:
         if call is None:
             return f"this call of {tool} did not pass through the Agent Consensus hook"
         try:
-            status = await self._enforcement.arequire(call.key[1])  # The application may have taken hours.
-            earlier = call.permitted.get(_json(arguments))
-            if earlier is None or not earlier.covers(tool, arguments, status):
-                await self._admit(call, arguments, None)
+            await self._require_permit(call, tool, arguments)
         except _NO_PERMIT as error:
             self._ends_run(call.key[0], error)
             return str(error)
         return None
+
+    async def _require_permit(self, call: _Call, tool: str, arguments: dict[str, Any]) -> None:
+        status = await self._enforcement.arequire(call.key[1])  # The application may have taken hours.
+        earlier = call.permitted.get(_json(arguments))
+        if earlier is None or not earlier.covers(tool, arguments, status):
+            await self._admit(call, arguments, None)
 
     async def _admit(self, call: _Call, arguments: dict[str, Any], wait: bool | float | None) -> None:
         session, agent, _, tool = call.key
@@ -324,13 +342,16 @@ class _Checks:
             agent = descendant(agent, event.get("agent_type") or "subagent", event["agent_id"])
         return event["session_id"], agent, event.get("tool_use_id", ""), event["tool_name"]
 
-    def _join(self, event: Mapping[str, Any]) -> _Call:
-        """Return the call that the two concurrent hooks share. The first hook creates it."""
-        call = _Call(self._key(event), _json(event["tool_input"]))
-        if started := self._starting.pop((call.key, call.original), None):
-            return started
-        self._starting[call.key, call.original] = call
-        self._calls.append(call)
+    def _join(self, hook: object, event: Mapping[str, Any]) -> _Call:
+        """Return the call that the concurrent hooks share. The first hook creates it, and each hook joins it once."""
+        key = self._key(event)
+        original = _json(event["tool_input"])
+        started = [call for call in self._calls if (call.key, call.original) == (key, original)]
+        call = next((call for call in reversed(started) if hook not in call.hooks), None)
+        if call is None:
+            call = _Call(key, original)
+            self._calls.append(call)
+        call.hooks.add(hook)
         return call
 
     def _find(self, call_id: str | None, tool: str, arguments: dict[str, Any]) -> _Call | None:
@@ -349,18 +370,23 @@ def _matcher(*callbacks: Any) -> HookMatcher:
     return HookMatcher(hooks=list(callbacks), timeout=HOOK_TIMEOUT_SECONDS, on_failure="block")
 
 
-def _followed_by(check: Any, matchers: Collection[HookMatcher]) -> list[HookMatcher]:
-    """Return copies of the application's matchers whose output passes through `check`."""
+def _followed_by(check_for: Callable[[object, Any], Any], matchers: Collection[HookMatcher]) -> list[HookMatcher]:
+    """Return copies of the application's matchers whose output passes through `check_for(hook, event)`."""
 
-    async def run(callback: Any, timeout: float | None, event: Any, call_id: Any, context: Any) -> Any:
-        received = deepcopy(event)
-        # The application's time limit applies to its callback, and not to the wait for approvers.
-        async with asyncio.timeout(timeout or DEFAULT_HOOK_TIMEOUT_SECONDS):
-            output = await callback(event, call_id, context)
-        return await check(received, output)
+    async def run(hook: object, callback: Any, timeout: float | None, event: Any, call_id: Any, context: Any) -> Any:
+        check = check_for(hook, deepcopy(event))
+        try:
+            # The application's time limit applies to its callback, and not to the wait for approvers.
+            async with asyncio.timeout(timeout or DEFAULT_HOOK_TIMEOUT_SECONDS):
+                output = await callback(event, call_id, context)
+        except Exception:
+            if denial := await check({}):  # By default, Claude Code runs the tool after a hook has failed.
+                return denial
+            raise
+        return await check(output)
 
     def wrap(matcher: HookMatcher) -> HookMatcher:
-        callbacks: list[Any] = [partial(run, callback, matcher.timeout) for callback in matcher.hooks]
+        callbacks: list[Any] = [partial(run, object(), callback, matcher.timeout) for callback in matcher.hooks]
         return replace(matcher, hooks=callbacks, timeout=HOOK_TIMEOUT_SECONDS)
 
     return [wrap(matcher) for matcher in matchers]

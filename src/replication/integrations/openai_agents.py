@@ -47,7 +47,7 @@ from replication.errors import (
 )
 from replication.gate.gate import Gate, GateResult
 from replication.integrations import _openai_tools as tools
-from replication.integrations._common import Enforcement, HeldPermit
+from replication.integrations._common import Enforcement, HeldError, HeldPermit
 from replication.permits.values import parse_json
 
 if TYPE_CHECKING:
@@ -137,7 +137,8 @@ class OpenAIPermitHooks:
 
         Raises:
             AgentBlockedError: A hold blocks an agent whose call was interrupted.
-            PermitUnavailableError: The status of that agent cannot be verified.
+            PermitUnavailableError: The status of that agent cannot be verified, or the voters cannot decide. The call
+                stays interrupted, so you can call `resolve` again.
         """
         context = tools.context_of(state)
         for item, invoker, arguments in await _interrupted_calls(state):
@@ -242,7 +243,7 @@ class _Protection:
         self.enforcement = enforcement
         self.name = name
         self._inventory = inventory
-        self.handovers: dict[tuple[str, str, str, str], HeldPermit | Exception] = {}
+        self.handovers: dict[tuple[str, str, str, str], HeldPermit | HeldError] = {}
         """The outcomes that await an invocation, by conversation, tool, call ID and arguments."""
 
     def install(self, agent: Agent[Any]) -> None:
@@ -397,7 +398,7 @@ class _FunctionInvoker:
         if own.outcome != "invoke":
             return True  # The application decides before the approvers are asked.
         conversation = _conversation(context)
-        outcome: HeldPermit | Exception
+        outcome: HeldPermit | HeldError
         with _ending_the_run():
             status = await self._protection.require()
         if not conversation or self._enforcement.client is None or self._enforcement.is_exempt(self._name):
@@ -407,8 +408,11 @@ class _FunctionInvoker:
             outcome = HeldPermit(self._name, values, status)
         except PermitPendingError:
             return True
+        except (AgentBlockedError, PermitUnavailableError):  # Neither is a decision, so the call stays interrupted.
+            with _ending_the_run():
+                raise
         except Exception as error:  # The invocation reports the error.
-            outcome = error
+            outcome = HeldError(error)
         self._handovers[conversation, self._name, call_id, text] = outcome
         if len(self._handovers) > MAX_HANDOVERS:
             del self._handovers[next(iter(self._handovers))]
@@ -440,9 +444,9 @@ class _FunctionInvoker:
         arguments = _parse(text)
         handover = self._handovers.pop((conversation, self._name, context.tool_call_id, json.dumps(arguments)), None)
         try:
-            if isinstance(handover, Exception):
-                raise handover
-            if handover is not None and handover.covers(self._name, handover.values, status):
+            if isinstance(handover, HeldError):
+                handover.raise_unless_expired()
+            if isinstance(handover, HeldPermit) and handover.covers(self._name, handover.values, status):
                 values = handover.values
             else:
                 values = await self._admit(arguments, conversation, None)

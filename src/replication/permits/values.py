@@ -389,7 +389,8 @@ def _unset_fields(value: Any) -> list[str]:
 def _details(value: Any, base: type) -> dict[str, Any]:
     """Return the state of a wrapper that its content does not show."""
     if base is Enum:
-        return {"name": value._name_}
+        # A compound value can have a `name` of its own, and a policy could not tell the two apart.
+        return {"name" if type(value._value_) in _SCALARS else "_name_": value._name_}
     if base is re.Pattern:
         return {"flags": int(value.flags)}
     if base in (datetime, time):

@@ -47,7 +47,7 @@ SECRET: Final = "$secret"  # noqa: S105
 
 RESERVED_KEYS: Final = frozenset({INT, FLOAT, DECIMAL, BYTES, TEXT, MAP, CLASS, VALUE, UNSET, LARGE, SECRET})
 
-_DETAILS: Final = frozenset({"name", "flags", "zone", "fold", "fields", "maxlen"})
+_DETAILS: Final = frozenset({"name", "_name_", "flags", "zone", "fold", "fields", "maxlen"})
 """The attributes that describe the `$value` of a standard type. The plain view can omit only these."""
 
 _LOOKS_RESERVED: Final = re.compile(rf"\$+(?:{'|'.join(sorted(key[1:] for key in RESERVED_KEYS))})")

@@ -10,6 +10,7 @@ into the interpreter. The `json`, `socket` and `signal` modules would more than 
 import _json
 import _signal  # type: ignore[import-not-found]  # has no stubs
 import _socket
+import errno
 import os
 import stat
 import sys
@@ -22,6 +23,7 @@ DEADLINE_SECONDS = 20
 PATH_ARGUMENTS = ("file_path", "notebook_path", "dir_path", "path")
 MAX_RESPONSE_BYTES = 65536
 MAX_LINKS = 40
+MAX_NAME_BYTES = 255
 
 VIRTUAL_DIRECTORIES = ("/proc", "/dev/fd", "/.vol")
 """The directories whose entries stand for other files, which can depend on the process that opens them."""
@@ -64,10 +66,17 @@ def _link_target(path: str) -> str | None:
         if not metadata.st_size and not path.startswith("/sys/"):
             raise _UnresolvedError("it leads through a virtual file system")
         return os.readlink(path)  # noqa: PTH115
-    except FileNotFoundError:
+    except (FileNotFoundError, NotADirectoryError):
         return None
     except OSError as error:
+        if error.errno == errno.ENAMETOOLONG and _has_impossible_name(os.fsencode(path)):
+            return None
         raise _UnresolvedError(error.strerror) from None
+
+
+def _has_impossible_name(path: bytes) -> bool:
+    """Return whether only a name in a path is too long. If the whole path is, a link can still lead to the file."""
+    return len(path) < os.pathconf("/", "PC_PATH_MAX") and max(map(len, path.split(b"/"))) > MAX_NAME_BYTES
 
 
 def _resolve(path: str) -> str:

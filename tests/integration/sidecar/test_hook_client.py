@@ -88,12 +88,14 @@ def test_hook_unresolvable_path_blocks(tmp_path: Path, monkeypatch: pytest.Monke
     Path("deep", "l" * 250).symlink_to("/etc")  # The link works, but its absolute path exceeds PATH_MAX.
     Path("process").symlink_to("/proc/self/cwd")
     Path("loop").symlink_to("loop")
+    Path("file").touch()
     Path("dangling").symlink_to("missing/../new")
     paths = (f"deep/{'l' * 250}/passwd", "/proc/self/cwd/a", "process/a", "missing/../process/a", "/dev/fd/0", "loop")
     with http_service(lambda *_: (200, PERMITTED_BODY)) as port:
         command = hook_command("codex", f"127.0.0.1:{port}", None)
-        assert run_hook(command, tmp_path, tool_input={"file_path": "dangling/a"}).returncode == 0
-        for path in paths:
+        for path in ("dangling/a", "file/a.md", f"api?q={'a' * 300}/b"):
+            assert run_hook(command, tmp_path, tool_input={"file_path": path}).returncode == 0, path
+        for path in (*paths, f"deep/{'a' * 300}", "file/a/../../process", f"{'a' * 300}/../process"):
             hook = run_hook(command, tmp_path, tool_input={"file_path": path})
             assert (is_blocked(hook), "cannot be resolved" in hook.stderr) == (True, True), path
 

@@ -16,6 +16,7 @@ from fractions import Fraction
 from functools import reduce
 from ipaddress import ip_address, ip_interface
 from pathlib import PurePosixPath, PureWindowsPath
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
@@ -38,6 +39,11 @@ from replication.schema.values import is_opaque, plain_view
 
 class Mode(Enum):
     DELETE = "delete"
+
+
+class Region(Enum):
+    EUROPE = {"name": "eu"}  # noqa: RUF012
+    AMERICA = SimpleNamespace(name="us")
 
 
 class Word(StrEnum):
@@ -178,6 +184,7 @@ def test_encode_arguments_with_plain_json_returns_its_canonical_form(arguments: 
     [
         (Order.model_validate({"dry_run": False, "a": 2}), {"amount": 1, "dry_run": False, "a": 2, "_checked": False}),
         ([Mode.DELETE, Label("delete"), b"delete", PurePosixPath("delete")], ["delete"] * 4),
+        (list(Region), [{"name": "eu"}, {"name": "us"}]),
         ([1311223344556677889, sys.maxsize, float("inf")], [1311223344556677889, sys.maxsize, float("inf")]),
         ([Decimal("12.50"), timedelta(minutes=1), date(2030, 1, 2)], [12.5, 60, "2030-01-02"]),
         ({1: {3, 2}, "$int": Point(1), None: Structured(1)}, {"1": [2, 3], "$int": [1], "null": {"amount": 1}}),
