@@ -198,7 +198,8 @@ class PolicyBudget:
     A running evaluation cannot be interrupted, so a neighbor with cheap requests gets a prompt verdict only if the
     processes are usually free. An account therefore pays for the CPU time by which its evaluation exceeds a multiple of
     its cheapest neighbor's. The cost is known only afterward: the account goes into debt, and is refused until its
-    share has repaid the debt. Without a neighbor, an account is neither charged nor refused.
+    share has repaid the debt. Without a neighbor, an account pays only for evaluations that kill the process, because
+    a neighbor that calls rarely would otherwise wait for a restart on every call.
 
     Args:
         share: The fraction of one core that an account may use.
@@ -208,6 +209,8 @@ class PolicyBudget:
 
     def __init__(self, share: float, max_charge_seconds: float, workers: int) -> None:
         self._accounts = _SharedBudget(share, POLICY_BURST_MS, max_charge_seconds, workers)
+        self._max_charge_seconds = max_charge_seconds
+        self._kills = RateLimiter(1000 * share, POLICY_BURST_MS, math.inf)
         # This exceeds what one account can use at once, so one account cannot put its enforcement point in debt.
         burst_ms = 2 * (POLICY_BURST_MS + math.ceil(1000 * max_charge_seconds * workers))
         self._enforcers = _SharedBudget(ENFORCER_POLICY_SHARES * share, burst_ms, max_charge_seconds, workers)
@@ -220,9 +223,15 @@ class PolicyBudget:
             self._enforcers.charge(enforcer, cpu_seconds, seconds, now)
         self._accounts.charge(name, cpu_seconds, seconds, now)
 
+    def charge_kill(self, enforcer: str, account: str, cpu_seconds: float, now: float) -> None:
+        """Charge for an evaluation that killed a policy process, whether or not the account has a neighbor."""
+        self._kills.reserve(f"{enforcer}/{account}", now, 1000 * min(cpu_seconds, self._max_charge_seconds))
+
     def must_yield(self, enforcer: str, account: str, now: float) -> bool:
-        """Return whether an account or its enforcement point is in debt and has a neighbor."""
-        return self._accounts.must_yield(f"{enforcer}/{account}", now) or self._enforcers.must_yield(enforcer, now)
+        """Return whether an account is in debt for kills, or it or its enforcement point is in debt to a neighbor."""
+        name = f"{enforcer}/{account}"
+        is_in_debt = self._kills.is_exhausted(name, now) or self._accounts.must_yield(name, now)
+        return is_in_debt or self._enforcers.must_yield(enforcer, now)
 
 
 class ProblemCounter:

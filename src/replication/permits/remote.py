@@ -227,10 +227,9 @@ class SidecarEnforcer:
         if status == HTTPStatus.OK:
             return self._parse(raw, kind)
         refusal = self._parse(raw, Refusal)
-        kind = (
-            CallStatusUnknownError if refusal.code == CallStatusUnknownError.reason else ERROR_CLASSES[refusal.outcome]
-        )
-        error = kind(refusal.message, reasons=refusal.reasons, proposal_id=refusal.proposal_id)
+        is_unknown = refusal.code == CallStatusUnknownError.reason
+        error_class = CallStatusUnknownError if is_unknown else ERROR_CLASSES[refusal.outcome]
+        error = error_class(refusal.message, reasons=refusal.reasons, proposal_id=refusal.proposal_id)
         if isinstance(error, PermitPendingError):
             error.idempotency_key = refusal.idempotency_key
         raise error

@@ -73,6 +73,14 @@ def test_policy_budget_without_neighbor_refuses_nothing() -> None:
     assert busy_fraction(15, None) == 1
 
 
+def test_policy_budget_without_neighbor_limits_kills_of_the_policy_process() -> None:
+    budget = PolicyBudget(0.05, 15, 1)
+    for now in (0, 1):
+        budget.charge_kill("shared", "flood", 0.6, now)
+    assert [budget.must_yield("shared", name, 1) for name in ("flood", "quiet")] == [True, False]
+    assert not budget.must_yield("shared", "flood", 30)
+
+
 def test_policy_budget_refuses_indebted_account_only_while_neighbor_is_active() -> None:
     budget = PolicyBudget(0.05, 15, 1)
     budget.charge("shared", "quiet", CHEAP_SECONDS, CHEAP_SECONDS, 0)

@@ -341,6 +341,8 @@ class PermitService:
     def _on_cost(self, queued: _QueuedRequest, evaluation: Evaluation, seconds: float) -> None:
         if not queued.stream.prober:  # A prober does not choose the input, and has its own rate limit.
             self._budget.charge(queued.stream.owner, queued.account, evaluation.cpu_seconds, seconds, time.monotonic())
+            if evaluation.is_lost:
+                self._budget.charge_kill(queued.stream.owner, queued.account, evaluation.cpu_seconds, time.monotonic())
 
     def _on_evaluation(self, queued: _QueuedRequest, outcome: Evaluation | Judgment) -> None:
         stream = queued.stream
