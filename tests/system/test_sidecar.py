@@ -306,7 +306,7 @@ def test_health_check_and_doctor_report_corrupt_store(cluster: Cluster, tmp_path
         intact = store.read_bytes()
         store.write_bytes(intact[:-4096] + b"\xff" * 4096)
         until(lambda: "calls.db" in ask(running.address, "/healthz").text, "the sidecar is unhealthy")
-        assert str(store) in doctor()
+        assert "enforcer" in doctor()
         store.unlink()
         until(lambda: ask(running.address, "/healthz").status == 200, "the sidecar has recovered")
 
@@ -315,7 +315,7 @@ def test_doctor_reports_node_that_revoked_enforcer_certificate(cluster: Cluster)
     certificate = str(cluster.directory / "clients" / "enforcer.crt")
 
     def problems() -> list[str]:
-        return [item["message"] for item in cluster.acp("doctor", "--json").json if item["subject"] == certificate]
+        return [item["message"] for item in cluster.acp("doctor", "--json").json if item["subject"] == "enforcer"]
 
     assert cluster.acp("admin", "certs", "revoke", str(cluster.node_dir("node-4")), certificate).code == 0
     [problem] = until(problems, "the node has loaded the revocation")

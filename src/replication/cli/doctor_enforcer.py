@@ -18,6 +18,7 @@ from replication.crypto.roles import Role
 from replication.errors import NotFoundError, ReplicationError
 from replication.permits.store import REPAIR_ADVICE, STORE_FILE, inspect_store, now_ms
 
+_SUBJECT = "enforcer"
 _RENEWAL_ADVICE = f"{RENEWAL_ADVICE} Then restart the enforcement point."
 
 
@@ -33,7 +34,7 @@ def check_enforcer(directory: Path | None, nodes: Sequence[Endpoint], seconds: f
     store = directory / STORE_FILE
     if _is_readable(store) and (problem := inspect_store(store)):
         message = f"the enforcement point cannot resume calls or redeem permits: {problem}"
-        yield Finding(Severity.CRITICAL, str(store), message, REPAIR_ADVICE)
+        yield Finding(Severity.CRITICAL, _SUBJECT, message, REPAIR_ADVICE)
     certificate = directory / "clients" / "enforcer.crt"
     key = certificate.with_suffix(".key")
     if not _is_readable(certificate) or (key.exists() and not _is_readable(key)):
@@ -43,11 +44,9 @@ def check_enforcer(directory: Path | None, nodes: Sequence[Endpoint], seconds: f
         config.check()
     except ReplicationError as error:
         message = f"the enforcement point cannot request permits: {str(error).rstrip('.')}"
-        yield Finding(Severity.CRITICAL, str(certificate), message, _RENEWAL_ADVICE)
+        yield Finding(Severity.CRITICAL, _SUBJECT, message, _RENEWAL_ADVICE)
         return
-    yield from check_expiry(
-        str(certificate), round(expiry(config.certificate).timestamp() * 1000), now_ms(), _RENEWAL_ADVICE
-    )
+    yield from check_expiry(_SUBJECT, round(expiry(config.certificate).timestamp() * 1000), now_ms(), _RENEWAL_ADVICE)
     yield from _check_acceptance(config, nodes, seconds)
 
 
@@ -67,7 +66,7 @@ def _check_acceptance(config: ClientConfig, nodes: Sequence[Endpoint], seconds: 
         if problem:
             yield Finding(
                 Severity.CRITICAL if is_critical else Severity.WARNING,
-                config.certificate_name,
+                _SUBJECT,
                 f"{node.voter_id} does not serve this enforcement point: {problem}",
                 "Check that the node is reachable. If the TLS certificate is revoked, enroll a new one.",
             )

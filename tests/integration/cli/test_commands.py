@@ -266,7 +266,10 @@ def test_inbox_lists_unvoted_proposals_and_suggests_working_commands(
     monkeypatch.delenv("ACP_DIR")
     for flags in (("--dir", str(fake.directory), "--node", "node-3"), ("--node-dir", str(fake.directory / "node-4"))):
         suggested = re.findall(r"acp (.*)", acp("proposal", "inbox", *flags).err)
-        assert [acp(*shlex.split(words)).code for words in suggested] == [ExitCode.OK, ExitCode.OK]
+        *as_operator, as_approver = suggested
+        assert [acp(*shlex.split(words)).code for words in as_operator] == [ExitCode.OK, ExitCode.OK]
+        assert as_approver.endswith("--device KEY_FILE")
+        assert "KEY_FILE" in acp(*shlex.split(as_approver)).err, "only the placeholder is wrong"
     monkeypatch.setenv("ACP_DIR", str(fake.directory))
     default_inbox = acp()
     assert (default_inbox.code, "agent-1" in default_inbox.out, "3 approve." in default_inbox.out) == (

@@ -262,9 +262,11 @@ def test_rpc_metrics_ignore_unknown_methods() -> None:
     asyncio.run(work())
 
 
-def test_node_generates_call_id_unless_client_sends_valid_one(caplog: pytest.LogCaptureFixture) -> None:
+def test_node_generates_call_id_unless_client_sends_valid_one(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     lines: list[str] = []
-    caplog.handler.setFormatter(LineFormatter("n"))
+    monkeypatch.setattr(caplog.handler, "formatter", LineFormatter("n"))  # Later tests share this handler.
 
     async def work() -> None:
         server = FakeServer()
