@@ -192,7 +192,7 @@ def test_waiting_client_logs_its_proposal_and_cancellation_withdraws_it(
     cluster: Cluster, permits: PermitClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def cancel_while_waiting() -> str:
-        task = asyncio.create_task(permits.apermit("canceled", "pay", LARGE))
+        task = asyncio.create_task(permits.apermit("canceled", "pay", LARGE, conversation="a"))
         [proposal] = await asyncio.to_thread(until, lambda: open_calls(cluster, "canceled"))
         await asyncio.to_thread(until, lambda: proposal.id in caplog.text)
         task.cancel()

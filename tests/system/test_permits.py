@@ -105,7 +105,7 @@ def test_permit_is_redeemable_only_once_and_only_for_its_own_call(cluster: Clust
     text = permits.permit("doomed", "pay", SMALL, audience="enforcer").text
     cluster.decide("doomed")
     until(lambda: not permits.check("doomed").allowed)
-    with raises_denied("quarantine"):
+    with raises_denied(r"pay: prop-\d+ decided to quarantine"):
         permits.redeem(text, "doomed", "pay", SMALL)
 
 
