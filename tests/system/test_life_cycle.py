@@ -188,6 +188,14 @@ def test_full_queue_keeps_calls_pending_and_submits_them_when_a_slot_frees(
     assert pending(permits, "busy", idempotency_key=str(QUEUE_SIZE)).proposal_id == submitted
 
 
+def test_call_beyond_the_local_queue_limit_is_unavailable_rather_than_denied(
+    permits: PermitClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("replication.permits.store.MAX_QUEUED_CALLS", 0)
+    with pytest.raises(PermitUnavailableError, match="too many calls"):
+        permits.permit("crowded", "pay", LARGE, conversation="a", wait=False)
+
+
 def test_waiting_client_logs_its_proposal_and_cancellation_withdraws_it(
     cluster: Cluster, permits: PermitClient, caplog: pytest.LogCaptureFixture
 ) -> None:

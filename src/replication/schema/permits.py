@@ -30,7 +30,6 @@ from replication._util.codec import (
     TaggedStruct,
     cached,
     decode,
-    digest_of,
     encode,
     signing_input,
 )
@@ -166,14 +165,6 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
         if self.previous:
             evidence["previous"] = self.previous
         return evidence
-
-    @property
-    def call(self) -> str:
-        """A digest that identifies the tool call across retries.
-
-        The digest is the same whether policies or approvers allow the call.
-        """
-        return digest_of((self.agent, self.evidence))
 
 
 def account_of(agent: str, fixed_parts: int) -> str:
