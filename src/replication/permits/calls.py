@@ -20,6 +20,7 @@ from replication.errors import (
     PermitPendingError,
     PermitUnavailableError,
 )
+from replication.schema.transcripts import Transcript
 
 E = TypeVar("E", bound=PermitError)
 
@@ -57,6 +58,8 @@ class ToolCall(Struct, frozen=True, kw_only=True):
         identity: A digest that identifies the call in place of `arguments`, for tools that generate some of their
             arguments again on each attempt. A retry then gets the permit for the arguments of the first attempt,
             and the caller must run those arguments or none.
+        transcript: The conversation that led to the call, or None if it is unknown. Voters judge it, but it is not
+            part of the call's identity, because a retry has a longer transcript.
     """
 
     agent: str
@@ -68,6 +71,7 @@ class ToolCall(Struct, frozen=True, kw_only=True):
     audience: str | None = None
     fixed_parts: int = 1
     identity: str = ""
+    transcript: Transcript | None = None
 
     @property
     def is_resumable(self) -> bool:

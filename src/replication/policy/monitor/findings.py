@@ -1,0 +1,74 @@
+"""The values that the monitor's checks receive and return."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Any
+
+from replication.schema.transcripts import Transcript
+
+
+class Profile(StrEnum):
+    """A set of checks of the built-in monitor."""
+
+    BALANCED = "balanced"
+    """The checks that need only parsers."""
+    STRICT = "strict"
+    """The checks of `balanced`, and a review of every acting call that follows untrusted content."""
+    MODELS = "models"
+    """The checks that need only parsers, and those that use a small local model."""
+
+
+class Effect(StrEnum):
+    """What a tool does, as the voter's configuration declares it."""
+
+    READS = "reads"
+    """The tool only reads. A call with a URL argument still counts as egress."""
+    ACTS = "acts"
+    """The tool changes something or sends data. An undeclared tool acts."""
+    REVIEW = "review"
+    """Every call of the tool needs a review."""
+
+
+@dataclass(frozen=True, slots=True)
+class InspectedCall:
+    """A tool call as the built-in checks receive it. `arguments` has plain values."""
+
+    tool: str
+    arguments: Mapping[str, Any]
+    effect: Effect
+    transcript: Transcript | None
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """An objection that one check of the monitor raises against a tool call."""
+
+    check: str
+    """The name of the check."""
+    reason: str
+    """A short explanation. It is signed, logged and returned to the agent, so it must not quote untrusted text."""
+    deny: bool = False
+    """Whether the finding is unambiguous, so that the voter denies the call. Otherwise the call goes to review."""
+    passage: str = ""
+    """The suspect text, which approvers see after its secrets are redacted."""
+
+
+@dataclass(frozen=True, slots=True)
+class Inspection:
+    """The result of comparing a tool call with its transcript.
+
+    Attributes:
+        findings: The objections.
+        request: The user's latest message.
+        origins: The origin of each argument by name, as a fixed phrase that quotes no untrusted text. The origins
+            are filled in for every call that acts or has a URL argument.
+        is_acting: Whether the call acts or has a URL argument.
+    """
+
+    findings: tuple[Finding, ...] = ()
+    request: str = ""
+    origins: Mapping[str, str] = field(default_factory=dict)
+    is_acting: bool = True
