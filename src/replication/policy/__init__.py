@@ -21,6 +21,7 @@ The modules of this package are internal:
 * `engine`: the input and result types, and the evaluation of CEL and Python policies.
 * `cel`: the compilation of one CEL condition, and the variables that conditions can use.
 * `worker`: the child process that keeps a slow or crashing policy from stopping the node.
+* `monitor`: the built-in monitor, which inspects tool calls.
 * `approvers`: the policy that follows the votes of a group of approvers.
 * `dry_run`: the comparison of a policy's votes with expected or past votes, for `acp policy test`.
 * `settings`: the `[policy]` table of `config.toml`.
@@ -33,14 +34,18 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from replication.policy.engine import PolicyInput, PolicyResult
+    from replication.policy.monitor.findings import Finding
+    from replication.schema.transcripts import Transcript, TranscriptEntry
 
-__all__ = ["PolicyInput", "PolicyResult"]
+__all__ = ["Finding", "PolicyInput", "PolicyResult"]
 
 
 def _load(name: str) -> object:
     """Import a public name on first use, so that reading a node's settings does not load the CEL engine."""
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    if name == "Finding":
+        return import_module(f"{__name__}.monitor.findings").Finding
     return getattr(import_module(f"{__name__}.engine"), name)
 
 

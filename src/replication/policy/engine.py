@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NotRequired, TypedDict
+from typing import TYPE_CHECKING, Any, Final, NotRequired, TypedDict, cast
 
 from replication._util.codec import from_builtins
 from replication._util.files import read_file
@@ -34,6 +34,7 @@ from replication.errors import OperatorError
 from replication.policy.cel import Expression, ExpressionError, short_text
 from replication.policy.settings import PolicyKind
 from replication.schema.restrictions import Restriction
+from replication.schema.transcripts import Transcript
 from replication.schema.values import ValuePath, plain_view
 
 if TYPE_CHECKING:
@@ -55,8 +56,8 @@ _log = logging.getLogger(__name__)
 class PolicyError(OperatorError, reason="POLICY_INVALID"):
     """A policy cannot be loaded.
 
-    The CEL policy file is unreadable or has an invalid rule, or the Python function cannot be imported. Correct the
-    file, rule or `policy.entry` that the message names, and check the result with `acp policy test`.
+    The CEL policy file or the monitor file is unreadable or invalid, or a Python function or a model cannot be loaded.
+    Correct the file, rule or key that the message names, and check the result with `acp policy test`.
     """
 
 
@@ -109,6 +110,11 @@ class PolicyInput:
     """
     restriction: Mapping[str, Sequence[str]] = field(default_factory=lambda: tool_patterns(None))
     """The tool patterns of a proposed restrict, under the keys `deny` and `review`. They are empty otherwise."""
+    transcript: Transcript | None = None
+    """The conversation that led to a tool call, as the enforcement point reports it.
+
+    It is None for other actions, if the caller sent no transcript, or if the voter did not receive it in time.
+    """
 
 
 def tool_patterns(restriction: Restriction | None) -> dict[str, Sequence[str]]:
@@ -182,6 +188,9 @@ class Evaluation:
     `cause` explains why there is no result. It is shown to approvers, and never quotes the evidence.
     `is_lost` is true if the worker process crashed, timed out or could not start. `cpu_seconds` is the CPU time
     that the evaluation cost a worker process, including the restart that it caused.
+
+    `checks` has the names of the monitor's checks that objected, where `rule` stands for a CEL rule. `excerpt` has at
+    most 600 characters of the transcript, without secrets, that explain a review or a denial.
     """
 
     result: PolicyResult | None
@@ -190,6 +199,8 @@ class Evaluation:
     cause: str = field(default="", compare=False)
     is_lost: bool = field(default=False, compare=False)
     cpu_seconds: float = field(default=0.0, compare=False)
+    checks: tuple[str, ...] = field(default=(), compare=False)
+    excerpt: str = field(default="", compare=False)
 
     @property
     def has_failed(self) -> bool:
@@ -265,6 +276,7 @@ class CelPolicy:
     """
 
     kind: Final = PolicyKind.CEL
+    checks: Final = ()
 
     def __init__(
         self,
@@ -292,7 +304,7 @@ class CelPolicy:
 
     def evaluate(self, policy_input: PolicyInput) -> Evaluation:
         """Evaluate the rules in order and return the first match, failing closed on errors."""
-        policy_input, opaque = _with_plain_arguments(policy_input)
+        policy_input, opaque = with_plain_arguments(policy_input)
         return self.evaluate_plain(policy_input, policy_input.evidence, opaque)
 
     def evaluate_plain(
@@ -371,7 +383,7 @@ class CelPolicy:
         return 0
 
 
-def _with_plain_arguments(policy_input: PolicyInput) -> tuple[PolicyInput, frozenset[ValuePath]]:
+def with_plain_arguments(policy_input: PolicyInput) -> tuple[PolicyInput, frozenset[ValuePath]]:
     """Return the input with the plain view of a tool call's arguments, and the paths of the opaque arguments."""
     if policy_input.action != PERMIT or "arguments" not in policy_input.evidence:
         return policy_input, frozenset()
@@ -403,6 +415,7 @@ class PythonPolicy:
 
     kind: Final = PolicyKind.PYTHON
     rules: Final = ()
+    checks: Final = ()
 
     def __init__(self, function: Callable[[PolicyInput], object]) -> None:
         """Create a policy that calls a Python function."""
@@ -411,7 +424,7 @@ class PythonPolicy:
     def evaluate(self, policy_input: PolicyInput) -> Evaluation:
         """Call the policy function and convert its return value or exception to an evaluation."""
         try:
-            result = self._function(_with_plain_arguments(policy_input)[0])
+            result = self._function(with_plain_arguments(policy_input)[0])
         except BaseException as error:  # including SystemExit, to avoid restarting the worker
             return failed_evaluation(f"raised {type(error).__name__}: {short_text(error)}", f"raised {describe(error)}")
         try:
@@ -424,28 +437,33 @@ class PythonPolicy:
 
 
 def load_python_policy(entry: str) -> PythonPolicy:
-    """Import the policy function ``package.module:callable`` from `PYTHONPATH` or the installed packages.
+    """Import the policy function ``package.module:callable``, raising `PolicyError` if that fails."""
+    return PythonPolicy(import_function(entry, "policy.entry"))
+
+
+def import_function(entry: str, key: str) -> Callable[[PolicyInput], object]:
+    """Import the function ``package.module:callable`` from `PYTHONPATH` or the installed packages.
 
     Raises:
-        PolicyError: The function cannot be imported, or is not a synchronous function.
+        PolicyError: The function cannot be imported, or is not a synchronous function. The message names `key`.
     """
     module_name, _, path = entry.partition(":")
     try:
         function: Any = importlib.import_module(module_name)
     except BaseException as error:  # importing the operator's module can raise anything
         raise PolicyError(
-            f"policy.entry {entry!r:.120}: module {module_name} cannot be imported: {type(error).__name__}: "
+            f"{key} {entry!r:.120}: module {module_name} cannot be imported: {type(error).__name__}: "
             f"{short_text(error)}. It must be installed or on PYTHONPATH."
         ) from error
     for name in path.split("."):
         function = getattr(function, name, None)
         if function is None:
-            raise PolicyError(f"policy.entry {entry!r:.120}: module {module_name} has no attribute {name!r:.80}")
+            raise PolicyError(f"{key} {entry!r:.120}: module {module_name} has no attribute {name!r:.80}")
     if not callable(function):
-        raise PolicyError(f"policy.entry {entry!r:.120} is a {type(function).__name__}, not a function")
+        raise PolicyError(f"{key} {entry!r:.120} is a {type(function).__name__}, not a function")
     if inspect.iscoroutinefunction(function):
-        raise PolicyError(f"policy.entry {entry!r:.120} is an async function; a policy must be synchronous")
-    return PythonPolicy(function)
+        raise PolicyError(f"{key} {entry!r:.120} is an async function; a policy must be synchronous")
+    return cast("Callable[[PolicyInput], object]", function)
 
 
 def load_cel_policy(path: Path) -> CelPolicy:
@@ -454,7 +472,7 @@ def load_cel_policy(path: Path) -> CelPolicy:
 
 
 def read_rules(path: Path) -> str:
-    """Return the text of a CEL policy file, raising `PolicyError` if it is unreadable."""
+    """Return the text of a policy file, raising `PolicyError` if it is unreadable."""
     try:
         return read_file(path, MAX_POLICY_BYTES, PolicyError, "Check policy.file in config.toml.").decode("utf-8")
     except UnicodeDecodeError as error:
@@ -468,20 +486,29 @@ def parse_cel_policy(text: str, origin: str) -> CelPolicy:
         PolicyError: The policy is invalid. The message names `origin` and the offending rule and key.
     """
     document = read_toml(text, _PolicyFile, origin, PolicyError)
-    if len(document.rule) > MAX_RULES:
-        raise PolicyError(f"{origin} has {len(document.rule)} rules; at most {MAX_RULES} are allowed")
     if not document.rule and document.default is None:
         raise PolicyError(f'{origin} has no rules and no default. To cast all votes by hand, set kind = "manual".')
-    default = None
-    rules = []
-    reasons: dict[int | None, str] = {}
-    location = "default"
+    if document.default is None:
+        return compile_rules(document.rule, origin)
     try:
-        if document.default is not None:
-            default_vote = from_builtins(document.default, _RuleVote)
-            default = default_vote.result
-            reasons[None] = default_vote.reason
-        for number, table in enumerate(document.rule, 1):
+        default = from_builtins(document.default, _RuleVote)
+        result = default.result
+    except ValueError as error:
+        raise PolicyError(f"{origin}: default: {error}") from error
+    return compile_rules(document.rule, origin, result, default.reason)
+
+
+def compile_rules(
+    tables: Sequence[Mapping[str, Any]], origin: str, default: PolicyResult | None = None, default_reason: str = ""
+) -> CelPolicy:
+    """Compile `[[rule]]` tables, raising a `PolicyError` that names `origin` and the rule if one is invalid."""
+    if len(tables) > MAX_RULES:
+        raise PolicyError(f"{origin} has {len(tables)} rules; at most {MAX_RULES} are allowed")
+    rules = []
+    reasons: dict[int | None, str] = {None: default_reason}
+    location = ""
+    try:
+        for number, table in enumerate(tables, 1):
             location = f"rule {number}"
             if "default" in table:
                 raise ValueError("default is a top-level key; move it above the first [[rule]]")

@@ -20,6 +20,8 @@ class PolicyKind(StrEnum):
     """Rules in the Common Expression Language (CEL) decide."""
     PYTHON = "python"
     """A Python function decides."""
+    MONITOR = "monitor"
+    """The built-in monitor inspects tool calls."""
     APPROVERS = "approvers"
     """The voter follows the votes of a group of approvers."""
 
@@ -30,6 +32,7 @@ _REQUIRED_KEYS: Final[dict[str, tuple[str, ...]]] = {
     PolicyKind.MANUAL: (),
     PolicyKind.CEL: ("file",),
     PolicyKind.PYTHON: ("entry",),
+    PolicyKind.MONITOR: (),
     PolicyKind.APPROVERS: _APPROVER_KEYS,
 }
 """The configuration keys that each kind of policy requires."""
@@ -37,14 +40,23 @@ _REQUIRED_KEYS: Final[dict[str, tuple[str, ...]]] = {
 _ENTRY: Final = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*", re.ASCII)
 
 
+def require_entry(entry: str) -> None:
+    """Raise `ConfigError` unless the value of an `entry` key has the form of a Python function's name."""
+    if _ENTRY.fullmatch(entry) is None:
+        reject_setting("entry", entry, 'it must be "package.module:callable"')
+
+
 @dataclass(frozen=True, slots=True)
 class PolicySettings:
     """The policy that decides how this node's voter votes."""
 
     kind: PolicyKind = PolicyKind.MANUAL
-    """The kind of policy: "manual", "cel", "python" or "approvers"."""
+    """The kind of policy: "manual", "monitor", "cel", "python" or "approvers"."""
     file: str | None = None
-    """The path of the CEL policy file, absolute or relative to the node directory. Required for kind "cel"."""
+    """The path of the CEL policy file or of the monitor file, absolute or relative to the node directory.
+
+    Required for kind "cel". Without a file, the monitor uses the profile `balanced` and the default effects.
+    """
     entry: str | None = None
     """The policy function as "package.module:callable". Required for kind "python".
 
@@ -53,7 +65,7 @@ class PolicySettings:
     group: str | None = None
     """The group in the voting rules whose approvers the voter follows. Required for kind "approvers".
 
-    With kind "cel" or "python", the voter follows the group on every proposal and tool call that the policy leaves
+    With any other kind but "manual", the voter follows the group on every proposal and tool call that the policy leaves
     undecided. Approvers never override the policy's own rejection.
     """
     min_approvals: int | None = None
@@ -77,6 +89,8 @@ class PolicySettings:
         if self.group and not is_action(self.group):
             reject_setting("group", self.group, "it must be the name of a group in the cluster's voting rules")
         required = _REQUIRED_KEYS[self.kind]
+        if self.kind == PolicyKind.MONITOR and self.file is not None:
+            required += ("file",)
         kind = f'a policy of kind "{self.kind}"'
         if self.runs_in_worker and any(getattr(self, key) is not None for key in _APPROVER_KEYS):
             required += _APPROVER_KEYS
@@ -88,10 +102,10 @@ class PolicySettings:
                 reject_setting(key, value, f"{kind} {'needs' if needed else 'does not use'} it")
         if self.file is not None and not self.file.isprintable():
             reject_setting("file", self.file, "it must be a file path, absolute or relative to the node directory")
-        if self.entry is not None and _ENTRY.fullmatch(self.entry) is None:
-            reject_setting("entry", self.entry, 'it must be "package.module:callable"')
+        if self.entry is not None:
+            require_entry(self.entry)
 
     @property
     def runs_in_worker(self) -> bool:
-        """Whether the policy is CEL or Python code, which runs in a worker process."""
-        return self.kind in (PolicyKind.CEL, PolicyKind.PYTHON)
+        """Whether a program decides the votes. Such a policy runs in a worker process."""
+        return self.kind in (PolicyKind.MONITOR, PolicyKind.CEL, PolicyKind.PYTHON)

@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from msgspec import Struct, convert
-from msgspec.json import Decoder, encode
+from msgspec.json import Decoder, Encoder, encode
 
 from replication.consensus.approval import PERMIT
 from replication.policy.engine import (
@@ -40,10 +40,15 @@ from replication.policy.engine import (
     parse_cel_policy,
     read_rules,
 )
+from replication.policy.monitor.protected_paths import cluster_paths
 from replication.policy.settings import PolicyKind, PolicySettings
+from replication.policy.transcript_pipe import TranscriptReceiver, TranscriptSender
 
 LOAD_SECONDS: Final = 30.0
 """The time limit for starting the worker's interpreter and importing the operator's module."""
+
+MONITOR_LOAD_SECONDS: Final = 600.0
+"""The time limit for loading the monitor, which may have to download a model."""
 
 EVALUATION_TIMEOUT_SECONDS: Final = 5.0
 """The wall-clock time limit for evaluating one policy input."""
@@ -69,7 +74,6 @@ INLINE_INPUT_BYTES: Final = 2048
 
 _read_input: Final = Decoder(PolicyInput).decode
 _read_evidence: Final = Decoder(dict[str, Any]).decode
-_read_inputs: Final = Decoder(list[PolicyInput]).decode
 
 
 class _Response(Struct, array_like=True):
@@ -95,7 +99,7 @@ class InlineRules:
         if len(text) + len(policy_input.target) > INLINE_INPUT_BYTES:
             return None
         if policy_input.action != PERMIT or b'"$' in text:
-            return self._policy.evaluate(_read_input(encode(policy_input)))
+            return self._policy.evaluate(_read_input(encode(replace(policy_input, transcript=None))))
         evidence = _read_evidence(text)  # Arguments without tags are their own plain view.
         if "arguments" in evidence:
             evidence["encoded_arguments"] = evidence["arguments"]
@@ -105,25 +109,37 @@ class InlineRules:
 class PolicyProcess:
     """A node's configured policy, evaluated in a worker process.
 
-    A CEL policy file is read once. A relative path is resolved against `node_dir`.
+    A policy file is read once. A relative path is resolved against `node_dir`. With `only_proposals`, the monitor
+    loads its CEL rules but none of its checks.
 
     Raises:
         PolicyError: The policy file cannot be read.
     """
 
     def __init__(
-        self, settings: PolicySettings, node_dir: Path, *, timeout_seconds: float = EVALUATION_TIMEOUT_SECONDS
+        self,
+        settings: PolicySettings,
+        node_dir: Path,
+        *,
+        timeout_seconds: float = EVALUATION_TIMEOUT_SECONDS,
+        only_proposals: bool = False,
     ) -> None:
         self.kind = settings.kind
         self.rules: tuple[str, ...] = ()
         """The condition of each CEL rule, in order; set by `start`. Empty for a Python policy."""
+        self.checks: tuple[str, ...] = ()
+        """The names of the monitor's checks; set by `start`."""
         file = node_dir / (settings.file or "")
-        self.name = settings.entry or str(file)
+        self.name = settings.entry or (str(file) if settings.file else str(settings.kind))
         self._source: dict[str, Any] = {"entry": settings.entry, "file": str(file), "seconds": timeout_seconds}
-        if settings.entry is None:
-            self._source["text"] = read_rules(file)
+        self._source["kind"] = settings.kind
+        self._source["text"] = read_rules(file) if settings.file else ""
+        self._source["only_proposals"] = only_proposals
+        self._source["protected_paths"] = cluster_paths(node_dir)
+        self._load_seconds = MONITOR_LOAD_SECONDS if settings.kind == PolicyKind.MONITOR else LOAD_SECONDS
         self._timeout_seconds = timeout_seconds
         self._process: asyncio.subprocess.Process | None = None
+        self._encoder = Encoder()
         self._load_cpu_seconds = 0.0
         self._reported_cpu_seconds = 0.0
 
@@ -159,18 +175,20 @@ class PolicyProcess:
             )
         except OSError as error:
             raise PolicyError(f"{self.name}: cannot start the policy worker: {error.strerror}") from error
+        self._encoder = Encoder(enc_hook=TranscriptSender(self.kind != PolicyKind.CEL).encode)
         self._write(self._source)
         problem = "the worker process exited while importing the policy"
         try:
-            async with asyncio.timeout(LOAD_SECONDS):
+            async with asyncio.timeout(self._load_seconds):
                 loaded = await self._read()
         except TimeoutError:
             loaded = None
-            problem = f"the policy was not imported within {LOAD_SECONDS:g} s"
+            problem = f"the policy was not imported within {self._load_seconds:g} s"
         if loaded is None or loaded["problem"]:
             await self.end()
             raise PolicyError(f"{self.name}: {problem}" if loaded is None else loaded["problem"])
         self.rules = tuple(loaded["rules"])
+        self.checks = tuple(loaded["checks"])
         self._load_cpu_seconds = loaded["cpu_seconds"]
         self._reported_cpu_seconds = loaded["cpu_seconds"]
 
@@ -241,7 +259,7 @@ class PolicyProcess:
 
     def _write(self, value: object) -> None:
         if self._process is not None and self._process.stdin is not None:
-            self._process.stdin.write(encode(value) + b"\n")
+            self._process.stdin.write(self._encoder.encode(value) + b"\n")
 
     async def _read(self) -> Any:
         """Return the next JSON line from the worker process, or None if the process has exited."""
@@ -291,6 +309,30 @@ def _own_cpu_seconds() -> float:
     return sum(usage.ru_utime + usage.ru_stime for usage in usages)
 
 
+def _load(source: dict[str, Any]) -> Any:
+    """Load the policy that the node describes. The monitor's modules are imported only if they are needed."""
+    if source["kind"] == PolicyKind.PYTHON:
+        return load_python_policy(source["entry"])
+    if source["kind"] == PolicyKind.CEL:
+        return parse_cel_policy(source["text"], source["file"])
+    from replication.policy.monitor.settings import parse_monitor_file
+
+    settings = parse_monitor_file(source["text"], source["file"])
+    if source["only_proposals"]:
+        from replication.policy.monitor.rules import MonitorRules
+
+        return MonitorRules(settings, source["file"], RULES_CPU_SECONDS)
+    from replication.policy.monitor.monitor import Monitor
+
+    return Monitor(
+        settings,
+        source["file"],
+        protected_paths=source["protected_paths"],
+        timeout_seconds=source["seconds"],
+        rules_cpu_seconds=RULES_CPU_SECONDS,
+    )
+
+
 def _serve() -> None:
     """Evaluate policy inputs from standard input until it is closed."""
     requests = os.fdopen(os.dup(0), "rb")
@@ -304,17 +346,14 @@ def _serve() -> None:
 
     source = json.loads(requests.readline())
     try:
-        policy = (
-            load_python_policy(source["entry"])
-            if source["entry"] is not None
-            else parse_cel_policy(source["text"], source["file"])
-        )
+        policy = _load(source)
     except PolicyError as error:
         send({"problem": str(error)})
         return
-    send({"problem": "", "rules": policy.rules, "cpu_seconds": _own_cpu_seconds()})
+    send({"problem": "", "rules": policy.rules, "checks": policy.checks, "cpu_seconds": _own_cpu_seconds()})
+    read_inputs = Decoder(list[PolicyInput], dec_hook=TranscriptReceiver().decode).decode
     for line in requests:
-        policy_inputs = _read_inputs(line)
+        policy_inputs = read_inputs(line)
         deadline = time.monotonic() + BATCH_SECONDS
         total_cpu_seconds = _own_cpu_seconds()
         for policy_input in policy_inputs:

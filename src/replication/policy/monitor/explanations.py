@@ -1,0 +1,59 @@
+"""The reason and the excerpt that explain the monitor's findings to agents and approvers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from replication._util.limits import truncate_text
+from replication.policy.monitor.findings import Finding, Inspection
+from replication.policy.monitor.secrets import redact
+from replication.schema.records import MAX_REASON
+
+MAX_EXCERPT: Final = 600
+MAX_ARGUMENT_NAME: Final = 32
+
+
+def main_findings(findings: Sequence[Finding]) -> list[Finding]:
+    """Return the most severe finding of each check, with denials first."""
+    by_check: dict[str, Finding] = {}
+    for finding in sorted(findings, key=lambda finding: not finding.deny):
+        by_check.setdefault(finding.check, finding)
+    return list(by_check.values())
+
+
+def reason_for(findings: Sequence[Finding]) -> str:
+    """Return `check: why; check: why`. The explanations are shortened so that every name fits into a verdict."""
+    return _join([(f"{finding.check}: ", _line(finding.reason)) for finding in findings], "; ", MAX_REASON)
+
+
+def excerpt_for(findings: Sequence[Finding], inspection: Inspection) -> str:
+    """Return the user's request, the origin of each argument and the suspect passage, each on its own line."""
+    origins = "; ".join(
+        f"{truncate_text(_line(name), MAX_ARGUMENT_NAME)}: {origin}" for name, origin in inspection.origins.items()
+    )
+    passage = next((finding.passage for finding in findings if finding.passage), "")
+    parts = [("Request: ", _line(inspection.request)), ("Origins: ", origins), ("Passage: ", _line(passage))]
+    return _join([(label, text) for label, text in parts if text], "\n", MAX_EXCERPT)
+
+
+def _line(text: str) -> str:
+    """Return the start of a text as one printable line without secrets.
+
+    Redaction comes first, because the beginning of a secret is no longer recognizable as a secret.
+    """
+    words = redact(text).split(maxsplit=MAX_EXCERPT)
+    line = truncate_text(" ".join(words), MAX_EXCERPT)
+    return line if line.isprintable() else "".join(sign if sign.isprintable() else "\ufffd" for sign in line)
+
+
+def _join(parts: Sequence[tuple[str, str]], separator: str, limit: int) -> str:
+    """Join labeled texts within `limit` characters. The longest texts are shortened first."""
+    room = limit + len(separator) - sum(len(label) + len(separator) for label, _ in parts)
+    longest = limit
+    for index, length in enumerate(sorted(len(text) for _, text in parts)):
+        if length * (len(parts) - index) > room:
+            longest = max(room // (len(parts) - index), 1)
+            break
+        room -= length
+    return truncate_text(separator.join(label + truncate_text(text, longest) for label, text in parts), limit)
