@@ -19,7 +19,6 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from hashlib import sha256
 from typing import Any
 
 from acp_harness.simulation.host import Environment, Host
@@ -251,7 +250,7 @@ def _safety_state_regressions(before: SafetyState, after: SafetyState, height: i
 
 def _is_disclosed(block: Block) -> bool:
     signed = re.findall(r'"digest":"(\w+)","length":\d+,"type":"salted"', bytes(block.text).decode())
-    return signed == [sha256(disclosure.line).hexdigest() for disclosure in block.attachments]
+    return signed == [disclosure.salted.digest for disclosure in block.attachments]
 
 
 def _statements(state: SafetyState) -> set[bytes]:

@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated
 
 import typer
 from msgspec import structs
+from rich.console import RenderableType
 
 from replication._util.codec import encode
+from replication._util.escape import concat
 from replication.api.messages import Decision, ListVerdictsRequest
 from replication.cli.audit import write_lines
 from replication.cli.main import ExitCode
 from replication.cli.options import ConnectionOptions, parse_agent_name
 from replication.cli.output import CommandResult, table
+from replication.cli.permit_decisions import DecidedCall, decide_calls, summary_document, summary_lines
+from replication.cli.views import excerpt_sections
 from replication.client import Client
 from replication.errors import CallerError, ReplicationError
 from replication.permits.audit import audit_permits
@@ -25,7 +29,7 @@ from replication.schema.genesis import Genesis
 from replication.schema.permits import Permit, PermitVerdict, VerdictValue
 from replication.schema.records import TallyCause
 from replication.ui.html import moment
-from replication.ui.text.calls import render_agent, render_name
+from replication.ui.text.calls import render_agent, render_excerpts, render_name
 from replication.verify import EpochChain, verify_certificate
 from replication.verify.errors import read
 from replication.verify.permits import (
@@ -55,7 +59,14 @@ def permits(
         datetime | None,
         typer.Option(help="End of the time range in UTC, in the same format as --since.", metavar="TIME"),
     ] = None,
-    last: Annotated[int, typer.Option(help="Number of recent tool calls to show.", min=1, max=10_000)] = 20,
+    last: Annotated[
+        int | None,
+        typer.Option(
+            help="Number of recent tool calls to read. Default: 20, or 1000 with --outvoted.", min=1, max=10_000
+        ),
+    ] = None,
+    outvoted: Annotated[bool, "Show only the calls that a quorum allowed although a voter objected."] = False,
+    excerpts: Annotated[bool, "Also show the excerpts of the conversation that explain the objections."] = False,
     check: Annotated[
         Path | None,
         ("Check the permits in this file (one per line) against the audit log, instead of listing recent calls."),
@@ -73,8 +84,12 @@ def permits(
     A tool call that needed human review is shown with its decision. --output also saves the decision certificate, which
     contains the call's arguments.
 
+    For a call in shadow mode, the table shows the verdicts that the voters would have signed, and what the cluster
+    would have decided. OUTVOTED marks a call that a quorum allowed although a voter objected.
+
     Examples:
         acp permits --agent agent-7 --last 50
+        acp permits --outvoted --excerpts
         acp permits --since 2026-01-31 -o proofs.json
     """
     config = options.client_config()
@@ -87,15 +102,16 @@ def permits(
         raise CallerError(
             f"{check} contains no permits. Write the value of permit.text to the file, one permit per line."
         )
+    last = last or (1000 if outvoted else 20)
     # Voters log concurrent calls in different orders, so fetch extra verdicts to complete the oldest rows.
     query = ListVerdictsRequest(2 * last, 0, _milliseconds(since), _milliseconds(until), agent or "", tool)
     audit, problems = asyncio.run(audit_permits(config, config.genesis, query, saved_permits, options.timeout))
     verdicts = verify_audit(audit, config.genesis)
     waiting = dict[str, str]()
     responding = {item.voter for item in verdicts}
+    epochs = epochs_of(audit, config.genesis, None)
     if not saved_permits:
-        max_faulty = epochs_of(audit, config.genesis, None).latest.max_faulty
-        verdicts = latest_calls(verdicts, last, min(max_faulty + 1, len(responding)))
+        verdicts = latest_calls(verdicts, last, min(epochs.latest.max_faulty + 1, len(responding)))
     for voter in (
         sorted({endpoint.voter_id for endpoint in config.endpoints} - responding)
         if responding and not saved_permits
@@ -114,7 +130,7 @@ def permits(
     decided = proven_decisions(audit, verdicts, config.genesis)
     for request, text in waiting.items():  # an expired call can be submitted for review again
         decided[request] = f"{decided[request]}; {text}" if request in decided else text
-    result = audit_report(verdicts, problems.items(), decided)
+    result = audit_report(decide_calls(verdicts, epochs), problems.items(), decided, outvoted, excerpts)
     if output is not None:
         write_lines(output, [encode(audit).decode()])
     if problems.keys() >= {endpoint.voter_id for endpoint in config.endpoints} and not audit.excerpts:
@@ -190,26 +206,31 @@ def proven_decisions(
 
 
 def audit_report(
-    verdicts: list[AuditedVerdict], problems: Iterable[tuple[str, str]] = (), decisions: Mapping[str, str] | None = None
+    calls: list[DecidedCall],
+    problems: Iterable[tuple[str, str]] = (),
+    decisions: Mapping[str, str] | None = None,
+    only_outvoted: bool = False,
+    with_excerpts: bool = False,
 ) -> CommandResult:
     """Build a command result with one row per tool call, oldest first.
 
     Args:
-        verdicts: The verified verdicts.
+        calls: The tool calls with their verified verdicts.
         problems: Each voter that did not return all of its verdicts, with the reason.
         decisions: The outcome of each call that needed human review, by request digest.
+        only_outvoted: Whether to list only the calls with an outvoted objection. The summary covers all calls.
+        with_excerpts: Whether to print the excerpts after the table.
     """
     decided = dict(decisions or {})
-    calls = defaultdict[object, list[AuditedVerdict]](list)
-    for item in sorted(verdicts, key=lambda item: (item.verdict.requested_ms, item.voter)):
-        calls[item.verdict.subject].append(item)
-    counts = Counter(item.status for item in verdicts)
+    listed = [call for call in calls if call.outvoted or not only_outvoted]
+    counts = Counter(item.status for call in calls for item in call.verdicts)
     summary = ", ".join(f"{count} {status}" for status, count in counts.items())
     pending_note = " Pending verdicts are committed within about a minute." if counts[LogStatus.PENDING] else ""
     columns = (
         "requested",
         "tool",
         "agent",
+        "decision",
         "allow",
         "review",
         "deny",
@@ -219,9 +240,17 @@ def audit_report(
         "reason",
     )
     return CommandResult(
-        {"verdicts": verdicts, "problems": dict(problems), "decisions": decided},
-        table("", columns, [_row(call_verdicts, decided) for call_verdicts in calls.values()]),
+        {
+            "verdicts": [item for call in listed for item in call.verdicts],
+            "calls": [call.document() for call in listed],
+            "summary": summary_document(calls),
+            "problems": dict(problems),
+            "decisions": decided,
+        },
+        table("", columns, [_row(call, decided) for call in listed]),
+        *(line for call in listed if with_excerpts for line in _excerpts(call)),
         messages=[
+            *summary_lines(calls),
             f"Verdicts: {summary or 'none'}.{pending_note}",
             *(f"{voter}: {problem}" for voter, problem in problems),
         ],
@@ -229,11 +258,20 @@ def audit_report(
     )
 
 
-def _row(verdicts: list[AuditedVerdict], decided: Mapping[str, str]) -> tuple[object, ...]:
-    call = verdicts[0].verdict
+def _excerpts(decided_call: DecidedCall) -> Iterator[RenderableType]:
+    call = decided_call.call
+    if excerpts := render_excerpts((item.voter, item.excerpt) for item in decided_call.verdicts if item.excerpt):
+        yield ""
+        yield concat(f"{moment(call.requested_ms)}  ", render_name(call.tool), "  ", render_agent(call.agent))
+        yield from excerpt_sections(excerpts)
+
+
+def _row(decided_call: DecidedCall, decided: Mapping[str, str]) -> tuple[object, ...]:
+    verdicts = decided_call.verdicts
+    call = decided_call.call
     voters_by_value = (
-        " ".join(item.voter for item in verdicts if item.verdict.value == value)
-        for value in (VerdictValue.ALLOW, VerdictValue.REVIEW, VerdictValue.DENY, VerdictValue.ERROR)
+        " ".join(voter for voter, value in decided_call.values if value == column)
+        for column in (VerdictValue.ALLOW, VerdictValue.REVIEW, VerdictValue.DENY, VerdictValue.ERROR)
     )
     is_uniform = {item.status for item in verdicts} in ({LogStatus.COMMITTED}, {LogStatus.PENDING})
     proof = verdicts[0].status if is_uniform else [f"{item.voter} {item.status}" for item in verdicts]
@@ -242,6 +280,7 @@ def _row(verdicts: list[AuditedVerdict], decided: Mapping[str, str]) -> tuple[ob
         moment(call.requested_ms),
         render_name(call.tool),
         render_agent(call.agent),
+        decided_call.label,
         *voters_by_value,
         decided.get(call.request, ""),
         proof,

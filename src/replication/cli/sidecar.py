@@ -27,7 +27,7 @@ from replication.cli.options import (
 )
 from replication.cli.output import CommandResult
 from replication.cli.signals import until_stopped
-from replication.cli.status_list import MetricsOption, serve_metrics
+from replication.cli.status_list import MetricsOption, ObjectionMetrics, serve_metrics
 from replication.errors import CallerError, NotFoundError
 from replication.sidecar.callers import ListenerSettings
 from replication.sidecar.follower import Follower
@@ -87,12 +87,14 @@ def sidecar(
 
     async def work() -> None:
         steps = []
+        enforcer = _enforcer(directory, gate) if listeners and not gate_only else None
         if listeners:
             from replication.sidecar.service import serve  # imported here so that a mere follower stays small
 
-            steps.append(serve(listeners, gate, None if gate_only else _enforcer(directory, gate), tokens))
+            steps.append(serve(listeners, gate, enforcer, tokens))
         if metrics is not None:
-            steps.append(serve_metrics(metrics, lambda: {str(follower.directory): follower.sync}))
+            objections = [] if enforcer is None else [ObjectionMetrics(enforcer.transport.outvoted.counts)]
+            steps.append(serve_metrics(metrics, lambda: {str(follower.directory): follower.sync}, *objections))
         try:
             async with asyncio.TaskGroup() as group:
                 for step in (*steps, follower.run()):

@@ -15,7 +15,7 @@ from replication.cli.options import ConnectionOptions
 from replication.cli.output import CommandResult, note, table
 from replication.client import Client, ClusterOverview, merge
 from replication.errors import RemoteError, ReplicationError, VerificationError
-from replication.ui.text.status import ago
+from replication.ui.text.status import SHADOW_MODE, ago
 from replication.verify import EpochChain
 
 NODE_LOCAL_FIELDS = {
@@ -50,7 +50,12 @@ def status(options: ConnectionOptions) -> CommandResult:
         with suppress(RemoteError):
             summary = client.summary(node=options.node)
             executors = client.voters(node=options.node).executors
-        pin = _epoch_pin(client, list(statuses))
+        epochs = _proven_epochs(client, list(statuses))
+    pin = "" if epochs is None else epochs.pins[-1]
+    # One node must not be able to conceal shadow mode.
+    is_shadow = (
+        epochs.latest.rules.shadow_mode if epochs is not None else any(item.shadow_mode for item in statuses.values())
+    )
     overview = merge(statuses, preferred=options.node)
     versions = {name: node_status.version for name, node_status in statuses.items()}
     rows = [
@@ -65,22 +70,23 @@ def status(options: ConnectionOptions) -> CommandResult:
         for voter in overview.voters
     ]
     voters = table("", ("voter", "address", "version", ">height", "head", "state"), rows)
-    document = {**_document(overview, versions, summary), "epoch_pin": pin, "executors": executors}
+    document = _document(overview, versions, summary)
+    document |= {"shadow_mode": is_shadow, "epoch_pin": pin, "executors": executors}
     return CommandResult(
-        document, *_format_overview(overview, summary), voters, *_format_executors_and_epoch(pin, executors)
+        document, *_format_overview(overview, summary, is_shadow), voters, *_format_executors_and_epoch(pin, executors)
     )
 
 
-def _epoch_pin(client: Client, nodes: Sequence[str]) -> str:
-    """Return the fingerprint (pin) that identifies the latest epoch for which any node has a valid proof.
+def _proven_epochs(client: Client, nodes: Sequence[str]) -> EpochChain | None:
+    """Return the epochs up to the latest one for which any node has a valid proof.
 
-    All nodes are queried because a single node could conceal that keys were retired. The result is empty if there is no
+    All nodes are queried because a single node could conceal that keys were retired. The result is None if there is no
     genesis file or if the proofs conflict.
     """
     if (genesis := client.config.genesis) is None:
-        return ""
+        return None
     known = EpochChain(genesis)
-    pin = ""
+    has_responded = False
     for node in nodes:
         proven = EpochChain(genesis)
         try:
@@ -91,9 +97,9 @@ def _epoch_pin(client: Client, nodes: Sequence[str]) -> str:
             known.learn(proven)
         except VerificationError as error:
             note(f"Cannot determine the current epoch: {error}.")
-            return ""
-        pin = known.pins[-1]
-    return pin
+            return None
+        has_responded = True
+    return known if has_responded else None
 
 
 def _format_executors_and_epoch(pin: str, executors: Sequence[ExecutorInfo]) -> Iterator[str]:
@@ -127,11 +133,13 @@ def _document(overview: ClusterOverview, versions: Mapping[str, str], summary: S
     return cluster_fields | computed_fields
 
 
-def _format_overview(overview: ClusterOverview, summary: Summary | None) -> Iterator[str]:
+def _format_overview(overview: ClusterOverview, summary: Summary | None, is_shadow: bool) -> Iterator[str]:
     state = overview.status
     reachable = sum(voter.reachable for voter in overview.voters)
     health = "Healthy" if overview.can_decide else "UNAVAILABLE"
     yield f"{health}: {reachable} of {state.n} nodes online (quorum: {state.commit_quorum})"
+    if is_shadow:
+        yield f"SHADOW MODE: {SHADOW_MODE}"
     yield (
         f"{state.name} ({state.cluster_id[:16]}), epoch {state.epoch}, view {state.view}, "
         f"coordinator {state.coordinator}, tolerates {pluralize(state.f, 'fault')}"

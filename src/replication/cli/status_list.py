@@ -14,7 +14,7 @@ from typing import Annotated, NamedTuple
 
 import typer
 from prometheus_client import CollectorRegistry, make_asgi_app
-from prometheus_client.core import GaugeMetricFamily
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from replication._util.listener import listen_at
@@ -84,12 +84,13 @@ def publish(
         until_stopped(work())
 
 
-async def serve_metrics(address: str, syncs: Callable[[], Mapping[str, StatusListSync]]) -> None:
+async def serve_metrics(address: str, syncs: Callable[[], Mapping[str, StatusListSync]], *others: Collector) -> None:
     """Serve the metrics of status lists until the task is canceled. `/healthz` reports whether all lists are usable."""
     from replication._util.http import Message, Receive, Send, serve_http
 
     registry = CollectorRegistry()
-    registry.register(StatusListMetrics(syncs))
+    for collector in (StatusListMetrics(syncs), *others):
+        registry.register(collector)
     exporter = make_asgi_app(registry)
 
     async def application(scope: Message, receive: Receive, send: Send) -> None:
@@ -137,11 +138,32 @@ _SOURCE_AGE = MetricDescription(
     ("list", "source"),
     "Age in seconds of the last status list received from the given source, or +Inf if there is none.",
 )
+_OUTVOTED = MetricDescription(
+    "acp_outvoted_objections_total",
+    "counter",
+    ("voter", "value"),
+    "Number of deny and review verdicts on tool calls that a quorum allowed. Only a sidecar that requests permits "
+    "exports this metric.",
+)
+_STATUS_LIST_METRICS = (_AGE, _MAX_AGE, _UNUSABLE, _SOURCE_AGE)
 
 
 def describe_metrics() -> list[MetricDescription]:
     """Return the metric families that `acp service publish` and `acp sidecar` export."""
-    return [_AGE, _MAX_AGE, _UNUSABLE, _SOURCE_AGE]
+    return [*_STATUS_LIST_METRICS, _OUTVOTED]
+
+
+class ObjectionMetrics(Collector):
+    """A Prometheus collector for an enforcement point's outvoted objections, by voter and value."""
+
+    def __init__(self, counts: Mapping[tuple[str, str], int]) -> None:
+        self._counts = counts
+
+    def collect(self) -> Iterator[CounterMetricFamily]:
+        family = CounterMetricFamily(_OUTVOTED.name, _OUTVOTED.help, labels=_OUTVOTED.labels)
+        for labels, count in dict(self._counts).items():
+            family.add_metric(labels, count)
+        yield family
 
 
 class StatusListMetrics(Collector):
@@ -155,7 +177,7 @@ class StatusListMetrics(Collector):
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
         families = {
-            metric: GaugeMetricFamily(metric.name, metric.help, labels=metric.labels) for metric in describe_metrics()
+            metric: GaugeMetricFamily(metric.name, metric.help, labels=metric.labels) for metric in _STATUS_LIST_METRICS
         }
         for name, sync in self._syncs().items():
             problem = sync.problem()

@@ -20,6 +20,7 @@ from replication.cli.options import (
     load_trusted_genesis,
 )
 from replication.cli.output import CommandResult, pairs, result_line, table
+from replication.cli.permit_decisions import decide_calls
 from replication.cli.permits import audit_report, proven_decisions
 from replication.cli.views import call_fields
 from replication.consensus.holds import RELEASE
@@ -33,7 +34,7 @@ from replication.verify.certificate import MAX_CERTIFICATE_BYTES, DecisionCertif
 from replication.verify.epochs import EpochsFile
 from replication.verify.errors import read
 from replication.verify.export import MAX_LINE_BYTES, is_export
-from replication.verify.permits import PermitAudit, verify_audit
+from replication.verify.permits import PermitAudit, epochs_of, verify_audit
 from replication.verify.status_list import HEAD_FILE, file_name, read_head
 
 
@@ -79,7 +80,8 @@ def verify(
     if content.rstrip().endswith(b'"type":"permitaudit"}'):
         audit = read(content, PermitAudit)
         verdicts = verify_audit(audit, trusted, known_epochs)
-        return audit_report(verdicts, (), proven_decisions(audit, verdicts, trusted, known_epochs))
+        calls = decide_calls(verdicts, epochs_of(audit, trusted, known_epochs))
+        return audit_report(calls, (), proven_decisions(audit, verdicts, trusted, known_epochs))
     report = verify_certificate(content, trusted, known_epochs)
     return CommandResult(
         {"valid": True, "authorizes": report.authorizes, **to_builtins(report)}, *render_certificate(report)

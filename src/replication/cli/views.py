@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
+from collections.abc import Iterable, Iterator
 from fractions import Fraction
 from typing import TYPE_CHECKING
 
@@ -20,7 +21,7 @@ from replication.client import Client
 from replication.consensus.families import decode_name
 from replication.consensus.rules import approvals_required
 from replication.ui.text import status
-from replication.ui.text.calls import Call, render_agent, render_call
+from replication.ui.text.calls import Call, ShownExcerpt, proposal_excerpts, render_agent, render_call
 from replication.ui.text.describe import describe_proposal
 from replication.ui.text.holds import ended_holds, hold_line
 from replication.verify import EpochChain
@@ -111,9 +112,18 @@ def render_proposal(
     return [
         pairs({name: value for name, value in lines.items() if value}),
         table("Verdicts", ("voter", "verdict", "reason"), verdicts),
+        *excerpt_sections(proposal_excerpts(proposal)),
         table("Votes", ("voter", "vote", "time", "reason"), votes),
         table("Receipts", ("reported by", "outcome", "time", "detail"), receipts),
     ]
+
+
+def excerpt_sections(excerpts: Iterable[ShownExcerpt]) -> Iterator[RenderableType]:
+    """Render each excerpt of a transcript under the names of the voters that signed it."""
+    for excerpt in excerpts:
+        yield ""
+        yield f"Excerpt signed by {', '.join(excerpt.voters)}"
+        yield Verbatim(concat("  ", line) for line in excerpt.lines)
 
 
 def describe_update(

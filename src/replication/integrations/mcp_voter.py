@@ -28,7 +28,7 @@ from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.canonical import canonical_json
 from replication.errors import ReplicationError
 from replication.schema.restrictions import Restriction
-from replication.ui.text.calls import Call, render_call, render_restriction
+from replication.ui.text.calls import Call, proposal_excerpts, render_call, render_restriction
 from replication.ui.text.holds import hold_line
 from replication.ui.text.status import MAX_LISTED_PROPOSALS, execution_status, no_quorum_reason, outlook, urgency
 
@@ -318,6 +318,11 @@ def _untrusted_text(proposal: ProposalInfo) -> dict[str, Any]:
         "reasons": {vote.voter_id: vote.reason for vote in proposal.votes},
         "receipts": [f"{receipt.executor_id}: {receipt.detail}" for receipt in proposal.receipts],
     }
+    if proposal.verdicts:
+        text["verdicts"] = {item.voter_id: f"{item.value}: {item.reason}" for item in proposal.verdicts}
+        text["excerpts"] = [
+            {"signed_by": excerpt.voters, "lines": excerpt.lines} for excerpt in proposal_excerpts(proposal)
+        ]
     return {name: _escape(value) for name, value in text.items()}
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping, Sequence
-from hashlib import sha256
 from typing import Final
 
 from msgspec import Raw
@@ -21,7 +20,7 @@ from replication.consensus.families import AGENT_FORM, is_agent, is_family
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
 from replication.consensus.model import ACTION_FORM, TARGET_FORM, VoteValue, is_action, is_target
 from replication.errors import CanonicalJSONError
-from replication.ledger.calls import MAX_CALLS_PER_BATCH, call_error, is_bound_to_evidence
+from replication.ledger.calls import MAX_CALLS_PER_BATCH, call_error, has_signed_excerpts, is_bound_to_evidence
 from replication.ledger.devices import statement_error
 from replication.ledger.governance import MAX_OPEN_CHANGES
 from replication.ordering.application import Body, Command, CommandError
@@ -46,6 +45,7 @@ from replication.schema.records import (
     SignedBallot,
     SignedBatch,
     Vote,
+    attachment_digest,
 )
 from replication.schema.restrictions import restriction_error
 
@@ -209,16 +209,20 @@ def _require_bound_calls(command: Command) -> None:
     batch = command.body
     if not isinstance(batch, SignedBatch):
         return
-    for proposal in filter(_is_call, batch.proposals):
+    for proposal in batch.proposals:
         evidence = proposal.evidence
         disclosure = command.disclosures[evidence] if isinstance(evidence, SaltedDigest) else None
+        if disclosure is not None and not has_signed_excerpts(proposal, disclosure):
+            raise CommandError("the evidence has too many excerpts, or an excerpt that no verdict signs")
+        if not _is_call(proposal):
+            continue
         if disclosure is None or not is_bound_to_evidence(proposal, disclosure, batch.record.cluster):
             raise CommandError("a pending call is not the permit request that its verdicts name")
 
 
 def _read_disclosure(salted: SaltedDigest, line: bytes) -> Disclosure:
-    # Verify the digest first, so that only signed text is parsed. The length must match because quotas use it.
-    if len(line) != salted.length or sha256(line).hexdigest() != salted.digest:
+    # Verify the digest first, so that only signed evidence is parsed. The length must match because quotas use it.
+    if len(line) != salted.length or attachment_digest(line) != salted.digest:
         raise CommandError("the attached evidence does not match the digest that the proposer signed")
     try:
         disclosure = decode(line, Disclosure)

@@ -14,12 +14,24 @@ from msgspec import Raw
 from replication._util.codec import MalformedError, encode
 from replication.consensus.approval import PERMIT
 from replication.ledger.state import FinishedProposal, OpenProposal, State
+from replication.ordering.limits import MAX_COMMAND_BYTES
 from replication.schema.epochs import Epoch
-from replication.schema.permits import Permit, account_of, carried_proofs, carry, proposed_request, withdrawal_hash
-from replication.schema.records import Disclosure, PendingCall, Proposal, SaltedDigest
+from replication.schema.permits import (
+    Permit,
+    account_of,
+    carried_proofs,
+    carry,
+    proposed_request,
+    select_excerpts,
+    withdrawal_hash,
+)
+from replication.schema.records import MAX_EXCERPTS_BYTES, Disclosure, PendingCall, Proposal, SaltedDigest
 
 MAX_CALLS_PER_BATCH: Final = 8
 """The maximum number of pending calls in a batch, which bounds the signatures that one command makes a node verify."""
+
+_RESERVED_BYTES: Final = 4096
+"""The room in a command for everything but the verdicts, the evidence and the excerpts of one pending call."""
 
 
 def proposal_for(
@@ -28,6 +40,7 @@ def proposal_for(
     """Build the proposal that submits a permit request to approvers, and its evidence.
 
     The proposal carries every valid `allow` or `review` verdict of `permit`. `call_error` checks whether they suffice.
+    The evidence has as many of their excerpts as fit, so excerpts never keep a call from its approvers.
     With a `withdrawal_key`, the proposal only records that the call was withdrawn.
     """
     request = permit.request
@@ -38,9 +51,18 @@ def proposal_for(
         and proof.verdict.is_about(request)
         and proof.verifies(request.cluster, epoch.key(voter) or b"")
     }
-    disclosure = Disclosure(Raw(encode(request.evidence)), salt)
+    evidence = encode(request.evidence)
+    room = min(MAX_EXCERPTS_BYTES, MAX_COMMAND_BYTES - _RESERVED_BYTES - len(evidence) - len(encode(verdicts)))
+    excerpts = select_excerpts((verdict.excerpt for verdict in verdicts.values()), permit.excerpts, room)
+    disclosure = Disclosure(Raw(evidence), salt, excerpts)
     call = PendingCall(
-        request.tool, request.requested_ms, verdicts, request.fixed_parts, request.withdrawal, withdrawal_key
+        request.tool,
+        request.requested_ms,
+        verdicts,
+        request.fixed_parts,
+        request.withdrawal,
+        withdrawal_key,
+        request.transcript,
     )
     proposal = Proposal(
         proposer=proposer,
@@ -83,6 +105,12 @@ def is_bound_to_evidence(proposal: Proposal, disclosure: Disclosure, cluster: st
         return proposed_request(proposal, bytes(disclosure.evidence), cluster).digest == proposal.request_id
     except MalformedError:
         return False
+
+
+def has_signed_excerpts(proposal: Proposal, disclosure: Disclosure) -> bool:
+    """Return whether the excerpts in a proposal's evidence are signed by its verdicts, distinct, in order and small."""
+    verdicts = () if proposal.call is None else proposal.call.verdicts.values()
+    return disclosure.excerpts == select_excerpts((verdict.excerpt for verdict in verdicts), disclosure.excerpts)
 
 
 def is_withdrawal_key(call: PendingCall, key: str) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from typing import Final
@@ -25,7 +25,7 @@ from replication.node.permit_quotas import ProblemCounter
 from replication.node.quotas import CALLER
 from replication.ordering.mempool import MempoolFullError
 from replication.schema.permits import MAX_UNCOMMITTED_VERDICT_MS, PermitVerdict
-from replication.schema.records import VerdictRoot
+from replication.schema.records import Excerpt, VerdictRoot
 from replication.storage.proofs import root_proof
 from replication.storage.verdict_log import REJECTED_ENTRY, Segment, VerdictLog, VerdictQuery, search
 from replication.verify.permits import LogExcerpt
@@ -95,9 +95,16 @@ class VerdictKeeper:
         recorded_end, _ = core.application.state.verdict_log_ends.get(core.voter, (0, 0))
         return self._file.next_number(now_ms, recorded_end)
 
-    def append(self, enforcer: str, accounts: Sequence[str], verdicts: Sequence[PermitVerdict], now_ms: int) -> None:
+    def append(
+        self,
+        enforcer: str,
+        accounts: Sequence[str],
+        verdicts: Sequence[PermitVerdict],
+        now_ms: int,
+        excerpts: Iterable[Excerpt],
+    ) -> None:
         """Write verdicts to the log, as `VerdictLog.append` does."""
-        self._file.append(enforcer, accounts, verdicts, now_ms)
+        self._file.append(enforcer, accounts, verdicts, now_ms, excerpts)
         self._verdict_logged.set()
 
     def usage(self) -> QuotaUsage:
@@ -202,7 +209,7 @@ class VerdictKeeper:
             finally:
                 await asyncio.wait({searching})  # A canceled call must not let a second search thread start.
         excerpts = []
-        for entry, verdicts in page:
+        for entry, verdicts, explanations in page:
             root = await self._driver.read(partial(root_proof, sequence=entry)) if entry else None
-            excerpts.append(encode(LogExcerpt(self._driver.core.voter, verdicts, root)))
+            excerpts.append(encode(LogExcerpt(self._driver.core.voter, verdicts, root, explanations)))
         return VerdictPage(tuple(excerpts), before)

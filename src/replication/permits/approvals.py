@@ -102,7 +102,7 @@ class Approvals:
 
     def _approved(self, permit: Permit, status: ApprovalStatus, voters: Epoch) -> Review:
         require(status.certificate, "the voter reported an approval without a decision certificate")
-        approved = structs.replace(permit, certificate=status.certificate)
+        approved = structs.replace(permit, certificate=status.certificate, excerpts=())
         verify_permit(approved, self._genesis, voters)
         return Review(Decision.APPROVED, verify_certificate(status.certificate, self._genesis).proposal_id, approved)
 

@@ -8,8 +8,18 @@ from typing import Final
 from replication._util.codec import MalformedError, decode
 from replication.errors import PermitDeniedError, PermitUnavailableError
 from replication.permits.calls import permit_error
+from replication.permits.objections import OBJECTIONS, OutvotedObjections
 from replication.schema.epochs import Epoch, Voter
-from replication.schema.permits import Permit, PermitRequest, SignedVerdicts, VerdictValue, summarize_reasons
+from replication.schema.permits import (
+    Permit,
+    PermitRequest,
+    PermitVerdict,
+    SignedVerdicts,
+    VerdictValue,
+    select_excerpts,
+    summarize_reasons,
+)
+from replication.schema.transcripts import Transcript
 
 MAX_VERDICTS_BYTES: Final = 2 * 1024 * 1024
 """The size limit of one message from a voter. It exceeds a full batch of the longest possible verdicts."""
@@ -28,6 +38,7 @@ class VerdictCollector:
         voters: The current epoch.
         newest_hold_ms: The time of the newest hold on the agent, or 0. A voter that has not yet applied that hold
             cannot allow the call.
+        transcript: The transcript to which the request commits, or None.
     """
 
     __slots__ = (
@@ -38,16 +49,23 @@ class VerdictCollector:
         "_verdicts",
         "missing",
         "newest_hold_ms",
+        "objections",
         "request",
+        "transcript",
         "voters",
     )
 
-    def __init__(self, request: PermitRequest, voters: Epoch, newest_hold_ms: int = 0) -> None:
+    def __init__(
+        self, request: PermitRequest, voters: Epoch, newest_hold_ms: int = 0, transcript: Transcript | None = None
+    ) -> None:
         self.request = request
+        self.transcript = transcript
         self.voters = voters
         self.newest_hold_ms = newest_hold_ms
         self.missing = set(voters.ids)
         """The IDs of the voters that have not responded yet."""
+        self.objections: dict[str, PermitVerdict] = {}
+        """The deny and review verdicts, by voter."""
         self._quorum = voters.quorum
         self._verdicts: dict[str, tuple[SignedVerdicts, int]] = {}
         """The allow and review verdicts, each as a batch and a position in that batch."""
@@ -63,6 +81,8 @@ class VerdictCollector:
         if voter not in self.missing:
             return
         self.missing.remove(voter)
+        if value in OBJECTIONS and verdict.is_about(self.request):
+            self.objections[voter] = verdict
         if not verdict.is_about(self.request):
             self._reasons[voter] = "the verdict is for a different tool call"
         elif value in (_DENY, _ERROR):
@@ -122,7 +142,12 @@ class VerdictCollector:
         """
         request = self.request
         if self.is_allowed or self.outcome == VerdictValue.REVIEW:
-            return Permit(request, {voter: batch.proof(index) for voter, (batch, index) in self._verdicts.items()})
+            proofs = {voter: batch.proof(index) for voter, (batch, index) in self._verdicts.items()}
+            if self.is_allowed:  # This permit goes to the caller, which must not see excerpts.
+                return Permit(request, proofs)
+            excerpts = (excerpt for batch, _ in self._verdicts.values() for excerpt in batch.excerpts)
+            signed = (proof.verdict.excerpt for proof in proofs.values())
+            return Permit(request, proofs, excerpts=select_excerpts(signed, excerpts))
         kind = PermitDeniedError if self.outcome == _DENY else PermitUnavailableError
         objections = {voter: reason for voter, reason in self._reasons.items() if voter not in self._verdicts}
         raise permit_error(kind, request.agent, request.tool, summarize_reasons(objections), reasons=self.reasons)
@@ -132,6 +157,7 @@ class PendingCalls:
     """The permit requests of one enforcer that are waiting for verdicts."""
 
     def __init__(self, cluster: str) -> None:
+        self.outvoted = OutvotedObjections()
         self._cluster = cluster
         self._calls: dict[str, tuple[VerdictCollector, Callable[[], object]]] = {}
 
@@ -159,13 +185,20 @@ class PendingCalls:
             raise MalformedError(f"the verdict batch is larger than {MAX_VERDICTS_BYTES} bytes")
         batch = decode(raw, SignedVerdicts)
         calls = self._calls
-        awaited = [(index, verdict.request) for index, verdict in enumerate(batch.verdicts) if verdict.request in calls]
+        is_late = self.outvoted.is_late_objection
+        awaited = [
+            (index, verdict)
+            for index, verdict in enumerate(batch.verdicts)
+            if verdict.request in calls or is_late(voter.id, verdict)
+        ]
         if awaited and not batch.verifies(self._cluster, voter.public_key):
             raise MalformedError("the signature of the verdict batch is invalid")
-        for index, digest in awaited:
-            if digest in calls:  # A batch may contain two verdicts on one request.
-                calls[digest][0].add(voter.id, batch, index)
-                self._settle(digest)
+        for index, verdict in awaited:
+            if verdict.request in calls:  # A batch may contain two verdicts on one request.
+                calls[verdict.request][0].add(voter.id, batch, index)
+                self._settle(verdict.request)
+            elif is_late(voter.id, verdict):
+                self.outvoted.add(voter.id, verdict)
         return len(batch.verdicts)
 
     def fail(self, voters: Sequence[str], reason: str, digests: Iterable[str] | None = None) -> None:
@@ -183,4 +216,8 @@ class PendingCalls:
         # A call that is not allowed waits for the remaining voters, so that its error has every voter's reason.
         if collector.is_allowed or not collector.missing:
             del self._calls[digest]
+            if collector.is_allowed:
+                self.outvoted.allowed(collector.request, collector.missing)
+                for voter, verdict in collector.objections.items():
+                    self.outvoted.add(voter, verdict)
             settled()

@@ -14,7 +14,8 @@ One tool call passes through these steps:
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from hashlib import sha256
 from typing import Annotated, Any, Final
@@ -41,15 +42,20 @@ from replication.errors import CanonicalJSONError
 from replication.schema.epochs import MAX_VOTERS
 from replication.schema.records import (
     MAX_BATCH_PATH,
+    MAX_EXCERPT,
+    MAX_EXCERPTS_BYTES,
     MAX_ITEMS,
     MAX_REASON,
     MAX_TOOL_LENGTH,
     CarriedVerdict,
+    Excerpt,
+    ExcerptDigest,
     Leaf,
     PendingCall,
     Proposal,
     Signature,
     Tool,
+    TranscriptHead,
     WithdrawalHash,
 )
 
@@ -118,6 +124,7 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
         withdrawal: The `withdrawal_hash` of a key that only the enforcement point knows. Revealing the key withdraws
             the call while it is pending.
         previous: The proposal ID of an earlier, identical call in the same conversation, or an empty string.
+        transcript: The head of the conversation that led to the call (`schema.transcripts`), or an empty string.
     """
 
     cluster: Digest
@@ -132,6 +139,7 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
     fixed_parts: Annotated[int, Meta(ge=1, le=MAX_PARTS)] = 1
     withdrawal: WithdrawalHash = ""
     previous: _ProposalId = ""
+    transcript: TranscriptHead = ""
 
     @property
     def account(self) -> str:
@@ -231,6 +239,11 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
 
     The verdict repeats the request fields by which auditors search. `state_ms` is the block time of the newest state
     whose holds the voter applied.
+
+    Attributes:
+        excerpt: The digest of the `Excerpt` that explains an objection, or an empty string.
+        shadow: In shadow mode, the value that the voter would have signed otherwise. `reason` and `excerpt` then
+            explain that value. It is None outside shadow mode, and for a call that a hold denies.
     """
 
     number: Number
@@ -242,13 +255,28 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
     value: VerdictValue
     reason: Annotated[str, Meta(max_length=MAX_REASON)] = ""
     state_ms: Number = 0
+    excerpt: ExcerptDigest = ""
+    shadow: VerdictValue | None = None
 
     @classmethod
     def to(
-        cls, request: PermitRequest, number: int, value: VerdictValue, reason: str, state_ms: int = 0
+        cls,
+        request: PermitRequest,
+        number: int,
+        value: VerdictValue,
+        reason: str,
+        state_ms: int = 0,
+        excerpt: Excerpt | None = None,
+        shadow: VerdictValue | None = None,
     ) -> PermitVerdict:
         """Create a verdict on `request`, truncating the reason to `MAX_REASON` characters."""
-        return cls(number, *request.subject, value, reason[:MAX_REASON], state_ms)
+        digest = "" if excerpt is None else excerpt.digest
+        return cls(number, *request.subject, value, reason[:MAX_REASON], state_ms, digest, shadow)
+
+    @property
+    def opinion(self) -> VerdictValue:
+        """The value that the voter signed, or would have signed outside shadow mode."""
+        return self.shadow or self.value
 
     @property
     def subject(self) -> tuple[str, str, str, str, int]:
@@ -263,6 +291,50 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
         A verdict that is logged under another agent or tool does not count.
         """
         return self.subject == request.subject
+
+
+def excerpt_of(request: PermitRequest, text: str) -> Excerpt:
+    """Return a voter's excerpt for a request, truncated to `MAX_EXCERPT` characters. `text` must not be empty.
+
+    The salt is derived from the request's nonce, so identical excerpts of different voters have the same digest.
+    """
+    salt = sha256(b"acp/excerpt/" + request.call_id.encode()).hexdigest()[:32]
+    return Excerpt(text[:MAX_EXCERPT].encode(errors="replace").decode(), salt)
+
+
+def select_excerpts(
+    signed: Iterable[str], excerpts: Iterable[Excerpt], max_bytes: int = MAX_EXCERPTS_BYTES
+) -> tuple[Excerpt, ...]:
+    """Return the distinct excerpts that fit into `max_bytes`, among those whose digest is in `signed`.
+
+    `signed` has one digest for each voter. Excerpts with more signers come first, so f Byzantine voters cannot displace
+    an excerpt that f + 1 voters signed.
+    """
+    by_digest = {excerpt.digest: excerpt for excerpt in excerpts}
+    signers = Counter(digest for digest in signed if digest in by_digest)
+    selected = []
+    room = max_bytes
+    for digest in sorted(signers, key=lambda digest: (-signers[digest], digest)):
+        size = len(encode(by_digest[digest])) + len(b",")
+        if size <= room:
+            selected.append(by_digest[digest])
+            room -= size
+    return tuple(selected)
+
+
+def combined_verdict(values: Iterable[VerdictValue], voter_count: int, quorum: int) -> VerdictValue | None:
+    """Return the cluster's decision on a call from one value for each voter, or None if missing values could matter."""
+    counts = Counter(values)
+    missing = voter_count - counts.total()
+    allowed = counts[VerdictValue.ALLOW]
+    if allowed >= quorum:
+        return VerdictValue.ALLOW
+    if counts[VerdictValue.DENY] > voter_count - quorum:
+        return VerdictValue.DENY
+    if allowed + counts[VerdictValue.REVIEW] >= quorum > allowed + missing:
+        return VerdictValue.REVIEW
+    is_hopeless = allowed + counts[VerdictValue.REVIEW] + missing < quorum
+    return VerdictValue.ERROR if is_hopeless and counts[VerdictValue.DENY] + missing <= voter_count - quorum else None
 
 
 class VerdictBatch(TaggedStruct, frozen=True, tag="verdictbatch"):
@@ -322,6 +394,8 @@ def carry(proof: VerdictProof) -> CarriedVerdict | None:
         proof.size,
         proof.path,
         proof.signature,
+        verdict.excerpt,
+        None if verdict.shadow is None else verdict.shadow.value,
     )
 
 
@@ -333,7 +407,15 @@ def carried_proofs(proposal: Proposal, call: PendingCall) -> dict[str, VerdictPr
     subject = proposal.request_id, proposal.requested_by, proposal.target, call.tool, call.requested_ms
     return {
         voter: VerdictProof(
-            PermitVerdict(carried.number, *subject, VerdictValue(carried.value), carried.reason, carried.state_ms),
+            PermitVerdict(
+                carried.number,
+                *subject,
+                VerdictValue(carried.value),
+                carried.reason,
+                carried.state_ms,
+                carried.excerpt,
+                None if carried.shadow is None else VerdictValue(carried.shadow),
+            ),
             carried.index,
             carried.size,
             carried.path,
@@ -384,6 +466,7 @@ def proposed_request(proposal: Proposal, evidence: bytes, cluster: str) -> Permi
         fixed_parts=call.fixed_parts,
         withdrawal=call.withdrawal,
         previous=shown.previous,
+        transcript=call.transcript,
     )
     if encode(request.evidence) != evidence:
         raise MalformedError("the evidence shows something other than the proposed tool call")
@@ -391,16 +474,19 @@ def proposed_request(proposal: Proposal, evidence: bytes, cluster: str) -> Permi
 
 
 class SignedVerdicts(TaggedStruct, frozen=True, tag="signedverdicts"):
-    """A batch of one voter's verdicts under a single signature."""
+    """A batch of one voter's verdicts under a single signature, with the excerpts that its `review` verdicts sign."""
 
     verdicts: Annotated[tuple[PermitVerdict, ...], Meta(min_length=1, max_length=MAX_ITEMS)]
     signature: Signature
+    excerpts: Annotated[tuple[Excerpt, ...], Meta(max_length=MAX_ITEMS)] = ()
 
     @classmethod
-    def by(cls, key: Signer, cluster: str, verdicts: tuple[PermitVerdict, ...]) -> SignedVerdicts:
+    def by(
+        cls, key: Signer, cluster: str, verdicts: tuple[PermitVerdict, ...], excerpts: tuple[Excerpt, ...] = ()
+    ) -> SignedVerdicts:
         """Sign `verdicts` as one batch."""
         root = Tree([verdict.leaf for verdict in verdicts]).root
-        return cls(verdicts, key.sign(VerdictBatch(cluster, root.hex(), len(verdicts)).message))
+        return cls(verdicts, key.sign(VerdictBatch(cluster, root.hex(), len(verdicts)).message), excerpts)
 
     @cached
     def _tree(self) -> Tree:
@@ -429,11 +515,13 @@ class Permit(TaggedStruct, frozen=True, tag="permit"):
         request: The permit request, which names the agent, the tool and the arguments.
         verdicts: The signed verdicts, by voter name.
         certificate: The text of the decision certificate if approvers granted the permit, otherwise "".
+        excerpts: The excerpts that the verdicts sign, while the call waits for approvers. A valid permit has none.
     """
 
     request: PermitRequest
     verdicts: Annotated[dict[Name, VerdictProof], Meta(max_length=MAX_VOTERS)]
     certificate: str = ""
+    excerpts: Annotated[tuple[Excerpt, ...], Meta(max_length=MAX_VOTERS)] = ()
 
     @property
     def arguments(self) -> dict[str, Any]:

@@ -62,6 +62,12 @@ MAX_BATCH_PATH: Final = 8
 MAX_REASON: Final = 200
 """The maximum length of a verdict's reason, in characters. Reasons are stored for weeks and shown to models."""
 
+MAX_EXCERPT: Final = 600
+"""The maximum length of a voter's excerpt of a transcript, in characters."""
+
+MAX_EXCERPTS_BYTES: Final = 8 * 1024
+"""The maximum total size of the excerpts of one pending call. Any two excerpts fit."""
+
 MAX_TOOL_LENGTH: Final = 256
 """The maximum length of a tool's name, in characters. `tool_name` shortens longer names."""
 
@@ -82,7 +88,9 @@ Salt = Annotated[str, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
 Signature = Annotated[bytes, Meta(min_length=64, max_length=64)]
 PublicKey = Annotated[bytes, Meta(min_length=32, max_length=32)]
 Tool = Annotated[str, Meta(min_length=1, max_length=MAX_TOOL_LENGTH)]
+TranscriptHead = Annotated[str, Meta(pattern=r"\A([0-9a-f]{64})?\Z")]
 WithdrawalHash = Annotated[str, Meta(pattern=r"\A([0-9a-f]{32})?\Z")]
+ExcerptDigest = Annotated[str, Meta(pattern=r"\A([0-9a-f]{32})?\Z")]
 WithdrawalKey = Annotated[str, Meta(pattern=r"\A[!-~]{0,128}\Z")]
 
 RequestedBy = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9._-]{0,64}\Z")]
@@ -120,15 +128,47 @@ class Inline(TaggedStruct, frozen=True, tag="inline"):
 NO_EVIDENCE: Final = Inline(Raw(b"{}"))
 
 
+class Excerpt(CanonicalStruct, frozen=True):
+    """The part of a transcript by which a voter explains its objection to a tool call. The text is untrusted.
+
+    A verdict signs only the digest. Permits therefore do not reveal the text, and nodes can erase it.
+    """
+
+    text: Annotated[str, Meta(min_length=1, max_length=MAX_EXCERPT)]
+    salt: Salt
+
+    @cached
+    def digest(self) -> str:
+        """The first 128 bits of the SHA-256 of the excerpt's canonical JSON, in hex."""
+        return digest_of(self)[:32]
+
+
 class Disclosure(TaggedStruct, frozen=True, tag="disclosure"):
     """A proposal's evidence as canonical JSON, together with 128 bits of salt.
 
     After both are erased, an attacker cannot test guesses against the digest. The term and the construction come from
     SD-JWT (RFC 9901).
+
+    Attributes:
+        excerpts: The excerpts that the verdicts of a pending call sign.
+        withheld: The stand-in for `excerpts` in a decision certificate: their digest, and the length of the disclosure
+            that contains them.
     """
 
     evidence: Raw
     salt: Salt
+    excerpts: Annotated[tuple[Excerpt, ...], Meta(max_length=MAX_VOTERS)] = ()
+    withheld: SaltedDigest | None = None
+
+    def __post_init__(self) -> None:
+        if self.excerpts and self.withheld is not None:
+            raise ValueError("a disclosure cannot both contain and withhold its excerpts")
+
+    def without_excerpts(self) -> Disclosure:
+        """Return a disclosure with the same salted digest that does not reveal the excerpts."""
+        if not self.excerpts:
+            return self
+        return Disclosure(self.evidence, self.salt, withheld=SaltedDigest(digest_of(self.excerpts), len(self.line)))
 
     @cached
     def line(self) -> bytes:
@@ -138,7 +178,22 @@ class Disclosure(TaggedStruct, frozen=True, tag="disclosure"):
     @cached
     def salted(self) -> SaltedDigest:
         """The salted hash of the evidence, which the proposal contains instead of the evidence itself."""
-        return SaltedDigest(sha256(self.line).hexdigest(), len(self.line))
+        length = len(self.line) if self.withheld is None else self.withheld.length
+        return SaltedDigest(sha256(self.without_excerpts().line).hexdigest(), length)
+
+
+def attachment_digest(line: bytes) -> str:
+    """Return the salted digest of an encoded `Disclosure`, or "" if the disclosure withholds its excerpts.
+
+    The line is parsed only if it may have excerpts.
+    """
+    if b'"excerpts":' not in line and b'"withheld":' not in line:
+        return sha256(line).hexdigest()
+    try:
+        disclosure = decode(line, Disclosure)
+    except MalformedError:
+        return ""
+    return disclosure.salted.digest if disclosure.withheld is None else ""
 
 
 def evidence_text(evidence: SaltedDigest | Inline, disclosure: Disclosure | None = None) -> bytes | None:
@@ -184,13 +239,16 @@ class CarriedVerdict(CanonicalStruct, frozen=True):
     size: Number
     path: Annotated[tuple[Digest, ...], Meta(max_length=MAX_BATCH_PATH)]
     signature: Signature
+    excerpt: ExcerptDigest = ""
+    shadow: Literal["allow", "deny", "review", "error"] | None = None
 
 
 class PendingCall(CanonicalStruct, frozen=True):
     """The part of a `permit` proposal that ties it to one permit request, and that outlives the evidence.
 
     The proposal's `request_id` is the digest of the request, its `target` is the agent, and its `requested_by` is the
-    enforcement point. `tool`, `requested_ms`, `fixed_parts` and `withdrawal` are the request's fields of those names.
+    enforcement point. `tool`, `requested_ms`, `fixed_parts`, `withdrawal` and `transcript` are the request's fields
+    of those names.
 
     Attributes:
         verdicts: At least a commit quorum of verdicts on the request, by voter.
@@ -203,6 +261,7 @@ class PendingCall(CanonicalStruct, frozen=True):
     fixed_parts: Annotated[int, Meta(ge=1, le=MAX_PARTS)] = 1
     withdrawal: WithdrawalHash = ""
     withdrawal_key: WithdrawalKey = ""
+    transcript: TranscriptHead = ""
 
 
 class Proposal(Leaf, frozen=True, tag="proposal"):

@@ -16,13 +16,12 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Mapping, Sequence
-from hashlib import sha256
 from typing import Any, Final
 
 from msgspec import Raw
 
 from replication._util.codec import decode
-from replication.schema.records import Block, Disclosure
+from replication.schema.records import Block, Disclosure, attachment_digest
 
 TABLES: Final = """
 CREATE TABLE evidence (number INTEGER PRIMARY KEY, height INTEGER NOT NULL, time_ms INTEGER NOT NULL,
@@ -166,10 +165,10 @@ class Disclosures:
 
 
 def _checked(number: int, digest: str, line: bytes) -> bytes:
-    if sha256(line).hexdigest() != digest:
+    if attachment_digest(line) != digest:
         raise ValueError(f"the evidence of proposal {number} does not match the digest that the proposer signed")
     return line
 
 
 def _by_digest(block: Block) -> dict[str, bytes]:
-    return {sha256(attachment.line).hexdigest(): attachment.line for attachment in block.attachments}
+    return {attachment_digest(attachment.line): attachment.line for attachment in block.attachments}

@@ -37,6 +37,7 @@ def decision_certificate(store: Store, number: int) -> bytes | None:
     if commit is None:
         return None
     entries = store.entries_of(height)
+    disclosure = store.disclosures.get(number)
     certificate = DecisionCertificate(
         cluster=store.genesis.cluster,
         commit=commit,
@@ -50,7 +51,7 @@ def decision_certificate(store: Store, number: int) -> bytes | None:
         ),
         equivocations=tuple(store.data(sequence, Equivocation) for sequence in tally.excluded.values()),
         epochs=tuple(epoch_proofs(store, block.header.epoch)),
-        disclosure=store.disclosures.get(number),
+        disclosure=None if disclosure is None else disclosure.without_excerpts(),  # Permits contain the certificate.
         approvals=tuple(store.approval_of(tally.approvals[name].entry) for name in sorted(tally.approvals)),
     )
     return encode(certificate) + b"\n"

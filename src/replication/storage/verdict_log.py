@@ -19,7 +19,7 @@ from __future__ import annotations
 import os
 import sqlite3
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import reduce
@@ -34,6 +34,7 @@ from replication.consensus.model import EVERY_TARGET
 from replication.crypto.merkle import Tree, leaf_hash, node_hash
 from replication.errors import StorageError
 from replication.schema.permits import MAX_UNCOMMITTED_VERDICT_MS, MerkleStep, PermitVerdict
+from replication.schema.records import Excerpt
 
 MAX_VERDICTS_PER_SEARCH: Final = 200_000
 """The number of scanned verdicts after which a search ends its page at the next segment boundary.
@@ -94,8 +95,11 @@ CREATE TABLE IF NOT EXISTS marks (name TEXT PRIMARY KEY, number INTEGER) WITHOUT
 _SEALED_END: Final = "SELECT coalesce((SELECT number FROM marks WHERE name = 'sealed'), 0)"
 _SET_MARK: Final = "INSERT OR REPLACE INTO marks VALUES (?, ?)"
 _ADD_USAGE: Final = "INSERT INTO usage VALUES (?, ?, ?) ON CONFLICT DO UPDATE SET bytes = bytes + excluded.bytes"
-_RECORD: Final = b"%d\t%b\t%b\n"
-"""The stored form of a verdict: its time, its account and its canonical JSON, none of which contains a raw tab."""
+_RECORD: Final = b"%d\t%b\t%b%b\n"
+"""The stored form of a verdict: its time, its account, its excerpt and a tab if it has one, and its canonical JSON.
+
+None of the parts contains a raw tab. The excerpt is charged to the account and is deleted with the verdict.
+"""
 
 
 class Segment(NamedTuple):
@@ -222,7 +226,7 @@ class VerdictLog:
                     end = number + 1
 
     def _recover_record(self, enforcer: str, record: bytes) -> tuple[_OpenSubtree, _OpenSegment]:
-        time_ms, account, line = record.split(b"\t")
+        time_ms, account, *_, line = record.split(b"\t")
         number = decode(line, PermitVerdict).number
         segment = self._open or _OpenSegment(number, number, int(time_ms))
         segment.end = max(segment.end, number + 1)
@@ -281,7 +285,14 @@ class VerdictLog:
         # power failure or disk loss, and two verdicts with the same number prove that the voter equivocated.
         return max(1000 * now_ms, self._end, recorded_end)
 
-    def append(self, enforcer: str, accounts: Sequence[str], verdicts: Sequence[PermitVerdict], now_ms: int) -> None:
+    def append(
+        self,
+        enforcer: str,
+        accounts: Sequence[str],
+        verdicts: Sequence[PermitVerdict],
+        now_ms: int,
+        excerpts: Iterable[Excerpt] = (),
+    ) -> None:
         """Write verdicts to the log.
 
         Args:
@@ -289,10 +300,12 @@ class VerdictLog:
             accounts: The account within that enforcement point of each verdict.
             verdicts: The verdicts, numbered consecutively from `next_number`.
             now_ms: The current time.
+            excerpts: The excerpts that the verdicts sign.
         """
+        stored = {excerpt.digest: encode(excerpt) + b"\t" for excerpt in excerpts}
         segment = self._open or self._begin_segment(verdicts[0].number, now_ms)
         records = [
-            _RECORD % (now_ms, account.encode(), verdict.line)
+            _RECORD % (now_ms, account.encode(), stored.get(verdict.excerpt, b""), verdict.line)
             for account, verdict in zip(accounts, verdicts, strict=True)
         ]
         prefix = enforcer.encode() + b"\t"
@@ -498,20 +511,38 @@ class VerdictQuery(NamedTuple):
 Matches = tuple[tuple[PermitVerdict, tuple[MerkleStep, ...]], ...]
 
 
-def search(path: Path, query: VerdictQuery) -> tuple[list[tuple[int | None, Matches]], int]:
+class _Match(NamedTuple):
+    verdict: PermitVerdict
+    subtree: int
+    record: bytes
+
+
+class SegmentMatches(NamedTuple):
+    """The verdicts that a search found in one segment.
+
+    Attributes:
+        entry: The audit sequence number of the segment's root, or None if the root is not in the audit log.
+        verdicts: The verdicts with their Merkle proofs.
+        excerpts: The excerpts that the verdicts sign.
+    """
+
+    entry: int | None
+    verdicts: Matches
+    excerpts: tuple[Excerpt, ...]
+
+
+def search(path: Path, query: VerdictQuery) -> tuple[list[SegmentMatches], int]:
     """Return one page of matching verdicts, newest first. This function is safe to call from any thread.
 
     The search covers the verdicts up to the last `VerdictLog.flush`.
 
     Returns:
-        The page, and the `before` value for the next page, which is 0 after the last page. For each segment, the page
-        contains the audit sequence number of its root (None if it has none) and the matching verdicts with their Merkle
-        proofs.
+        The page, and the `before` value for the next page, which is 0 after the last page.
 
     Raises:
         StorageError: The file cannot be read.
     """
-    page: list[tuple[int | None, Matches]] = []
+    page: list[SegmentMatches] = []
     with _guarded(path), closing(sqlite3.connect(path)) as connection:
         connection.execute("BEGIN")  # Read from one snapshot while the node continues to write.
         sealed_end = connection.execute(_SEALED_END).fetchone()[0]
@@ -525,19 +556,17 @@ def search(path: Path, query: VerdictQuery) -> tuple[list[tuple[int | None, Matc
         for first, size, entry in [(sealed_end, 0, None), *sealed]:
             matches = list(islice(_matching(connection, first, first + size if size else 2**53, query), remaining))
             if matches and entry in (None, REJECTED_ENTRY):
-                page.append((None, tuple((verdict, ()) for verdict, _ in matches)))
+                page.append(SegmentMatches(None, tuple((match.verdict, ()) for match in matches), _excerpts(matches)))
             elif matches:
-                page.append((entry, _with_proofs(connection, matches)))
+                page.append(SegmentMatches(entry, _with_proofs(connection, matches), _excerpts(matches)))
             remaining -= len(matches)
             scanned += max(size, MAX_VERDICTS_PER_SEARCH // 1000)
             if not remaining or scanned >= MAX_VERDICTS_PER_SEARCH:
-                return page, first if remaining else matches[-1][0].number
+                return page, first if remaining else matches[-1].verdict.number
     return page, 0
 
 
-def _matching(
-    connection: sqlite3.Connection, first: int, end: int, query: VerdictQuery
-) -> Iterator[tuple[PermitVerdict, int]]:
+def _matching(connection: sqlite3.Connection, first: int, end: int, query: VerdictQuery) -> Iterator[_Match]:
     """Yield the matching verdicts of one segment, newest first, each with the ID of its subtree."""
     agent = b'"agent":' + (b"" if query.agent == EVERY_TARGET else encode(query.agent)[:-1])
     tool = b'"tool":' + (encode(query.tool) if query.tool else b"")
@@ -548,17 +577,21 @@ def _matching(
     )
     for _, chunk in groupby(rows, itemgetter(0)):
         candidates = [
-            (decode(_line_of(record), PermitVerdict), subtree)
+            _Match(decode(_line_of(record), PermitVerdict), subtree, record)
             for _, subtree, records in chunk
             for record in records.splitlines()
             if agent in record and tool in record and query.since_ms <= _time_of(record) <= query.until_ms
         ]
-        for verdict, subtree in sorted(candidates, key=lambda candidate: -candidate[0].number):
-            if verdict.number < query.before and covers(query.agent, verdict.agent):
-                yield verdict, subtree
+        for match in sorted(candidates, key=lambda candidate: -candidate.verdict.number):
+            if match.verdict.number < query.before and covers(query.agent, match.verdict.agent):
+                yield match
 
 
-def _with_proofs(connection: sqlite3.Connection, matches: Sequence[tuple[PermitVerdict, int]]) -> Matches:
+def _excerpts(matches: Sequence[_Match]) -> tuple[Excerpt, ...]:
+    return tuple(decode(part, Excerpt) for match in matches for part in match.record.split(b"\t")[2:-1])
+
+
+def _with_proofs(connection: sqlite3.Connection, matches: Sequence[_Match]) -> Matches:
     proofs: dict[int, tuple[MerkleStep, ...]] = {}
     for subtree, group in groupby(sorted(matches, key=itemgetter(1)), itemgetter(1)):
         rows = connection.execute("SELECT records FROM verdicts WHERE subtree = ? ORDER BY first", (subtree,))
@@ -566,11 +599,11 @@ def _with_proofs(connection: sqlite3.Connection, matches: Sequence[tuple[PermitV
         tree = Tree(leaves)
         indexes = {leaf: index for index, leaf in enumerate(leaves)}
         (proof,) = connection.execute("SELECT proof FROM subtrees WHERE first = ?", (subtree,)).fetchone()
-        for verdict, _ in group:
+        for verdict, _, _ in group:
             index = indexes[verdict.leaf]
             in_subtree = MerkleStep(index, len(leaves), tuple(map(bytes.hex, tree.path(index))))
             proofs[verdict.number] = in_subtree, decode(proof, MerkleStep)
-    return tuple((verdict, proofs[verdict.number]) for verdict, _ in matches)
+    return tuple((verdict, proofs[verdict.number]) for verdict, _, _ in matches)
 
 
 def _line_of(record: bytes) -> bytes:

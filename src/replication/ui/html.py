@@ -18,7 +18,7 @@ from replication._util.escape import concat, printable
 from replication._util.files import write_file
 from replication.consensus.families import lineage
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
-from replication.ui.text.calls import Call, render_agent, render_restriction
+from replication.ui.text.calls import Call, proposal_excerpts, render_agent, render_restriction
 from replication.ui.text.holds import release_scope
 
 if TYPE_CHECKING:
@@ -86,6 +86,7 @@ def templates(package: str) -> Environment:
         evidence=evidence,
         outcome=outcome,
         render_agent=render_agent,
+        proposal_excerpts=proposal_excerpts,
         render_restriction=render_restriction,
         scope_note=scope_note,
         page_title=page_title,

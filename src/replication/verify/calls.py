@@ -37,7 +37,11 @@ def check_call(proposal: Proposal, epoch: Epoch, cluster: str) -> None:
 
 def check_call_evidence(proposal: Proposal, disclosure: Disclosure | None, cluster: str) -> None:
     """Check that a pending call and its evidence, unless erased, form the request that the verdicts name."""
-    if proposal.call is None or disclosure is None:
+    if disclosure is None:
+        return
+    signed = set() if proposal.call is None else {verdict.excerpt for verdict in proposal.call.verdicts.values()}
+    require(signed >= {excerpt.digest for excerpt in disclosure.excerpts}, "no verdict signs one of the excerpts")
+    if proposal.call is None:
         return
     try:
         digest = proposed_request(proposal, bytes(disclosure.evidence), cluster).digest

@@ -20,7 +20,7 @@ from replication.schema.permits import (
     PermitVerdict,
     VerdictValue,
 )
-from replication.schema.records import Commit, Entry, QuorumCertificate, Signed, VerdictRoot
+from replication.schema.records import Commit, Entry, Excerpt, QuorumCertificate, Signed, VerdictRoot
 from replication.verify.certificate import DecisionCertificate, verify_certificate
 from replication.verify.epochs import EpochChain, EpochProof, check_inclusion
 from replication.verify.errors import read, require
@@ -106,12 +106,14 @@ class LogExcerpt(TaggedStruct, frozen=True, tag="logexcerpt"):
     Each verdict has two Merkle paths: from the verdict to the root of its account's subtree, and from that root to the
     segment's `root`.
 
-    If `root` is None, the segment is not in the audit log yet and the verdicts are unproven.
+    If `root` is None, the segment is not in the audit log yet and the verdicts are unproven. `explanations`
+    has the excerpts of transcripts that the verdicts sign.
     """
 
     voter: Name
     verdicts: tuple[tuple[PermitVerdict, tuple[MerkleStep, ...]], ...]
     root: RootProof | None = None
+    explanations: tuple[Excerpt, ...] = ()
 
 
 class PermitAudit(TaggedStruct, frozen=True, tag="permitaudit"):
@@ -133,11 +135,15 @@ class PermitAudit(TaggedStruct, frozen=True, tag="permitaudit"):
 
 @dataclass(frozen=True)
 class AuditedVerdict:
-    """One voter's permit verdict, with the result of checking it against the audit log."""
+    """One voter's permit verdict, with the result of checking it against the audit log.
+
+    `excerpt` is the text of the excerpt that the verdict signs, or an empty string if it is not available.
+    """
 
     voter: str
     verdict: PermitVerdict
     status: LogStatus
+    excerpt: str = ""
 
 
 def check_excerpt(excerpt: LogExcerpt, epoch_chain: EpochChain) -> None:
@@ -208,17 +214,19 @@ def verify_audit(audit: PermitAudit, genesis: Genesis, known: EpochChain | None 
     for excerpt, verdict in shown:
         if excerpt.root is not None:
             recorded[excerpt.voter, verdict.number].add(verdict.line)
+    texts = {item.digest: item.text for excerpt in audit.excerpts for item in excerpt.explanations}
 
     def audited(voter: str, verdict: PermitVerdict, logged: Collection[bytes]) -> AuditedVerdict:
+        text = texts.get(verdict.excerpt, "")
         if logged:
             is_only = all(line == verdict.line for line in logged)
-            return AuditedVerdict(voter, verdict, LogStatus.COMMITTED if is_only else LogStatus.CONTRADICTED)
+            return AuditedVerdict(voter, verdict, LogStatus.COMMITTED if is_only else LogStatus.CONTRADICTED, text)
         # A request that was not evaluated can have any timestamp, which an enforcement point could use to make correct
         # voters look late.
         is_time_checked = verdict.value in (VerdictValue.ALLOW, VerdictValue.REVIEW)
         signed_ms = verdict.requested_ms if is_time_checked else verdict.number // 1000
         is_late = audit.time_ms - signed_ms > MAX_UNCOMMITTED_VERDICT_MS
-        return AuditedVerdict(voter, verdict, LogStatus.MISSING if is_late else LogStatus.PENDING)
+        return AuditedVerdict(voter, verdict, LogStatus.MISSING if is_late else LogStatus.PENDING, text)
 
     if not audit.permits:  # uncommitted verdicts are unsigned here, so they cannot contradict anything
         return [

@@ -113,7 +113,7 @@ def commit(log: VerdictLog, builder: LedgerBuilder) -> None:
 def proven(path: Path, builder: LedgerBuilder, agent: str = "*") -> list[PermitVerdict]:
     """Return the verdicts that the log can prove against the audit log, oldest first."""
     page, _ = search(path, VerdictQuery(10_000, agent=agent))
-    excerpts = tuple(LogExcerpt("m1", matches, root_proof(builder.store, entry)) for entry, matches in page if entry)
+    excerpts = tuple(LogExcerpt("m1", matches, root_proof(builder.store, entry)) for entry, matches, _ in page if entry)
     audited = verify_audit(PermitAudit(NOW, (), excerpts, ()), builder.genesis)
     assert {item.status for item in audited} <= {"committed"}
     return [item.verdict for item in reversed(audited)]
@@ -246,7 +246,7 @@ def test_verdict_search_filters_and_paginates(tmp_path: Path) -> None:
     def search_all(**wanted: Any) -> list[PermitVerdict]:
         page, before = search(tmp_path / "log", VerdictQuery(2, **wanted))
         older = search_all(**{**wanted, "before": before}) if before else []
-        return older + [verdict for _, matches in page for verdict, _ in matches][::-1]
+        return older + [verdict for _, matches, _ in page for verdict, _ in matches][::-1]
 
     log = VerdictLog(tmp_path / "log")
     first = write(log, 3, agent="crew")
@@ -275,7 +275,7 @@ def test_permit_audit_reports_missing_and_contradicted_verdicts(tmp_path: Path) 
         log.seal()
         [entry] = builder.block(builder.sign(voter, VerdictRoot, first=7, size=3, root=log.unrecorded[0].root)).entries
         log.mark_recorded(entry.sequence)
-        [(_, verdicts)], _ = search(tmp_path / voter, VerdictQuery(9))
+        [(_, verdicts, _)], _ = search(tmp_path / voter, VerdictQuery(9))
         excerpts.append(LogExcerpt(voter, verdicts, root_proof(builder.store, entry.sequence)))
     uncommitted = replace(excerpts[1], voter="m3", root=None)
     permit = permit_for(builder, request)

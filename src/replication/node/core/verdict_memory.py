@@ -19,6 +19,14 @@ STRICTNESS: Final = {VerdictValue.ALLOW: 0, VerdictValue.REVIEW: 1, VerdictValue
 """The rank of each verdict that can become a vote. Of several verdicts on one request, the strictest counts."""
 
 
+def voting_value(value: str, shadow: str | None) -> VerdictValue:
+    """Return the value from which a voter derives its vote on a pending call.
+
+    An `allow` that the voter signed only because of shadow mode counts as `review`, so it never becomes an approval.
+    """
+    return VerdictValue(value) if shadow in (None, VerdictValue.ALLOW) else VerdictValue.REVIEW
+
+
 class VerdictMemory:
     """The verdicts that this voter has signed recently, by the digest of the permit request.
 
@@ -38,7 +46,7 @@ class VerdictMemory:
     def record(self, request: PermitRequest, verdict: PermitVerdict) -> None:
         """Remember a verdict that this voter is signing. An `error` verdict is ignored, because it judges nothing."""
         digest = verdict.request
-        value = verdict.value
+        value = verdict.value if verdict.shadow is None else voting_value(verdict.value, verdict.shadow)
         earlier = self._verdicts.get(digest)
         if value not in STRICTNESS or (earlier is not None and STRICTNESS[earlier[0]] >= STRICTNESS[value]):
             return

@@ -27,8 +27,10 @@ from replication.schema.epochs import Voter
 from replication.schema.records import (
     CommittedBallot,
     CountedApproval,
+    Disclosure,
     Entry,
     InclusionProof,
+    PendingCall,
     Proposal,
     Receipt,
     Signed,
@@ -87,10 +89,7 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> messages.Propos
         details["approvals"] = _approvals(store, _data(tally, Tally).approvals)
         details["receipts"] = tuple(_receipt(store.entry(entry)) for entry in row.reports)
     if record.call is not None and not listed:
-        details["verdicts"] = tuple(
-            messages.VerdictInfo(voter, verdict.value, verdict.reason)
-            for voter, verdict in sorted(record.call.verdicts.items())
-        )
+        details["verdicts"] = _verdicts(record.call, store.disclosures.get(row.number))
     # A list also shows why a call ended without a decision.
     if tally is not None and (not listed or cause in (TallyCause.WITHDRAWN, TallyCause.BLOCKED)):
         close = _data(tally, Tally).close
@@ -146,6 +145,16 @@ def entry(store: Store, height: int, audit_entry: Entry) -> messages.EntryInfo:
         evidence = _evidence(store, parse_proposal_id(audit_entry.proposal_id), audit_entry.data.item)
     return _copy_into(
         messages.EntryInfo, audit_entry, data=as_json(encode(audit_entry.data)), height=height, evidence=evidence
+    )
+
+
+def _verdicts(call: PendingCall, disclosure: Disclosure | None) -> tuple[messages.VerdictInfo, ...]:
+    texts = {"": ""} | {excerpt.digest: excerpt.text for excerpt in (disclosure.excerpts if disclosure else ())}
+    return tuple(
+        messages.VerdictInfo(
+            voter, verdict.value, verdict.reason, texts.get(verdict.excerpt, ""), verdict.excerpt not in texts
+        )
+        for voter, verdict in sorted(call.verdicts.items())
     )
 
 
@@ -299,6 +308,7 @@ def status(
         missing_evidence=_backlog([item.proposed_ms for item in core.missing_evidence], driver.clock()),
         status_list_age_ms=core.status_list_age_ms(driver.clock()),
         max_status_list_age_ms=epoch.rules.max_status_list_age_ms,
+        shadow_mode=epoch.rules.shadow_mode,
     )
 
 

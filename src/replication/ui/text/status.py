@@ -28,6 +28,9 @@ from replication.consensus.holds import HOLD_ACTIONS
 from replication.schema.records import TallyCause
 from replication.schema.status_list import count_trust_domains
 
+SHADOW_MODE: Final = "Tool calls are allowed regardless of the voters' policies. Holds and restrictions still apply."
+"""The explanation that follows the words "shadow mode" wherever the status of the cluster is shown."""
+
 MAX_LISTED_PROPOSALS: Final = 50
 """The maximum number of open proposals that are listed at once, most urgent first. A cluster can have thousands."""
 
