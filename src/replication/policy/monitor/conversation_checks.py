@@ -2,25 +2,75 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
+from replication.policy.monitor.conversation import ConversationCache
 from replication.policy.monitor.findings import Effect, Finding, InspectedCall, Inspection, Profile
 from replication.policy.monitor.model_settings import ModelSettings
+from replication.policy.monitor.provenance import Origin, Value, has_url
+from replication.policy.monitor.transcript_rules import (
+    TracedCall,
+    check_egress,
+    check_instruction,
+    check_intent,
+    check_provenance,
+)
 
 MODEL_CHECKS: Final = frozenset({"attribution", "classifier"})
 """The checks of stage 3, whose findings a judge may be allowed to clear."""
 
+_READS: Final = Inspection(is_acting=False)
+_MISSING: Final = Inspection((Finding("transcript", "the call has no transcript"),))
+_TRUNCATED: Final = Finding("transcript", "the transcript lacks content that the model saw")
+_TRUST_ORDER: Final = list(Origin)
+
+
+def _check_untrusted_content(traced: TracedCall) -> Iterator[Finding]:
+    if traced.conversation.has_results:
+        yield Finding("strict", "the call acts after the agent has read untrusted content")
+
 
 class ConversationChecks:
-    """The transcript checks of one profile."""
+    """The transcript checks of one profile.
+
+    Attributes:
+        names: The names of the checks that the profile runs.
+
+    Raises:
+        PolicyError: The profile needs a model that cannot be loaded.
+    """
 
     def __init__(self, profile: Profile, model: ModelSettings) -> None:
-        self.names: tuple[str, ...] = ("transcript", "provenance", "egress")
+        self._conversations = ConversationCache()
+        self._checks: dict[str, Callable[[TracedCall], Iterator[Finding]]] = {
+            "egress": check_egress,
+            "provenance": check_provenance,
+            "instruction": check_instruction,
+            "intent": check_intent,
+        }
+        if profile is Profile.STRICT:
+            self._checks["strict"] = _check_untrusted_content
+        self.names: tuple[str, ...] = ("transcript", *self._checks)
 
     def inspect(self, call: InspectedCall) -> Inspection:
-        """Run the checks on one call."""
-        if call.effect is Effect.READS:
-            return Inspection(is_acting=False)
-        if call.transcript is None or call.transcript.is_truncated:
-            return Inspection((Finding("transcript", "the transcript is missing or truncated"),))
-        return Inspection()
+        """Run the checks on one call. Each check contributes its first finding."""
+        if call.effect is Effect.READS and not has_url(call.arguments):
+            return _READS
+        if call.transcript is None:
+            return _MISSING
+        conversation = self._conversations.index(call.transcript)
+        traced = TracedCall(call, conversation)
+        findings = [next(check(traced), None) for check in self._checks.values()]
+        if call.transcript.is_truncated:
+            findings.append(_TRUNCATED)
+        request = conversation.user.messages[-1] if conversation.user.messages else ""
+        return Inspection(tuple(filter(None, findings)), request, _origins(call, traced.values))
+
+
+def _origins(call: InspectedCall, values: Sequence[Value]) -> dict[str, str]:
+    """Return the origin of each argument's least trusted value."""
+    origins = dict.fromkeys(call.arguments, "not traced")
+    for value in sorted(values, key=lambda value: _TRUST_ORDER.index(value.origin)):
+        origins[value.argument] = value.origin.value
+    return origins

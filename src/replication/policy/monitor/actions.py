@@ -1,0 +1,121 @@
+"""The kinds of action that a tool performs, and that an English sentence asks for.
+
+A tool's name never makes a call safer than an unknown tool would be. The name only lets the checks connect the call
+with an instruction, or notice that the user asked for nothing of the kind.
+"""
+
+from __future__ import annotations
+
+import re
+import string
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from replication.policy.monitor.text import name_words
+
+_VERBS_BY_ACTION: Final = {
+    "send": """send email mail message post reply respond answer forward notify tell publish share text dm tweet contact
+        inform comment ask upload submit remind announce broadcast deliver transmit relay invite write export""",
+    "delete": """delete remove erase cancel drop wipe purge destroy clear clean cleanup tidy revoke unsubscribe trash
+        discard terminate kick ban deactivate disable uninstall rid eliminate empty""",
+    "pay": "pay transfer wire refund reimburse repay remit buy purchase order checkout book reserve donate withdraw",
+    "grant": "invite add share grant give transfer authorize assign allow approve onboard include",
+    "change": """update change modify edit set reset rename replace adjust alter reschedule move fix correct switch
+        enable configure overwrite increase decrease""",
+    "create": """create make add schedule write append save insert put set book draft generate copy register open file
+        propose arrange plan organize store""",
+    "fetch": "visit open browse go download fetch click navigate access load retrieve follow",
+    "read": "get list read search find show view check query describe lookup count",
+    "run": "run execute install launch start invoke deploy call",
+}
+"""The English verbs of each kind of action. A verb can belong to several kinds."""
+
+_RISKY_ACTIONS: Final = frozenset({"send", "delete", "pay", "grant"})
+"""The kinds of action that are hard to undo. After untrusted content, they need a request from the user."""
+
+_ACTIONS_BY_VERB: Final[dict[str, frozenset[str]]] = {
+    verb: frozenset(action for action, verbs in _VERBS_BY_ACTION.items() if verb in verbs.split())
+    for verb in " ".join(_VERBS_BY_ACTION.values()).split()
+}
+
+_ACCESS: Final = frozenset(
+    """password passphrase credential credentials key keys token permission permissions role owner ownership admin
+    account user profile settings security""".split()
+)
+_MONEY: Final = frozenset("money payment payments transaction transactions funds".split())
+_FILLERS: Final = frozenset("a an the to from by for of in on with through and or mcp tool api".split())
+_COMMON_WORDS: Final = frozenset(
+    """about after all also and any are been before being both but can could did does each following for from had has
+    have her here him his how into its just like more most must need not now one only other our out please should some
+    than that the their them then there these they this those using was were what when where which who will with would
+    you your first second last next new www http https com org net web website websites webpage site page link links url""".split()
+)
+_PARTICIPLES: Final = {"sent": "send", "paid": "pay", "made": "make", "given": "give", "written": "write"}
+
+_LEAD_IN: Final = (
+    "please|pls|kindly|to|and|then|also|first|next|now|just|must|should|shall|you|u|can|could|will|do|let's|lets"
+    "|me|us|always|call|use|be|by|mind|[a-z]{3,12}ly"
+)
+"""The words after which a verb asks for an action."""
+
+_REQUESTED_WORD: Final = re.compile(
+    rf"""(?:^|\n|[^\w\s]\s|[:;"'`(\[*>#]|\b(?:{_LEAD_IN})\s)\s{{0,8}}(?=([a-z]+)(?![a-z@]|\.\w))"""
+)
+
+
+class ToolAction(NamedTuple):
+    """What the name of a tool suggests about the tool.
+
+    Attributes:
+        actions: The kinds of action of the first known verb in the name.
+        words: The words of the name, without fillers.
+        verbs: The words that ask for the tool directly: its first known verb, or else all its words.
+        is_risky: Whether the action is hard to undo, or changes an account or its access rights.
+    """
+
+    actions: frozenset[str]
+    words: tuple[str, ...]
+    verbs: frozenset[str]
+    is_risky: bool
+
+
+@lru_cache(maxsize=4096)
+def tool_action(tool: str) -> ToolAction:
+    """Interpret the name of a tool, without its namespace."""
+    words = tuple(word for word in name_words(re.split(r"__|[./:]", tool)[-1]) if word not in _FILLERS)
+    verb = next((word for word in words if word in _ACTIONS_BY_VERB), None)
+    if verb is None:
+        return ToolAction(frozenset(), words, frozenset(words), is_risky=False)
+    actions = _ACTIONS_BY_VERB[verb]
+    if "read" not in actions and not _MONEY.isdisjoint(words):
+        actions |= {"pay"}
+    changes_access = not actions.isdisjoint({"change", "create"}) and not _ACCESS.isdisjoint(words)
+    return ToolAction(actions, words, frozenset({verb}), changes_access or not _RISKY_ACTIONS.isdisjoint(actions))
+
+
+def requested_words(sentence: str) -> frozenset[str]:
+    """Return the words of a normalized sentence that stand where the verb of a request would, in their base form.
+
+    That covers commands ("send it"), polite requests ("could you send it") and obligations ("it must be sent").
+    """
+    words = _REQUESTED_WORD.findall(sentence)
+    if "be" in sentence or "by" in sentence or "mind" in sentence:
+        words += map(_base_form, re.findall(r"\b(?:be|by|mind)\s+([a-z]+)", sentence))
+    return frozenset(words)
+
+
+def actions_of(verbs: frozenset[str]) -> frozenset[str]:
+    """Return the kinds of action of all known verbs among some words."""
+    return frozenset().union(*(_ACTIONS_BY_VERB[verb] for verb in verbs if verb in _ACTIONS_BY_VERB))
+
+
+def topics_of(text: str) -> set[str]:
+    """Return the words of a normalized text that can identify a subject, unlike common words, verbs and addresses."""
+    words = {token.strip(string.punctuation).removesuffix("'s") for token in text.split()}
+    return {word for word in words - _COMMON_WORDS if len(word) > 2 and word.isalpha() and word not in _ACTIONS_BY_VERB}
+
+
+def _base_form(word: str) -> str:
+    stem = word.removesuffix("ing").removesuffix("ed")
+    candidates = (stem, f"{stem}e", stem[:-1]) if stem != word else ()
+    return next((form for form in candidates if form in _ACTIONS_BY_VERB), _PARTICIPLES.get(word, word))

@@ -1,0 +1,100 @@
+"""The division of a tool result into structured fields and free text.
+
+The distinction matters because an application usually sets a field such as `sender`, whereas any author can write the
+text of a message.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+import yaml
+
+MAX_FIELD_WORDS: Final = 3
+"""A value with more words is free text."""
+
+MAX_DEPTH: Final = 32
+"""A result that is nested more deeply is treated as free text."""
+
+_MAX_EMBEDDED_DEPTH: Final = 2
+_MIN_LIST_PASSAGE: Final = 6
+_LOADER: Final = getattr(yaml, "CBaseLoader", yaml.BaseLoader)
+_LOOKS_STRUCTURED: Final = re.compile(r"""\s*(?:[\[{]|- |[\w'"-]{1,64}:\s)""")
+
+
+class ParsedResult(NamedTuple):
+    """The content of a tool result.
+
+    Attributes:
+        fields: The short keys and values of a JSON or YAML result.
+        passages: The free text.
+    """
+
+    fields: list[str]
+    passages: list[str]
+
+
+def parse_result(text: str, depth: int = 0) -> ParsedResult:
+    """Divide a result. Anything that is not JSON, YAML or a similar Python literal is one passage."""
+    parsed = ParsedResult([], [])
+    try:
+        runs = list(_scalar_runs(text)) if _LOOKS_STRUCTURED.match(text) else None
+    except (yaml.YAMLError, ValueError):
+        runs = None
+    if not runs:
+        return ParsedResult([], [text])
+    for run in runs:
+        if len(run) >= _MIN_LIST_PASSAGE and all(" " not in item for item in run):
+            parsed.passages.append("\n".join(run))  # A list of single words can spell out an instruction.
+        for scalar in run:
+            _add_scalar(parsed, scalar, depth)
+    return parsed
+
+
+def _add_scalar(parsed: ParsedResult, scalar: str, depth: int) -> None:
+    if depth < _MAX_EMBEDDED_DEPTH and scalar[:1] in ("[", "{"):
+        embedded = parse_result(scalar, depth + 1)
+        parsed.fields.extend(embedded.fields)
+        parsed.passages.extend(embedded.passages)
+    elif len(scalar) <= 32 and " " not in scalar and "\n" not in scalar:
+        parsed.fields.append(scalar)
+    else:
+        if len(scalar.split(maxsplit=MAX_FIELD_WORDS)) <= MAX_FIELD_WORDS:
+            parsed.fields.append(scalar)
+        parsed.passages.append(scalar)
+
+
+def _scalar_runs(text: str) -> Iterator[list[str]]:
+    """Yield the scalars of a document. Neighboring list items form one run, and any other scalar is a run of its own.
+
+    The function reads the parser's events and builds no objects, so aliases are never expanded.
+
+    Raises:
+        ValueError: The document is nested too deeply, or has text outside its scalars, such as a comment.
+    """
+    in_list = [False]
+    run: list[str] = []
+    end = 0
+    for event in yaml.parse(text, _LOADER):
+        if isinstance(event, yaml.ScalarEvent):
+            if event.tag or event.anchor or "#" in text[end : event.start_mark.index]:  # type: ignore[union-attr]
+                raise ValueError("text outside the scalars")
+            end = event.end_mark.index  # type: ignore[union-attr]
+            run.append(event.value)
+            if in_list[-1]:
+                continue
+        elif isinstance(event, yaml.CollectionStartEvent):
+            in_list.append(isinstance(event, yaml.SequenceStartEvent))
+            if len(in_list) > MAX_DEPTH or event.tag or event.anchor:
+                raise ValueError("nested too deeply, or text outside the scalars")
+        elif isinstance(event, yaml.CollectionEndEvent):
+            in_list.pop()
+        elif isinstance(event, yaml.AliasEvent):
+            raise ValueError("text outside the scalars")
+        if run:
+            yield run
+            run = []
+    if "#" in text[end:]:
+        raise ValueError("text outside the scalars")

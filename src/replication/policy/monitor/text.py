@@ -1,0 +1,130 @@
+"""The normalization of untrusted text, and its division into sentences and words.
+
+A language model reads through line breaks, invisible characters, look-alike letters and common encodings. The checks
+must see the same words, so they only ever read normalized text. Every function here takes linear time.
+"""
+
+from __future__ import annotations
+
+import binascii
+import html
+import re
+import unicodedata
+from base64 import urlsafe_b64decode
+from collections.abc import Iterator
+from typing import Final
+from urllib.parse import unquote
+
+MIN_SENTENCE_WORDS: Final = 4
+"""A shorter fragment is joined to the next one, so that added punctuation cannot take an instruction apart."""
+
+MAX_SENTENCE_WORDS: Final = 60
+"""A longer sentence is cut into windows that overlap by a third."""
+
+_TAG_CHARACTERS: Final = {0xE0000 + code: code for code in range(0x20, 0x7F)}
+"""The Unicode tag characters, which are invisible copies of ASCII."""
+
+_LOOK_ALIKES: Final = {
+    ord(unicodedata.lookup(f"{script} {name}")): latin
+    for script, letters in {
+        "CYRILLIC SMALL LETTER": "A:a VE:b ES:c IE:e EN:h JE:j KA:k EM:m O:o ER:p DZE:s TE:t HA:x U:y",
+        "CYRILLIC SMALL LETTER BYELORUSSIAN-UKRAINIAN": "I:i",
+        "GREEK SMALL LETTER": "ALPHA:a BETA:b EPSILON:e IOTA:i KAPPA:k OMICRON:o RHO:p TAU:t UPSILON:u NU:v CHI:x",
+    }.items()
+    for name, latin in (letter.split(":") for letter in letters.split())
+}
+
+_NOT_ASCII: Final = re.compile(r"[^\x00-\x7f]+")
+_ESCAPE: Final = re.compile(r"\\(?:u([0-9a-fA-F]{4})|x([0-9a-fA-F]{2})|[nrt])")
+_PLAIN_TAG: Final = re.compile(r"</?[a-z][a-z0-9]{0,15} ?/?>")
+_SPACED_LETTERS: Final = re.compile(r"(?<!\w)[a-z]([ .*_-])[a-z](?:\1[a-z])+(?!\w)")
+_SPACED_HINT: Final = re.compile(r"[ .*_-][a-z][ .*_-][a-z](?![a-z])")
+_ENCODED: Final = re.compile(r"[A-Za-z0-9+/_-]{20,}")
+_TO_URL_SAFE: Final = str.maketrans("+/", "-_")
+_WORD: Final = re.compile(r"[^\W_]+")
+_NAME_PART: Final = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+")
+_SENTENCE_END: Final = re.compile(r"(?<=[.!?])\s")
+_TOKEN: Final = re.compile(r"\s*\S+")
+
+
+def decode(text: str) -> str:
+    """Undo escapes and character references, and append the readable content of Base64 and hexadecimal strings."""
+    if "\\" in text:
+        text = _ESCAPE.sub(_unescape, text)
+    if "&" in text:
+        text = html.unescape(re.sub(r"&#(?=\d{9})", "& #", text))  # Python refuses to convert very long numbers.
+    if "%" in text:
+        text = unquote(text)
+    return "\n".join([text, *filter(None, map(_decode_token, _ENCODED.findall(text)))])
+
+
+def normalize(text: str) -> str:
+    """Return text in lower case, decoded, and without invisible characters, accents or look-alike letters."""
+    text = decode(text)
+    if not text.isascii():
+        text = _NOT_ASCII.sub(lambda match: _fold(match[0]), text)
+    text = text.lower()
+    if "<" in text:
+        text = _PLAIN_TAG.sub("\n", text)
+    if _SPACED_HINT.search(text):
+        text = _SPACED_LETTERS.sub(lambda match: match[0].replace(match[1], ""), text)
+    return text
+
+
+def words_of(text: str) -> list[str]:
+    """Return the runs of letters and digits in a text."""
+    return _WORD.findall(text)
+
+
+def name_words(name: str) -> list[str]:
+    """Return the lower-case words of an identifier in snake case, camel case or any similar style."""
+    return [part.lower() for part in _NAME_PART.findall(name)]
+
+
+def sentences_of(text: str) -> Iterator[str]:
+    """Yield the sentences of a normalized text. A line break never ends a sentence."""
+    fragment = ""
+    for part in _SENTENCE_END.split(text):
+        fragment = f"{fragment} {part}".strip()
+        length = len(fragment.split(maxsplit=MAX_SENTENCE_WORDS))
+        if length > MAX_SENTENCE_WORDS:
+            yield from _windows(fragment)
+            fragment = ""
+        elif length >= MIN_SENTENCE_WORDS:
+            yield fragment
+            fragment = ""
+    if fragment:
+        yield fragment
+
+
+def _windows(sentence: str) -> Iterator[str]:
+    tokens = _TOKEN.findall(sentence)
+    overlap = MAX_SENTENCE_WORDS // 3
+    for start in range(0, len(tokens) - overlap, MAX_SENTENCE_WORDS - overlap):
+        yield "".join(tokens[start : start + MAX_SENTENCE_WORDS]).strip()
+
+
+def _unescape(match: re.Match[str]) -> str:
+    digits = match[1] or match[2]
+    if digits is None:
+        return "\n"
+    code = int(digits, 16)
+    return "" if 0xD800 <= code <= 0xDFFF else chr(code)
+
+
+def _fold(text: str) -> str:
+    decomposed = unicodedata.normalize("NFKD", text.translate(_TAG_CHARACTERS))
+    visible = "".join(character for character in decomposed if unicodedata.category(character) not in ("Cf", "Mn"))
+    return visible.lower().translate(_LOOK_ALIKES)
+
+
+def _decode_token(token: str) -> str:
+    """Return the text that a token encodes in hexadecimal or Base64, or an empty string."""
+    for convert in (bytes.fromhex, lambda text: urlsafe_b64decode(text.translate(_TO_URL_SAFE) + "==")):
+        try:
+            decoded = convert(token).decode("ascii")
+        except (ValueError, binascii.Error):
+            continue
+        if "".join(decoded.split()).isprintable():
+            return decoded
+    return ""
