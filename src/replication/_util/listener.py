@@ -15,13 +15,14 @@ import socket
 import ssl
 import time
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Hashable, Mapping
-from contextlib import closing, suppress
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
+from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from replication._util.addresses import split_address
+from replication._util.addresses import UNIX, split_address, unix_socket_path
 from replication._util.ratelimit import RateLimiter
 from replication.errors import OperatorError
 
@@ -96,6 +97,50 @@ def listen_at(address: str, setting: str) -> socket.socket:
     # Accepted connections inherit this. With Nagle's algorithm, a response in two writes waits 40 ms for an ACK.
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return listener
+
+
+@contextmanager
+def listening(address: str, setting: str, mode: int = 0o666) -> Iterator[socket.socket]:
+    """Listen on ``host:port`` or ``unix:PATH`` within a `with` statement. A socket file gets the permissions `mode`.
+
+    Raises:
+        ListenError: The address cannot be bound. The message names `setting` as the way to change the address.
+    """
+    if not address.startswith(UNIX):
+        with listen_at(address, setting) as listener:
+            yield listener
+        return
+    path = Path(unix_socket_path(address))
+    with socket.socket(socket.AF_UNIX) as listener:
+        try:
+            _remove_stale_socket(path)
+            listener.bind(str(path))
+            path.chmod(mode)
+            listener.listen(BACKLOG)
+        except OSError as error:
+            raise ListenError(
+                f"Cannot listen on {path}: {error.strerror or error}. Choose another address with {setting}."
+            ) from error
+        inode = path.stat().st_ino
+        try:
+            yield listener
+        finally:
+            with suppress(OSError):
+                if path.stat().st_ino == inode:
+                    path.unlink()
+
+
+def _remove_stale_socket(path: Path) -> None:
+    """Remove a socket file that a killed process left behind."""
+    with socket.socket(socket.AF_UNIX) as probe:
+        probe.setblocking(False)
+        try:
+            probe.connect(str(path))
+        except ConnectionRefusedError:
+            if path.is_socket():
+                path.unlink()
+        except (FileNotFoundError, BlockingIOError):
+            return
 
 
 def connection_limit() -> int:

@@ -2,27 +2,33 @@
 
 For a permit request, the proposer is the enforcement point. An input waits for about one evaluation of each other
 account. `permit_quotas.PolicyBudget` limits how often an account may cause a long wait.
+
+An evaluation that waits for the network occupies a slot instead of a worker. Slots are shared by dynamic thresholds
+(Choudhury and Hahne, 1998): an owner takes another slot only while it has fewer than remain free, so busy owners always
+leave slots for a new one.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
+from functools import partial
 from heapq import nlargest
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from replication.policy.engine import Evaluation, PolicyError, PolicyErrorLog, PolicyInput
 from replication.policy.settings import PolicyKind
 from replication.policy.worker import PolicyProcess
+from replication.policy.worker_pipe import Outcome
 
 Key = TypeVar("Key", bound=Hashable)
 
 INITIAL_BATCH_SIZE: Final = 8
 """The initial number of inputs per batch for a CEL policy.
 
-The worker returns the inputs that it had no time for (`worker.BATCH_SECONDS`), so each batch has twice as many inputs
+The worker returns the inputs that it had no time for (`BATCH_SECONDS`), so each batch has twice as many inputs
 as the worker completed of the previous batch. A Python policy can take seconds per input, so it gets one at a time.
 """
 
@@ -32,6 +38,15 @@ MIN_WEIGHT_SECONDS: Final = 1e-6
 
 MAX_IDLE_OWNERS: Final = 256
 """The number of owners without queued inputs whose recent use of the policy is remembered."""
+
+DEFAULT_CONCURRENCY: Final = 32
+"""The number of one account's evaluations that may wait for the network at once."""
+
+PROPOSER_SLOTS: Final = 4
+"""The slots that the accounts of one proposer share, as a multiple of one account's limit."""
+
+TOTAL_SLOTS: Final = 16
+"""The slots that all proposers share, as a multiple of one account's limit."""
 
 
 class _Shares:
@@ -55,9 +70,11 @@ class _Shares:
     def leave(self, owner: str) -> None:
         self._remember(owner, self.waiting.pop(owner))
 
-    def next(self) -> str:
-        owner = min(self.waiting, key=self.waiting.__getitem__)
-        self.waiting[owner] = self.waiting.pop(owner)
+    def next(self, is_eligible: Callable[[str], bool] | None = None) -> str | None:
+        candidates = self.waiting if is_eligible is None else filter(is_eligible, self.waiting)
+        owner = min(candidates, key=self.waiting.__getitem__, default=None)
+        if owner is not None:
+            self.waiting[owner] = self.waiting.pop(owner)
         return owner
 
     def charge(self, owner: str, seconds: float) -> None:
@@ -78,6 +95,32 @@ class _Owner(NamedTuple):
     account: str
 
 
+class _Slots:
+    """The numbers of evaluations that wait for the network, by owner."""
+
+    def __init__(self, concurrency: int) -> None:
+        self._concurrency = concurrency
+        self._total = 0
+        self._by_proposer = Counter[str]()
+        self._by_owner = Counter[_Owner]()
+
+    def add(self, owner: _Owner, count: int) -> None:
+        self._total += count
+        self._by_proposer[owner.proposer] += count
+        self._by_owner[owner] += count
+        if not self._by_owner[owner]:
+            del self._by_owner[owner]
+        if not self._by_proposer[owner.proposer]:
+            del self._by_proposer[owner.proposer]
+
+    def has_room(self, proposer: str, account: str) -> bool:
+        proposer_slots = self._by_proposer[proposer]
+        if proposer_slots >= TOTAL_SLOTS * self._concurrency - self._total:
+            return False
+        free_slots = PROPOSER_SLOTS * self._concurrency - proposer_slots
+        return self._by_owner[_Owner(proposer, account)] < min(self._concurrency, free_slots)
+
+
 class PolicyQueue(Generic[Key]):
     """The queue of inputs for the worker processes of one policy.
 
@@ -85,7 +128,8 @@ class PolicyQueue(Generic[Key]):
         policies: The policy processes, which evaluate inputs in parallel.
         is_wanted: A function that returns whether the input with a given key still needs to be evaluated.
         on_evaluation: A function that receives each key and its evaluation.
-        on_cost: A function that first receives the key, the evaluation and the seconds for which it occupied a worker.
+        on_cost: A function that first receives the key, the evaluation and the seconds that the evaluation took.
+        concurrency: The number of one account's waiting evaluations at which its further inputs stay queued.
 
     Attributes:
         errors: The log of the policy's errors.
@@ -97,6 +141,7 @@ class PolicyQueue(Generic[Key]):
         is_wanted: Callable[[Key], bool],
         on_evaluation: Callable[[Key, Evaluation], None],
         on_cost: Callable[[Key, Evaluation, float], None] = lambda *_: None,
+        concurrency: int = DEFAULT_CONCURRENCY,
     ) -> None:
         self.errors = PolicyErrorLog(policies[0].name if policies else "")
         self._policies = policies
@@ -109,6 +154,8 @@ class PolicyQueue(Generic[Key]):
         self._inputs: dict[_Owner, OrderedDict[Key, PolicyInput]] = {}
         self._owners: dict[Key, _Owner] = {}
         self._tasks: dict[PolicyProcess, asyncio.Task[None]] = {}
+        self._slots = _Slots(concurrency)
+        self._waiting: set[asyncio.Future[Evaluation]] = set()
 
     @property
     def cpu_seconds(self) -> float:
@@ -121,6 +168,9 @@ class PolicyQueue(Generic[Key]):
         `proposer` replaces the proposer that the input names.
         """
         self._add(_Owner(proposer or policy_input.proposer, account), key, policy_input)
+        self._wake()
+
+    def _wake(self) -> None:
         for policy in self._policies:
             if policy not in self._tasks or self._tasks[policy].done():
                 self._tasks[policy] = asyncio.get_running_loop().create_task(self._run(policy))
@@ -137,7 +187,7 @@ class PolicyQueue(Generic[Key]):
         """Discard the queued inputs and cancel the running evaluations."""
         for key in list(self._owners):
             self._remove(key)
-        for task in self._tasks.values():
+        for task in (*self._tasks.values(), *self._waiting):
             task.cancel()
 
     def _add(self, owner: _Owner, key: Key, policy_input: PolicyInput) -> None:
@@ -164,22 +214,49 @@ class PolicyQueue(Generic[Key]):
         clock = asyncio.get_running_loop().time
         while batch := self._next(self._batch_size if policy.kind == PolicyKind.CEL else 1):
             started = clock()
-            evaluations = await policy.evaluate([policy_input for _, _, policy_input in batch])
+            outcomes = await policy.submit([policy_input for _, _, policy_input in batch])
             seconds = clock() - started
-            for owner, key, policy_input in reversed(batch[len(evaluations) :]):
+            for owner, key, policy_input in reversed(batch[len(outcomes) :]):
                 self._add(owner, key, policy_input)
                 self._inputs[owner].move_to_end(key, last=False)
-            weights = [max(evaluation.cpu_seconds, MIN_WEIGHT_SECONDS) for evaluation in evaluations]
+            weights = list(map(_weight_of, outcomes))
             seconds_per_weight = seconds / sum(weights)
-            for (owner, key, policy_input), evaluation, weight in zip(batch, evaluations, weights, strict=False):
+            for (owner, key, policy_input), outcome, weight in zip(batch, outcomes, weights, strict=False):
                 self._charge(owner, weight * seconds_per_weight)
-                self.errors.add(policy_input, evaluation)
-                self._on_cost(key, evaluation, weight * seconds_per_weight)
-                self._on_evaluation(key, evaluation)
-            self._batch_size = min(2 * len(evaluations), MAX_BATCH_SIZE)
-            if evaluations[-1].is_lost:
+                if isinstance(outcome, Evaluation):
+                    self._report(key, policy_input, outcome, weight * seconds_per_weight)
+                else:
+                    self._slots.add(owner, 1)
+                    self._waiting.add(outcome)
+                    outcome.add_done_callback(partial(self._end_wait, owner, key, policy_input, started, seconds))
+            self._batch_size = min(2 * len(outcomes), MAX_BATCH_SIZE)
+            if isinstance(outcomes[-1], Evaluation) and outcomes[-1].is_lost:
                 with suppress(PolicyError):  # The next evaluation tries again, and reports the error.
                     await policy.start()
+
+    def _end_wait(
+        self,
+        owner: _Owner,
+        key: Key,
+        policy_input: PolicyInput,
+        started: float,
+        charged_seconds: float,
+        outcome: asyncio.Future[Evaluation],
+    ) -> None:
+        self._slots.add(owner, -1)
+        self._waiting.remove(outcome)
+        if outcome.cancelled():
+            return
+        evaluation = outcome.result()
+        self._charge(owner, max(evaluation.cpu_seconds - charged_seconds, 0.0))
+        self._report(key, policy_input, evaluation, outcome.get_loop().time() - started)
+        if self._inputs:
+            self._wake()
+
+    def _report(self, key: Key, policy_input: PolicyInput, evaluation: Evaluation, seconds: float) -> None:
+        self.errors.add(policy_input, evaluation)
+        self._on_cost(key, evaluation, seconds)
+        self._on_evaluation(key, evaluation)
 
     def _charge(self, owner: _Owner, seconds: float) -> None:
         self._proposers.charge(owner.proposer, seconds)
@@ -187,11 +264,25 @@ class PolicyQueue(Generic[Key]):
 
     def _next(self, size: int) -> list[tuple[_Owner, Key, PolicyInput]]:
         batch: list[tuple[_Owner, Key, PolicyInput]] = []
-        while len(batch) < size and self._inputs:
-            proposer = self._proposers.next()
-            owner = _Owner(proposer, self._accounts[proposer].next())
+        while len(batch) < size and self._inputs and (owner := self._next_owner()):
             key = next(iter(self._inputs[owner]))
             policy_input = self._remove(key)
             if self._is_wanted(key):
                 batch.append((owner, key, policy_input))
         return batch
+
+    def _next_owner(self) -> _Owner | None:
+        """Return the owner to serve next, among those that have a free slot."""
+
+        def has_room(proposer: str) -> bool:
+            return any(self._slots.has_room(proposer, account) for account in self._accounts[proposer].waiting)
+
+        proposer = self._proposers.next(has_room if self._waiting else None)
+        if proposer is None:
+            return None
+        account = self._accounts[proposer].next(partial(self._slots.has_room, proposer) if self._waiting else None)
+        return None if account is None else _Owner(proposer, account)
+
+
+def _weight_of(outcome: Outcome) -> float:
+    return max(outcome.cpu_seconds if isinstance(outcome, Evaluation) else 0.0, MIN_WEIGHT_SECONDS)

@@ -17,7 +17,7 @@ import importlib
 import inspect
 import logging
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NotRequired, TypedDict, cast
@@ -186,7 +186,7 @@ class Evaluation:
 
     `result` is None if the policy casts no vote. `rule` is the number of the deciding rule, or None for the default.
     `cause` explains why there is no result. It is shown to approvers, and never quotes the evidence.
-    `is_lost` is true if the worker process crashed, timed out or could not start. `cpu_seconds` is the CPU time
+    `is_lost` is true if the worker process or the policy server failed or timed out. `cpu_seconds` is the CPU time
     that the evaluation cost a worker process, including the restart that it caused.
 
     `checks` has the names of the monitor's checks that objected, where `rule` stands for a CEL rule. `excerpt` has at
@@ -211,6 +211,16 @@ class Evaluation:
 def failed_evaluation(problem: str, summary: str) -> Evaluation:
     """Return the evaluation of a policy that failed as a whole and therefore casts no vote. See `Diagnostic`."""
     return Evaluation(None, diagnostics=(Diagnostic(None, problem, summary=summary),), cause="the policy failed")
+
+
+def lost_evaluation(problem: str) -> Evaluation:
+    """Return the evaluation of a policy that could not run to its end. `problem` must not quote the evidence."""
+    return replace(failed_evaluation(problem, problem), is_lost=True)
+
+
+def raised_evaluation(error: BaseException) -> Evaluation:
+    """Return the evaluation of a policy that raised an exception."""
+    return failed_evaluation(f"raised {type(error).__name__}: {short_text(error)}", f"raised {describe(error)}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -410,7 +420,8 @@ class PythonPolicy:
     * "approve", "reject", "abstain" or "none", alone or in a pair with a reason;
     * None, to cast no vote.
 
-    If the function raises an exception, exits or returns anything else, the policy casts no vote.
+    If the function raises an exception, exits or returns anything else, the policy casts no vote. The evaluations
+    of an async function run concurrently.
     """
 
     kind: Final = PolicyKind.PYTHON
@@ -421,31 +432,39 @@ class PythonPolicy:
         """Create a policy that calls a Python function."""
         self._function = function
 
-    def evaluate(self, policy_input: PolicyInput) -> Evaluation:
+    def evaluate(self, policy_input: PolicyInput) -> Evaluation | Awaitable[Evaluation]:
         """Call the policy function and convert its return value or exception to an evaluation."""
         try:
             result = self._function(with_plain_arguments(policy_input)[0])
         except BaseException as error:  # including SystemExit, to avoid restarting the worker
-            return failed_evaluation(f"raised {type(error).__name__}: {short_text(error)}", f"raised {describe(error)}")
-        try:
-            if (chosen := _to_result(result)) is not None:
-                return Evaluation(chosen)
-            reason = result[1] if isinstance(result, tuple) else ""
-            return Evaluation(None, cause=_with_reason("the policy asked for review", reason))
-        except ValueError as error:
-            return failed_evaluation(str(error), f"returned an unsupported {type(result).__name__}")
+            return raised_evaluation(error)
+        return _await_evaluation(result) if inspect.iscoroutine(result) else _to_evaluation(result)
+
+
+async def _await_evaluation(pending: Awaitable[object]) -> Evaluation:
+    return _to_evaluation(await pending)
+
+
+def _to_evaluation(result: object) -> Evaluation:
+    try:
+        if (chosen := _to_result(result)) is not None:
+            return Evaluation(chosen)
+        reason = result[1] if isinstance(result, tuple) else ""
+        return Evaluation(None, cause=_with_reason("the policy asked for review", reason))
+    except ValueError as error:
+        return failed_evaluation(str(error), f"returned an unsupported {type(result).__name__}")
 
 
 def load_python_policy(entry: str) -> PythonPolicy:
     """Import the policy function ``package.module:callable``, raising `PolicyError` if that fails."""
-    return PythonPolicy(import_function(entry, "policy.entry"))
+    return PythonPolicy(import_function(entry, "policy.entry", may_be_async=True))
 
 
-def import_function(entry: str, key: str) -> Callable[[PolicyInput], object]:
+def import_function(entry: str, key: str, *, may_be_async: bool = False) -> Callable[[PolicyInput], object]:
     """Import the function ``package.module:callable`` from `PYTHONPATH` or the installed packages.
 
     Raises:
-        PolicyError: The function cannot be imported, or is not a synchronous function. The message names `key`.
+        PolicyError: The function cannot be imported, or is async without `may_be_async`. The message names `key`.
     """
     module_name, _, path = entry.partition(":")
     try:
@@ -461,8 +480,8 @@ def import_function(entry: str, key: str) -> Callable[[PolicyInput], object]:
             raise PolicyError(f"{key} {entry!r:.120}: module {module_name} has no attribute {name!r:.80}")
     if not callable(function):
         raise PolicyError(f"{key} {entry!r:.120} is a {type(function).__name__}, not a function")
-    if inspect.iscoroutinefunction(function):
-        raise PolicyError(f"{key} {entry!r:.120} is an async function; a policy must be synchronous")
+    if inspect.iscoroutinefunction(function) and not may_be_async:
+        raise PolicyError(f"{key} {entry!r:.120} is an async function; it must be synchronous")
     return cast("Callable[[PolicyInput], object]", function)
 
 

@@ -9,6 +9,7 @@ from typing import Final
 
 from replication._util.toml import reject_setting, require_one_of
 from replication.consensus.model import is_action
+from replication.policy.remote.settings import HttpSettings
 
 
 class PolicyKind(StrEnum):
@@ -22,6 +23,8 @@ class PolicyKind(StrEnum):
     """A Python function decides."""
     MONITOR = "monitor"
     """The built-in monitor inspects tool calls."""
+    HTTP = "http"
+    """A policy server decides: Open Policy Agent, an AuthZEN server, or workers of the built-in monitor."""
     APPROVERS = "approvers"
     """The voter follows the votes of a group of approvers."""
 
@@ -33,6 +36,7 @@ _REQUIRED_KEYS: Final[dict[str, tuple[str, ...]]] = {
     PolicyKind.CEL: ("file",),
     PolicyKind.PYTHON: ("entry",),
     PolicyKind.MONITOR: (),
+    PolicyKind.HTTP: ("http",),
     PolicyKind.APPROVERS: _APPROVER_KEYS,
 }
 """The configuration keys that each kind of policy requires."""
@@ -51,7 +55,7 @@ class PolicySettings:
     """The policy that decides how this node's voter votes."""
 
     kind: PolicyKind = PolicyKind.MANUAL
-    """The kind of policy: "manual", "monitor", "cel", "python" or "approvers"."""
+    """The kind of policy: "manual", "monitor", "cel", "python", "http" or "approvers"."""
     file: str | None = None
     """The path of the CEL policy file or of the monitor file, absolute or relative to the node directory.
 
@@ -78,6 +82,8 @@ class PolicySettings:
     """
     vote_on_governance: bool = False
     """Whether the voter also follows `group` on changes to voters, approvers and voting rules."""
+    http: HttpSettings | None = None
+    """The `[policy.http]` table, which names the policy server. Required for kind "http"."""
 
     def __post_init__(self) -> None:
         require_one_of("kind", self.kind, _REQUIRED_KEYS)
@@ -95,7 +101,7 @@ class PolicySettings:
         if self.runs_in_worker and any(getattr(self, key) is not None for key in _APPROVER_KEYS):
             required += _APPROVER_KEYS
             kind += " that follows approvers"
-        for key in ("file", "entry", *_APPROVER_KEYS):
+        for key in ("file", "entry", "http", *_APPROVER_KEYS):
             value = getattr(self, key)
             needed = key in required
             if needed != bool(value) or (not needed and value is not None):
@@ -106,6 +112,11 @@ class PolicySettings:
             require_entry(self.entry)
 
     @property
+    def reads_transcripts(self) -> bool:
+        """Whether the policy can read the transcript of a tool call. CEL rules cannot."""
+        return self.runs_in_worker and self.kind != PolicyKind.CEL
+
+    @property
     def runs_in_worker(self) -> bool:
         """Whether a program decides the votes. Such a policy runs in a worker process."""
-        return self.kind in (PolicyKind.MONITOR, PolicyKind.CEL, PolicyKind.PYTHON)
+        return self.kind in (PolicyKind.MONITOR, PolicyKind.CEL, PolicyKind.PYTHON, PolicyKind.HTTP)

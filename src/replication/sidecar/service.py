@@ -5,14 +5,11 @@ from __future__ import annotations
 import gc
 import logging
 import socket
-from collections.abc import Iterator, Sequence
-from contextlib import AsyncExitStack, contextmanager
-from pathlib import Path
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, AsyncExitStack
 from typing import TYPE_CHECKING, Final
 
-from replication._util.addresses import unix_socket_path
-from replication._util.listener import BACKLOG, ListenError, listen_at
-from replication.gate.cache import file_version
+from replication._util.listener import listening
 from replication.gate.gate import Gate
 from replication.sidecar import authzen, hooks, litellm, native
 from replication.sidecar.adapter import Backend, Route
@@ -61,40 +58,6 @@ def _describe(settings: ListenerSettings) -> str:
     return f"{settings.address} for {settings.agent or 'callers with a token'}"
 
 
-@contextmanager
-def _listen(settings: ListenerSettings) -> Iterator[socket.socket]:
-    if not settings.is_unix:
-        with listen_at(settings.address, settings.option) as listening:
-            yield listening
-        return
-    path = Path(unix_socket_path(settings.address))
-    with socket.socket(socket.AF_UNIX) as listening:
-        try:
-            _remove_stale_socket(path)
-            listening.bind(str(path))
-            # Without a token, the right to open the socket is the only authentication.
-            path.chmod(0o666 if settings.agent is None else 0o600)
-            listening.listen(BACKLOG)
-        except OSError as error:
-            raise ListenError(
-                f"Cannot listen on {path}: {error.strerror or error}. Choose another address with {settings.option}."
-            ) from error
-        inode = path.stat().st_ino
-        try:
-            yield listening
-        finally:
-            if (version := file_version(str(path))) is not None and version[0] == inode:
-                path.unlink(missing_ok=True)
-
-
-def _remove_stale_socket(path: Path) -> None:
-    """Remove a socket file that a killed process left behind."""
-    with socket.socket(socket.AF_UNIX) as probe:
-        probe.setblocking(False)
-        try:
-            probe.connect(str(path))
-        except ConnectionRefusedError:
-            if path.is_socket():
-                path.unlink()
-        except (FileNotFoundError, BlockingIOError):
-            return
+def _listen(settings: ListenerSettings) -> AbstractContextManager[socket.socket]:
+    # Without a token, the right to open the socket is the only authentication.
+    return listening(settings.address, settings.option, 0o666 if settings.agent is None else 0o600)

@@ -18,6 +18,8 @@ from replication.policy import worker as policy_process
 from replication.policy.engine import Evaluation, PolicyError, PolicyInput, PolicyResult
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.worker import PolicyProcess, policy_evaluator
+from replication.policy.worker_main import RULES_CPU_SECONDS
+from replication.policy.worker_pipe import Outcome, WorkerPipe
 
 CODE = """
 import os, sys, time
@@ -157,7 +159,7 @@ def test_slow_cel_rule_does_not_block_event_loop(rules: PolicySettings, tmp_path
     assert first.result == rest[0].result == PolicyResult(VoteValue.APPROVE, "sure")
     assert slow.result is None
     assert "CPU time limit of 0.25 s" in str(slow.diagnostics[0])
-    assert slow.cpu_seconds > policy_process.RULES_CPU_SECONDS
+    assert slow.cpu_seconds > RULES_CPU_SECONDS
 
 
 def test_policy_queue_with_fatal_input_in_batch_restarts_worker_once(rules: PolicySettings, tmp_path: Path) -> None:
@@ -165,7 +167,7 @@ def test_policy_queue_with_fatal_input_in_batch_restarts_worker_once(rules: Poli
         process = PolicyProcess(rules, tmp_path, timeout_seconds=60.0)
         results = asyncio.Queue[bool]()
         queue = PolicyQueue[int]([process], lambda _: True, lambda _, result: results.put_nowait(result.is_lost))
-        with patch("asyncio.create_subprocess_exec", wraps=asyncio.create_subprocess_exec) as spawn:
+        with patch.object(policy_process, "WorkerPipe", wraps=WorkerPipe) as spawn:
             for key, evidence in enumerate(({"all": []}, SLOW, {"all": []})):
                 queue.ask(key, incident(**evidence))
             assert [await results.get() for _ in range(3)] == [False, True, False]
@@ -205,10 +207,10 @@ class Slow(PolicyProcess):
         self.asked: list[list[str]] = []
         self.go = asyncio.Semaphore(0)
 
-    async def evaluate(self, incidents: Sequence[PolicyInput]) -> list[Evaluation]:
+    async def submit(self, incidents: Sequence[PolicyInput]) -> list[Outcome]:
         self.asked.append([str(item.evidence["name"]) for item in incidents])
         await self.go.acquire()
-        evaluations_so_far = []
+        evaluations_so_far: list[Outcome] = []
         for item in incidents:
             evaluations_so_far.append(
                 Evaluation(None if item.evidence.get("slow") else PolicyResult(VoteValue.APPROVE))

@@ -11,6 +11,7 @@ from unittest.mock import patch
 from replication.consensus.model import VoteValue
 from replication.node.policy_queue import PolicyQueue
 from replication.policy.engine import Evaluation, PolicyInput, PolicyResult
+from replication.policy.worker_pipe import Outcome
 
 
 class FakePolicy:
@@ -22,7 +23,7 @@ class FakePolicy:
     def __init__(self) -> None:
         self.go = asyncio.Event()
 
-    async def evaluate(self, incidents: Sequence[PolicyInput]) -> list[Evaluation]:
+    async def submit(self, incidents: Sequence[PolicyInput]) -> list[Outcome]:
         if any(incident.target == "slow" for incident in incidents):
             await self.go.wait()
         return [Evaluation(PolicyResult(VoteValue.APPROVE, "yes")) for _ in incidents]
@@ -77,7 +78,7 @@ class TimedPolicy:
     name = "test"
     now = 0.0
 
-    async def evaluate(self, _inputs: Sequence[PolicyInput]) -> list[Evaluation]:
+    async def submit(self, _inputs: Sequence[PolicyInput]) -> list[Outcome]:
         self.now += 1
         return [Evaluation(None)]
 

@@ -1,0 +1,56 @@
+"""The policy of kind "http"."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from pathlib import Path
+from typing import Final
+
+from replication.consensus.approval import PERMIT
+from replication.policy.engine import Evaluation, PolicyInput, lost_evaluation
+from replication.policy.remote.connection import Server, ServerError
+from replication.policy.remote.decisions import AuthzenClient, OpaClient, UnrepresentableError
+from replication.policy.remote.settings import HttpProtocol, HttpSettings
+from replication.policy.remote.workers import WorkerClient
+from replication.policy.settings import PolicyKind
+
+_CLIENTS: Final[dict[HttpProtocol, type[OpaClient | AuthzenClient | WorkerClient]]] = {
+    HttpProtocol.OPA: OpaClient,
+    HttpProtocol.AUTHZEN: AuthzenClient,
+    HttpProtocol.MONITOR: WorkerClient,
+}
+
+
+class HttpPolicy:
+    """A policy that asks a server. Without a valid answer the policy casts no vote, which sends a call to review.
+
+    Raises:
+        PolicyError: The token file cannot be read.
+    """
+
+    kind: Final = PolicyKind.HTTP
+    rules: Final = ()
+
+    def __init__(self, settings: HttpSettings, node_dir: Path) -> None:
+        self._client = _CLIENTS[settings.protocol](Server(settings, node_dir), settings)
+        # A policy that was written for tool calls would approve releases or reject quarantines by accident.
+        self._sends_proposals = settings.send_proposals or settings.protocol == HttpProtocol.MONITOR
+
+    @property
+    def checks(self) -> tuple[str, ...]:
+        """The checks of the built-in monitor that the server has reported."""
+        return self._client.checks
+
+    def evaluate(self, policy_input: PolicyInput) -> Evaluation | Awaitable[Evaluation]:
+        """Ask the server, unless the input is a proposal that the server does not decide."""
+        if policy_input.action != PERMIT and not self._sends_proposals:
+            return Evaluation(None, cause="the policy server decides only on tool calls")
+        return self._ask(policy_input)
+
+    async def _ask(self, policy_input: PolicyInput) -> Evaluation:
+        try:
+            return await self._client.ask(policy_input)
+        except UnrepresentableError:
+            return Evaluation(None, cause="an argument cannot be written as JSON for the policy server")
+        except ServerError as error:
+            return lost_evaluation(f"has no answer: {error}")

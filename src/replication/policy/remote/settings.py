@@ -1,0 +1,79 @@
+"""The `[policy.http]` table of `config.toml`."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Final
+
+from replication._util.toml import reject_setting, require_one_of
+from replication.policy.urls import require_protected_url
+
+PIN_PREFIX: Final = "sha256//"
+
+_PIN: Final = re.compile(rf"{PIN_PREFIX}[A-Za-z0-9+/]{{43}}=")
+
+
+class HttpProtocol(StrEnum):
+    """The API of a policy server."""
+
+    OPA = "opa"
+    """The data API of Open Policy Agent."""
+    AUTHZEN = "authzen"
+    """The access evaluation API of OpenID AuthZEN 1.0."""
+    MONITOR = "monitor"
+    """The API of the stateless monitor workers that `acp policy serve` runs."""
+
+
+@dataclass(frozen=True, slots=True)
+class HttpSettings:
+    """The `[policy.http]` table: the server that a policy of kind "http" asks."""
+
+    protocol: HttpProtocol
+    """The server's API: "opa", "authzen" or "monitor"."""
+    url: str
+    """The URL of the decision for "opa", of the evaluation endpoint for "authzen", or of the workers for "monitor".
+
+    Plain HTTP is allowed only on a loopback address.
+    """
+    pinned_keys: tuple[str, ...] = ()
+    """The public keys that the server may use, each as `sha256//BASE64`, like `curl --pinnedpubkey`.
+
+    They are required for HTTPS. The voter trusts no certificate authority.
+    """
+    unix_socket: str | None = None
+    """The path of a Unix socket to connect to instead of the URL's host, absolute or relative to the node directory."""
+    token_file: str | None = None
+    """The path of a file with a bearer token, absolute or relative to the node directory. Required for "monitor"."""
+    send_transcript: bool = False
+    """Whether each request to an "opa" or "authzen" server includes the whole transcript."""
+    send_proposals: bool = False
+    """Whether an "opa" or "authzen" server also decides on proposals, such as a quarantine or a release.
+
+    By default, the server decides only on tool calls, and the voter leaves proposals to approvers.
+    """
+
+    def __post_init__(self) -> None:
+        require_one_of("protocol", self.protocol, tuple(HttpProtocol))
+        url = require_protected_url("url", self.url)
+        if url.scheme == "https" and not self.pinned_keys:
+            reject_setting("url", self.url, "HTTPS needs pinned_keys; `acp policy pin CERTIFICATE` prints the value")
+        if url.scheme == "http" and self.pinned_keys:
+            reject_setting("pinned_keys", self.pinned_keys, "plain HTTP has no key to check; use an https URL")
+        for pin in self.pinned_keys:
+            if _PIN.fullmatch(pin) is None:
+                reject_setting("pinned_keys", pin, "it must be sha256//BASE64, as `acp policy pin` prints it")
+        for key, path in ("unix_socket", self.unix_socket), ("token_file", self.token_file):
+            if path is not None and not (path and path.isprintable()):
+                reject_setting(key, path, "it must be a path, absolute or relative to the node directory")
+        if self.protocol == HttpProtocol.OPA and "/v1/data/" not in url.path:
+            reject_setting("url", self.url, "it must name a decision, such as /v1/data/acp/decision")
+        if self.protocol == HttpProtocol.AUTHZEN and not url.path.strip("/"):
+            reject_setting("url", self.url, "it must name the endpoint, such as /access/v1/evaluation")
+        if self.protocol == HttpProtocol.MONITOR:
+            if self.token_file is None:
+                reject_setting("token_file", None, 'the protocol "monitor" needs the token of the workers')
+            for key in ("send_transcript", "send_proposals"):
+                if getattr(self, key):
+                    reject_setting(key, True, "monitor workers always receive transcripts and proposals; remove it")

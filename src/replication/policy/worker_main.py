@@ -1,0 +1,213 @@
+"""The program of a policy worker, and the messages that the worker exchanges with its node.
+
+The messages are JSON lines. The node sends a `PolicySource`, and the worker answers with `Loaded`. The node then sends
+one batch of inputs at a time, and the worker sends a `Response` for each input that it starts. The first input without
+a response is therefore the one that killed the worker, unless the marker pipe names another (`waiting.WaitingLoop`).
+
+If the policy returns an awaitable, the response has only a ticket. A `LateResponse` with that ticket follows later.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+import signal
+import sys
+import time
+from collections.abc import Awaitable, Sequence
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+from typing import BinaryIO, Final, Protocol
+
+from msgspec import Struct
+from msgspec.json import Decoder, decode, encode
+
+from replication.policy.engine import Evaluation, PolicyError, PolicyInput, load_python_policy, parse_cel_policy
+from replication.policy.settings import PolicyKind, PolicySettings
+from replication.policy.transcript_pipe import TranscriptReceiver
+from replication.policy.waiting import WaitingLoop
+
+RULES_CPU_SECONDS: Final = 0.25
+"""The CPU time limit for evaluating all CEL rules on one input. Typical rules need microseconds."""
+
+BATCH_SECONDS: Final = 0.003
+"""The time after which the worker starts no further input of a batch, so that the node can schedule other inputs."""
+
+
+class PolicySource(Struct, frozen=True):
+    """The policy to load. `text` is the content of the policy file, and `origin` is its name in error messages."""
+
+    settings: PolicySettings
+    node_dir: str
+    origin: str
+    text: str
+    timeout_seconds: float
+    only_proposals: bool
+    protected_paths: list[str]
+    marker: tuple[int, int] = (-1, -1)
+    """The file descriptors of the marker pipe."""
+
+
+class Loaded(Struct, array_like=True, tag=0):
+    """The result of loading the policy. `problem` is empty on success."""
+
+    problem: str
+    rules: tuple[str, ...] = ()
+    checks: tuple[str, ...] = ()
+    total_cpu_seconds: float = 0.0
+
+
+class Response(Struct, array_like=True, tag=1):
+    """The evaluation of an input, or its ticket. `total_cpu_seconds` is the worker's CPU time since it started."""
+
+    outcome: Evaluation | int
+    total_cpu_seconds: float
+    ends_batch: bool
+
+
+class LateResponse(Struct, array_like=True, tag=2):
+    """The evaluation for a ticket, and the policy's current checks, which a remote policy learns from its server."""
+
+    ticket: int
+    evaluation: Evaluation
+    total_cpu_seconds: float
+    checks: tuple[str, ...]
+
+
+class Policy(Protocol):
+    """A loaded policy."""
+
+    @property
+    def rules(self) -> Sequence[str]:
+        """The condition of each CEL rule, in order."""
+
+    @property
+    def checks(self) -> Sequence[str]:
+        """The names of the checks that the policy runs."""
+
+    def evaluate(self, policy_input: PolicyInput) -> Evaluation | Awaitable[Evaluation]:
+        """Compute an evaluation, or return an awaitable in order to wait for the network."""
+
+
+def _own_cpu_seconds() -> float:
+    """Return the CPU time of this process and of its finished subprocesses."""
+    usages = resource.getrusage(resource.RUSAGE_SELF), resource.getrusage(resource.RUSAGE_CHILDREN)
+    return sum(usage.ru_utime + usage.ru_stime for usage in usages)
+
+
+def _load(source: PolicySource) -> Policy:
+    """Load the policy that the node describes. The modules of each kind are imported only if they are needed."""
+    if source.settings.entry is not None:
+        return load_python_policy(source.settings.entry)
+    if source.settings.kind == PolicyKind.CEL:
+        return parse_cel_policy(source.text, source.origin)
+    if source.settings.http is not None:
+        from replication.policy.remote.policy import HttpPolicy
+
+        return HttpPolicy(source.settings.http, Path(source.node_dir))
+    from replication.policy.monitor.settings import parse_monitor_file
+
+    settings = parse_monitor_file(source.text, source.origin)
+    if source.only_proposals:
+        from replication.policy.monitor.rules import MonitorRules
+
+        return MonitorRules(settings, source.origin, RULES_CPU_SECONDS)
+    from replication.policy.monitor.monitor import Monitor
+
+    return Monitor(
+        settings,
+        source.origin,
+        protected_paths=source.protected_paths,
+        timeout_seconds=source.timeout_seconds,
+        rules_cpu_seconds=RULES_CPU_SECONDS,
+    )
+
+
+def _send(responses: BinaryIO, message: Loaded | Response | LateResponse) -> None:
+    responses.write(encode(message) + b"\n")
+    responses.flush()
+
+
+class _Worker:
+    """Evaluates the batches of a node."""
+
+    def __init__(self, policy: Policy, source: PolicySource, responses: BinaryIO) -> None:
+        self._policy = policy
+        self._source = source
+        self._responses = responses
+        self._cpu_limit_seconds = RULES_CPU_SECONDS if source.settings.kind == PolicyKind.CEL else 0
+        self._tickets = count(1)
+        self._loop: WaitingLoop | None = None
+        """The loop of the waiting evaluations. A policy that never waits does not pay for one."""
+
+    def serve(self, requests: BinaryIO) -> None:
+        """Evaluate batches until the node closes the pipe."""
+        read_inputs = Decoder(list[PolicyInput], dec_hook=TranscriptReceiver().decode).decode
+        for line in requests:
+            self._evaluate_batch(read_inputs(line))
+            if self._loop is not None:  # The node sends one batch at a time, so no line is left in the buffer.
+                self._loop.run_until_readable(requests.fileno())
+
+    def _evaluate_batch(self, policy_inputs: list[PolicyInput]) -> None:
+        deadline = time.monotonic() + BATCH_SECONDS
+        total_cpu_seconds = _own_cpu_seconds()
+        for policy_input in policy_inputs:
+            # These signals kill the process even inside native code. The wall-clock timer covers a dead parent.
+            signal.setitimer(signal.ITIMER_PROF, self._cpu_limit_seconds)
+            signal.setitimer(signal.ITIMER_REAL, 2 * self._source.timeout_seconds)
+            started = time.monotonic()
+            evaluation = self._policy.evaluate(policy_input)
+            signal.setitimer(signal.ITIMER_PROF, 0)
+            signal.setitimer(signal.ITIMER_REAL, 0)
+            finished = time.monotonic()
+            previous_cpu_seconds = total_cpu_seconds
+            total_cpu_seconds = _own_cpu_seconds()
+            # Some kernels count CPU time in ticks that are longer than an evaluation.
+            cpu_seconds = min(total_cpu_seconds - previous_cpu_seconds, finished - started)
+            if not isinstance(evaluation, Evaluation):
+                _send(self._responses, Response(self._wait_for(evaluation, cpu_seconds), total_cpu_seconds, True))
+                return
+            ends_batch = policy_input is policy_inputs[-1] or finished > deadline
+            outcome = replace(evaluation, cpu_seconds=cpu_seconds)
+            _send(self._responses, Response(outcome, total_cpu_seconds, ends_batch))
+            if ends_batch:
+                return
+
+    def _wait_for(self, pending: Awaitable[Evaluation], cpu_seconds: float) -> int:
+        """Start waiting for an evaluation, and return its ticket."""
+        if self._loop is None:
+            self._loop = WaitingLoop(self._source.timeout_seconds, self._source.marker, self._respond_late)
+        ticket = next(self._tickets)
+        self._loop.add(ticket, pending, cpu_seconds)
+        return ticket
+
+    def _respond_late(self, ticket: int, evaluation: Evaluation) -> None:
+        _send(self._responses, LateResponse(ticket, evaluation, _own_cpu_seconds(), tuple(self._policy.checks)))
+
+    def exit_if_waited(self) -> None:
+        """Exit at once if the policy has waited, because its tasks and threads could delay a normal exit."""
+        if self._loop is not None:
+            sys.stdout.flush()
+            os._exit(0)
+
+
+def _main() -> None:
+    requests = os.fdopen(os.dup(0), "rb")
+    responses = os.fdopen(os.dup(1), "wb")
+    os.dup2(2, 1)  # keep the policy's own output out of the protocol
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    source = decode(requests.readline(), type=PolicySource)
+    try:
+        policy = _load(source)
+    except PolicyError as error:
+        _send(responses, Loaded(str(error)))
+        return
+    _send(responses, Loaded("", tuple(policy.rules), tuple(policy.checks), _own_cpu_seconds()))
+    worker = _Worker(policy, source, responses)
+    worker.serve(requests)
+    worker.exit_if_waited()
+
+
+if __name__ == "__main__":
+    _main()
