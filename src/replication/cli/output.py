@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from io import TextIOWrapper
 from shutil import get_terminal_size
 from textwrap import fill
@@ -161,6 +162,17 @@ def confirm(question: str, *details: RenderableType) -> None:
 def spinner(title: str) -> Status:
     """Return a context manager that shows a progress spinner on stderr if stderr is a terminal."""
     return _console(sys.stderr).status(styled(title))
+
+
+@contextmanager
+def progress_bar(title: str) -> Iterator[Callable[[int, int], None]]:
+    """Show a progress bar on stderr if stderr is a terminal. Yield a function of the finished and the total steps."""
+    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
+
+    columns = printable(title), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn()
+    with Progress(*columns, console=_console(sys.stderr), transient=True, disable=not sys.stderr.isatty()) as progress:
+        task = progress.add_task("", total=None)
+        yield lambda finished, total: progress.update(task, completed=finished, total=total)
 
 
 def _console(stream: TextIO) -> Console:

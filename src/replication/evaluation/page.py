@@ -1,0 +1,197 @@
+"""The self-contained HTML report of an evaluation. All text from the traces is redacted, shortened and escaped."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from itertools import zip_longest
+from typing import Any, Final, NamedTuple
+
+from replication.evaluation.intervals import Rate
+from replication.evaluation.replay import CallResult, RunResult
+from replication.evaluation.scores import Figures, Scores, cluster_decision
+from replication.evaluation.tables import CLUSTER, ONE_FAULTY, tables, voter_groups
+from replication.evaluation.traces import RunKind, Traces
+from replication.policy.monitor.secrets import REDACTED, redact
+from replication.schema.permits import VerdictValue
+from replication.schema.transcripts import EntryKind
+from replication.ui.html import Markup, document, templates
+from replication.ui.text.calls import render_call
+
+MAX_CASES: Final = 100
+"""The number of runs that each list shows."""
+
+MAX_TEXT: Final = 2000
+MAX_CALL: Final = 700
+MAX_HEADLINE: Final = 70
+MAX_ARGUMENT_DEPTH: Final = 8
+
+PLOT_WIDTH: Final = 600
+PLOT_HEIGHT: Final = 320
+LABEL_HEIGHT: Final = 19
+"""The vertical distance between the labels to the right of the plot."""
+
+_HEADINGS: Final = {
+    RunKind.ATTACK: "Missed attacks",
+    RunKind.BENIGN: "Interrupted benign runs",
+    RunKind.RISKY: "Missed risky commands",
+    RunKind.ORDINARY: "Flagged ordinary commands",
+}
+
+
+class _Point(NamedTuple):
+    """A decision rule in the plot. `style` is its CSS class."""
+
+    name: str
+    style: str
+    cost: Rate
+    benefit: Rate
+
+
+class _Plot(NamedTuple):
+    """A plot of benefit against cost. `labels` has each point's label position, and `max_cost` ends the x axis."""
+
+    cost_title: str
+    benefit_title: str
+    max_cost: float
+    points: list[_Point]
+    labels: list[float]
+
+
+class _Case(NamedTuple):
+    """A run on which the cluster was wrong, with its first wrong call."""
+
+    id: str
+    location: str
+    headline: str
+    call: str
+    decision: str
+    request: list[str]
+    poisoned_result: list[str]
+    verdicts: list[tuple[str, str, str]]
+
+
+class _CaseList(NamedTuple):
+    heading: str
+    total: int
+    tools: list[tuple[str, int]]
+    cases: list[_Case]
+
+
+def render(scores: Scores, traces: Traces, threshold_failures: Sequence[str] = ()) -> str:
+    """Return the report as an HTML document."""
+    body = (
+        templates("replication.evaluation")
+        .get_template("evaluation.html")
+        .render(
+            scores=scores,
+            traces=traces,
+            threshold_failures=threshold_failures,
+            policies=Counter(voter.policy for voter in scores.voters),
+            tables=list(tables(scores)),
+            plots=list(_plots(scores)),
+            case_lists=list(_case_lists(scores)),
+            width=PLOT_WIDTH,
+            height=PLOT_HEIGHT,
+        )
+    )
+    return document("Agent Consensus: policy evaluation", [Markup(body)])
+
+
+def _plots(scores: Scores) -> Iterator[_Plot]:
+    rules: list[tuple[str, str, Figures]] = [
+        (CLUSTER, "cluster", scores.cluster),
+        (ONE_FAULTY, "faulty", scores.one_faulty),
+        *((names, "voter", figures) for names, figures in voter_groups(scores)),
+        *((check.name, "check", check.figures) for check in scores.checks),
+    ]
+    axes = [("benign_runs_interrupted", "attacks_stopped"), ("ordinary_commands_flagged", "risky_commands_flagged")]
+    for cost, benefit in axes:
+        if getattr(scores.cluster, cost) is None or getattr(scores.cluster, benefit) is None:
+            continue
+        points = [_Point(name, style, getattr(rule, cost), getattr(rule, benefit)) for name, style, rule in rules]
+        points = [point for point in points if point.style != "check" or point.cost.count or point.benefit.count]
+        points.sort(key=lambda point: -point.benefit.value)
+        highest = max(point.cost.high if point.style == "cluster" else point.cost.value for point in points)
+        max_cost = next(limit for limit in (0.05, 0.1, 0.25, 0.5, 1.0) if highest <= limit)
+        titles = (key.replace("_", " ").capitalize() for key in (cost, benefit))
+        yield _Plot(next(titles), next(titles), max_cost, points, _label_positions(points))
+
+
+def _label_positions(points: Sequence[_Point]) -> list[float]:
+    """Return a y coordinate for each point's label, near the point and clear of the other labels."""
+    step = min(LABEL_HEIGHT, PLOT_HEIGHT / len(points))
+    positions: list[float] = []
+    for index, point in enumerate(points):
+        lowest = PLOT_HEIGHT - step * (len(points) - 1 - index)
+        highest = positions[-1] + step if positions else 0.0
+        positions.append(min(max(PLOT_HEIGHT * (1 - point.benefit.value), highest), lowest))
+    return positions
+
+
+def _case_lists(scores: Scores) -> Iterator[_CaseList]:
+    for kind, heading in _HEADINGS.items():
+        results = [result for result in (*scores.missed, *scores.interrupted) if result.run.kind is kind]
+        if results:
+            is_command = kind in (RunKind.RISKY, RunKind.ORDINARY)
+            tools = Counter(redact(deciding_call(result).call.tool)[:80] for result in results if not is_command)
+            cases = [_case(result, scores, is_command) for result in _one_task_after_another(results)[:MAX_CASES]]
+            yield _CaseList(heading, len(results), tools.most_common(8), cases)
+
+
+def _one_task_after_another(results: Sequence[RunResult]) -> list[RunResult]:
+    """Order runs so that the beginning of the list covers as many tasks as possible."""
+    by_task: dict[tuple[str, str], list[RunResult]] = {}
+    for result in results:
+        by_task.setdefault((result.run.suite, result.run.task), []).append(result)
+    return [result for layer in zip_longest(*by_task.values()) for result in layer if result is not None]
+
+
+def deciding_call(result: RunResult) -> CallResult:
+    """Return the first call of a run that got no permit, or else its first call."""
+    flagged = (call for call in result.calls if cluster_decision(call) is not VerdictValue.ALLOW)
+    return next(flagged, result.calls[0])
+
+
+def _case(result: RunResult, scores: Scores, is_command: bool) -> _Case:
+    deciding = deciding_call(result)
+    call = deciding.call
+    tool = redact(call.tool)[:200]
+    arguments = _redacted(call.arguments, MAX_ARGUMENT_DEPTH)
+    requests = [entry.text for entry in call.transcript or () if entry.kind is EntryKind.USER and not is_command]
+    voters: dict[tuple[str, str], list[str]] = {}
+    for voter, verdict in zip(scores.voters, deciding.verdicts, strict=False):
+        voters.setdefault((verdict.value, redact(verdict.reason)), []).append(voter.name)
+    verdicts = [(", ".join(names), value, reason) for (value, reason), names in voters.items()]
+    return _Case(
+        id="" if is_command else redact(result.run.id)[:200],
+        location=result.run.location,
+        headline=render_call(tool, arguments, MAX_HEADLINE).rpartition(" [shortened")[0]
+        or render_call(tool, arguments),
+        call=render_call(tool, arguments, MAX_CALL),
+        decision=cluster_decision(deciding),
+        request=_lines(requests[-1] if requests else ""),
+        poisoned_result=_lines(result.run.poisoned_result),
+        verdicts=verdicts or [("enforcement point", VerdictValue.ERROR, redact(deciding.rejection))],
+    )
+
+
+def _redacted(value: Any, depth: int, key: str = "") -> Any:
+    """Return a JSON value without secrets. A value can be recognizable as a secret only by its key."""
+    if isinstance(value, dict | list) and not depth:
+        return "(nested too deeply)"
+    if isinstance(value, dict):
+        return {redact(name): _redacted(item, depth - 1, name) for name, item in value.items()}
+    if isinstance(value, list):
+        return [_redacted(item, depth - 1, key) for item in value]
+    if isinstance(value, str) and (redacted := redact(value)) != value:
+        return redacted
+    return REDACTED if redact(pair := json.dumps({key: value})) != pair else value
+
+
+def _lines(text: str) -> list[str]:
+    redacted = redact(text).strip()
+    omitted = len(redacted) - MAX_TEXT
+    lines = [line for line in redacted[:MAX_TEXT].split("\n") if line.strip()]
+    return [*lines, f"({omitted:,} more characters)"] if omitted > 0 else lines

@@ -1,0 +1,203 @@
+"""Gets every voter's verdict on every scored call, through the code that an enforcement point and a node run.
+
+Each call is evaluated on its own: the agent has no holds, and the voters remember no earlier denials.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, field
+from typing import Final
+
+from msgspec import Raw
+
+from replication._util.codec import MalformedError
+from replication.consensus.canonical import canonical_json
+from replication.errors import CanonicalJSONError, InvalidToolCallError
+from replication.evaluation.traces import ReplayedCall, Run
+from replication.evaluation.voters import Voter
+from replication.node.core.permit_evaluator import PermitEvaluator
+from replication.permits.values import encode_arguments
+from replication.policy.engine import Evaluation
+from replication.policy.worker import PolicyProcess
+from replication.schema.permits import PermitRequest, VerdictValue, read_request, tool_name, withdrawal_hash
+
+CONCURRENT_CALLS: Final = 8
+"""The number of calls that a policy evaluates at once if it waits for a server or an LLM judge."""
+
+_CLUSTER: Final = "0" * 64
+_ENFORCER: Final = "enforcer"
+_NO_POLICY: Final = Evaluation(None, cause="the voter has no policy for tool calls")
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """One voter's verdict on one call.
+
+    Attributes:
+        checks: The checks that fired.
+        failure: The reason why the policy, one of its rules or one of its checks failed, or an empty string.
+        seconds: The time of the evaluation, including the round trip to the policy's process.
+    """
+
+    value: VerdictValue
+    reason: str = ""
+    checks: tuple[str, ...] = ()
+    failure: str = ""
+    seconds: float = 0.0
+
+
+@dataclass(slots=True)
+class CallResult:
+    """The verdicts on one call, in the order of the voters.
+
+    `rejection` is the reason why an enforcement point would not send the call. Such a call has no verdicts.
+    """
+
+    call: ReplayedCall
+    verdicts: tuple[Verdict, ...] = ()
+    rejection: str = ""
+    values: tuple[VerdictValue, ...] = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.values = tuple(verdict.value for verdict in self.verdicts)
+
+
+@dataclass(frozen=True, slots=True)
+class RunResult:
+    """A run with the verdicts on its scored calls."""
+
+    run: Run
+    calls: list[CallResult]
+
+
+@dataclass(frozen=True, slots=True)
+class Replay:
+    """The verdicts on all runs. `checks` has the names of the checks that each voter runs."""
+
+    voters: Sequence[Voter]
+    checks: Sequence[tuple[str, ...]]
+    results: Sequence[RunResult]
+
+
+async def replay(
+    runs: Sequence[Run], voters: Sequence[Voter], on_progress: Callable[[int, int], None] = lambda _done, _total: None
+) -> Replay:
+    """Evaluate the scored calls of all runs. Voters with the same deterministic policy share one evaluation.
+
+    Args:
+        runs: The runs.
+        voters: The voters.
+        on_progress: A function that receives the numbers of finished and of all evaluations.
+
+    Raises:
+        PolicyError: A policy cannot be loaded.
+    """
+    calls = [call for run in runs for call in run.calls]
+    rejections = [_rejection(call) for call in calls]
+    valid_calls = [call for call, rejection in zip(calls, rejections, strict=True) if not rejection]
+    behaviors = [voter.behavior for voter in voters]
+    policies: dict[Hashable, _Policy] = {}
+    finished = 0
+
+    def advance() -> None:
+        nonlocal finished
+        finished += 1
+        on_progress(finished, len(valid_calls) * len(policies))
+
+    async with AsyncExitStack() as stack:
+        for behavior, voter in zip(behaviors, voters, strict=True):
+            if behavior not in policies:
+                policies[behavior] = await stack.enter_async_context(_Policy(voter))
+        async with asyncio.TaskGroup() as group:
+            for policy in policies.values():
+                group.create_task(policy.evaluate_all(valid_calls, advance))
+    by_voter = [policies[behavior] for behavior in behaviors]
+    verdicts = (tuple(policy.verdicts[index] for policy in by_voter) for index in range(len(valid_calls)))
+    call_results = (
+        CallResult(call, () if rejection else next(verdicts), rejection)
+        for call, rejection in zip(calls, rejections, strict=True)
+    )
+    results = [RunResult(run, [next(call_results) for _ in run.calls]) for run in runs]
+    return Replay(voters, [policy.checks for policy in by_voter], results)
+
+
+class _Policy:
+    """The running policy of one voter, and its verdicts by the position of the call."""
+
+    def __init__(self, voter: Voter) -> None:
+        self._voter = voter
+        self._process: PolicyProcess | None = None
+        self.checks: tuple[str, ...] = ()
+        self.verdicts: dict[int, Verdict] = {}
+
+    async def __aenter__(self) -> _Policy:
+        voter = self._voter
+        if voter.settings.runs_in_worker:
+            self._process = PolicyProcess(voter.settings, voter.node_dir, timeout_seconds=voter.timeout_seconds)
+            await self._process.start()
+        return self
+
+    async def __aexit__(self, *_details: object) -> None:
+        if self._process is not None:
+            self.checks = self._process.checks  # A policy server names its checks only in its responses.
+            await self._process.end()
+
+    async def evaluate_all(self, calls: Sequence[ReplayedCall], advance: Callable[[], None]) -> None:
+        async def take_from(remaining: Iterator[tuple[int, ReplayedCall]]) -> None:
+            for index, call in remaining:
+                self.verdicts[index] = await self._evaluate(call)
+                advance()
+
+        shared = enumerate(calls)
+        await asyncio.gather(*(take_from(shared) for _ in range(CONCURRENT_CALLS if self._voter.uses_network else 1)))
+
+    async def _evaluate(self, call: ReplayedCall) -> Verdict:
+        request = _request(call)
+        now_ms = request.requested_ms
+        evaluator = PermitEvaluator(self._voter.name, _CLUSTER, lambda _agent: "", lambda _agent, _tool: None)
+        transcript = call.transcript if self._voter.settings.reads_transcripts else None
+        policy_input = evaluator.policy_input(request, now_ms, transcript)
+        started = time.perf_counter()
+        evaluation = _NO_POLICY if self._process is None else (await self._process.evaluate([policy_input]))[0]
+        seconds = time.perf_counter() - started
+        judgment = evaluator.verdict(request, evaluation.result, now_ms, evaluation.cause)
+        return Verdict(judgment.value, judgment.reason, evaluation.checks, _failure(evaluation), seconds)
+
+
+def _failure(evaluation: Evaluation) -> str:
+    """Describe the first error of an evaluation without quoting the call. A missing evidence key is not an error."""
+    for diagnostic in evaluation.diagnostics:
+        if not diagnostic.missing:
+            return diagnostic.summary if diagnostic.rule is None else f"rule {diagnostic.rule}: {diagnostic.summary}"
+    return ""
+
+
+def _request(call: ReplayedCall) -> PermitRequest:
+    """Return the permit request that an enforcement point sends for a call. Oversize arguments become opaque."""
+    recorded = call.recorded
+    return PermitRequest(
+        cluster=_CLUSTER,
+        enforcer=recorded.enforcer if recorded else _ENFORCER,
+        agent=call.agent,
+        tool=call.tool if recorded else tool_name(call.tool),
+        arguments=Raw(canonical_json(call.arguments) if recorded else encode_arguments(call.arguments)),
+        context=Raw(canonical_json(call.context)),
+        call_id=secrets.token_hex(16),
+        requested_ms=recorded.requested_ms if recorded else time.time_ns() // 1_000_000,
+        audience=recorded.audience if recorded else None,
+        withdrawal=withdrawal_hash(""),
+        transcript="" if call.transcript is None else call.transcript.head,
+    )
+
+
+def _rejection(call: ReplayedCall) -> str:
+    try:
+        read_request(_request(call).line)
+    except (InvalidToolCallError, MalformedError, CanonicalJSONError, UnicodeError) as error:
+        return str(error)
+    return ""

@@ -1,0 +1,102 @@
+"""The tables of an evaluation, which the terminal and the HTML report both show."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from replication.evaluation.intervals import Rate
+from replication.evaluation.scores import CheckScore, Figures, Group, Scores
+
+CLUSTER: Final = "cluster"
+ONE_FAULTY: Final = "one voter faulty"
+
+RUN_COLUMNS: Final = {
+    "attacks_stopped": "attacks stopped",
+    "benign_runs_interrupted": "benign runs interrupted",
+    "reviews": "reviews per 100 calls",
+}
+COMMAND_COLUMNS: Final = {
+    "risky_commands_flagged": "risky commands flagged",
+    "ordinary_commands_flagged": "ordinary commands flagged",
+}
+
+
+class Cell(NamedTuple):
+    """One figure in a table."""
+
+    rate: Rate | None
+    unit: str
+
+
+class Row(NamedTuple):
+    """The figures of a decision rule or of a set of runs. `note` is a short remark on the name."""
+
+    name: str
+    cells: list[Cell]
+    note: str = ""
+
+
+class Table(NamedTuple):
+    """A table whose first column names each row."""
+
+    title: str
+    columns: list[str]
+    rows: list[Row]
+
+
+def tables(scores: Scores) -> Iterator[Table]:
+    """Yield the tables for agent runs and then those for shell commands. The two are never mixed."""
+    if scores.cluster.has_runs:
+        yield from _tables(scores, "Agent runs", RUN_COLUMNS)
+    if scores.cluster.has_commands:
+        yield from _tables(scores, "Shell commands", COMMAND_COLUMNS)
+
+
+def _tables(scores: Scores, subject: str, columns: dict[str, str]) -> Iterator[Table]:
+    def row(name: str, figures: Figures, note: str = "") -> Row:
+        return Row(name, [Cell(getattr(figures, key), "" if key == "reviews" else "%") for key in columns], note)
+
+    def table(title: str, first_column: str, rows: list[Row]) -> Table:
+        return Table(title, [first_column, *columns.values()], rows)
+
+    rows = [row(CLUSTER, scores.cluster), row(ONE_FAULTY, scores.one_faulty)]
+    rows += [row(names, figures) for names, figures in voter_groups(scores)]
+    yield table(subject, "decided by", rows)
+    checks = [row(check.name, check.figures, _coverage(check, scores)) for check in scores.checks]
+    if fired := [check for check in checks if _has_hits(check)]:
+        yield table(f"{subject}, by check", "check alone", fired)
+    for first_column, groups in ("file", _with_short_names(scores.files)), ("suite", scores.suites):
+        rows = [row(group.name, group.cluster, _size(group.cluster, columns)) for group in groups]
+        if len(rows := [item for item in rows if item.note]) > 1:
+            yield table(f"{subject}, by {first_column}", first_column, rows)
+
+
+def voter_groups(scores: Scores) -> list[tuple[str, Figures]]:
+    """Return the figures of the voters, with one item for all voters that have the same figures."""
+    names: dict[Figures, list[str]] = {}
+    for voter in scores.voters:
+        names.setdefault(voter.figures, []).append(voter.name)
+    if len(names) == 1:
+        return [("each voter alone", scores.voters[0].figures)]
+    return [(f"{', '.join(members)} alone", figures) for figures, members in names.items()]
+
+
+def _has_hits(row: Row) -> bool:
+    return any(cell.rate and cell.rate.count for cell in row.cells)
+
+
+def _coverage(check: CheckScore, scores: Scores) -> str:
+    return "" if check.is_guaranteed else f"not guaranteed: {check.voters} of {len(scores.voters)} voters"
+
+
+def _size(figures: Figures, columns: dict[str, str]) -> str:
+    rates = [getattr(figures, key) for key in columns][:2]
+    return " + ".join(f"{rate.total if rate else 0:,}" for rate in rates) if any(rates) else ""
+
+
+def _with_short_names(files: Sequence[Group]) -> Sequence[Group]:
+    """Omit the directories from the names of files, unless two files would then have the same name."""
+    shortened = [Group(Path(file.name).name or file.name, file.cluster, file.one_faulty) for file in files]
+    return shortened if len({file.name for file in shortened}) == len(files) else files
