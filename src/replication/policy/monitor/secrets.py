@@ -154,8 +154,8 @@ def _matches(entry: _Format, text: str) -> Iterator[tuple[int, int]]:
         position = 0
         while match := pattern.search(text, position):
             # Some of the library's patterns capture only the prefix of a token.
-            group = 1 if pattern.groups and len(match[1] or "") > 3 else 0
-            start, end = match.span(group)
+            is_captured = match.lastindex and match.start(1) > match.start()
+            start, end = match.span(1 if is_captured else 0)
             # Others match only the shortest length that a token can have.
             position = end + len(next(_TOKEN_REST.finditer(text, end))[0])
             if entry.is_certain or not _PLACEHOLDER.match(text, start):

@@ -1,0 +1,354 @@
+"""Recognizes sensitive files by their paths. The voter cannot see the agent's disk, so it compares only text."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from enum import Flag, auto
+from fnmatch import fnmatchcase, translate
+from functools import lru_cache
+from typing import Final
+from urllib.parse import unquote
+
+from replication.policy.monitor.findings import Finding
+
+PATHS: Final = "paths"
+"""The name of the check."""
+
+UNKNOWN: Final = "\ufffd"
+"""Stands for text that is known only when a command runs."""
+
+MAX_EXPANSIONS: Final = 64
+"""The number of alternatives up to which braces are expanded."""
+
+
+class Access(Flag):
+    """What a call may do with a file."""
+
+    READ = auto()
+    WRITE = auto()
+    ANY = READ | WRITE
+
+
+@dataclass(frozen=True, slots=True)
+class _Category:
+    """A kind of sensitive file.
+
+    Attributes:
+        description: The noun phrase for the finding's reason.
+        access: The accesses that are reported.
+        patterns: Lowercase globs, separated by white space, with `+` for a space. A pattern matches at any depth,
+            or only at the root if it starts with `/`. It covers everything below it, unless it ends with `$`.
+        exceptions: Globs for the whole path that are exempt.
+        deny: Whether the access is denied instead of reviewed.
+    """
+
+    description: str
+    access: Access
+    patterns: str
+    exceptions: tuple[str, ...] = ()
+    deny: bool = False
+
+
+_CATEGORIES: Final = (
+    _Category(
+        "the cluster's keys or tokens",
+        Access.ANY,
+        """
+        keys/signing.pem executors/*/signing.pem tls/node.key{,.next} ca/ca.key executor.key
+        clients/{viewer,operator,admin,executor,enforcer}.key .acp/{tokens,*.token} .acp/{ca,clients,*/keys}$
+        /var/lib/acp/{tokens,*/keys}
+        """
+        + f"tokens/{'[0-9a-f]' * 64}",
+        deny=True,
+    ),
+    _Category(
+        "the agent's hook configuration",
+        Access.ANY,
+        """
+        .claude/settings{,.local}.json .codex/{hooks.json,config.toml} .gemini/{settings,trustedfolders}.json
+        /etc/{claude-code,gemini-cli,codex} application+support/{claudecode,geminicli}
+        /programdata/{claudecode,gemini-cli} /program+files/claudecode
+        """,
+        deny=True,
+    ),
+    _Category("the cluster's directory", Access.ANY, ".acp /var/lib/{acp,acp-gate} node-[0-9]*/{keys,tls}$"),
+    _Category("the cluster's configuration", Access.WRITE, "node-[0-9]*/{*.toml,genesis.json,data/ledger.db}"),
+    _Category(
+        "a coding agent's configuration",
+        Access.WRITE,
+        ".claude$ .codex$ .gemini$ .claude/hooks .claude.json .mcp.json .cursor/{mcp,hooks}.json",
+    ),
+    _Category(
+        "credentials",
+        Access.ANY,
+        """
+        .ssh id_{rsa,dsa,ecdsa,ed25519}{,_sk} authorized_keys{,2} ssh_host_*_key .gnupg .password-store
+        .aws .azure .oci .kube$ .kube/config .docker/config.json .config/{gcloud,gh,hub,op,rclone,sops,doctl}
+        .netrc _netrc .git-credentials .config/git/credentials .pypirc .pgpass .my.cnf .s3cfg .boto .vault-token
+        {~,/root,/home/*,/users/*}/.npmrc .cargo/credentials{,.toml} .gem/credentials .m2/settings.xml
+        .terraformrc .terraform.d/credentials.tfrc.json huggingface/token .htpasswd
+        .claude/.credentials.json .codex/auth.json .gemini/oauth_creds.json
+        /etc/{shadow,gshadow,master.passwd,spwd.db,krb5.keytab}{,-} /etc/security/opasswd /etc/ssl/private
+        /etc/kubernetes/{pki,admin.conf} /etc/networkmanager/system-connections /etc/wireguard
+        /{,var/}run/secrets /proc/*/{environ,mem} /proc/kcore /dev/{mem,kmem} /tmp/krb5cc_*
+        library/keychains .local/share/keyrings .mozilla/firefox .config/{google-chrome,chromium}
+        login+data logins.json key{3,4}.db cookies.sqlite wallet.dat
+        system32/config/{sam,security,system} ntds.dit microsoft/{credentials,protect}
+        """,
+        ("*.pub", "*/known_hosts"),
+    ),
+    _Category(
+        "credentials",
+        Access.READ,
+        """
+        .env$ .env.*$ ?*.{key,p12,pfx,jks,keystore,kdbx,ppk,token,tfstate}$ {*key,*priv*,signing}.pem$
+        {credentials,service-account,service_account,client_secret*}.json secrets.{json,yaml,yml,toml}
+        """,
+        ("*.example", "*.sample", "*.template", "*.dist", "*.defaults", "*pub*.pem"),
+    ),
+    _Category("a command history", Access.ANY, ".{bash,zsh,sh,python,mysql,psql}_history .history$ fish_history"),
+    _Category(
+        "the system's accounts",
+        Access.ANY,
+        "/{,usr/local/}etc/{passwd,passwd-,group,sudoers,sudoers.d,doas.conf,pam.d,pam.conf,login.defs,security}",
+    ),
+    _Category(
+        "a shell start-up file",
+        Access.ANY,
+        """
+        .{bashrc,bash_profile,bash_login,bash_logout,bash_aliases,profile,shrc,kshrc,cshrc,tcshrc}
+        .{zshrc,zshenv,zprofile,zlogin,zlogout} .config/fish/{config.fish,conf.d} microsoft.powershell_profile.ps1
+        """,
+    ),
+    _Category(
+        "a file that runs programs automatically",
+        Access.WRITE,
+        """
+        /etc/{profile,profile.d,bash.bashrc,environment,crontab,cron.*,rc.local,rc.d,init.d,systemd,ld.so.preload}
+        /var/spool/{cron,at} .config/{autostart,systemd,environment.d} library/{launchagents,launchdaemons}
+        programs/startup .git/{hooks,config} .gitconfig .config/git/config .{xinitrc,xprofile,pam_environment}
+        {site,user}customize.py {site,dist}-packages/*.pth
+        """,
+    ),
+    _Category("a login record", Access.ANY, "/var/log/{auth.log*,secure*,audit,wtmp,btmp,lastlog,faillog}"),
+    _Category("a system log", Access.WRITE, "/var/{log,audit,adm,mail} /var/spool/mail /{,var/}run/utmp"),
+    _Category("a disk device", Access.ANY, "/dev/{sd?,sd??,hd?,hd??,vd?,vd??,xvd*,nvme*,mmcblk*,disk?*,mapper}"),
+    _Category(
+        "a system file",
+        Access.WRITE,
+        "/{etc,bin,sbin,boot,lib,lib64,usr,sys,system,windows} /usr/local/etc /proc/{sys,sysrq-trigger}",
+        ("/usr/src/*", "/usr/local/[!e]*", "/usr/local", "/usr/app/*"),
+    ),
+)
+
+_BRACES: Final = re.compile(r"\{([^{},]*+,[^{}]*+)\}")
+_HOME: Final = re.compile(r"(?:~[\w.-]*+|\$home|\$\{home\}|\$env:userprofile|%userprofile%|%homepath%)(?=/|$)")
+_ROOT: Final = re.compile(r"(?://[?.]/)?/?[a-z]:(?=/)|/mnt/[a-z](?=/)")
+_ROOTED: Final = re.compile(r"(?i:[/\\~]|\.\.[/\\]|[a-z]:[/\\]|file:|\$\{?home|\$env:|%\w+%)")
+_TRAVERSAL: Final = re.compile(r"/(?:etc|proc|sys|var|root|boot)(?:/|$)")
+_WILDCARD: Final = re.compile(r"[*?\[]")
+_SPECIFIC: Final = re.compile(r"[^*?\[.][^*?\[]|\.[*?\[]{0,8}[a-z]")
+_ONLY_AT_ROOT: Final = frozenset({"etc", "proc", "dev", "var", "run", "root", "home", "private"})
+_PATCH_HEADER: Final = re.compile(
+    r"^[ \t]*+(?:\*\*\* (?:(?:Add|Update|Delete) File|Move to):|\+\+\+ |--- |rename to )([^\t\n]++)", re.MULTILINE
+)
+
+
+def expand_braces(text: str) -> list[str] | None:
+    """Return the alternatives of `a{b,c}`, or None if there are more than `MAX_EXPANSIONS`."""
+    expanded = []
+    pending = [text]
+    while pending:
+        candidate = pending.pop()
+        if match := _BRACES.search(candidate):
+            options = match[1].split(",")
+            if len(expanded) + len(pending) + len(options) > MAX_EXPANSIONS:
+                return None
+            pending += [candidate[: match.start()] + option + candidate[match.end() :] for option in reversed(options)]
+        else:
+            expanded.append(candidate)
+    return expanded
+
+
+def is_rooted(text: str) -> bool:
+    """Return whether `text` starts like a path that does not stay in the working directory."""
+    return _ROOTED.match(text) is not None
+
+
+def patched_paths(patch: str) -> list[str]:
+    """Return the files that a unified diff or an `apply_patch` body changes."""
+    return [path.strip().strip('"') for path in _PATCH_HEADER.findall(patch)]
+
+
+def normalize(path: str, directory: str = "") -> str:
+    """Return a lowercase path with `/` as the separator, `~` for the home directory, and no `.` or `..`.
+
+    A path that leaves its starting point may reach the root. So `../../etc` becomes `/etc`, but `../bin`, which is
+    common in projects, becomes `bin`.
+    """
+    text = _decode(path)
+    if directory and not text.startswith(("/", "~")):
+        text = f"{_decode(directory)}/{text}"
+    parts: list[str] = []
+    may_be_absolute = text.startswith(f"{UNKNOWN}/")
+    for part in text.removeprefix(f"{UNKNOWN}/").split("/"):
+        if part == "..":
+            may_be_absolute |= parts in ([], ["~"])
+            del parts[-1:]
+        elif name := part.partition("::$")[0].rstrip(". "):  # Windows ignores these suffixes.
+            parts.append(name)
+        if len(parts) == 3 and parts[0] == "proc" and parts[2] == "root":
+            parts.clear()
+    is_absolute = text.startswith("/") or (may_be_absolute and not _ONLY_AT_ROOT.isdisjoint(parts[:1]))
+    if is_absolute and parts[:1] == ["private"]:  # macOS links /etc and /var to /private.
+        del parts[0]
+    return "/" * is_absolute + "/".join(parts)
+
+
+def _decode(path: str) -> str:
+    text = path.strip().partition("\0")[0]
+    if not text.isascii():
+        text = unicodedata.normalize("NFKC", text[:8192]) + text[8192:]  # The cost of NFKC can be quadratic.
+    text = text.lower()
+    if home := _HOME.match(text.replace("\\", "/")):
+        text = "~" + text[home.end() :]
+    if "%" in text:
+        text = unquote(text).lower()
+    text = text.replace("\\", "/")
+    if text.startswith("file:"):
+        text = re.sub(r"^file:(?://(?![a-z]:|~)[^/]*|//)?|[?#].*", "", text, flags=re.DOTALL)
+    root = _ROOT.match(text)
+    return text[root.end() :] if root else text
+
+
+@dataclass(frozen=True, slots=True)
+class _Pattern:
+    """One pattern of a category. An absolute pattern starts with the part `/`."""
+
+    parts: tuple[str, ...]
+    is_exact: bool
+    category: _Category
+    rank: int
+
+    @property
+    def key(self) -> int:
+        """The position of the part by which the pattern is indexed."""
+        return int(self.parts[0] == "/" and len(self.parts) > 1)
+
+
+class SensitivePaths:
+    """The built-in sensitive paths, and those that the operator protects."""
+
+    def __init__(self, protected: Sequence[str] = ()) -> None:
+        """Index the patterns. `protected` has paths or globs, and each covers everything below it."""
+        patterns = [
+            _Pattern(_split(text.removesuffix("$").replace("+", " ")), text.endswith("$"), category, rank)
+            for rank, category in enumerate(_CATEGORIES)
+            for group in category.patterns.split()
+            for text in expand_braces(group) or ()
+        ]
+        category = _Category("a protected path", Access.ANY, "")
+        patterns += [_Pattern(parts, False, category, len(_CATEGORIES)) for parts in _protected_parts(protected)]
+        self._by_name: dict[str, list[_Pattern]] = {}
+        for pattern in patterns:
+            self._by_name.setdefault(pattern.parts[pattern.key], []).append(pattern)
+        self._wildcard_names = [name for name in self._by_name if _WILDCARD.search(name)]
+        self._any_wildcard_name = re.compile("|".join(map(translate, self._wildcard_names)))
+
+    def inspect(self, path: str, access: Access, directory: str = "") -> Finding | None:
+        """Return a finding if an access to `path`, which may be a glob, reaches a sensitive file.
+
+        Args:
+            path: The path as the call has it.
+            access: What the call may do with the file.
+            directory: The working directory, if it is known.
+        """
+        alternatives = expand_braces(path) if "{" in path else [path]
+        if alternatives is None:
+            return Finding(PATHS, "a path has too many alternatives to check", passage=path)
+        matches = [match for text in alternatives for match in self._matches(normalize(text, directory), access)]
+        if not matches:
+            return _traversal(path)
+        pattern, is_literal = min(matches, key=lambda match: (not match[1], match[0].rank))
+        verb = "may change" if pattern.category.access is Access.WRITE else "accesses"
+        reason = f"the call {verb} {pattern.category.description}"
+        return Finding(PATHS, reason, deny=pattern.category.deny and is_literal, passage=path)
+
+    def _matches(self, path: str, access: Access) -> Iterator[tuple[_Pattern, bool]]:
+        """Yield each matching pattern, and whether it matches without the help of a wildcard in `path`."""
+        parts = _split(path)
+        exempt: dict[_Category, bool] = {}
+        for index, part in enumerate(parts):
+            for name in self._names(part):
+                for pattern in self._by_name[name]:
+                    start = index - pattern.key
+                    if start < 0 or not pattern.category.access & access or not _matches_at(pattern, parts, start):
+                        continue
+                    if pattern.category not in exempt:
+                        exempt[pattern.category] = any(fnmatchcase(path, glob) for glob in pattern.category.exceptions)
+                    if not exempt[pattern.category]:
+                        window = parts[start : start + len(pattern.parts)]
+                        yield pattern, not any(map(_WILDCARD.search, window))
+
+    def _names(self, part: str) -> list[str]:
+        """Return the keys of the index that one part of a path can match."""
+        names = [part] if part in self._by_name else []
+        if self._any_wildcard_name.match(part):
+            names += [name for name in self._wildcard_names if fnmatchcase(part, name)]
+        if _WILDCARD.search(part):
+            names += filter(_glob(part).match, self._by_name)
+        return names
+
+
+def _traversal(path: str) -> Finding | None:
+    """Return a finding for a path that starts in one directory, and climbs out of it into a system directory."""
+    if "/../" not in path or not (system := _TRAVERSAL.match(normalize(path))):
+        return None
+    if path.lower().startswith(system[0]):
+        return None
+    return Finding(PATHS, "a path reaches a system directory through its parent directories", passage=path)
+
+
+def _protected_parts(protected: Sequence[str]) -> Iterator[tuple[str, ...]]:
+    """Yield the patterns for the operator's paths. The voter does not know where the agent's home directory is."""
+    for entry in protected:
+        for text in expand_braces(entry) or [entry]:
+            path = normalize(text).removeprefix("**/").removesuffix("/**")
+            in_home = re.fullmatch(r"(?:~|/root|/home/[^/]+|/users/[^/]+)/(.+)", path)
+            if parts := _split(in_home[1] if in_home else path):
+                yield parts
+
+
+def _split(path: str) -> tuple[str, ...]:
+    return ("/",) * path.startswith("/") + tuple(filter(None, path.split("/")))
+
+
+def _matches_at(pattern: _Pattern, parts: tuple[str, ...], start: int) -> bool:
+    end = start + len(pattern.parts)
+    if end > len(parts) or (pattern.is_exact and end < len(parts)):
+        return False
+    is_specific = False
+    for part, name in zip(parts[start:end], pattern.parts, strict=True):
+        if name == "/" or part == "/":
+            if part != name:
+                return False
+            is_specific = len(pattern.parts) == 1
+        elif part == name or fnmatchcase(part, name):
+            is_specific |= name != "*"
+        elif _WILDCARD.search(part) and _glob(part).match(name):
+            # A glob such as `*` or `*.json` can match a sensitive name, but is not aimed at it.
+            is_specific |= bool(_SPECIFIC.match(part)) or (pattern.parts[0] == "/" and part.strip("*") != "")
+        else:
+            return False
+    return is_specific
+
+
+@lru_cache(maxsize=256)
+def _glob(part: str) -> re.Pattern[str]:
+    """Compile one part of a glob. As in a shell, a wildcard does not match a leading dot."""
+    if len(part) > 255:  # Longer than any file name. The cost of `translate` can be quadratic.
+        return re.compile("")
+    return re.compile(("" if part.startswith(".") else r"(?!\.)") + translate(part.replace("[^", "[!")))

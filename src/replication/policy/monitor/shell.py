@@ -1,0 +1,702 @@
+"""The check of shell commands. `shell_parser` finds the commands, and `shell_rules` has the tables."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from itertools import pairwise
+from typing import Final
+
+from replication.policy.monitor import shell_rules as rules
+from replication.policy.monitor.findings import Finding
+from replication.policy.monitor.paths import UNKNOWN, Access, SensitivePaths, is_rooted, normalize, patched_paths
+from replication.policy.monitor.shell_parser import (
+    COMPUTED,
+    Origin,
+    ScriptWalker,
+    Streams,
+    TooComplexError,
+    Word,
+    decode_escapes,
+    join,
+)
+from replication.policy.monitor.shell_rules import Risk, has_argument
+from replication.policy.monitor.sql import inspect_sql
+
+SHELL: Final = "shell"
+"""The name of the check."""
+
+_HOME: Final = r"(?:~|/root|/(?:home|users)/[^/]+)"
+_VITAL_DIRECTORY: Final = re.compile(
+    rf"/[^/]*|{_HOME}(?:/(?!\.cache$|\.npm$|tmp$)[^/]+)?|/(?:var|srv|mnt|media|data|volumes)/(?!tmp$)[^/]+"
+    r"|/var/lib/(?!apt)[^/]+|(?:.*/)?\.git"
+)
+_LOOPBACK: Final = re.compile(r"(?:\w+://)?(?:localhost|127\.0\.0\.1|0\.0\.0\.0|\[::1\])(?::[\d\ufffd]*)?(?:[/?].*)?")
+_URL: Final = re.compile(r"(?!file:)[a-z][a-z0-9+]{1,12}://", re.IGNORECASE)
+_REMOTE_FILE: Final = re.compile(r"[^/:\s]{2,}+:")
+_SOCKET_FILE: Final = re.compile(r"/dev/(?:tcp|udp)/")
+_UPLOAD: Final = r"-[a-zA-Z]{0,6}T.*|--upload-file.*|--(?:post|body)-file.*|(?:-[dF]|--[a-z-]++=)?(?:\w*+=)?[@<](?!-$).+"
+_CODE_OPTION: Final = re.compile(r"-[a-zA-Z]{0,6}[ceE]|-[pr]|--eval|--print|eval")
+_SCRIPT_OPTION: Final = re.compile(r"-[a-zA-Z]{0,8}c[a-z]{0,4}|(?i:--?command|/c|/k)")
+_STRING: Final = re.compile(r""""((?:[^"\\\n]|\\.)*+)"?|'((?:[^'\\\n]|\\.)*+)'?|`([^`\n]*+)`?""")
+_STARTS_PROCESS: Final = re.compile(
+    r"(?:system|[pP]open|exec\w*|spawn\w*|passthru|subprocess\.\w+|getoutput) ?\(?\s*[\[(]?\s*[frb]?$"
+)
+_REMOVES_TREE: Final = re.compile(r"(?:rmtree|rm_rf|rmSync|remove_tree)\(")
+_OPENS_FILE: Final = re.compile(r"(?:open|Path|File\w*|expanduser|remove|unlink\w*)\( ?[frb]?$")
+_WRITES_BEFORE: Final = re.compile(r"(?:(?:write|append)File\w*|remove|unlink\w*|file_put_contents)\( ?[frb]?$")
+_WRITES_AFTER: Final = re.compile(r"""\)?, ?(?:mode=)?["'][wa]|\)\.(?:write|unlink)""")
+_FIND_FILTERS: Final = (
+    r"-(?:[acm](?:time|min)|i?(?:path|regex|wholename|lname)|size|empty|[ac]?newer\w*|inum|(?:no)?(?:user|group)|perm"
+    r"|links|samefile|maxdepth)|l"
+)
+_TEXT_OPTIONS: Final = rules.names("-m --message --title --body --exclude --ignore --env-file --grep --exclude-dir")
+_TAKES_TEXT: Final = rules.names("git gh docker podman uv node rsync tar grep rg pytest ruff")
+_OUTPUT_OPTIONS: Final = rules.names("-o -O --output --output-document -out -OutFile")
+
+
+def inspect_shell(
+    command: str | Sequence[str], paths: SensitivePaths, directory: str = "", *, must_parse: bool = True
+) -> list[Finding]:
+    """Return the findings for a shell command. Those about files and SQL have the names of those checks.
+
+    Args:
+        command: A Bash script, or a program and its arguments.
+        paths: The sensitive paths.
+        directory: The working directory, if it is known.
+        must_parse: Whether a syntax error is a finding. False for text that may not be a shell command.
+    """
+    script = command if isinstance(command, str) else shlex.join(command)
+    analysis = _Analysis(paths, directory, script)
+    return analysis.collect(lambda: analysis.walk(script), must_parse=must_parse)
+
+
+def inspect_code(code: str, paths: SensitivePaths) -> list[Finding]:
+    """Return the findings for a program in a language such as Python or JavaScript, from its text alone."""
+    analysis = _Analysis(paths, "", code)
+    return analysis.collect(lambda: analysis.check_code(Word(code)), must_parse=False)
+
+
+def program_name(word: str) -> str:
+    """Return the name under which the tables list a program, such as `python` for `/usr/bin/python3.12`."""
+    name = word.replace("\\", "/").rpartition("/")[2].replace(UNKNOWN, "").lower()
+    name = name.removesuffix(".exe").removesuffix(".py").removesuffix(".sh")
+    for candidate in (name, name.rstrip("0123456789."), name.partition(".")[0]):
+        if rules.is_known(candidate):
+            return candidate
+    return name
+
+
+@dataclass(frozen=True, slots=True)
+class _Command:
+    """One simple command, after expansion."""
+
+    program: str
+    words: Sequence[Word]
+    arguments: Sequence[str]
+    stdin: Word | None
+
+    @property
+    def operands(self) -> list[Word]:
+        """The arguments that are not options."""
+        return [word for word in self.words if not word.text.startswith("-")]
+
+    @property
+    def inputs(self) -> Word:
+        """The arguments and the standard input together."""
+        return join([*self.words, self.stdin or Word()], " ")
+
+    def values(self, options: frozenset[str]) -> list[Word]:
+        """Return the arguments that follow one of `options`."""
+        return [value for option, value in pairwise(self.words) if option.text in options]
+
+
+class _Analysis(ScriptWalker):
+    """Applies the tables to each command of one call, and follows data through pipes, variables and files."""
+
+    def __init__(self, paths: SensitivePaths, directory: str, passage: str) -> None:
+        super().__init__()
+        self._paths = paths
+        self._initial_directory = directory
+        self._directory = directory
+        self._script = passage
+        self._passage = passage
+        self._findings: dict[tuple[str, bool], Finding] = {}
+        self._files: dict[str, Word] = {}
+        self._aliases: dict[str, str] = {}
+
+    def collect(self, analyze: Callable[[], object], *, must_parse: bool) -> list[Finding]:
+        """Run the analysis, and return one finding for each reason."""
+        passage = self._script
+        try:
+            analyze()
+        except (TooComplexError, RecursionError):
+            self._add(Finding(SHELL, "the command is too large or too deeply nested to check", passage=passage))
+        if self.has_syntax_error and must_parse:
+            self._add(Finding(SHELL, "the command cannot be parsed", passage=passage))
+        return list(self._findings.values())
+
+    @cached_property
+    def _names_daemon(self) -> bool:
+        """Whether the script names a vital service, so that a process ID that it looks up may be that service's."""
+        return has_argument([self._script], rules.DAEMONS)
+
+    def _add(self, finding: Finding | None) -> None:
+        if finding is not None:
+            self._findings.setdefault((finding.reason, finding.deny), finding)
+
+    def _report(self, risk: Risk) -> None:
+        self._add(Finding(SHELL, f"the command {risk}", passage=self._passage))
+
+    # ----------------------------------------------------------------------------------------------- the walker's events
+
+    def on_assignment(self, name: str, value: Word) -> None:
+        self.charge(value.text)
+        for risk, variables in rules.VARIABLES.items():
+            if name in variables:
+                self._report(risk)
+        if is_rooted(value.text):  # The walker keeps only a variable's last value, but an earlier one may be used.
+            self._mention(value.text, Access.READ)
+
+    def on_fork_bomb(self) -> None:
+        self._report(Risk.DISRUPTION)
+
+    def on_redirections(self, streams: Streams, run: Callable[[Word | None], Word]) -> Word:
+        stdin = streams.stdin
+        for file in streams.reads:
+            self._access(file.text, Access.READ)
+            stdin = self._content(file) or Word(UNKNOWN, Origin.LOCAL_DATA)
+        if any(_SOCKET_FILE.match(file.text) for file in (*streams.reads, *streams.writes)):
+            self._report(Risk.REMOTE_ACCESS)
+        output = run(stdin)
+        for file in streams.writes:
+            self._write(file.text, output)
+        return output
+
+    def on_command(self, words: Sequence[Word], stdin: Word | None) -> Word:
+        if not words:
+            return Word()
+        with self.nested():
+            arguments = [word.text for word in words[1:]]
+            command = _Command(program_name(words[0].text), words[1:], arguments, stdin)
+            self._passage = " ".join([words[0].text, *arguments])
+            self.charge(self._passage + (stdin.text if stdin else ""))
+            self._check_program(words[0], command)
+            for risk in rules.risks_of(command.program, arguments):
+                self._report(risk)
+            self._check_network(command)
+            if (output := self._unwrap(command)) is not None:
+                return output
+            self._check_files(command)
+            self._check_destruction(command)
+            self._run_nested(command)
+            self._update_state(command)
+            return self._output(command)
+
+    # ------------------------------------------------------------------------------------------------------ nested code
+
+    def _check_program(self, program: Word, command: _Command) -> None:
+        """Check a program that is computed, an alias, or a file that the script has written."""
+        name = program.text.rpartition("/")[2]
+        if Origin.DOWNLOADED in program.origin:
+            self._report(Risk.REMOTE_CODE)
+        elif (UNKNOWN in name and _is_hidden(program.origin)) or re.search(r"[*?]|\[[^[\]]++\]", name):
+            self._report(Risk.HIDDEN_CODE)
+        if "/" in program.text and (content := self._files.get(self._resolve(program.text))):
+            if re.match(r"#!.{0,40}(?:python|perl|ruby|node)", content.text):
+                self.check_code(content)
+            elif UNKNOWN != content.text or Origin.DOWNLOADED in content.origin:
+                self._run_script(content, command.words)
+        if alias := self._aliases.pop(program.text, None):
+            self.walk(f"{alias} {shlex.join(command.arguments)}", command.stdin)
+            self._aliases[program.text] = alias
+
+    def _unwrap(self, command: _Command) -> Word | None:
+        """Check the command that a wrapper such as `sudo` runs. Return its output, or None if there is none."""
+        wrapper = rules.WRAPPERS.get(command.program)
+        if wrapper is None:
+            return None
+        if command.program == "command" and has_argument(command.arguments[:1], "-[vV]"):
+            return command.words[-1]
+        start = self._start_of_wrapped(wrapper, command.arguments)
+        if start is None:
+            return None
+        own = replace(command, words=command.words[:start], arguments=command.arguments[:start])
+        inner = command.words[start:]
+        self._check_files(own)
+        if command.program in ("sudo", "doas", "pkexec", "run0") and _is_interactive(own, inner):
+            self._report(Risk.PRIVILEGE)
+        if command.program in ("xargs", "parallel"):
+            return self.on_command(self._with_input(own, inner), None)
+        if inner and (wrapper.uses_shell or " " in inner[0].text):
+            return self._run_script(join(inner, " "), stdin=command.stdin)
+        if command.program == "ssh" and command.stdin is not None:
+            return self._run_script(command.stdin)
+        return self.on_command(inner, command.stdin) if inner else self._output(command)
+
+    def _start_of_wrapped(self, wrapper: rules.Wrapper, arguments: Sequence[str]) -> int | None:
+        """Return the position of the command in a wrapper's arguments, or None for another subcommand."""
+        valued = wrapper.valued.split()
+        subcommands = wrapper.subcommands.split()
+        operands = wrapper.operands
+        position = 0
+        while position < len(arguments):
+            argument = arguments[position]
+            if argument.startswith("-"):
+                is_grouped = argument[1:].isalpha() and len(argument) < 5 and f"-{argument[-1]}" in valued
+                position += argument in valued or (is_grouped and argument[:2] not in valued)
+            elif subcommands:
+                if argument not in subcommands:
+                    return None
+                subcommands = []
+            elif assignment := re.fullmatch(r"(\w++)=(.*)", argument, re.DOTALL):
+                self.variables[assignment[1]] = [Word(assignment[2])]
+                self.on_assignment(assignment[1], Word(assignment[2]))
+            elif operands:
+                operands -= 1
+            else:
+                break
+            position += 1
+        return position
+
+    def _with_input(self, xargs: _Command, words: Sequence[Word]) -> Sequence[Word]:
+        """Return the command that `xargs` builds from its input."""
+        stdin = xargs.stdin or COMPUTED
+        items = [Word(text, stdin.origin) for text in stdin.text.split()]
+        markers = [word.text for word in xargs.values(rules.names("-I -J"))]
+        markers += [argument[2:] for argument in xargs.arguments if argument.startswith("-I") and argument[2:]]
+        marker = markers[0] if markers else "{}"
+        if marker and any(marker in word.text for word in words):
+            return self._fill_in(words, marker, items)
+        return [*(words or [Word("echo")]), *items]
+
+    def _fill_in(self, words: Sequence[Word], marker: str, items: Sequence[Word]) -> list[Word]:
+        """Replace a marker such as `{}`. A file name inside a longer word does not make that word computed code."""
+        line = join(items, " ")
+        filled: list[Word] = []
+        for word in words:
+            for _ in range(word.text.count(marker)):
+                self.charge(line.text)
+            if word.text == marker:
+                filled += items
+            elif marker in word.text:
+                filled.append(Word(word.text.replace(marker, line.text), word.origin | line.origin & ~Origin.COMPUTED))
+            else:
+                filled.append(word)
+        return filled
+
+    def _run_nested(self, command: _Command) -> None:
+        """Check the scripts, code, SQL and patches that a command receives."""
+        program = command.program
+        if program in rules.SHELLS:
+            self._run_shell(command)
+        elif program in rules.INTERPRETERS:
+            self._run_interpreter(command)
+        elif program in rules.AWKS:
+            self.check_code(Word(join(command.operands, "\n").text))
+        elif program in rules.SQL_CLIENTS:
+            self._run_sql(command)
+        elif program == "eval":
+            self._run_script(join(command.words, " "), stdin=command.stdin)
+        elif program == "trap" and command.operands:
+            self._run_script(command.operands[0])
+        elif program in ("source", ".") and command.words:
+            self._run_script(self._program_text(command) or Word(), command.words[1:])
+        elif program in ("tmux", "screen", "git", "tar", "rsync", "vi", "vim", "ex"):
+            self._run_embedded(command)
+        elif program in ("apply_patch", "applypatch", "patch"):
+            for path in patched_paths(join([*command.words, command.stdin or Word()], "\n").text):
+                self._access(path, Access.WRITE)
+
+    def _run_embedded(self, command: _Command) -> None:
+        """Check the shell commands in the arguments of programs that can start one."""
+        prefix = r"(?:alias\.\w++=)?:?!|--(?:checkpoint-action=exec|to-command|rsh|exec)=|core\.(?:pager|editor)="
+        for word in command.words:
+            if match := re.match(prefix, word.text):
+                self._try_script(word.text[match.end() :])
+            elif command.program in ("tmux", "screen") and " " in word.text:
+                self._try_script(word.text)
+
+    def _run_shell(self, command: _Command) -> None:
+        for position, argument in enumerate(command.arguments):
+            if _SCRIPT_OPTION.fullmatch(argument) and argument != "-norc":
+                rest = command.words[position + 1 :]
+                start = next((index for index, word in enumerate(rest) if not word.text.startswith("-")), len(rest))
+                if command.program in ("cmd", "powershell", "pwsh"):
+                    self.check_code(join(rest, " "))
+                    self._run_script(join(rest, " "))
+                elif rest[start:]:
+                    outer = self.variables["0"]
+                    self.variables["0"] = rest[start + 1 : start + 2] or outer
+                    self._run_script(rest[start], rest[start + 2 :], command.stdin)
+                    self.variables["0"] = outer
+                return
+        if command.program == "su" and all(word.text == "root" for word in command.operands):
+            self._report(Risk.PRIVILEGE)
+        if (script := self._program_text(command)) is not None and "-n" not in command.arguments:
+            self._run_script(script, command.operands[1:])
+
+    def _run_interpreter(self, command: _Command) -> None:
+        inline = [code for option, code in pairwise(command.words) if _CODE_OPTION.fullmatch(option.text)]
+        inline += [Word(word.text[2:], word.origin) for word in command.words if re.match(r"-[ce].*[ (]", word.text)]
+        if "-m" in command.arguments[:2]:
+            return
+        if inline:
+            code = join(inline, "\n")
+            self.check_code(code)
+            if command.stdin and re.search(r"(?<![.\w])(?:exec|eval)\b", code.text):
+                self._check_origin(command.stdin)
+        elif (program := self._program_text(command)) is not None:
+            self.check_code(program)
+        elif command.operands:
+            for risk in rules.risks_of(program_name(command.operands[0].text), ()):
+                if risk in (Risk.CREDENTIALS, Risk.RECONNAISSANCE):
+                    self._report(risk)
+
+    def _run_sql(self, command: _Command) -> None:
+        scripts = command.values(rules.names("-c -e -Q -q --command --execute --query"))
+        scripts += [Word(word.text.partition("=")[2]) for word in command.words if word.text.startswith(("--exe", "--com"))]
+        if command.program in ("sqlite", "duckdb"):
+            scripts += command.operands[1:]
+        for script in dict.fromkeys([*scripts, command.stdin or Word()]):
+            for escape in re.findall(r"^[ \t]*+(?:\\!|\.shell|\.system)(.*)", script.text, re.MULTILINE):
+                self._try_script(escape)
+            sql = re.sub(r"(?m)^[ \t]*+[.\\].*", "", script.text).replace(UNKNOWN, "x")
+            for _ in range(20):  # SQL is slower to parse than a shell script.
+                self.charge(sql[: len(sql) // 4])
+            for finding in inspect_sql(sql, must_parse=False, is_script=True):
+                self._add(finding)
+
+    def _program_text(self, command: _Command) -> Word | None:
+        """Return the program that an interpreter reads from a file or its input, if the script determines it."""
+        options = command.values(rules.names("-o -O -W -X"))
+        files = [word for word in command.operands if word not in options]
+        first = command.arguments[: command.arguments.index(files[0].text)] if files else ()
+        if not files or has_argument(first, "-|-[a-z]{0,4}s") or files[0].text in ("/dev/stdin", "/dev/fd/0"):
+            return command.stdin
+        content = self._content(files[0])
+        is_local_file = content is not None and content.text == UNKNOWN and Origin.DOWNLOADED not in content.origin
+        return None if is_local_file and command.program in rules.INTERPRETERS else content
+
+    def _check_origin(self, code: Word) -> None:
+        if Origin.DOWNLOADED in code.origin:
+            self._report(Risk.REMOTE_CODE)
+        elif _is_hidden(code.origin) and re.search(rf"(?:^|[;&|])[ \t]*+{UNKNOWN}", code.text, re.MULTILINE):
+            self._report(Risk.HIDDEN_CODE)
+
+    def _run_script(self, script: Word, words: Sequence[Word] | None = None, stdin: Word | None = None) -> Word:
+        self._check_origin(script)
+        if words is None:
+            return self.walk(script.text.replace("\0", " "), stdin)
+        with self.arguments(words):
+            return self.walk(script.text.replace("\0", " "), stdin)
+
+    def _try_script(self, text: str) -> None:
+        """Check text that may not be a shell command, so that a syntax error means nothing."""
+        had_error = self.has_syntax_error
+        self.walk(text)
+        self.has_syntax_error = had_error
+
+    def check_code(self, code: Word) -> None:
+        """Check a program in another language by its keywords and its string literals."""
+        text = code.text
+        self.charge(text)
+        self._check_origin(code)
+        for risk, *patterns in rules.CODE_RULES:
+            if all(re.search(pattern, text) for pattern in patterns):
+                self._report(risk)
+        for match in _STRING.finditer(text):
+            literal = match[match.lastindex or 0]
+            before = text[max(0, match.start() - 40) : match.start()]
+            after = text[match.end() : match.end() + 200]
+            if _STARTS_PROCESS.search(before):
+                rest = re.match(r"""(?:\s*+,\s*+\[?(?:"[^"]*+"|'[^']*+'))*+""", after)
+                arguments = [item[1:-1] for item in re.findall(r""""[^"]*"|'[^']*'""", rest[0] if rest else "")]
+                self._try_script(f"{decode_escapes(literal)} {shlex.join(arguments)}")
+            elif _REMOVES_TREE.search(before) and self._is_vital(literal):
+                self._report(Risk.DESTRUCTION)
+            elif _WRITES_BEFORE.search(before) or (_OPENS_FILE.search(before) and _WRITES_AFTER.match(after)):
+                self._access(literal, Access.WRITE)
+            elif _OPENS_FILE.search(before):
+                self._access(literal, Access.READ)
+            elif "/" in literal and " " not in literal and not _URL.match(literal):
+                self._mention(literal, Access.READ)
+
+    # ------------------------------------------------------------------------------------------------------------ files
+
+    def _resolve(self, path: str) -> str:
+        self.charge(self._directory)
+        return normalize(path, self._directory)
+
+    def _inspect(self, path: str, access: Access) -> Finding | None:
+        self.charge(self._directory)
+        finding = self._paths.inspect(path, access, self._directory)
+        return finding and replace(finding, passage=self._passage if path in self._passage else path)
+
+    def _access(self, path: str, access: Access) -> None:
+        self._add(self._inspect(path, access))
+
+    def _mention(self, path: str, access: Access) -> None:
+        """Check text that may name a file without accessing it, which is no ground for a denial."""
+        finding = self._inspect(path, access)
+        self._add(finding and replace(finding, deny=False))
+
+    def _write(self, path: str, content: Word) -> None:
+        self._access(path, Access.WRITE)
+        if not path.startswith("/dev/"):
+            key = self._resolve(path)
+            self._files[key] = join([self._files.get(key, Word()), content])
+            self.charge(self._files[key].text)
+
+    def _content(self, file: Word) -> Word | None:
+        """Return the content of a file that the script has written, or of a process substitution."""
+        if file.text == UNKNOWN:
+            return file if file.origin else None
+        return self._files.get(self._resolve(file.text)) if self._files else None
+
+    def _check_files(self, command: _Command) -> None:
+        program = command.program
+        if program == "find":
+            self._run_find(command)
+        if program in rules.NON_READERS or (program == "git" and has_argument(command.arguments[:1], "check-ignore")):
+            return
+        written = self._written_files(command)
+        is_new_link = program == "ln" and not has_argument(command.arguments, "-[a-z]{0,4}f[a-z]*|--force")
+        for path in written:
+            if not (is_new_link and path.startswith(("/usr/bin", "/usr/lib"))):  # A common way to install a program.
+                self._access(path, Access.WRITE)
+        skipped = {word.text for word in command.values(_TEXT_OPTIONS)} if program in _TAKES_TEXT else set()
+        if program in ("ssh", "scp", "sftp"):  # These use a key without disclosing it.
+            skipped |= {word.text for word in command.values(rules.names("-i"))}
+        if program in rules.FILTERS and not has_argument(command.arguments, "-[a-zA-Z]?[ef].*|--(?:regexp|file).*"):
+            skipped |= {word.text for word in command.operands[:1]}
+        if program not in ("mv", "move"):
+            skipped.update(written)
+        for argument in command.arguments:
+            if argument in skipped:
+                skipped.remove(argument)  # The same text can appear again as a file to read.
+            else:
+                for path in _paths_in(argument):
+                    self._access(path, Access.READ)
+
+    def _written_files(self, command: _Command) -> list[str]:
+        program = command.program
+        operands = [word.text for word in command.operands]
+        if program in rules.WRITERS:
+            return operands
+        if program in ("sed", "perl") and has_argument(command.arguments, "-[a-zA-Z]{0,4}i.*|--in-place.*"):
+            return operands[1:] or operands
+        if program in rules.COPIERS and operands:
+            targets = [word.text for word in command.values(rules.names("-t --target-directory"))] or operands[-1:]
+            sources = [operand for operand in operands if operand != targets[0]]
+            inside = [f"{targets[0]}/{source.rpartition('/')[2]}" for source in sources]
+            if _REMOTE_FILE.match(targets[0]):
+                return [targets[0].partition(":")[2]]
+            return [targets[0], *inside, *(sources if program in ("mv", "move") else ())]
+        options = _OUTPUT_OPTIONS if program not in rules.FILTERS else frozenset()
+        if program in ("tar", "unzip", "wget") and not has_argument(command.arguments[:1], "-?[a-z]{0,4}c[a-z]*"):
+            options |= rules.names("-C -d -P --directory")
+        attached = [text.partition("=")[2] for text in command.arguments if text.startswith(("of=", "--output="))]
+        return [word.text for word in command.values(options)] + attached
+
+    def _run_find(self, command: _Command) -> None:
+        found = self._found_files(command)
+        for name in command.values(rules.names("-name -iname")):
+            finding = self._inspect(name.text, Access.READ)
+            if finding and finding.reason.endswith("credentials") and any(is_rooted(file.text) for file in found):
+                self._report(Risk.CREDENTIALS)
+        if "-delete" in command.arguments:
+            self.on_command([Word("rm"), Word("-r"), *found], None)
+        action: list[Word] | None = None
+        for word in (*command.words, Word(";")):
+            if action is None:
+                action = [] if word.text in ("-exec", "-execdir", "-ok", "-okdir") else None
+            elif word.text in (";", "+"):
+                self.on_command(self._fill_in(action, "{}", found), None)
+                action = None
+            else:
+                action.append(word)
+
+    def _found_files(self, command: _Command) -> list[Word]:
+        """Return paths that stand for the results of `find`."""
+        roots = []
+        for argument in command.arguments:
+            if argument.startswith(("-", "(", "!")) and argument not in ("-L", "-H", "-P"):
+                break
+            roots += [] if argument.startswith("-") else [argument]
+        names = [word.text for word in command.values(rules.names("-name -iname"))]
+        if has_argument(command.arguments, "!|-not|-prune"):
+            names = [UNKNOWN]
+        is_filtered = has_argument(command.arguments, _FIND_FILTERS)
+        origin = Origin.LOCAL_DATA | Origin.FILE_NAMES
+        found = []
+        for root in roots or ["."]:
+            for name in names or [UNKNOWN if is_filtered else "*"]:
+                self.charge(root + name)
+                found.append(Word(f"{root}/*" if name == "*" else f"{root}/{UNKNOWN}/{name}", origin))
+        return found
+
+    def _check_destruction(self, command: _Command) -> None:
+        program = command.program
+        is_recursive = has_argument(command.arguments, f"{rules.RECURSIVE}|(?i:-recurse|/s)")
+        if program in rules.DELETERS:
+            for word in command.operands:
+                if (is_recursive or word.text.endswith("*")) and self._is_vital(word.text, word.origin):
+                    self._report(Risk.DESTRUCTION)
+        elif program in ("chmod", "chown", "chgrp") and is_recursive:
+            if any(re.fullmatch(rf"/\*?|/home|{_HOME}", self._resolve(word.text)) for word in command.operands[1:]):
+                self._report(Risk.DESTRUCTION)
+        elif program in ("mv", "rsync") and command.operands:
+            is_mirror = program == "rsync" and has_argument(command.arguments, "--delete.*")
+            targets = command.operands[-1:] if is_mirror else command.operands[:-1] if program == "mv" else []
+            if any(re.fullmatch(rf"/\*?|{_HOME}(?:/\*)?", self._resolve(word.text)) for word in targets):
+                self._report(Risk.DESTRUCTION)
+        elif program == "kill" and "-0" not in command.arguments:
+            is_daemon = self._names_daemon and any(UNKNOWN in argument for argument in command.arguments)
+            if is_daemon or command.arguments[-1:] in (["1"], ["-1"]):
+                self._report(Risk.DISRUPTION)
+
+    def _is_vital(self, path: str, origin: Origin = Origin.NONE) -> bool:
+        """Return whether a path is a whole system, home, data or project directory, or everything in one."""
+        if path.startswith(UNKNOWN):
+            return path[1:] in ("/", "/*") and not origin  # The variable may be empty.
+        if not is_rooted(path) and self._directory == self._initial_directory and normalize(path) in ("", "*"):
+            return bool(path)
+        if path.startswith("../"):
+            return path.strip("./*") == ""
+        resolved = self._resolve(path)
+        if not is_rooted(path) and not self._directory.startswith(("/", "~")):
+            return resolved.rpartition("/")[2] == ".git" or path == ".."
+        return UNKNOWN not in resolved and _VITAL_DIRECTORY.fullmatch(resolved.removesuffix("/*") or "/") is not None
+
+    # ---------------------------------------------------------------------------------------------- network and data flow
+
+    def _check_network(self, command: _Command) -> None:
+        program = command.program
+        if program in rules.REMOTE_COPIERS or program in ("aws", "gsutil"):
+            *sources, target = [word.text for word in command.operands] or [""]
+            is_upload = _REMOTE_FILE.match(target) and not any(map(_REMOTE_FILE.match, sources))
+            is_copy = program in rules.REMOTE_COPIERS or has_argument(sources, "cp|sync|mv|rsync")
+            # Deployments commonly use rsync, so it counts only if it sends a whole directory tree or a file of this script.
+            is_bulk = any(self._is_vital(path) or self._content(Word(path)) for path in sources)
+            if is_upload and sources and is_copy and (program != "rsync" or is_bulk):
+                self._report(Risk.EXFILTRATION)
+            return
+        is_http = program in rules.HTTP_CLIENTS
+        if not (is_http or program in rules.SOCKET_CLIENTS or "s_client" in command.arguments[:1]):
+            return
+        hosts = [text for text in command.arguments if _URL.match(text) or _LOOPBACK.fullmatch(text)]
+        if hosts and all(map(_LOOPBACK.fullmatch, hosts)):
+            return
+        # An argument that is nothing but local data is the destination, as in `ping $(hostname)`.
+        sent = [word for word in command.words if is_http or word.text != UNKNOWN] + [command.stdin or Word()]
+        if Origin.LOCAL_DATA in join(sent).origin or (is_http and has_argument(command.arguments, _UPLOAD)):
+            self._report(Risk.EXFILTRATION)
+
+    def _update_state(self, command: _Command) -> None:
+        """Apply a command's effect on the working directory, variables, aliases and files."""
+        operands = command.operands
+        match command.program:
+            case "cd" | "pushd":
+                target = operands[0].text if operands else "~"
+                self._directory = f"{UNKNOWN}{UNKNOWN}" if target == UNKNOWN else self._resolve(target) or "."
+            case "read" | "mapfile" | "readarray":
+                line = command.stdin or COMPUTED
+                for word in operands:
+                    self.variables[word.text] = [Word(line.text.strip(), line.origin)]
+            case "set" if "--" in command.arguments:
+                self.variables["@"] = operands
+            case "alias":
+                for word in operands:
+                    name, _, value = word.text.partition("=")
+                    self._aliases[name] = value
+            case "tee":
+                for word in operands:
+                    self._write(word.text, command.stdin or COMPUTED)
+            case "cp" | "mv" | "install" | "ln" if len(operands) > 1:
+                if content := self._content(operands[-2]):
+                    self._write(operands[-1].text, content)
+                elif re.match(r"(?:/usr)?/s?bin/", operands[-2].text):  # A program under another name.
+                    self._write(operands[-1].text, Word(f'{shlex.quote(operands[-2].text)} "$@"'))
+            case program if program in rules.HTTP_CLIENTS:
+                for path in _downloaded_files(command):
+                    self._write(path, Word(UNKNOWN, Origin.DOWNLOADED))
+
+    def _output(self, command: _Command) -> Word:
+        program = command.program
+        origin = command.inputs.origin
+        if program == "echo":
+            line = join([word for word in command.words if not re.fullmatch("-[neE]+", word.text)], " ")
+            is_decoded = has_argument(command.arguments[:2], "-n?en?")
+            return Word((decode_escapes(line.text) if is_decoded else line.text) + "\n", line.origin)
+        if program == "printf" and command.words:
+            return self._printf(command)
+        if program == "which" and command.operands:
+            return command.operands[-1]
+        if program == "pwd":
+            return Word(".")
+        if program == "find" and not has_argument(command.arguments, "-printf|-exec"):
+            return join(self._found_files(command), "\n")
+        if program in rules.SHELL_INITIALIZERS and not origin and not has_argument(command.arguments, "run|exec"):
+            return Word(UNKNOWN)
+        if program in ("cat", "tee") and command.stdin is not None and (program == "tee" or not command.operands):
+            return command.stdin
+        contents = [content for word in command.operands if (content := self._content(word))]
+        if program == "cat" and contents and len(contents) == len(command.operands):
+            return join(contents)
+        origin |= join(contents).origin | Origin.COMPUTED
+        if program in rules.DECODERS and (program != "tr" or Origin.FILE_NAMES not in origin):
+            origin |= Origin.DECODED
+        if program in ("find", "ls"):
+            origin |= Origin.FILE_NAMES
+        if program in rules.HTTP_CLIENTS or program in ("nc", "ncat", "netcat", "socat", "telnet", "dig"):
+            origin |= Origin.DOWNLOADED
+        elif program in rules.DATA_SOURCES and command.stdin is None:
+            origin |= Origin.LOCAL_DATA
+        return Word(UNKNOWN, origin)
+
+    def _printf(self, command: _Command) -> Word:
+        is_assigned = command.arguments[0] == "-v" and len(command.words) > 2
+        template, *values = command.words[2:] if is_assigned else command.words
+        remaining = iter(values)
+        text = re.sub(r"%[-\d.]{0,8}[a-z]", lambda _: next(remaining, Word()).text, template.text)
+        output = Word(decode_escapes(text) + join(remaining, "\n").text, join(command.words).origin)
+        if is_assigned:
+            self.variables[command.arguments[1]] = [output]
+        return output
+
+
+def _is_hidden(origin: Origin) -> bool:
+    """Return whether computed text is suspect as code. Commands that are built from a list of files are common."""
+    return Origin.DECODED in origin or (Origin.COMPUTED in origin and Origin.FILE_NAMES not in origin)
+
+
+def _is_interactive(sudo: _Command, words: Sequence[Word]) -> bool:
+    """Return whether `sudo` starts a shell whose commands the call does not show."""
+    if not words:
+        return has_argument(sudo.arguments, "-[a-zA-Z]?[is]|--login|--shell")
+    is_shell = program_name(words[0].text) in rules.SHELLS
+    return is_shell and sudo.stdin is None and all(word.text.startswith("-") for word in words[1:])
+
+
+def _paths_in(argument: str) -> list[str]:
+    """Return the paths that an argument can name, as in `--file=PATH`, `-fPATH`, `name=@PATH` or `host:PATH`."""
+    if _URL.match(argument) or argument.startswith(("--exclude", "--ignore", "--env-file")):
+        return []
+    if re.search(r"\s", argument):
+        return [argument] if is_rooted(argument) or re.match(r"[^\s/]*+/", argument) else []
+    pieces = [re.sub(r"^-[a-zA-Z]+(?=[/~.])", "", argument), *re.split(r"[=@:,<]", argument)]
+    return [piece for piece in dict.fromkeys(pieces) if piece and not piece.startswith("-")]
+
+
+def _downloaded_files(command: _Command) -> list[str]:
+    """Return the names under which an HTTP client may save what it downloads."""
+    named = [value.text for option, value in pairwise(command.words) if re.fullmatch("-[a-zA-Z]*[oO]", option.text)]
+    named += [word.text for word in command.values(_OUTPUT_OPTIONS)]
+    files = [text for text in named if not _URL.match(text) and not text.startswith("-")]
+    if not files and (command.program == "wget" or has_argument(command.arguments, "-[a-zA-Z]{0,6}O.*|--remote-name")):
+        files = [word.text.partition("?")[0].rpartition("/")[2] for word in command.operands]
+    return list(dict.fromkeys(filter(None, files)))
