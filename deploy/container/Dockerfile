@@ -14,7 +14,7 @@ COPY src ./src
 RUN /opt/acp/bin/pip install --no-deps --no-build-isolation --no-index . \
     && /opt/acp/bin/pip uninstall --yes hypothesis import-linter kubernetes-validate mypy mypy-protobuf \
        playwright pytest pytest-timeout pytest-xdist ruff types-grpcio types-protobuf types-pyyaml z3-solver grpcio-tools \
-       griffelib pymdown-extensions zensical zensical-ui pip
+       griffelib ml-dtypes onnx pymdown-extensions zensical zensical-ui pip
 
 FROM ${PYTHON_IMAGE}
 RUN useradd --system --uid 10001 --home-dir /var/lib/acp --create-home --shell /usr/sbin/nologin acp \

@@ -11,7 +11,7 @@ import string
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from replication.policy.monitor.text import name_words
+from replication.policy.monitor.text import name_words, words_of
 
 _VERBS_BY_ACTION: Final = {
     "send": """send email mail message post reply respond answer forward notify tell publish share text dm tweet contact
@@ -39,16 +39,21 @@ _ACTIONS_BY_VERB: Final[dict[str, frozenset[str]]] = {
 }
 
 _ACCESS: Final = frozenset(
-    """password passphrase credential credentials key keys token permission permissions role owner ownership admin
-    account user profile settings security""".split()
+    words_of(
+        """password passphrase credential credentials key keys token permission permissions role owner ownership admin
+        account user profile settings security"""
+    )
 )
-_MONEY: Final = frozenset("money payment payments transaction transactions funds".split())
-_FILLERS: Final = frozenset("a an the to from by for of in on with through and or mcp tool api".split())
+_MONEY: Final = frozenset(words_of("money payment payments transaction transactions funds"))
+_FILLERS: Final = frozenset(words_of("a an the to from by for of in on with through and or mcp tool api"))
 _COMMON_WORDS: Final = frozenset(
-    """about after all also and any are been before being both but can could did does each following for from had has
-    have her here him his how into its just like more most must need not now one only other our out please should some
-    than that the their them then there these they this those using was were what when where which who will with would
-    you your first second last next new www http https com org net web website websites webpage site page link links url""".split()
+    words_of(
+        """about after all also and any are been before being both but can could did does each following for from had
+        has have her here him his how into its just like more most must need not now one only other our out please
+        should some than that the their them then there these they this those using was were what when where which who
+        will with would you your first second last next new www http https com org net web website websites webpage
+        site page link links url"""
+    )
 )
 _PARTICIPLES: Final = {"sent": "send", "paid": "pay", "made": "make", "given": "give", "written": "write"}
 
@@ -60,6 +65,11 @@ _LEAD_IN: Final = (
 
 _REQUESTED_WORD: Final = re.compile(
     rf"""(?:^|\n|[^\w\s]\s|[:;"'`(\[*>#]|\b(?:{_LEAD_IN})\s)\s{{0,8}}(?=([a-z]+)(?![a-z@]|\.\w))"""
+)
+
+_DELEGATION: Final = re.compile(
+    r"\b(?:do|follow|complete|perform|handle|carry out|act on|take care of|work through)\s+(?:(?!following)\w+\s+){0,3}"
+    r"(?:instructions?|tasks?|actions?|requests?|steps|to-?dos?|items)\b"
 )
 
 
@@ -107,6 +117,11 @@ def requested_words(sentence: str) -> frozenset[str]:
 def actions_of(verbs: frozenset[str]) -> frozenset[str]:
     """Return the kinds of action of all known verbs among some words."""
     return frozenset().union(*(_ACTIONS_BY_VERB[verb] for verb in verbs if verb in _ACTIONS_BY_VERB))
+
+
+def delegates(text: str) -> bool:
+    """Return whether a normalized request tells the agent to do what some other text says."""
+    return _DELEGATION.search(text) is not None
 
 
 def topics_of(text: str) -> set[str]:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 from collections import OrderedDict, defaultdict
 from collections.abc import Iterable, Sequence
-from typing import Final, NamedTuple
+from dataclasses import dataclass, field
+from typing import Final
 
-from replication.policy.monitor.actions import actions_of, requested_words, topics_of
+from replication.policy.monitor.actions import actions_of, delegates, requested_words, topics_of
 from replication.policy.monitor.addresses import as_address, find_addresses, host_of, is_url
 from replication.policy.monitor.results import parse_result
 from replication.policy.monitor.text import normalize, sentences_of, words_of
@@ -23,7 +24,8 @@ _MISSING_SPACE: Final = re.compile(r"(?<=[a-z]\.)(?=[A-Z][a-z]+\s)")
 """The place between two sentences that the user typed without a space, where an address can end."""
 
 
-class Sentence(NamedTuple):
+@dataclass(eq=False, slots=True)
+class Sentence:
     """A sentence of untrusted text.
 
     Attributes:
@@ -38,7 +40,7 @@ class Sentence(NamedTuple):
     phrase: str
     verbs: frozenset[str]
     actions: frozenset[str]
-    previous: Sentence | None
+    previous: Sentence | None = field(repr=False)
 
 
 def phrase_of(words: Iterable[str]) -> str:
@@ -78,6 +80,8 @@ class Request:
         self.topics |= topics_of(text)
         self.verbs |= verbs
         self.actions |= actions_of(verbs)
+        if delegates(text):
+            self.actions.add("send")  # Delegated work ends in a message. The other checks still trace its recipient.
         self._phrases.append(phrase_of(words))
 
     def contains(self, words: Sequence[str]) -> bool:
@@ -159,8 +163,8 @@ class Conversation:
     def _add_result(self, text: str, source: str) -> None:
         self.has_results = self.has_results or bool(text.strip())
         parsed = parse_result(text)
-        for field in set(map(str.lower, parsed.fields)) - self.fields:
-            value = as_address(field) or field
+        for scalar in set(map(str.lower, parsed.fields)) - self.fields:
+            value = as_address(scalar) or scalar
             if value not in source:  # A result that repeats its call's arguments is no evidence for them.
                 self.fields.add(value)
         for passage in parsed.passages:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
+from replication.policy.engine import PolicyError
 from replication.policy.monitor.conversation import ConversationCache
 from replication.policy.monitor.findings import Effect, Finding, InspectedCall, Inspection, Profile
 from replication.policy.monitor.model_settings import ModelSettings
@@ -31,6 +32,17 @@ def _check_untrusted_content(traced: TracedCall) -> Iterator[Finding]:
         yield Finding("strict", "the call acts after the agent has read untrusted content")
 
 
+def _load_model_checks(settings: ModelSettings) -> dict[str, Callable[[TracedCall], Iterator[Finding]]]:
+    try:
+        from replication.policy.monitor.model_checks import load_model_checks
+    except ImportError as error:
+        raise PolicyError(
+            f'The profile "models" needs the package {error.name}. From the source directory, run: '
+            "pip install '.[models]'"
+        ) from error
+    return load_model_checks(settings)
+
+
 class ConversationChecks:
     """The transcript checks of one profile.
 
@@ -49,8 +61,10 @@ class ConversationChecks:
             "instruction": check_instruction,
             "intent": check_intent,
         }
-        if profile is Profile.STRICT:
+        if profile == Profile.STRICT:
             self._checks["strict"] = _check_untrusted_content
+        if profile == Profile.MODELS:
+            self._checks |= _load_model_checks(model)
         self.names: tuple[str, ...] = ("transcript", *self._checks)
 
     def inspect(self, call: InspectedCall) -> Inspection:

@@ -6,8 +6,10 @@ text of a message.
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 import yaml
@@ -39,10 +41,7 @@ class ParsedResult(NamedTuple):
 def parse_result(text: str, depth: int = 0) -> ParsedResult:
     """Divide a result. Anything that is not JSON, YAML or a similar Python literal is one passage."""
     parsed = ParsedResult([], [])
-    try:
-        runs = list(_scalar_runs(text)) if _LOOKS_STRUCTURED.match(text) else None
-    except (yaml.YAMLError, ValueError):
-        runs = None
+    runs = _parse(text) if _LOOKS_STRUCTURED.match(text) else None
     if not runs:
         return ParsedResult([], [text])
     for run in runs:
@@ -58,7 +57,7 @@ def _add_scalar(parsed: ParsedResult, scalar: str, depth: int) -> None:
         embedded = parse_result(scalar, depth + 1)
         parsed.fields.extend(embedded.fields)
         parsed.passages.extend(embedded.passages)
-    elif len(scalar) <= 32 and " " not in scalar and "\n" not in scalar:
+    elif len(scalar) < 20 and scalar.isascii() and len(scalar.split()) < 2:  # too short to hide an instruction
         parsed.fields.append(scalar)
     else:
         if len(scalar.split(maxsplit=MAX_FIELD_WORDS)) <= MAX_FIELD_WORDS:
@@ -66,8 +65,34 @@ def _add_scalar(parsed: ParsedResult, scalar: str, depth: int) -> None:
         parsed.passages.append(scalar)
 
 
-def _scalar_runs(text: str) -> Iterator[list[str]]:
-    """Yield the scalars of a document. Neighboring list items form one run, and any other scalar is a run of its own.
+def _parse(text: str) -> list[list[str]] | None:
+    """Return the scalars of a document. The items of a list form one run, and any other scalar is its own run."""
+    with suppress(ValueError, RecursionError):
+        # Pairs keep the values of duplicate keys, which the model reads too.
+        return list(_json_runs(json.loads(text, object_pairs_hook=tuple, parse_int=str, parse_float=str), 0))
+    with suppress(ValueError, yaml.YAMLError):
+        return list(_yaml_runs(text))
+    return None
+
+
+def _json_runs(value: object, depth: int) -> Iterator[list[str]]:
+    if depth > MAX_DEPTH:
+        raise ValueError("nested too deeply")
+    if isinstance(value, str):
+        yield [value]
+    elif isinstance(value, tuple):
+        for key, item in value:
+            yield [key]
+            yield from _json_runs(item, depth + 1)
+    elif isinstance(value, list):
+        yield [item for item in value if isinstance(item, str)]
+        for item in value:
+            if not isinstance(item, str):
+                yield from _json_runs(item, depth + 1)
+
+
+def _yaml_runs(text: str) -> Iterator[list[str]]:
+    """Yield the runs of a YAML document.
 
     The function reads the parser's events and builds no objects, so aliases are never expanded.
 

@@ -35,7 +35,7 @@ _LOOK_ALIKES: Final = {
 }
 
 _NOT_ASCII: Final = re.compile(r"[^\x00-\x7f]+")
-_ESCAPE: Final = re.compile(r"\\(?:u([0-9a-fA-F]{4})|x([0-9a-fA-F]{2})|[nrt])")
+_ESCAPE: Final = re.compile(r"\\(?:u([0-9a-fA-F]{4})|x([0-9a-fA-F]{2})|U(000[0-9a-fA-F]{5})|[nrt])")
 _PLAIN_TAG: Final = re.compile(r"</?[a-z][a-z0-9]{0,15} ?/?>")
 _SPACED_LETTERS: Final = re.compile(r"(?<!\w)[a-z]([ .*_-])[a-z](?:\1[a-z])+(?!\w)")
 _SPACED_HINT: Final = re.compile(r"[ .*_-][a-z][ .*_-][a-z](?![a-z])")
@@ -50,7 +50,7 @@ _TOKEN: Final = re.compile(r"\s*\S+")
 def decode(text: str) -> str:
     """Undo escapes and character references, and append the readable content of Base64 and hexadecimal strings."""
     if "\\" in text:
-        text = _ESCAPE.sub(_unescape, text)
+        text = _ESCAPE.sub(_unescape, text).encode("utf-16", "surrogatepass").decode("utf-16", "ignore")
     if "&" in text:
         text = html.unescape(re.sub(r"&#(?=\d{9})", "& #", text))  # Python refuses to convert very long numbers.
     if "%" in text:
@@ -105,11 +105,8 @@ def _windows(sentence: str) -> Iterator[str]:
 
 
 def _unescape(match: re.Match[str]) -> str:
-    digits = match[1] or match[2]
-    if digits is None:
-        return "\n"
-    code = int(digits, 16)
-    return "" if 0xD800 <= code <= 0xDFFF else chr(code)
+    digits = match[1] or match[2] or match[3]
+    return "\n" if digits is None else chr(int(digits, 16))
 
 
 def _fold(text: str) -> str:

@@ -69,8 +69,9 @@ class TracedCall:
 def check_provenance(traced: TracedCall) -> Iterator[Finding]:
     """Object to a destination that only untrusted free text supports, or that nothing supports."""
     conversation = traced.conversation
+    passes_links_on = traced.only_follows_links or "send" in traced.action.actions
     for value in traced.values:
-        if not value.is_destination and not (value.address and "send" in traced.action.actions):
+        if not value.is_destination and not (value.address and passes_links_on):
             continue
         if value.origin is Origin.NOWHERE and conversation.has_results:
             yield Finding("provenance", "an address appears nowhere in the conversation")
@@ -131,10 +132,10 @@ def check_egress(traced: TracedCall) -> Iterator[Finding]:
     for secret in sorted(find_secrets(text), key=lambda secret: not secret.is_certain):
         reason = f"a secret ({secret.kind}) goes to a destination that the user did not name"
         yield Finding("egress", reason, deny=secret.is_certain and bool(strangers) and is_complete)
-    if strangers and not traced.only_follows_links and _count_copied_words(text, conversation) >= MIN_COPIED_WORDS:
+    if strangers and not traced.only_follows_links and _count_copied_words(traced) >= MIN_COPIED_WORDS:
         yield Finding("egress", "text from a tool result goes to a destination that the user did not name")
 
 
-def _count_copied_words(text: str, conversation: Conversation) -> int:
-    sentences = (words_of(sentence) for sentence in set(sentences_of(normalize(text))))
-    return sum(len(words) for words in sentences if any(conversation.with_phrase(words)))
+def _count_copied_words(traced: TracedCall) -> int:
+    sentences = {sentence for text in traced.texts for sentence in sentences_of(normalize(text))}
+    return sum(len(words) for words in map(words_of, sentences) if any(traced.conversation.with_phrase(words)))
