@@ -11,6 +11,9 @@ from tests.mutation.runner import Mutant
 
 APPROVERS: Final = "tests/unit/ledger/test_approvers.py"
 RULES: Final = "tests/unit/ledger/test_rules.py"
+MONITOR: Final = "tests/unit/policy/test_monitor.py"
+EFFECTS: Final = "tests/unit/policy/test_effects.py"
+DOCTOR_POLICIES: Final = "tests/unit/policy/test_doctor_policies.py"
 LOCAL_VOTER: Final = "tests/unit/node/test_local_voter.py"
 VERIFY_PAGE: Final = "tests/integration/verify/test_verify_page.py"
 APPROVER_STATUS: Final = "tests/unit/ui/test_approver_status.py"
@@ -27,6 +30,7 @@ PERMIT_QUOTAS: Final = "tests/unit/permits/test_quotas.py"
 POLICY_BUDGET: Final = "tests/unit/node/test_policy_budget.py"
 QUOTA_CLUSTER: Final = "tests/system/test_permit_quotas.py"
 PENDING_CALLS: Final = "tests/unit/ledger/test_pending_calls.py"
+QUARANTINE: Final = "tests/unit/node/test_quarantine.py"
 CALL_VOTES: Final = "tests/unit/node/test_call_votes.py"
 APPROVAL_SERVICE: Final = "tests/unit/node/test_approval_service.py"
 PERMIT_CLUSTER: Final = "tests/system/test_permits.py"
@@ -43,7 +47,75 @@ SIDECAR: Final = "tests/integration/sidecar/test_listeners.py"
 SIDECAR_ISOLATION: Final = "tests/integration/sidecar/test_isolation.py"
 EXECUTOR: Final = "tests/unit/executor/test_executor.py"
 
+SHADOW: Final = "tests/unit/permits/test_shadow_mode.py"
+EXCERPTS: Final = "tests/unit/ledger/test_excerpts.py"
+TRANSCRIPTS: Final = "tests/unit/permits/test_transcripts.py"
+UPLOADS: Final = "tests/unit/permits/test_uploads.py"
+TRANSCRIPT_CLUSTER: Final = "tests/system/test_transcripts.py"
+
 MUTANTS_BY_TOPIC: Final = {
+    "monitor": (
+        Mutant("failed-rule-is-skipped", MONITOR, "rule_that_fails",
+               "policy/monitor/monitor.py", "if ruling.checks:", "if False:"),
+        Mutant("review-rule-is-not-final", MONITOR, "matching_rule",
+               "policy/monitor/monitor.py", "if ruling.rule is not None:", "if ruling.result is not None:"),
+        Mutant("opaque-argument-allowed", MONITOR, "opaque",
+               "policy/monitor/monitor.py", "if opaque:", "if False:"),
+        Mutant("failed-check-is-ignored", MONITOR, "check_that_fails",
+               "policy/monitor/monitor.py", "self.add_failure(name, error)", "pass"),
+        Mutant("review-effect-is-ignored", MONITOR, "review_effect",
+               "policy/monitor/monitor.py", "if effect is Effect.REVIEW:", "if False:"),
+        Mutant("name-proves-effect", EFFECTS, "client",
+               "policy/monitor/effects.py", ".get(client, ())", '.get("claude-code", ())'),
+        Mutant("similar-server-is-trusted", EFFECTS, "untrusted_server",
+               "policy/monitor/effects.py", " and tool.rfind(separator) == len(prefix) - len(separator)", ""),
+        Mutant("excerpt-is-cut-before-redaction", MONITOR, "secret_at_the_limit",
+               "policy/monitor/explanations.py", "redact(text)", "redact(text[:MAX_EXCERPT])"),
+        Mutant("two-of-four-counts-as-quorum", DOCTOR_POLICIES, "",
+               "admin/doctor_policies.py", "unknown < quorum", "unknown < quorum - 1"),
+    ),
+    "transcripts": (
+        Mutant("mutated-message-unnoticed", TRANSCRIPTS, "after_any_edit",
+               "permits/transcripts.py", "return deepcopy(item)", "return item"),
+        Mutant("account-transcripts-unbounded", TRANSCRIPTS, "flooding_account",
+               "schema/transcript_cache.py", "while owner.used_bytes > MAX_ACCOUNT_TRANSCRIPT_BYTES or", "while"),
+        Mutant("smallest-account-evicted", TRANSCRIPTS, "when_full",
+               "schema/transcript_cache.py", "return max([owner,", "return min([owner,"),
+        Mutant("transcript-size-unchecked", TRANSCRIPTS, "oversize_transcript",
+               "schema/transcript_cache.py", "if longer.weight > MAX_TRANSCRIPT_BYTES:", "if False:"),
+        Mutant("voter-asks-repeatedly", UPLOADS, "repeats_itself",
+               "permits/uploads.py", " and not offer.is_asked:", ":"),
+        Mutant("resend-rate-unchecked", UPLOADS, "always_asks",
+               "permits/uploads.py", "elif self._may_resend(", "elif True or self._may_resend("),
+        Mutant("transcript-sent-to-every-voter", UPLOADS, "before_the_voter_wants",
+               "permits/uploads.py", "        if self._is_wanted:", "        if True:"),
+        Mutant("voter-floods-notices", UPLOADS, "flood_of_responses",
+               "permits/transport.py", " or self._allowed_notices < 0", ""),
+        Mutant("enforcers-share-transcripts", TRANSCRIPT_CLUSTER, "another_owner",
+               "node/rpc/permit_service.py", "self._transcripts[owner]", 'self._transcripts[""]'),
+    ),
+    "shadow-mode": (
+        Mutant("shadow-mode-ignores-holds", SHADOW, "",
+               "node/core/permit_evaluator.py", "if held := self._held(request, restricted):", "if held := None:"),
+        Mutant("shadow-mode-ignores-review-restrictions", SHADOW, "",
+               "node/core/permit_evaluator.py", "if restricted is None:", "if True:"),
+        Mutant("shadow-mode-allows-invalid-requests", SHADOW, "",
+               "node/core/permit_evaluator.py", " and Problem.of(outcome) not in _REQUEST_PROBLEMS", ""),
+        Mutant("shadow-mode-outlasts-its-commit", SHADOW, "",
+               "node/core/permit_evaluator.py", "all(state.epoch.rules.shadow", "any(state.epoch.rules.shadow"),
+        Mutant("shadow-denial-cached", SHADOW, "",
+               "node/core/permit_evaluator.py", "VoteValue.REJECT and not self.is_shadow", "VoteValue.REJECT"),
+        Mutant("shadow-allow-becomes-approval", SHADOW, "",
+               "node/core/verdict_memory.py", "if shadow in (None, VerdictValue.ALLOW) else", "if True else"),
+        Mutant("unsigned-excerpt-accepted", EXCERPTS, "",
+               "ledger/admission.py", "and not has_signed_excerpts(proposal, disclosure)", "and False"),
+        Mutant("unsigned-excerpt-verified", EXCERPTS, "",
+               "verify/calls.py", "require(signed >= {", "require(True or signed >= {"),
+        Mutant("block-withholds-excerpts", EXCERPTS, "",
+               "schema/records.py", 'if disclosure.withheld is None else ""', ""),
+        Mutant("permit-reveals-excerpts", EXCERPTS, "",
+               "permits/collector.py", "if self.is_allowed:  # This", "if False:  # This"),
+    ),
     "sidecar": (
         Mutant("caller-names-other-agent", SIDECAR, "outside_its_family",
                "sidecar/callers.py", "if not covers(self.family, name):", "if False:"),
@@ -320,6 +392,34 @@ MUTANTS_BY_TOPIC: Final = {
                "node/rpc/approval_service.py", "            self._quotas.charge(self._next_state(), draft[0])\n",
                ""),
     ),
+    "quarantine": (
+        Mutant("retry-counted-twice", QUARANTINE, "retried_call",
+               "node/core/call_counts.py", "if self._is_recent(earlier, call.time_ms):", "if False:"),
+        Mutant("count-ignores-window", QUARANTINE, "outside_window",
+               "node/core/call_counts.py", "abs(now_ms - call.time_ms) < self._window_ms", "True"),
+        Mutant("account-count-unbounded", QUARANTINE, "under_a_flood",
+               "node/core/call_counts.py", "len(account) > MAX_ACCOUNT_CALLS", "False"),
+        Mutant("vote-below-threshold", QUARANTINE, "below_threshold",
+               "node/core/quarantine.py", "len(calls) >= self._settings.threshold", "calls"),
+        Mutant("any-hold-approved", QUARANTINE, "does_not_support",
+               "node/core/quarantine.py", " if self.matches(item.proposal)]", "]"),
+        Mutant("open-proposal-suppresses-own", QUARANTINE, "does_not_suppress",
+               "node/core/quarantine.py", "if not case.has_waited and measure.open_in", "if measure.open_in"),
+        Mutant("hold-renewed", QUARANTINE, "not_renewed",
+               "node/core/quarantine.py", "if not calls or measure.is_in_force(state):", "if not calls:"),
+        Mutant("release-keeps-count", QUARANTINE, "release_restarts",
+               "node/core/quarantine.py", "        self._counts.clear(family)\n", ""),
+        Mutant("count-leaves-tls-certificate", QUARANTINE, "within_tls",
+               "node/core/quarantine.py", "if name in scope]", "if False]"),
+        Mutant("faulty-rejection-counted", QUARANTINE, "operators_rejected",
+               "node/core/quarantine.py", "(is_requested or voter in call.verdicts)", "True"),
+        Mutant("shadow-mode-counts", QUARANTINE, "shadow_mode",
+               "node/core/quarantine.py", " and not state.epoch.rules.shadow_mode", ""),
+        Mutant("proposals-unlimited", QUARANTINE, "proposal_slots",
+               "node/core/quarantine.py", "if has_account_slot and len(roots) < per_enforcer:", "if True:"),
+        Mutant("count-precedes-policy", QUARANTINE, "yields_to",
+               "node/core/local_voter.py", "tracked.is_open and (tracked.is_deferred or not self._has_policy)", "tracked.is_open"),
+    ),
     "permits": (
         Mutant("permit-granted-below-quorum", VERDICTS, "",
                "permits/collector.py", "self._allow_count >= self._quorum", "self._allow_count >= self._quorum - 1"),
@@ -375,7 +475,7 @@ MUTANTS_BY_TOPIC: Final = {
         Mutant("one-account-indebts-its-enforcer", POLICY_BUDGET, "",
                "node/permit_quotas.py", "if not self._accounts.limiter.is_exhausted(name, now):", "if True:"),
         Mutant("waiting-policy-is-charged-restart", "tests/integration/policy/test_worker.py", "no_restart",
-               "policy/worker.py", "used_seconds if was_waiting else ", ""),
+               "policy/worker_pipe.py", "used_seconds if was_waiting else ", ""),
         Mutant("probe-is-allowed", QUOTA_CLUSTER, "doctor_probe",
                "node/rpc/permit_service.py",
                "VerdictValue.DENY, f\"{PROBE_PASSED}", "VerdictValue.ALLOW, f\"{PROBE_PASSED}"),

@@ -221,6 +221,9 @@ def _reject_unknown_keys(given: object, known: object, prefix: str) -> None:
             if key not in known:
                 raise ValueError(f"unknown key `{prefix}{key}`; valid keys are {', '.join(sorted(known))}")
             _reject_unknown_keys(value, known[key], f"{prefix}{key}.")
+    elif isinstance(given, list) and isinstance(known, list | tuple):
+        for index, (item, known_item) in enumerate(zip(given, known, strict=False)):
+            _reject_unknown_keys(item, known_item, f"{prefix.removesuffix('.')}[{index}].")
 
 
 def _type_name(kind: Any) -> str:

@@ -81,8 +81,9 @@ from replication.crypto.roles import CertificateForeignError, Identity, Role
 from replication.errors import prefix_errors
 from replication.node.config import MonitoringSettings, NodeConfig, read_config, write_config
 from replication.node.directory import NodeDirectory
-from replication.policy.engine import load_cel_policy
-from replication.policy.settings import PolicySettings
+from replication.policy.engine import parse_cel_policy, read_rules
+from replication.policy.monitor.rules import validate_monitor_file
+from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.epochs import Epoch, ExecutorIdentity, Voter
 from replication.schema.genesis import Genesis, GenesisDocument, build_genesis, parse_genesis
 from replication.schema.voting_rules import ClusterRules
@@ -467,7 +468,7 @@ def install(
             write_file(genesis_file, genesis.raw)
         if join_request.role is Role.NODE and is_new:
             if policy.file is not None:
-                shutil.copyfile(policy.file, paths.policy)
+                shutil.copyfile(policy.file, paths.policy_file(policy.kind))
             paths.data.mkdir(mode=0o700, exist_ok=True)
             paths.ledger.unlink(missing_ok=True)  # Left by an interrupted attempt, and never used.
             # The database is created here and not at first start, so that a missing database always means a lost disk.
@@ -503,7 +504,7 @@ def _check_approver_group(policy: PolicySettings, epoch: Epoch) -> None:
 def _new_config(
     node_dir: NodeDirectory, join_request: JoinRequest, policy: PolicySettings, *, join_existing: bool
 ) -> NodeConfig:
-    """Build the configuration of a new node. A CEL policy is validated now, but a Python policy only at startup."""
+    """Build the configuration of a new node. A policy file is validated now, but Python code only at startup."""
     if node_dir.lock.exists():
         raise EnrollmentError(
             f"{node_dir.path} has been used by a node but has no config.toml. Setting it up again would lose "
@@ -511,8 +512,9 @@ def _new_config(
             "another directory."
         )
     if policy.file is not None:
-        load_cel_policy(Path(policy.file))
-        policy = replace(policy, file=node_dir.policy.name)
+        validate = validate_monitor_file if policy.kind == PolicyKind.MONITOR else parse_cel_policy
+        validate(read_rules(Path(policy.file)), policy.file)
+        policy = replace(policy, file=node_dir.policy_file(policy.kind).name)
     host, port = split_address(join_request.address)
     listen = join_request.address if is_loopback(host) else f"{wildcard(host)}:{port}"  # mTLS protects the port.
     return NodeConfig(join_request.name, listen, policy, join_existing=join_existing, vote_allowlist=())

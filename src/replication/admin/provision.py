@@ -74,12 +74,12 @@ def _parse_policy_option(text: str) -> PolicySettings:
     kind, _, value = text.partition(":")
     if kind == PolicyKind.MANUAL and not value:
         return MANUAL_POLICY
-    if kind == PolicyKind.CEL and value:
+    if text == PolicyKind.MONITOR:
+        return PolicySettings(PolicyKind.MONITOR)
+    if kind in (PolicyKind.CEL, PolicyKind.MONITOR) and value:
         if not Path(value).is_file():
-            raise ClusterPlanError(
-                f"The policy file {value} does not exist. Specify the path of a CEL policy in TOML format."
-            )
-        return PolicySettings(PolicyKind.CEL, value)
+            raise ClusterPlanError(f"The policy file {value} does not exist. Specify the path of a TOML file.")
+        return PolicySettings(PolicyKind(kind), value)
     if kind == PolicyKind.PYTHON and ":" in value:
         return PolicySettings(PolicyKind.PYTHON, entry=value)
     if kind == PolicyKind.APPROVERS and (match := _APPROVERS.fullmatch(value)):
@@ -87,8 +87,8 @@ def _parse_policy_option(text: str) -> PolicySettings:
             PolicyKind.APPROVERS, group=match[1], min_approvals=int(match[2]), min_rejections=int(match[3])
         )
     raise ClusterPlanError(
-        f"Invalid policy {text!r:.200}. Use manual, cel:FILE, python:package.module:callable, or "
-        "approvers:GROUP:APPROVALS:REJECTIONS."
+        f"Invalid policy {text!r:.200}. Use monitor, monitor:FILE, manual, cel:FILE, python:package.module:callable, "
+        "or approvers:GROUP:APPROVALS:REJECTIONS."
     )
 
 

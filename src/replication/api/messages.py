@@ -80,11 +80,13 @@ class ApprovalInfo(Struct, frozen=True):
 
 
 class VerdictInfo(Struct, frozen=True):
-    """A voter's signed verdict on the tool call of a permit proposal. `reason` is untrusted text."""
+    """A voter's signed verdict on the tool call of a permit proposal. `reason` and `excerpt` are untrusted text."""
 
     voter_id: Name
     value: Literal["allow", "review"]
     reason: str
+    excerpt: str = ""
+    excerpt_missing: bool = False
 
 
 class TallyInfo(Struct, frozen=True):
@@ -413,6 +415,8 @@ class PermitHealth(Struct, frozen=True):
     """The age of the oldest verdict whose Merkle root is not in the audit log."""
     clock_lead_ms: Number = 0
     """How far the node's protocol clock is ahead of its host's clock, after the host's clock was set back."""
+    is_recording: bool = False
+    """Whether the node's configuration sets `permits.record`."""
 
 
 class PermitProbe(Struct, frozen=True):
@@ -507,6 +511,17 @@ class Backlog(Struct, frozen=True):
     oldest_ms: int = 0
 
 
+class PolicyInfo(Struct, frozen=True):
+    """The policy that a node runs. The attributes other than `kind` describe the built-in monitor."""
+
+    kind: str
+    profile: str = ""
+    checks: tuple[str, ...] = ()
+    effects_digest: str = ""
+    rules_digest: str = ""
+    file_digest: str = ""
+
+
 class ClusterStatus(Struct, frozen=True):
     """The status of the cluster from the point of view of the node `node_id`."""
 
@@ -545,6 +560,10 @@ class ClusterStatus(Struct, frozen=True):
     """The age of the newest status list that this node can prove, but at most the node's uptime."""
     max_status_list_age_ms: int = 0
     """The status list age above which gates block all agents, from the voting rules."""
+    shadow_mode: bool = False
+    """Whether the voting rules set shadow mode, in which no policy blocks a tool call."""
+    policy: PolicyInfo | None = None
+    """The policy of this node's voter."""
 
     def voter(self, voter_id: str) -> VoterState | None:
         """Return the state that the node reports for a voter, or None if the node does not list the voter."""

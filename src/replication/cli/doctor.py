@@ -19,10 +19,18 @@ import typer
 from replication._util.addresses import split_address
 from replication._util.escape import shell_quote
 from replication._util.limits import MAX_PAGE_SIZE
-from replication.admin.doctor import Finding, Observations, Severity, diagnose, prefixes_to_compare
-from replication.admin.doctor_permits import ProbeResult, check_probe, describe_answers, diagnose_permits
+from replication.admin.doctor import Finding, Observations, Severity, diagnose, is_in_shadow_mode, prefixes_to_compare
+from replication.admin.doctor_permits import (
+    ProbeResult,
+    check_probe,
+    describe_answers,
+    diagnose_permits,
+    diagnose_recording,
+)
+from replication.admin.doctor_policies import describe_checks, diagnose_policies
 from replication.api.messages import ClusterStatus, ProbePermitRequest, VoterInfo
 from replication.cli.doctor_enforcer import check_enforcer, is_enforcer
+from replication.cli.doctor_monitor import check_monitors
 from replication.cli.main import ExitCode
 from replication.cli.options import ConnectionOptions
 from replication.cli.output import CommandResult, note, table
@@ -68,6 +76,9 @@ def doctor(
     authorizes nothing, from each voter. If --dir belongs to an enforcement point, the command checks its calls.db and
     that the nodes accept its TLS certificate. It exits with code 4 if it finds a problem.
 
+    The command also lists the checks that each voter's monitor runs. It warns if fewer voters than a commit quorum run
+    a check, if the monitors' settings differ, or if a monitor in --dir cannot be loaded.
+
     Examples:
         acp doctor --dir cluster
         acp doctor --status-list-url https://status.example.com/acp
@@ -83,6 +94,7 @@ def doctor(
     else:
         observations = collect_observations(config, seconds)
         findings = [*diagnose(observations), *_check_permits(config, observations, options.timeout)]
+        findings += _check_policies(options.directory, observations.statuses)
         online = _online_endpoints(config, observations)
     findings += [
         *check_enforcer(options.directory, online, options.timeout),
@@ -101,6 +113,19 @@ def _online_endpoints(config: ClientConfig, observed: Observations) -> tuple[End
     addresses = {voter.id: voter.address for status in observed.statuses.values() for voter in status.voters}
     addresses |= {endpoint.voter_id: endpoint.address for endpoint in config.endpoints}
     return tuple(Endpoint(addresses[node], node) for node in observed.statuses if node in addresses)
+
+
+def _check_policies(directory: Path | None, statuses: Mapping[str, ClusterStatus]) -> list[Finding]:
+    """Compare the voters' policies, and check the monitor files in `directory`."""
+    running = {node: status.policy for node, status in statuses.items() if status.policy is not None}
+    findings = list(check_monitors(directory, running))
+    if running:
+        cluster = merge(statuses).status
+        policies = {voter.id: running[voter.id] for voter in cluster.voters if voter.id in running}
+        for line in describe_checks(policies):
+            note(line)
+        findings += diagnose_policies(policies, cluster.n, cluster.commit_quorum)
+    return findings
 
 
 def _check_permits(config: ClientConfig, observed: Observations, seconds: float) -> list[Finding]:
@@ -124,7 +149,7 @@ def _check_permits(config: ClientConfig, observed: Observations, seconds: float)
         probes = {voter.id: result for voter, result in zip(online, threads.map(probe, online), strict=True)}
     for line in describe_answers(probes):
         note(line)
-    return list(diagnose_permits(probes, cluster.commit_quorum))
+    return [*diagnose_permits(probes, cluster.commit_quorum), *diagnose_recording(probes, is_in_shadow_mode(observed))]
 
 
 async def _check_status_lists(genesis: Genesis | None, sources: Sequence[StatusListSource]) -> list[Finding]:

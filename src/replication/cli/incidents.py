@@ -1,4 +1,4 @@
-"""The JSON Lines format for example incidents, which `acp policy test` and `acp-harness demo` read."""
+"""The JSON Lines format for example incidents, which `acp policy test` reads."""
 
 from __future__ import annotations
 
@@ -18,10 +18,12 @@ from replication.consensus.canonical import canonical_json, copy_evidence
 from replication.consensus.model import Decision, ProposalStatus
 from replication.errors import InvalidRequestError, OperatorError
 from replication.policy.engine import ReleasedHold
+from replication.schema.messages import from_messages
 from replication.schema.permits import Permit
+from replication.schema.transcripts import Transcript
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
-"""The directory with the example incidents and the default policy, which is installed with the package."""
+"""The directory with the example incidents, which is installed with the package."""
 
 Seconds = Annotated[float, Meta(ge=0, le=MAX_SECONDS)]
 Vote = Literal["approve", "reject", "abstain", "none"]
@@ -43,10 +45,11 @@ class IncidentCase(Struct, frozen=True, kw_only=True):
     Attributes:
         deny: For a restrict, the patterns of the tools to deny.
         review: For a restrict, the patterns of the tools that need human approval.
+        messages: For a tool call, the conversation in the OpenAI chat format. Used only by `acp policy test`.
+        tools: The tool declarations that belong to `messages`.
         ends: The holds that a release would end. Used only by `acp policy test`.
         expect: The expected outcome in the cluster, or the expected vote of the policy under test.
         votes: The expected vote of each voter, by voter ID.
-        execute: Whether the demo submits a receipt for the approved action.
     """
 
     name: str
@@ -56,12 +59,23 @@ class IncidentCase(Struct, frozen=True, kw_only=True):
     proposer: str = "node-1"
     deny: list[str] = []
     review: list[str] = []
+    messages: list[dict[str, Any]] | None = None
+    tools: list[dict[str, Any]] = []
     ends: list[ReleasedHold] = []
     window_seconds: Seconds = 0
     expiry_seconds: Seconds = 0
     expect: Expected | Vote | None = None
     votes: dict[str, Vote] = {}
-    execute: bool = False
+
+    def __post_init__(self) -> None:
+        if (self.messages is not None and self.action != PERMIT) or (self.tools and self.messages is None):
+            raise ValueError('messages applies only to the action "permit", and tools needs messages')
+        _ = self.transcript  # Malformed messages are reported with their line.
+
+    @property
+    def transcript(self) -> Transcript | None:
+        """The transcript of a tool call, or None if the incident has no messages."""
+        return None if self.messages is None else from_messages(self.messages, self.tools)
 
     @property
     def window_ms(self) -> int:
@@ -72,11 +86,6 @@ class IncidentCase(Struct, frozen=True, kw_only=True):
     def expiry_ms(self) -> int:
         """The time in milliseconds after which the proposal expires, or 0 if the incident sets no expiry."""
         return round(1000 * self.expiry_seconds)
-
-    @property
-    def takes_time(self) -> bool:
-        """Whether the incident has a voting window or an expiry that the demo may have to wait for."""
-        return bool(self.window_seconds or self.expiry_seconds)
 
 
 def load_incidents(path: Path) -> list[IncidentCase]:

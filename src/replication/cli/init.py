@@ -10,9 +10,10 @@ import typer
 
 from replication._util.addresses import is_loopback, split_address
 from replication._util.escape import shell_quote
+from replication.admin.monitor_file import MonitorOptions, with_monitor_file
 from replication.admin.provision import list_node_dirs, parse_policy, provision_cluster
 from replication.admin.rules_file import read_rules
-from replication.cli.options import ApproversOption, PolicyOption, RulesOption
+from replication.cli.options import ApproversOption, EffectsOption, PolicyOption, ProfileOption, RulesOption
 from replication.cli.output import CommandResult
 from replication.node.config import read_config
 from replication.schema.genesis import Genesis
@@ -30,7 +31,9 @@ def init(
     base_port: Annotated[
         int | None, "Port of the first node. Default: free ports on this machine, or 7001 with --hosts.", "PORT"
     ] = None,
-    policy: PolicyOption = "manual",
+    policy: PolicyOption = "",
+    profile: ProfileOption = None,
+    effects: EffectsOption = None,
     approvers: ApproversOption = "",
     rules: RulesOption = None,
     executor: Annotated[
@@ -47,21 +50,28 @@ def init(
     certificates. All private keys are generated on this machine. To generate each node's keys on its own host, use `acp
     admin enroll`.
 
+    The default policy is manual. With --policy monitor, --profile or --effects, each node gets a copy of a commented
+    monitor file.
+
     Examples:
         acp init cluster
+        acp init cluster --policy monitor --effects effects.toml
         acp init cluster --hosts host-a,host-b,host-c,host-d --policy cel:policy.toml
     """
-    genesis = provision_cluster(
-        directory,
-        nodes=nodes,
-        name=name,
-        hosts=[host.strip() for host in hosts.split(",")] if hosts else (),
-        base_port=base_port,
-        policy=parse_policy(policy, approvers),
-        executors=executor or (),
-        rules=read_rules(rules),
-        metrics=metrics,
-    )
+    monitor = MonitorOptions.read(profile, effects)
+    requested = parse_policy(policy or ("monitor" if monitor else "manual"), approvers)
+    with with_monitor_file(directory, requested, monitor) as chosen:
+        genesis = provision_cluster(
+            directory,
+            nodes=nodes,
+            name=name,
+            hosts=[host.strip() for host in hosts.split(",")] if hosts else (),
+            base_port=base_port,
+            policy=chosen,
+            executors=executor or (),
+            rules=read_rules(rules),
+            metrics=metrics,
+        )
     voters = [{"id": voter.id, "address": voter.address} for voter in genesis.epoch.voters]
     if metrics:
         for voter, node_dir in zip(voters, list_node_dirs(directory), strict=True):

@@ -29,6 +29,7 @@ from replication._util.escape import printable
 from replication._util.limits import MAX_GENESIS_BYTES, format_proposal_id
 from replication.cli.output import is_interactive, print_results
 from replication.errors import CallerError, OperatorError, ReplicationError
+from replication.policy.monitor.findings import Profile
 
 if TYPE_CHECKING:
     from replication.client import Client, ClientConfig
@@ -60,12 +61,21 @@ PolicyOption = Annotated[
     str,
     typer.Option(
         help=(
-            "Voting policy: manual, cel:FILE, python:MODULE:CALLABLE or approvers:GROUP:YES:NO. With the "
+            "Voting policy: monitor, monitor:FILE, manual, "
+            "cel:FILE, python:MODULE:CALLABLE or approvers:GROUP:YES:NO. With the "
             "approvers policy, the device keys must come from f + 1 trust domains, where f is the number of "
             "tolerated faults. For example, four nodes need two approver consoles if all approvers use "
             "phones."
         ),
         metavar="POLICY",
+    ),
+]
+ProfileOption = Annotated[Profile | None, "Profile of the built-in monitor. Default: balanced."]
+EffectsOption = Annotated[
+    Path | None,
+    typer.Option(
+        help='TOML or JSON file that declares the effects of tools for the monitor, such as reads = ["get_balance"].',
+        metavar="FILE",
     ),
 ]
 ApproversOption = Annotated[

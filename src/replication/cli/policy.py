@@ -43,6 +43,7 @@ def run_policy_test(
         typer.Argument(metavar="INCIDENTS", help="Incident files with one JSON object per line. Use - for stdin."),
     ] = None,
     file: Annotated[Path | None, "CEL policy file (TOML) to test."] = None,
+    monitor: Annotated[Path | None, typer.Option(help="Monitor file (TOML) to test.", metavar="FILE")] = None,
     entry: Annotated[
         str | None, typer.Option(help="Entry point of the Python policy to test.", metavar="MODULE:CALLABLE")
     ] = None,
@@ -63,7 +64,7 @@ def run_policy_test(
         float | None,
         typer.Option(
             help=(
-                "Timeout in seconds for a Python policy, per incident. Default: "
+                "Timeout in seconds for a Python policy or the monitor, per incident. Default: "
                 f"{EVALUATION_TIMEOUT_SECONDS:g}, the same timeout that nodes use."
             ),
             min=0.1,
@@ -73,9 +74,12 @@ def run_policy_test(
 ) -> CommandResult:
     """Evaluate a policy against example incidents or past proposals.
 
-    Select the policy with --file, --entry or --node-dir. The output shows the policy's vote on each incident and lists
-    the rules that decided no incident. With --from-cluster, it also shows the cluster's decision and the actual vote of
-    --voter, with differences first.
+    Select the policy with --monitor, --file, --entry or --node-dir. The output shows the policy's vote on each incident
+    and lists the rules that decided no incident. With --from-cluster, it also shows the cluster's decision and the
+    actual vote of --voter, with differences first.
+
+    An incident with the action `permit` is a tool call. It can have a conversation under `messages`, in the OpenAI chat
+    format. The vote `none` sends a call to review.
 
     An incident can specify its expected vote. The command exits with code 7 if a vote differs from the expected vote,
     and with code 8 if the policy cannot be loaded.
@@ -85,31 +89,36 @@ def run_policy_test(
 
     Examples:
         acp policy test incidents.jsonl --file policy.toml
+        acp policy test calls.jsonl --monitor cluster/monitor.toml
         acp policy test --entry my_policy:decide --examples
         acp policy test --file policy.toml --from-cluster --voter node-1
     """
-    node_dir = options.node_dir if file is None and entry is None else None
-    if sum(item is not None for item in (file, entry, node_dir)) != 1:
+    node_dir = options.node_dir if file is None and monitor is None and entry is None else None
+    if sum(item is not None for item in (file, monitor, entry, node_dir)) != 1:
         raise CallerError(
-            "Specify the policy with exactly one of --file FILE, --entry MODULE:CALLABLE and --node-dir DIR."
+            "Specify the policy with exactly one of --monitor FILE, --file FILE, --entry MODULE:CALLABLE and "
+            "--node-dir DIR."
         )
     if not (incidents or examples or from_cluster):
         raise CallerError("No incidents were specified. Pass an incident file, --examples or --from-cluster.")
-    settings, owner, voting = _load_policy(file, entry, node_dir)
+    settings, owner, voting = _load_policy(file, monitor, entry, node_dir)
     name = voter or owner or DEFAULT_VOTER_ID
     with policy_evaluator(settings, node_dir or Path(), policy_timeout or EVALUATION_TIMEOUT_SECONDS) as (
         evaluate,
         rules,
     ):
         loaded = [incident for path in incidents or () for incident in load_incidents(path)]
-        if examples:  # the expected votes in the examples apply only to the demo's policies
+        if examples:  # the expected votes in the examples apply only to the policies of the project's tests
             loaded += [replace(example, votes={}) for example in load_incidents(EXAMPLES / "incidents.jsonl")]
         cases = [_case_from_incident(incident, name, voting) for incident in loaded]
         if from_cluster:
             with options.open() as client:
                 cases += _cases_from_cluster(client, last, name, named=bool(voter or owner))
         dry_run = dry_run_policy(evaluate, cases, rules)
-    items = [_result_document(result, has_rules=bool(rules)) for result in dry_run.results]
+    items = [
+        _result_document(result, has_rules=settings.kind == PolicyKind.CEL and bool(rules))
+        for result in dry_run.results
+    ]
     unused = [{"rule": number, "when": rules[number - 1].strip()} for number in dry_run.unused]
     unconverted = [
         {"rule": number, "when": when.strip()}
@@ -148,7 +157,7 @@ def run_policy_test(
 
 
 def _load_policy(
-    file: Path | None, entry: str | None, node_dir: Path | None
+    file: Path | None, monitor: Path | None, entry: str | None, node_dir: Path | None
 ) -> tuple[PolicySettings, str, VotingRules]:
     """Return the policy settings, the voter ID and the voting rules for a test.
 
@@ -157,6 +166,8 @@ def _load_policy(
     Raises:
         OperatorError: The node directory is invalid, or its policy cannot be evaluated offline.
     """
+    if monitor is not None:
+        return PolicySettings(PolicyKind.MONITOR, file=str(monitor)), "", ClusterRules().voting
     if node_dir is None:
         chosen = (
             PolicySettings(PolicyKind.PYTHON, entry=entry) if entry else PolicySettings(PolicyKind.CEL, file=str(file))
@@ -167,7 +178,7 @@ def _load_policy(
     if not config.policy.runs_in_worker:
         raise OperatorError(
             f"{files.config}: {config.id} uses the {config.policy.kind} policy, which relies on human votes "
-            "and cannot be tested. Specify --file or --entry."
+            "and cannot be tested. Specify --monitor, --file or --entry."
         )
     return config.policy, config.id, load_genesis(files.genesis).epoch.voting
 
@@ -186,6 +197,7 @@ def _case_from_incident(incident: IncidentCase, voter: str, voting: VotingRules)
         voter=voter,
         released_holds=[{"deny": [], "review": [], **hold} for hold in incident.ends],
         restriction={"deny": incident.deny, "review": incident.review},
+        transcript=incident.transcript,
     )
     expected = incident.expect if isinstance(incident.expect, str) else None
     return DryRunCase(incident.name, policy_input, expected=incident.votes.get(voter, expected))
@@ -259,7 +271,8 @@ def _result_document(result: DryRunResult, *, has_rules: bool) -> dict[str, Any]
         "target": case.policy_input.target,
         "vote": result.vote,
         "rule": evaluation.rule or ("default" if has_rules and evaluation.result is not None else None),
-        "reason": evaluation.result.reason if evaluation.result else "",
+        "reason": evaluation.result.reason if evaluation.result else evaluation.cause if evaluation.checks else "",
+        "checks": evaluation.checks,
         "problems": [
             {"rule": diagnostic.rule, "message": diagnostic.message, "missing_key": diagnostic.missing}
             for diagnostic in evaluation.diagnostics

@@ -10,7 +10,7 @@ from dataclasses import replace
 from msgspec.structs import asdict
 
 from replication._util.plural import pluralize
-from replication.api.messages import ExecutorInfo, Summary, VoterState
+from replication.api.messages import ExecutorInfo, PolicyInfo, Summary, VoterState
 from replication.cli.options import ConnectionOptions
 from replication.cli.output import CommandResult, note, table
 from replication.client import Client, ClusterOverview, merge
@@ -20,7 +20,7 @@ from replication.verify import EpochChain
 
 NODE_LOCAL_FIELDS = {
     *("counters", "signing_disabled_reason", "suspected", "can_progress", "version"),
-    *("clock_ms", "clock_skew_ms", "certificate_expires_ms"),
+    *("clock_ms", "clock_skew_ms", "certificate_expires_ms", "policy"),
 }
 """The fields of `ClusterStatus` that describe only the responding node, which `acp status --json` omits."""
 
@@ -58,19 +58,21 @@ def status(options: ConnectionOptions) -> CommandResult:
     )
     overview = merge(statuses, preferred=options.node)
     versions = {name: node_status.version for name, node_status in statuses.items()}
+    policies = {name: node_status.policy for name, node_status in statuses.items()}
     rows = [
         (
             voter.id,
             voter.address,
             versions.get(voter.id, ""),
+            _describe_policy(policies.get(voter.id)),
             voter.height,
             voter.audit_head[:12],
             _node_state(overview, voter),
         )
         for voter in overview.voters
     ]
-    voters = table("", ("voter", "address", "version", ">height", "head", "state"), rows)
-    document = _document(overview, versions, summary)
+    voters = table("", ("voter", "address", "version", "policy", ">height", "head", "state"), rows)
+    document = _document(overview, versions, policies, summary)
     document |= {"shadow_mode": is_shadow, "epoch_pin": pin, "executors": executors}
     return CommandResult(
         document, *_format_overview(overview, summary, is_shadow), voters, *_format_executors_and_epoch(pin, executors)
@@ -112,11 +114,17 @@ def _format_executors_and_epoch(pin: str, executors: Sequence[ExecutorInfo]) -> 
         yield f"--epoch {pin}"
 
 
-def _document(overview: ClusterOverview, versions: Mapping[str, str], summary: Summary | None) -> dict[str, object]:
+def _document(
+    overview: ClusterOverview,
+    versions: Mapping[str, str],
+    policies: Mapping[str, PolicyInfo | None],
+    summary: Summary | None,
+) -> dict[str, object]:
     voters = [
         {
             **asdict(voter),
             "version": versions.get(voter.id, ""),
+            "policy": policies.get(voter.id),
             "responded": voter.id in overview.answered,
             "signing_disabled_reason": overview.signing_disabled_reason.get(voter.id, ""),
             "suspected": overview.suspected.get(voter.id, ""),
@@ -150,6 +158,12 @@ def _format_overview(overview: ClusterOverview, summary: Summary | None, is_shad
         yield f"{pluralize(summary.total_proposals, 'proposal')}{': ' if breakdown else ''}{breakdown}"
         if summary.unconfirmed:
             yield f"{summary.unconfirmed} approved but not executed. List them with: acp proposal list --unconfirmed"
+
+
+def _describe_policy(policy: PolicyInfo | None) -> str:
+    if policy is None:
+        return ""
+    return f"{policy.kind} ({policy.profile})" if policy.profile else policy.kind
 
 
 def _node_state(overview: ClusterOverview, voter: VoterState) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Annotated
 
@@ -14,19 +14,42 @@ from replication._util.plural import pluralize
 from replication.admin.ca import is_ca_dir
 from replication.admin.enrollment import renew_expiring
 from replication.admin.local_cluster import LocalCluster, is_gate, running_pid, stop_pids
-from replication.admin.node_policy import has_policy, install_policy, require_same_approvers, validate_policy
+from replication.admin.monitor_file import (
+    MonitorOptions,
+    cluster_monitor_file,
+    monitor_copy,
+    outdated_nodes,
+    with_monitor_file,
+)
+from replication.admin.node_policy import (
+    has_policy,
+    install_policy,
+    require_same_approvers,
+    validate_policy,
+    with_approvers_of,
+)
 from replication.admin.provision import list_node_dirs, list_process_dirs, parse_policy, provision_cluster
-from replication.admin.rules_file import read_rules
 from replication.api.messages import ClusterStatus
-from replication.cli.options import ApproversOption, PolicyOption, RequiredDirectoryOption, RulesOption
+from replication.cli import up_shadow
+from replication.cli.options import (
+    ApproversOption,
+    EffectsOption,
+    PolicyOption,
+    ProfileOption,
+    RequiredDirectoryOption,
+    RulesOption,
+)
 from replication.cli.output import CommandResult, note
 from replication.cli.signals import StoppableRunner
 from replication.client import ClientConfig, wait_until_ready
 from replication.errors import CallerError, OperatorError
 from replication.gate.gate import AgentStatus, Gate
+from replication.policy.engine import read_rules
+from replication.policy.monitor.findings import Profile
+from replication.policy.monitor.settings import parse_monitor_file
+from replication.policy.settings import PolicyKind, PolicySettings
+from replication.schema.voting_rules import ClusterRules
 from replication.verify.genesis_file import load_genesis
-
-DEFAULT_POLICY_FILE = Path(__file__).parents[1] / "examples" / "first_rules.toml"
 
 WATCH_SECONDS = 0.5
 """The interval in seconds at which `acp up` checks whether a node has exited."""
@@ -36,9 +59,13 @@ def up(
     directory: RequiredDirectoryOption,
     nodes: Annotated[int | None, "Number of voters in a new cluster. Default: 4."] = None,
     policy: PolicyOption = "",
+    profile: ProfileOption = None,
+    effects: EffectsOption = None,
     approvers: ApproversOption = "",
     rules: RulesOption = None,
     base_port: Annotated[int | None, "Port of the first node in a new cluster. Default: free ports.", "PORT"] = None,
+    shadow: up_shadow.ShadowOption = False,
+    record: up_shadow.RecordOption = False,
     detach: Annotated[bool, "Run the nodes in the background, and exit when the cluster is ready."] = False,
     timeout: Annotated[float, "Time in seconds to wait for the cluster to become ready."] = 30.0,
 ) -> Iterator[CommandResult]:
@@ -47,22 +74,30 @@ def up(
     If the directory does not contain a cluster, the command creates one. Stop the cluster with Ctrl-C, or with `acp
     down` if you used --detach.
 
-    Each node runs its own copy of the policy file. To apply an edited or different policy, stop the cluster and start
-    it with --policy. The other options for a new cluster must match an existing cluster.
+    The default policy is the built-in monitor, which compares each tool call with the conversation that led to it. The
+    command writes its settings to monitor.toml in the directory. To change them, edit that file, and stop and start
+    the cluster.
 
-    The default policy allows only the demonstration tool `demo_echo`. It sends every other tool call to review, and
-    leaves all proposals to manual voting.
+    Each node runs its own copy of the policy file. To apply any other edited or different policy, stop the cluster and
+    start it with --policy. The other options for a new cluster must match an existing cluster.
 
     Examples:
         acp up --dir cluster
+        acp up --dir cluster --profile strict --effects effects.toml
+        acp up --dir cluster --shadow --record
         acp up --dir cluster --nodes 7 --policy cel:policy.toml --detach
         acp up --dir cluster --policy cel:policy.toml --approvers oncall:2:1 --rules rules.toml
     """
+    up_shadow.require_shadow_for_recording(shadow, record)
+    monitor = MonitorOptions.read(profile, effects)
     if (directory / "genesis.json").exists():
         _require_same_cluster(directory, nodes, rules, base_port)
-        _update_policy(directory, policy, approvers)
+        _update_policy(directory, policy, approvers, monitor)
     else:
-        _create(directory, nodes, policy, approvers, rules, base_port)
+        with with_monitor_file(directory, parse_policy(policy or "monitor", approvers), monitor) as chosen:
+            _create(directory, nodes, chosen, up_shadow.initial_rules(rules, shadow), base_port)
+    if record:
+        up_shadow.start_recording(directory)
     node_dirs = list_process_dirs(directory)
     _renew_certificates(directory)
     cluster = LocalCluster(node_dirs)
@@ -72,12 +107,15 @@ def up(
             status = runner.run(
                 wait_until_ready(ClientConfig.from_directory(directory), cluster.require_alive, timeout)
             ).status
+            if shadow:
+                up_shadow.require_shadow_mode(directory, status)
             runner.run(_wait_for_gate(directory, cluster, timeout))
         except BaseException:
             cluster.stop(note)
             raise
         pids = {node_dir.name: pid for node_dir, pid in cluster.pids().items()}
         document = {"cluster_id": status.cluster_id, "directory": directory, "started": pids}
+        document["shadow_mode"] = status.shadow_mode
         nodes_started = sum(not is_gate(node_dir) for node_dir in started)
         yield CommandResult(document, messages=_describe_running_cluster(directory, status, nodes_started, detach))
         if not detach:
@@ -95,14 +133,25 @@ async def _wait_for_gate(directory: Path, cluster: LocalCluster, seconds: float)
 
 
 def _create(
-    directory: Path, nodes: int | None, policy: str, approvers: str, rules: Path | None, base_port: int | None
+    directory: Path, nodes: int | None, policy: PolicySettings, rules: ClusterRules, base_port: int | None
 ) -> None:
+    if policy.kind == PolicyKind.MONITOR and policy.file is not None:
+        _prepare_monitors([Path(policy.file)])  # A monitor that cannot be loaded leaves no cluster behind.
     count = 4 if nodes is None else nodes
-    chosen = parse_policy(policy or f"cel:{DEFAULT_POLICY_FILE}", approvers)
-    provision_cluster(directory, nodes=count, policy=chosen, rules=read_rules(rules), base_port=base_port)
+    provision_cluster(directory, nodes=count, policy=policy, rules=rules, base_port=base_port)
     note(f"Created a new cluster in {directory}.")
-    if not policy:
-        note("The default policy allows only the tool demo_echo. Every other tool call waits for your review.")
+    if policy.kind == PolicyKind.MONITOR:
+        note(f"The voters run the built-in monitor. To configure it, edit {cluster_monitor_file(directory)}.")
+
+
+def _prepare_monitors(files: Iterable[Path]) -> None:
+    """Load each distinct monitor that has a model or other code, so that the nodes do not all download the model."""
+    for text, file in {read_rules(file): file for file in files}.items():
+        settings = parse_monitor_file(text, str(file))
+        if settings.profile == Profile.MODELS:
+            note(f"Loading the model {settings.model.embedding}. The first start downloads it.")
+        if settings.profile == Profile.MODELS or settings.check or settings.judge:
+            validate_policy(PolicySettings(PolicyKind.MONITOR, str(file)))
 
 
 def _require_same_cluster(directory: Path, nodes: int | None, rules: Path | None, base_port: int | None) -> None:
@@ -119,33 +168,40 @@ def _require_same_cluster(directory: Path, nodes: int | None, rules: Path | None
             f"The first port of the cluster in {directory} is {port}, not {base_port}. Omit --base-port, or specify a "
             "different --dir."
         )
-    if rules is not None and read_rules(rules) != genesis.rules:
+    if rules is not None and up_shadow.initial_rules(rules, genesis.rules.shadow_mode) != genesis.rules:
         raise CallerError(
             f"The cluster in {directory} was created with other voting rules than those in {rules}. Omit --rules, and "
             "change the rules of the running cluster with acp admin rules propose."
         )
 
 
-def _update_policy(directory: Path, policy: str, approvers: str) -> None:
-    """Install the policy on each node of an existing cluster that has a different policy."""
-    if not policy and not approvers:
-        return
-    chosen = parse_policy(policy or "manual", approvers)
+def _update_policy(directory: Path, policy: str, approvers: str, monitor: MonitorOptions) -> None:
+    """Install the requested policy, or the edits of the cluster's monitor file, on the nodes that lack them."""
     node_dirs = list_node_dirs(directory)
-    for node_dir in node_dirs:
-        require_same_approvers(node_dir, chosen)
-    outdated = [node_dir for node_dir in node_dirs if policy and not has_policy(node_dir, chosen)]
+    requested = parse_policy(policy or "monitor", approvers)
+    if policy or approvers:
+        for node_dir in node_dirs:
+            require_same_approvers(node_dir, requested)
+    if candidates := node_dirs if policy or monitor else outdated_nodes(directory):
+        with with_monitor_file(directory, requested, monitor) as chosen:
+            _install_policy(directory, candidates, chosen, policy or str(cluster_monitor_file(directory)))
+    _prepare_monitors(filter(None, (monitor_copy(node_dir) for node_dir in node_dirs if running_pid(node_dir) is None)))
+
+
+def _install_policy(directory: Path, node_dirs: Sequence[Path], policy: PolicySettings, name: str) -> None:
+    policies = {node_dir: with_approvers_of(node_dir, policy) for node_dir in node_dirs}
+    outdated = [node_dir for node_dir in node_dirs if not has_policy(node_dir, policies[node_dir])]
     if not outdated:
         return
-    validate_policy(chosen)
-    if any(running_pid(node_dir) is not None for node_dir in node_dirs):
+    validate_policy(policy)
+    if any(running_pid(node_dir) is not None for node_dir in list_node_dirs(directory)):
         raise CallerError(
-            f"The cluster in {directory} is running with a policy that differs from {policy}. Stop it with acp down "
-            f"--dir {shell_quote(directory)}, and then repeat this command."
+            f"The cluster in {directory} is running with a different policy than the requested one ({name}). Stop it "
+            f"with acp down --dir {shell_quote(directory)}, and then repeat this command."
         )
     for node_dir in outdated:
-        install_policy(node_dir, chosen)
-    note(f"Installed the policy {policy} on {', '.join(node_dir.name for node_dir in outdated)}.")
+        install_policy(node_dir, policies[node_dir])
+    note(f"Installed the policy {name} on {', '.join(node_dir.name for node_dir in outdated)}.")
 
 
 def _renew_certificates(directory: Path) -> None:
@@ -164,6 +220,7 @@ def _describe_running_cluster(directory: Path, status: ClusterStatus, started: i
     """Yield the lines that describe the running cluster and suggest commands to try."""
     summary = f"{pluralize(started, 'node')} started" if started else f"All {status.n} nodes are already running"
     yield f"{summary}; coordinator {status.coordinator}, f = {status.f}."
+    yield from up_shadow.describe_shadow_mode(directory, status)
     yield "Next steps:" if detach else "Next steps, in another terminal:"
     yield f"  export ACP_DIR={shell_quote(directory.resolve())}"
     yield """  acp propose quarantine agent-7 --evidence '{"score": 0.97}'"""

@@ -44,7 +44,10 @@ from replication.errors import (
     PermitUnavailableError,
 )
 from replication.gate.gate import Gate
+from replication.integrations._claude_sessions import SessionReader
+from replication.integrations._collector import running
 from replication.integrations._common import Enforcement, HeldPermit
+from replication.schema.transcripts import Transcript
 from replication.schema.voting_rules import MAX_LIFETIME_MS
 
 if TYPE_CHECKING:
@@ -86,9 +89,11 @@ class ClaudePermitHooks:
         permits: The client that requests permits, or a `Gate` to enforce only holds.
         agent: The agent's name.
         exempt: Glob patterns for the tools that need no permit, such as `Read` or `mcp__docs__*`.
-        context: Information about the run for the voters' policies.
+        context: Information about the run for the voters' policies. The key `client` defaults to `claude-code`.
         wait: How long a call waits for approvers before it is deferred: True for no limit, or a number of seconds. By
             default, it is deferred at once.
+        transcript: Whether voters receive the conversation. Without it, the built-in monitor sends every call that
+            acts to review.
 
     Raises:
         CallerError: An argument is invalid.
@@ -102,9 +107,14 @@ class ClaudePermitHooks:
         exempt: Collection[str] = (),
         context: Mapping[str, Any] | None = None,
         wait: bool | float | None = None,
+        transcript: bool = True,
     ) -> None:
         """Create the hooks for an agent and its sub-agents."""
-        self._enforcement = Enforcement(permits, agent, exempt=exempt, context=context, wait=wait)
+        if not isinstance(permits, Gate):  # The monitor knows the effects of this client's built-in tools.
+            context = {"client": "claude-code", **(context or {})}
+        self._enforcement = Enforcement(
+            permits, agent, exempt=exempt, context=context, wait=wait, transcript=transcript
+        )
         self._errors: dict[str, Exception] = {}
         """The error that ended the last run of each session."""
 
@@ -116,7 +126,7 @@ class ClaudePermitHooks:
         """
         if self._enforcement.exempt:
             self._enforcement.check_exemptions(_known_tools(options, self._enforcement.exempt))
-        checks = _Checks(self._enforcement, self._errors, options.can_use_tool)
+        checks = _Checks(self._enforcement, self._errors, options)
         own = options.hooks or {}
         hooks = dict(own)
         hooks["UserPromptSubmit"] = [_matcher(checks.check_prompt), *own.get("UserPromptSubmit", ())]
@@ -160,6 +170,9 @@ class _Call:
     """The session, the agent, the provider's call ID and the tool. The ID only connects the steps of one call."""
     original: str
     """The input that the hooks received, as canonical JSON."""
+    event: Mapping[str, Any]
+    transcript: asyncio.Task[Transcript | None] | None = None
+    """The task that reads the session's files, once a permit request has needed them."""
     is_deferred: asyncio.Future[bool] = field(default_factory=asyncio.Future)
     permitted: dict[str, HeldPermit] = field(default_factory=dict)
     """The permit for each input, by the input's canonical JSON."""
@@ -174,10 +187,11 @@ class _Call:
 class _Checks:
     """The callbacks for one set of options."""
 
-    def __init__(self, enforcement: Enforcement, errors: dict[str, Exception], own_can_use_tool: Any) -> None:
+    def __init__(self, enforcement: Enforcement, errors: dict[str, Exception], options: ClaudeAgentOptions) -> None:
         self._enforcement = enforcement
         self._errors = errors
-        self._own_can_use_tool = own_can_use_tool
+        self._own_can_use_tool = options.can_use_tool
+        self._sessions = SessionReader(options.system_prompt)
         self._calls = deque[_Call](maxlen=MAX_TRACKED)
 
     async def check_prompt(self, event: Any, _call_id: Any, _context: Any) -> Any:
@@ -289,7 +303,8 @@ class _Checks:
             return CallToolResult(content=[TextContent(type="text", text=reason)], is_error=True)
         if call is not None and call in self._calls:
             self._calls.remove(call)
-        return await call_next(context)
+        with running(await self._transcript(call) if call else None):
+            return await call_next(context)
 
     async def _refusal(self, call: _Call | None, tool: str, arguments: dict[str, Any]) -> str | None:
         """Return why a call must not run with its final input. An input without a permit waits for one."""
@@ -312,8 +327,17 @@ class _Checks:
         session, agent, _, tool = call.key
         values = deepcopy(arguments)
         status = await self._enforcement.arequire(agent)
-        await self._enforcement.aadmit(tool, values, wait=wait, agent=agent, conversation=session)
+        transcript = await self._transcript(call) if self._enforcement.needs_permit(tool, status) else None
+        await self._enforcement.aadmit(
+            tool, values, wait=wait, agent=agent, conversation=session, transcript=transcript
+        )
         call.permitted[_json(values)] = HeldPermit(tool, values, status)
+
+    async def _transcript(self, call: _Call) -> Transcript | None:
+        if not self._enforcement.collector.is_enabled:
+            return None
+        call.transcript = call.transcript or asyncio.create_task(self._sessions.transcript(call.event))
+        return await asyncio.shield(call.transcript)
 
     def _denial(self, call: _Call, error: Exception) -> Any:
         output = _decision("deny", str(error))
@@ -349,7 +373,7 @@ class _Checks:
         started = [call for call in self._calls if (call.key, call.original) == (key, original)]
         call = next((call for call in reversed(started) if hook not in call.hooks), None)
         if call is None:
-            call = _Call(key, original)
+            call = _Call(key, original, {name: event.get(name) for name in SessionReader.EVENT_FIELDS})
             self._calls.append(call)
         call.hooks.add(hook)
         return call

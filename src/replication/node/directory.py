@@ -11,6 +11,7 @@
 | data/ | The lock file, and ledger.db with everything that the voter has signed (mode 0700) |
 | node.pid, node.log | The process ID and the log of the running node |
 | policy.cel.toml | The rules of a CEL policy, unless config.toml names another file |
+| monitor.toml | The settings of the built-in monitor, unless config.toml names another file |
 | notify.toml | The recipients for `acp service notify` (optional, mode 0600) |
 
 A founding voter's key must match the genesis file. A voter that is added later has `join_existing` in its config.toml,
@@ -51,6 +52,7 @@ from replication.crypto.pki import fingerprint, identity_from_certificate
 from replication.crypto.roles import CertificateMalformedError, Role
 from replication.errors import OperatorError, prefix_errors
 from replication.node.config import NodeConfig, read_config
+from replication.policy.settings import PolicyKind
 from replication.schema.genesis import Genesis
 from replication.verify.genesis_file import load_genesis
 
@@ -86,13 +88,19 @@ class NodeDirectory:
         self.data = path / "data"
         self.ledger = path / "data" / "ledger.db"
         self.lock = path / "data" / "lock"
+        self.recordings = path / "recordings"
         self.pid = path / "node.pid"
         self.log = path / "node.log"
         self.policy = path / "policy.cel.toml"
+        self.monitor = path / "monitor.toml"
         self.notify = path / "notify.toml"
         credentials = (self.signing_key, self.tls_certificate, self.tls_key)
         self.required = (self.config, self.genesis, *credentials, self.ca_certificate_file)
         """The files that must exist before a node can start."""
+
+    def policy_file(self, kind: PolicyKind) -> Path:
+        """Return the path at which the file of a policy of this kind is installed."""
+        return self.monitor if kind == PolicyKind.MONITOR else self.policy
 
 
 @dataclass(frozen=True, slots=True)

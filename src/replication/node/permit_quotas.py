@@ -10,6 +10,7 @@ that the enforcement point fixed (`PermitRequest.account`), together with all of
 | The node's CPU time | `ENFORCER_CPU_SHARE`: its streams are paused | `ACCOUNT_CPU_SHARE`: errors |
 | Policy time | Fair queuing (`policy_queue`) | Fair queuing |
 | The policy's CPU time | `PolicyBudget`: errors | `PolicyBudget`: errors |
+| Transcripts | The largest account loses some (`schema.transcript_cache`) | It loses its oldest |
 | Remembered denials | The largest accounts forget (`core.denials`) | The agent that filled it gets errors |
 | Verdict log | The largest loses verdicts (`storage.verdict_log`) | The largest loses verdicts |
 
@@ -29,6 +30,7 @@ from typing import Final, Generic, NamedTuple, TypeVar
 
 from replication._util.ratelimit import RateLimiter
 from replication.api.messages import PermitProblem
+from replication.policy.settings import PolicyKind
 
 Key = TypeVar("Key", bound=Hashable)
 
@@ -74,6 +76,15 @@ FREE_POLICY_FRACTION: Final = 0.05
 
 POLICY_BURST_MS: Final = 500
 """The policy CPU time that an account may use at once."""
+
+POLICY_CPU_PERCENT: Final = 5
+"""The default of `permits.policy_cpu_percent`."""
+
+MONITOR_CPU_PERCENT: Final = 20
+"""The default for the monitor, which pays for a model's most expensive ordinary call (300 ms) every 1.5 seconds."""
+
+MONITOR_BURST_MS: Final = 5000
+"""The burst for the monitor, which reads a whole conversation on its first call and after a restart."""
 
 MAX_CEL_CHARGE_SECONDS: Final = 1.0
 """The highest charge for one evaluation of a CEL policy, which covers its CPU time limit and a restart."""
@@ -192,6 +203,13 @@ class _SharedBudget:
         return [use for use in self._cheapest if use.name != name and use.finished > since - CONTENTION_SECONDS]
 
 
+def default_policy_budget(kind: PolicyKind) -> tuple[int, int]:
+    """Return an account's default percentage of one core, and its burst in milliseconds."""
+    if kind == PolicyKind.MONITOR:
+        return MONITOR_CPU_PERCENT, MONITOR_BURST_MS
+    return POLICY_CPU_PERCENT, POLICY_BURST_MS
+
+
 class PolicyBudget:
     """The CPU time that accounts and enforcement points may use in the policy processes.
 
@@ -205,14 +223,25 @@ class PolicyBudget:
         share: The fraction of one core that an account may use.
         max_charge_seconds: The highest charge for one evaluation.
         workers: The number of evaluations that can run at once.
+        burst_ms: The CPU time that an account may use at once.
     """
 
-    def __init__(self, share: float, max_charge_seconds: float, workers: int) -> None:
-        self._accounts = _SharedBudget(share, POLICY_BURST_MS, max_charge_seconds, workers)
+    def __init__(self, share: float, max_charge_seconds: float, workers: int, burst_ms: int = POLICY_BURST_MS) -> None:
+        self._share = share
+        self._burst_ms = burst_ms
         self._max_charge_seconds = max_charge_seconds
+        self._workers = workers
+        self.forgive()
+
+    def forgive(self) -> None:
+        """Cancel all debts."""
+        share = self._share
+        max_charge_seconds = self._max_charge_seconds
+        workers = self._workers
+        self._accounts = _SharedBudget(share, self._burst_ms, max_charge_seconds, workers)
         self._kills = RateLimiter(1000 * share, POLICY_BURST_MS, math.inf)
         # This exceeds what one account can use at once, so one account cannot put its enforcement point in debt.
-        burst_ms = 2 * (POLICY_BURST_MS + math.ceil(1000 * max_charge_seconds * workers))
+        burst_ms = 2 * (self._burst_ms + math.ceil(1000 * max_charge_seconds * workers))
         self._enforcers = _SharedBudget(ENFORCER_POLICY_SHARES * share, burst_ms, max_charge_seconds, workers)
 
     def charge(self, enforcer: str, account: str, cpu_seconds: float, seconds: float, now: float) -> None:

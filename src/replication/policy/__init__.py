@@ -22,6 +22,7 @@ The modules of this package are internal:
 * `cel`: the compilation of one CEL condition, and the variables that conditions can use.
 * `worker`: the child process that keeps a slow or crashing policy from stopping the node.
 * `monitor`: the built-in monitor, which inspects tool calls.
+* `transcript_pipe`: the transfer of transcripts to that process.
 * `approvers`: the policy that follows the votes of a group of approvers.
 * `dry_run`: the comparison of a policy's votes with expected or past votes, for `acp policy test`.
 * `settings`: the `[policy]` table of `config.toml`.
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
     from replication.policy.monitor.findings import Finding
     from replication.schema.transcripts import Transcript, TranscriptEntry
 
-__all__ = ["Finding", "PolicyInput", "PolicyResult"]
+__all__ = ["Finding", "PolicyInput", "PolicyResult", "Transcript", "TranscriptEntry"]
 
 
 def _load(name: str) -> object:
@@ -46,7 +47,8 @@ def _load(name: str) -> object:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     if name == "Finding":
         return import_module(f"{__name__}.monitor.findings").Finding
-    return getattr(import_module(f"{__name__}.engine"), name)
+    module = "replication.schema.transcripts" if name.startswith("Transcript") else f"{__name__}.engine"
+    return getattr(import_module(module), name)
 
 
 if not TYPE_CHECKING:  # A type checker that sees `__getattr__` accepts every misspelled name.

@@ -9,7 +9,7 @@ from typing import Final
 
 from replication._util.toml import reject_setting, require_one_of
 from replication.consensus.model import is_action
-from replication.policy.remote.settings import HttpSettings
+from replication.policy.remote.settings import HttpProtocol, HttpSettings
 
 
 class PolicyKind(StrEnum):
@@ -112,8 +112,15 @@ class PolicySettings:
             require_entry(self.entry)
 
     @property
+    def deciding_kind(self) -> PolicyKind:
+        """The kind of policy that decides: "monitor" also for remote monitor workers, and otherwise `kind`."""
+        return PolicyKind.MONITOR if self.http and self.http.protocol == HttpProtocol.MONITOR else self.kind
+
+    @property
     def reads_transcripts(self) -> bool:
         """Whether the policy can read the transcript of a tool call. CEL rules cannot."""
+        if self.http is not None:
+            return self.http.send_transcript or self.http.protocol == HttpProtocol.MONITOR
         return self.runs_in_worker and self.kind != PolicyKind.CEL
 
     @property

@@ -914,22 +914,30 @@ class VerdictInfo(_message.Message):
     VOTER_ID_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    EXCERPT_FIELD_NUMBER: _builtins.int
+    EXCERPT_MISSING_FIELD_NUMBER: _builtins.int
     voter_id: _builtins.str
     """The ID of the voter."""
     value: _builtins.str
     """The verdict: "allow" or "review"."""
     reason: _builtins.str
     """The voter's explanation. Treat it as untrusted text."""
+    excerpt: _builtins.str
+    """The part of the conversation by which the voter explains its verdict, or empty. Treat it as untrusted text."""
+    excerpt_missing: _builtins.bool
+    """Whether the voter signed an excerpt that the proposal does not contain, or that was erased."""
     def __init__(
         self,
         *,
         voter_id: _builtins.str = ...,
         value: _builtins.str = ...,
         reason: _builtins.str = ...,
+        excerpt: _builtins.str = ...,
+        excerpt_missing: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason", "value", b"value", "voter_id", b"voter_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["excerpt", b"excerpt", "excerpt_missing", b"excerpt_missing", "reason", b"reason", "value", b"value", "voter_id", b"voter_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2010,6 +2018,8 @@ class ClusterStatus(_message.Message):
     MISSING_EVIDENCE_FIELD_NUMBER: _builtins.int
     STATUS_LIST_AGE_MS_FIELD_NUMBER: _builtins.int
     MAX_STATUS_LIST_AGE_MS_FIELD_NUMBER: _builtins.int
+    SHADOW_MODE_FIELD_NUMBER: _builtins.int
+    POLICY_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The ID of the cluster, which is the SHA-256 digest of its genesis file."""
     name: _builtins.str
@@ -2052,6 +2062,8 @@ class ClusterStatus(_message.Message):
     """The age of the newest status list that this node can prove, capped at the node's uptime."""
     max_status_list_age_ms: _builtins.int
     """The status list age above which gates block all agents, from the voting rules."""
+    shadow_mode: _builtins.bool
+    """Whether the voting rules set shadow mode, in which no policy blocks a tool call."""
     @_builtins.property
     def voters(self) -> _containers.RepeatedCompositeFieldContainer[Global___VoterState]:
         """The state of each voter, as this node observes it."""
@@ -2075,6 +2087,10 @@ class ClusterStatus(_message.Message):
     @_builtins.property
     def missing_evidence(self) -> Global___Backlog:
         """The open proposals that this node's policy cannot evaluate, because the node lacks their evidence."""
+
+    @_builtins.property
+    def policy(self) -> Global___PolicyInfo:
+        """The policy of this node's voter."""
 
     def __init__(
         self,
@@ -2105,14 +2121,60 @@ class ClusterStatus(_message.Message):
         missing_evidence: Global___Backlog | None = ...,
         status_list_age_ms: _builtins.int = ...,
         max_status_list_age_ms: _builtins.int = ...,
+        shadow_mode: _builtins.bool = ...,
+        policy: Global___PolicyInfo | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["approver_policy", b"approver_policy", "counters", b"counters", "missing_evidence", b"missing_evidence", "unrecorded_votes", b"unrecorded_votes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["approver_policy", b"approver_policy", "counters", b"counters", "missing_evidence", b"missing_evidence", "policy", b"policy", "unrecorded_votes", b"unrecorded_votes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approver_policy", b"approver_policy", "can_progress", b"can_progress", "certificate_expires_ms", b"certificate_expires_ms", "clock_ms", b"clock_ms", "clock_skew_ms", b"clock_skew_ms", "cluster_id", b"cluster_id", "commit_quorum", b"commit_quorum", "coordinator", b"coordinator", "counters", b"counters", "epoch", b"epoch", "f", b"f", "max_status_list_age_ms", b"max_status_list_age_ms", "missing_evidence", b"missing_evidence", "n", b"n", "name", b"name", "node_id", b"node_id", "pending_commands", b"pending_commands", "signing_disabled_reason", b"signing_disabled_reason", "status_list_age_ms", b"status_list_age_ms", "suspected", b"suspected", "tally_quorum", b"tally_quorum", "unrecorded_votes", b"unrecorded_votes", "version", b"version", "view", b"view", "vote_allowlist", b"vote_allowlist", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approver_policy", b"approver_policy", "can_progress", b"can_progress", "certificate_expires_ms", b"certificate_expires_ms", "clock_ms", b"clock_ms", "clock_skew_ms", b"clock_skew_ms", "cluster_id", b"cluster_id", "commit_quorum", b"commit_quorum", "coordinator", b"coordinator", "counters", b"counters", "epoch", b"epoch", "f", b"f", "max_status_list_age_ms", b"max_status_list_age_ms", "missing_evidence", b"missing_evidence", "n", b"n", "name", b"name", "node_id", b"node_id", "pending_commands", b"pending_commands", "policy", b"policy", "shadow_mode", b"shadow_mode", "signing_disabled_reason", b"signing_disabled_reason", "status_list_age_ms", b"status_list_age_ms", "suspected", b"suspected", "tally_quorum", b"tally_quorum", "unrecorded_votes", b"unrecorded_votes", "version", b"version", "view", b"view", "vote_allowlist", b"vote_allowlist", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ClusterStatus: _TypeAlias = ClusterStatus  # noqa: Y015
+
+@_typing.final
+class PolicyInfo(_message.Message):
+    """The policy that a node runs. The fields other than `kind` describe the built-in monitor."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    PROFILE_FIELD_NUMBER: _builtins.int
+    CHECKS_FIELD_NUMBER: _builtins.int
+    EFFECTS_DIGEST_FIELD_NUMBER: _builtins.int
+    RULES_DIGEST_FIELD_NUMBER: _builtins.int
+    FILE_DIGEST_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    """The value of `policy.kind` in the node's configuration."""
+    profile: _builtins.str
+    """The monitor's profile."""
+    effects_digest: _builtins.str
+    """A short digest of the declared effects."""
+    rules_digest: _builtins.str
+    """A short digest of the CEL rules and the protected paths."""
+    file_digest: _builtins.str
+    """A short digest of the monitor file that the node loaded."""
+    @_builtins.property
+    def checks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the checks that the monitor runs."""
+
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        profile: _builtins.str = ...,
+        checks: _abc.Iterable[_builtins.str] | None = ...,
+        effects_digest: _builtins.str = ...,
+        rules_digest: _builtins.str = ...,
+        file_digest: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "effects_digest", b"effects_digest", "file_digest", b"file_digest", "kind", b"kind", "profile", b"profile", "rules_digest", b"rules_digest"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PolicyInfo: _TypeAlias = PolicyInfo  # noqa: Y015
 
 @_typing.final
 class Backlog(_message.Message):
@@ -2517,22 +2579,68 @@ class RequestPermitsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REQUESTS_FIELD_NUMBER: _builtins.int
+    TRANSCRIPTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def requests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """The `permitrequest` records in canonical JSON, at most 128 KiB in total."""
+        """The `permitrequest` records in canonical JSON. The whole message has at most 128 KiB."""
+
+    @_builtins.property
+    def transcripts(self) -> _containers.RepeatedCompositeFieldContainer[Global___TranscriptPart]:
+        """Up to 256 parts of the transcripts of these requests, or of earlier ones."""
 
     def __init__(
         self,
         *,
         requests: _abc.Iterable[_builtins.bytes] | None = ...,
+        transcripts: _abc.Iterable[Global___TranscriptPart] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["requests", b"requests"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["requests", b"requests", "transcripts", b"transcripts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RequestPermitsRequest: _TypeAlias = RequestPermitsRequest  # noqa: Y015
+
+@_typing.final
+class TranscriptPart(_message.Message):
+    """A part of an upload, which has the entries that a voter lacks of one request's transcript. Each request with a
+    transcript is followed by an upload, even an empty one. The uploads of one account do not overlap.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_FIELD_NUMBER: _builtins.int
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    BASE_FIELD_NUMBER: _builtins.int
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    IS_LAST_FIELD_NUMBER: _builtins.int
+    request: _builtins.str
+    """The digest of the permit request."""
+    account: _builtins.str
+    """The account of the request: the leading parts of the agent's name that the enforcement point fixed."""
+    base: _builtins.str
+    """In the first part of an upload, the head of the transcript that the entries continue. Otherwise empty."""
+    entries: _builtins.bytes
+    """The next bytes of the entries, which are JSON arrays that each end with a newline. An entry can span parts."""
+    is_last: _builtins.bool
+    """Whether this part ends the upload."""
+    def __init__(
+        self,
+        *,
+        request: _builtins.str = ...,
+        account: _builtins.str = ...,
+        base: _builtins.str = ...,
+        entries: _builtins.bytes = ...,
+        is_last: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "base", b"base", "entries", b"entries", "is_last", b"is_last", "request", b"request"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TranscriptPart: _TypeAlias = TranscriptPart  # noqa: Y015
 
 @_typing.final
 class RequestPermitsResponse(_message.Message):
@@ -2541,16 +2649,26 @@ class RequestPermitsResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     VERDICTS_FIELD_NUMBER: _builtins.int
+    WANTS_TRANSCRIPTS_FIELD_NUMBER: _builtins.int
+    MISSING_TRANSCRIPTS_FIELD_NUMBER: _builtins.int
     verdicts: _builtins.bytes
-    """A `signedverdicts` record in canonical JSON."""
+    """A `signedverdicts` record in canonical JSON, or empty if the response concerns only transcripts."""
+    wants_transcripts: _builtins.bool
+    """Whether the voter reads transcripts. An enforcement point starts uploads only while the latest value is true."""
+    @_builtins.property
+    def missing_transcripts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The digests of the requests whose uploads continued a transcript that the voter lacks. The voter asks only once."""
+
     def __init__(
         self,
         *,
         verdicts: _builtins.bytes = ...,
+        wants_transcripts: _builtins.bool = ...,
+        missing_transcripts: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["verdicts", b"verdicts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["missing_transcripts", b"missing_transcripts", "verdicts", b"verdicts", "wants_transcripts", b"wants_transcripts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2702,10 +2820,13 @@ class PermitHealth(_message.Message):
     PROBLEMS_FIELD_NUMBER: _builtins.int
     UNCOMMITTED_MS_FIELD_NUMBER: _builtins.int
     CLOCK_LEAD_MS_FIELD_NUMBER: _builtins.int
+    IS_RECORDING_FIELD_NUMBER: _builtins.int
     uncommitted_ms: _builtins.int
     """The age of the oldest verdict whose Merkle root is not in the audit log, or 0."""
     clock_lead_ms: _builtins.int
     """How far the node's protocol clock is ahead of its host's clock, after the host's clock was set back."""
+    is_recording: _builtins.bool
+    """Whether the node's configuration sets `permits.record`."""
     @_builtins.property
     def quotas(self) -> _containers.RepeatedCompositeFieldContainer[Global___QuotaUsage]:
         """The fullest instance of each quota."""
@@ -2721,10 +2842,11 @@ class PermitHealth(_message.Message):
         problems: _abc.Iterable[Global___PermitProblem] | None = ...,
         uncommitted_ms: _builtins.int = ...,
         clock_lead_ms: _builtins.int = ...,
+        is_recording: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_lead_ms", b"clock_lead_ms", "problems", b"problems", "quotas", b"quotas", "uncommitted_ms", b"uncommitted_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_lead_ms", b"clock_lead_ms", "is_recording", b"is_recording", "problems", b"problems", "quotas", b"quotas", "uncommitted_ms", b"uncommitted_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

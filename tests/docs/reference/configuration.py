@@ -12,6 +12,7 @@ from tests.docs.reference.markdown import describe, prose, table
 
 from replication.node.config import NodeConfig
 from replication.policy import cel, engine
+from replication.policy.monitor.settings import CheckSettings, MonitorSettings
 from replication.schema.voting_rules import ClusterRules
 from replication.ui.notify.messages import EventType, NotifySettings
 
@@ -42,6 +43,11 @@ def render() -> Iterator[str]:
         "See [Configure the voting rules](../operate/voting-rules.md)."
     )
     yield _keys_table(ClusterRules)
+    yield "## Monitor files"
+    yield "A monitor file configures the [built-in monitor](../monitor/index.md) of one voter."
+    yield _keys_table(MonitorSettings)
+    yield "Each `[[check]]` table has these keys."
+    yield _keys_table(CheckSettings)
     yield "## CEL policy files"
     yield "Each `[[rule]]` table of a [CEL policy](../build/policies.md) has these keys."
     yield _keys_table(engine._Rule)
@@ -59,8 +65,8 @@ def _keys_table(settings: type) -> str:
 def _keys(settings: Any, prefix: str) -> Iterator[tuple[str, str, str, str]]:
     for field in settings.fields:
         key = prefix + field.encode_name
-        if hasattr(field.type, "fields"):
-            yield from _keys(field.type, f"{key}.")
+        if tables := [kind for kind in getattr(field.type, "types", [field.type]) if hasattr(kind, "fields")]:
+            yield from _keys(tables[0], f"{key}.")
         elif isinstance(field.type, inspect.DictType) and hasattr(field.type.value_type, "fields"):
             yield from _keys(field.type.value_type, f"{key}.NAME.")
         else:

@@ -14,13 +14,14 @@ from tests.integration.cli.fake_cluster import FakeCluster
 from replication.admin.provision import provision_cluster
 from replication.cli.main import ExitCode, main
 from replication.consensus.approval import ApprovalRules
+from replication.policy.monitor.settings import monitor_file_text
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.voting_rules import ClusterRules
 
 EXAMPLES = Path(__file__).parents[3] / "src" / "replication" / "examples"
 PYTHON_POLICY = Path(__file__).parents[3] / "deploy" / "examples" / "policies"
-DEMO_EXAMPLES = Path(__file__).parents[3] / "src" / "acp_harness" / "examples"
-POLICIES = DEMO_EXAMPLES / "policies"
+EXAMPLE_POLICIES = Path(__file__).parents[2] / "support" / "example_policies"
+POLICIES = EXAMPLE_POLICIES / "policies"
 
 RULES = """
 [[rule]]
@@ -51,24 +52,23 @@ def run_policy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.C
     return run
 
 
-@pytest.mark.parametrize(
-    ("tool", "vote"),
-    [
-        ("demo_echo", "approve"),
-        *(
-            (tool, "none")
-            for tool in ("Read", "read_file", "get_secret", "get_url", "search_replace", "get_And_delete")
-        ),
-        *((tool, "none") for tool in ("read_file/../delete_all", "demo_echo/../delete_all", "demo_echo2")),
-    ],
-)
-def test_default_policy_approves_only_read_only_tool_names(
-    run_policy: RunPolicy, tmp_path: Path, tool: str, vote: str
+def test_policy_test_with_default_monitor_trusts_no_tool_name_and_reads_messages(
+    run_policy: RunPolicy, tmp_path: Path
 ) -> None:
-    (calls := tmp_path / "calls").write_text(
-        json.dumps({"action": "permit", "target": "a", "evidence": {"tool": tool}})
-    )
-    assert run_policy(calls, "--file", EXAMPLES / "first_rules.toml")[1]["incidents"][0]["vote"] == vote
+    def call(tool: str, expect: str, **more: object) -> str:
+        evidence = {"tool": tool, "arguments": {}}
+        return json.dumps({"action": "permit", "target": "a", "evidence": evidence, "expect": expect, **more})
+
+    names = ("Read", "read_file", "get_secret", "get_url", "search_replace", "demo_echo/../delete_all", "demo_echo2")
+    lines = [call(tool, "none") for tool in names]
+    lines += [call("demo_echo", "approve"), call("tidy", "approve", messages=[{"role": "user", "content": "Tidy up."}])]
+    (calls := tmp_path / "calls").write_text("\n".join(lines))
+    (monitor := tmp_path / "monitor.toml").write_text(monitor_file_text())
+    code, report = run_policy(calls, "--monitor", monitor)
+    assert (code, report["unexpected"]) == (ExitCode.OK, 0)
+    assert report["incidents"][0]["checks"] == ["transcript"]
+    calls.write_text(call("tidy", "approve", messages=[{"role": "nurse"}]))
+    assert run_policy(calls, "--monitor", monitor)[0] == ExitCode.OPERATOR
 
 
 @pytest.fixture
@@ -86,7 +86,7 @@ def lines(directory: Path, *texts: str) -> Path:
 
 @pytest.mark.parametrize("node", ["node-1", "node-2", "node-3", "node-4"])
 def test_example_policies_cast_the_expected_votes(run_policy: RunPolicy, node: str) -> None:
-    cases = EXAMPLES / "incidents.jsonl", DEMO_EXAMPLES / "calls.jsonl"
+    cases = EXAMPLES / "incidents.jsonl", EXAMPLE_POLICIES / "calls.jsonl"
     code, result = run_policy(*cases, "--file", POLICIES / f"{node}.toml", "--voter", node)
     assert code == 0
     assert len(result["incidents"]) >= 30
@@ -155,6 +155,7 @@ def test_policy_json_output_describes_each_incident(run_policy: RunPolicy, tmp_p
             "vote": "approve",
             "rule": 2,
             "reason": "sure",
+            "checks": [],
             "problems": [{"rule": 1, "message": "the evidence has no key 'size'", "missing_key": True}],
             "expected": "approve",
             "unexpected": False,

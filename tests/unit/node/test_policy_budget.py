@@ -6,7 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from replication.node.permit_quotas import CONTENTION_SECONDS, PolicyBudget
+from replication.node.permit_quotas import CONTENTION_SECONDS, PolicyBudget, default_policy_budget
+from replication.policy.settings import PolicyKind
 
 SECONDS = 1200
 CHEAP_SECONDS = 0.001
@@ -56,6 +57,28 @@ def refusals(cpu_seconds: float, per_second: float, neighbor_cpu_seconds: float,
 @pytest.mark.parametrize("cpu_seconds", [0.02, 0.24, 15])
 def test_policy_budget_with_neighbor_limits_expensive_account(cpu_seconds: float) -> None:
     assert 0.04 < busy_fraction(cpu_seconds, ("shared", "quiet")) < 0.07
+
+
+@pytest.mark.parametrize(("pause_seconds", "is_flood"), [(2.0, False), (0.0, True)])
+def test_policy_budget_of_monitor_refuses_only_a_flood(pause_seconds: float, is_flood: bool) -> None:
+    percent, burst_ms = default_policy_budget(PolicyKind.MONITOR)
+    budget = PolicyBudget(percent / 100, 15, 1, burst_ms)
+    now = 0.0
+    busy_seconds = 0.0
+    refused = 0
+    while now < SECONDS:
+        assert not budget.must_yield("shared", "quiet", now)
+        budget.charge("shared", "quiet", CHEAP_SECONDS, CHEAP_SECONDS, now)
+        cpu_seconds = 0.3 if busy_seconds else 4.0  # The first call reads a whole conversation.
+        now += pause_seconds or 0.01
+        if budget.must_yield("shared", "agent", now):
+            refused += 1
+            continue
+        now += cpu_seconds
+        busy_seconds += cpu_seconds
+        budget.charge("shared", "agent", cpu_seconds, cpu_seconds, now)
+    assert bool(refused) == is_flood
+    assert busy_seconds / now < 0.25
 
 
 def test_policy_budget_with_fresh_accounts_limits_enforcer() -> None:

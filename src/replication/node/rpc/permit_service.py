@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter, defaultdict
-from collections.abc import AsyncGenerator, AsyncIterator, Collection
+from collections import defaultdict
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
@@ -22,24 +22,36 @@ from google.protobuf.message import DecodeError
 from replication._util.codec import MalformedError, encode
 from replication._util.ratelimit import RateLimiter
 from replication.api import messages as api_messages
-from replication.api.messages import QuotaUsage
+from replication.api.messages import PolicyInfo, QuotaUsage
 from replication.consensus.families import covers
 from replication.consensus.model import EVERY_TARGET
 from replication.ledger.state import State
 from replication.node import permit_quotas
 from replication.node.core import NotSigningError
 from replication.node.core.denials import MAX_ACCOUNT_DENIALS
-from replication.node.core.permit_evaluator import Judgment, PermitEvaluator, Problem, describe_evaluation, hold_reason
+from replication.node.core.permit_evaluator import (
+    Judgment,
+    PermitEvaluator,
+    Problem,
+    describe_evaluation,
+    hold_reason,
+    is_due_to_policy,
+    is_shadow_mode,
+)
 from replication.node.core.restrictions import RestrictionLookup
 from replication.node.directory import CheckedNodeDirectory
 from replication.node.driver import Driver
 from replication.node.permit_quotas import REQUEST_OVERHEAD_BYTES, EnforcerQuota, PolicyBudget, ProblemCounter
 from replication.node.policy_queue import PolicyQueue
 from replication.node.quotas import CALLER
+from replication.node.recorder import Recorder
 from replication.node.rpc.caller import Caller, Context, caller_of
 from replication.node.rpc.status import RequestRejectedError, RpcReason, field_error
+from replication.node.rpc.transcript_intake import Ending, TranscriptIntake
+from replication.node.verdict_counts import VerdictCounts
 from replication.node.verdict_keeper import VerdictKeeper, host_time_ms
-from replication.policy.engine import Evaluation
+from replication.policy.engine import Evaluation, PolicyInput
+from replication.policy.monitor.settings import digest_of, parse_monitor_file
 from replication.policy.settings import PolicyKind
 from replication.policy.worker import INLINE_INPUT_BYTES, InlineRules, PolicyProcess
 from replication.schema.permits import (
@@ -51,11 +63,14 @@ from replication.schema.permits import (
     SignedVerdicts,
     VerdictValue,
     check_contents,
+    excerpt_of,
     probe_request,
     read_envelope,
 )
-from replication.schema.records import MAX_ITEMS
-from replication.v1.api_pb2 import RequestPermitsRequest, RequestPermitsResponse
+from replication.schema.records import MAX_ITEMS, Excerpt
+from replication.schema.transcript_cache import TranscriptCache
+from replication.schema.transcripts import Transcript
+from replication.v1.api_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
 
 INLINE_SECONDS: Final = 0.01
 """The CPU time for one message after which its remaining requests are sent to the policy process."""
@@ -76,15 +91,20 @@ MAX_PAUSE_SECONDS: Final = 5.0
 
 MAX_CACHED_AGENTS: Final = 4096
 
+TRANSCRIPT_WAIT_FRACTION: Final = 1 / 6
+"""The fraction of a permit's lifetime for which a request waits for its transcript."""
+
 PROBES: Final = "acp doctor"
 """The name that all probes are charged to. It contains a space, so it is not the name of an enforcement point."""
 
+_OBJECTIONS: Final = (VerdictValue.REVIEW, VerdictValue.DENY)
 _NO_POLICY: Final = Evaluation(None, cause="the voter has no policy for tool calls")
 _INVALID: Final = Problem.INVALID_REQUEST.error("the arguments or the context are not a JSON object in canonical form")
 _TOO_EXPENSIVE: Final = Problem.CPU_QUOTA.error("the agent's requests take too much of the node's time; retry later")
 _IN_DEBT: Final = Problem.POLICY_QUOTA.error("recent requests took too much of the policy's CPU time; retry later")
 _QUEUE_FULL: Final = Problem.QUEUE_QUOTA.error("too many of the agent's requests wait for the policy; retry later")
 _OVERLOADED: Final = Problem.POLICY_OVERLOADED.error("the request expired while it waited for the policy")
+_TOO_SLOW: Final = Problem.POLICY_OVERLOADED.error("the policy did not answer within half of the permit's lifetime")
 
 
 @dataclass(eq=False, slots=True)
@@ -94,18 +114,24 @@ class _Stream:
     Attributes:
         owner: The name that the stream is charged to: its enforcement point, or `PROBES`.
         agents: The agents that the TLS certificate names.
+        transcripts: The uploads of transcripts, and the requests that wait for them.
         prober: The caller, if the stream carries a probe.
         ready: The requests that are ready for a verdict, each with its account and its evaluation or judgment.
-        queued: The requests that are waiting for the policy or being evaluated.
+        queued: The requests that are waiting for a transcript or for the policy, or are being evaluated.
+        is_uploading: Whether the latest response told the enforcement point to upload transcripts.
+        must_respond: Whether a response is due even without a verdict, because a transcript is needed.
         cpu_ms: The CPU time that has not been charged to the owner yet.
     """
 
     owner: str
     agents: Collection[str]
     quota: EnforcerQuota[_QueuedRequest]
+    transcripts: TranscriptIntake[_QueuedRequest]
     prober: str = ""
     ready: list[tuple[PermitRequest, str, Evaluation | Judgment]] = field(default_factory=list)
     queued: dict[_QueuedRequest, None] = field(default_factory=dict)
+    is_uploading: bool = False
+    must_respond: bool = False
     unanswered_bytes: int = 0
     cpu_ms: float = MIN_CHARGE_MS  # A new stream is charged at once, so reopening a stream evades no pause.
     changed: asyncio.Event = field(default_factory=asyncio.Event)
@@ -116,6 +142,8 @@ class _QueuedRequest:
     stream: _Stream
     request: PermitRequest
     account: str
+    shadow_deadline: asyncio.TimerHandle | None = field(default=None, kw_only=True)
+    is_answered: bool = field(default=False, kw_only=True)
 
 
 class PermitService:
@@ -126,13 +154,16 @@ class PermitService:
     Attributes:
         log: The verdict log.
         problems: The counts of errors, policy failures and dropped verdicts.
-        verdict_counts: The number of verdicts since the process started, by value. Probes are not counted.
+        verdict_counts: The numbers of verdicts since the process started. Probes are not counted.
     """
 
     def __init__(self, checked: CheckedNodeDirectory, driver: Driver) -> None:
         config = checked.config
+        self._policy_info = PolicyInfo(config.policy.kind)
+        self._has_monitor_workers = config.policy.deciding_kind != config.policy.kind
+        self._first_probe: asyncio.Task[object] | None = None
         self.problems = ProblemCounter()
-        self.verdict_counts = Counter[str]()
+        self.verdict_counts = VerdictCounts()
         self.log = VerdictKeeper(checked, driver, self.problems)
         self._key = checked.signing_key
         self._driver = driver
@@ -142,27 +173,62 @@ class PermitService:
         """The states whose holds are cached. `_begin_turn` clears the cache when they change."""
         self._hold_reason = lru_cache(MAX_CACHED_AGENTS)(partial(hold_reason, driver.core))
         self._restriction_on = lru_cache(MAX_CACHED_AGENTS)(RestrictionLookup(driver.core))
-        self._evaluator = PermitEvaluator(config.id, self._cluster, self._hold_reason, self._restriction_on)
+        self._evaluator = PermitEvaluator(
+            config.id, self._cluster, self._hold_reason, self._restriction_on, self._count_denial
+        )
         self._policies = [
             PolicyProcess(config.policy, checked.node_dir.path, timeout_seconds=config.permits.timeout_seconds)
             for _ in range(config.permits.workers if config.policy.runs_in_worker else 0)
         ]
         self._inline: InlineRules | None = None
-        self._queue = PolicyQueue(self._policies, self._should_evaluate, self._on_evaluation, self._on_cost)
+        self._queue = PolicyQueue(
+            self._policies, self._should_evaluate, self._on_evaluation, self._on_cost, config.permits.concurrency
+        )
         is_cel = config.policy.kind == PolicyKind.CEL
+        percent, burst_ms = permit_quotas.default_policy_budget(config.policy.kind)
         self._budget = PolicyBudget(
-            config.permits.policy_cpu_percent / 100,
+            (config.permits.policy_cpu_percent or percent) / 100,
             permit_quotas.MAX_CEL_CHARGE_SECONDS if is_cel else config.permits.timeout_seconds,
             config.permits.workers,
+            burst_ms,
         )
         self._quotas = defaultdict[str, EnforcerQuota[_QueuedRequest]](EnforcerQuota)
+        self._transcripts = defaultdict[str, TranscriptCache](TranscriptCache)
+        self._reads_transcripts = config.policy.reads_transcripts
+        self._recorder: Recorder | None = None
+        if config.permits.record:
+            self._recorder = Recorder(checked.node_dir.recordings, config.permits.max_recording_mib, self.problems)
         self._handlers: dict[_Stream, asyncio.Task[Any] | None] = {}
         self._is_stopping = False
         self._enforcer_ms = RateLimiter(1000 * permit_quotas.ENFORCER_CPU_SHARE, BURST_MS, MAX_PAUSE_SECONDS)
         self._parsing_ms = RateLimiter(1000 * permit_quotas.ACCOUNT_CPU_SHARE, BURST_MS // 2, MAX_PAUSE_SECONDS)
         self._inline_ms = RateLimiter(1000 * permit_quotas.ACCOUNT_INLINE_SHARE, BURST_MS // 2, MAX_PAUSE_SECONDS)
+        self._upload_ms = RateLimiter(1000 * permit_quotas.ACCOUNT_CPU_SHARE, BURST_MS, MAX_PAUSE_SECONDS)
         self._probes = RateLimiter(1, 20, MAX_PAUSE_SECONDS)
         driver.on_hold = self._clear_family
+
+    async def start(self) -> None:
+        """Load the monitor, so that no permit request waits for a parser or for the download of a model.
+
+        Raises:
+            PolicyError: The monitor cannot be loaded.
+        """
+        if self._recorder is not None and not self._core.application.epoch.rules.shadow_mode:
+            self._recorder.warn_unused()
+        for policy in self._policies:
+            if policy.kind == PolicyKind.MONITOR:
+                await policy.start()
+                self._policy_info = _describe_monitor(policy)
+        if self._has_monitor_workers:  # Their answer names their checks. The node also starts if they are down.
+            probe = self._evaluator.policy_input(probe_request(self._cluster, "start", host_time_ms()), host_time_ms())
+            self._first_probe = asyncio.create_task(self._policies[0].evaluate([probe]))
+
+    @property
+    def policy(self) -> PolicyInfo:
+        """The description of the policy. Remote monitor workers report their checks with each answer."""
+        if not self._has_monitor_workers:
+            return self._policy_info
+        return PolicyInfo(self._policy_info.kind, checks=self._policies[0].checks)
 
     async def stop(self) -> None:
         """End all streams and policy processes, and close the verdict log."""
@@ -170,8 +236,12 @@ class PermitService:
         for handler in filter(None, self._handlers.values()):
             handler.cancel()
         self._queue.close()
+        if self._first_probe is not None:
+            self._first_probe.cancel()
         for policy in self._policies:
             await policy.end()
+        if self._recorder is not None:
+            await self._recorder.close()
         self.log.close()
 
     # ---------------------------------------------------------------------------------------------------------- streams
@@ -179,17 +249,31 @@ class PermitService:
     async def request_permits(self, messages: AsyncIterator[bytes], context: Context) -> AsyncIterator[bytes]:
         """Stream verdicts on permit requests as they complete, so that a slow request does not delay others."""
         identity = caller_of(context).identity
-        stream = _Stream(identity.name, identity.agents, self._quotas[identity.name])
+        self._core.quarantine.authorize(identity.name, identity.agents)
+        stream = self._new_stream(identity.name, identity.agents)
         try:
             async with aclosing(self._serve(stream, messages)) as batches:
                 async for verdicts in batches:
-                    yield RequestPermitsResponse(verdicts=verdicts).SerializeToString()
+                    yield self._response(stream, verdicts)
         except asyncio.CancelledError:
             if not self._is_stopping:  # At shutdown, the stream ends normally.
                 raise
 
+    def _new_stream(self, owner: str, agents: Collection[str], prober: str = "") -> _Stream:
+        transcripts = TranscriptIntake(self._transcripts[owner], self._on_transcript)
+        return _Stream(owner, agents, self._quotas[owner], transcripts, prober)
+
+    def _response(self, stream: _Stream, verdicts: bytes) -> bytes:
+        stream.is_uploading = self._wants_transcripts()
+        stream.must_respond = False
+        response = RequestPermitsResponse(
+            verdicts=verdicts, wants_transcripts=stream.is_uploading, missing_transcripts=stream.transcripts.missing
+        )
+        stream.transcripts.missing.clear()
+        return response.SerializeToString()
+
     async def _serve(self, stream: _Stream, messages: AsyncIterator[bytes]) -> AsyncGenerator[bytes]:
-        """Yield the encoded `SignedVerdicts` for the requests in `messages`.
+        """Yield the encoded `SignedVerdicts` for the requests in `messages`, or no bytes to ask for transcripts.
 
         While no request waits for a policy process, one task reads, evaluates, signs and responds.
         """
@@ -202,6 +286,8 @@ class PermitService:
             while is_open or stream.ready or stream.queued:
                 if stream.ready:
                     yield self._sign(stream)
+                elif stream.must_respond:
+                    yield b""
                 elif receiving is None and not stream.queued:
                     is_open = await self._receive(stream, messages)
                 elif receiving is None and is_open:
@@ -224,6 +310,7 @@ class PermitService:
         for queued in list(stream.queued):
             self._withdraw(queued, _OVERLOADED)
         stream.ready.clear()
+        stream.transcripts.close()
         stream.quota.answered(stream.unanswered_bytes)
         self._enforcer_ms.reserve(stream.owner, time.monotonic(), stream.cpu_ms)
 
@@ -251,7 +338,8 @@ class PermitService:
         """Start the evaluation of the permit requests in one message."""
         now_ms = self._begin_turn()
         by_account: dict[str, list[PermitRequest]] = {}
-        requests = _requests_in(message, PROBE_NAME if stream.prober else stream.owner)
+        requests, parts = _read_message(message, PROBE_NAME if stream.prober else stream.owner)
+        endings = self._receive_parts(stream, parts) if parts and self._wants_transcripts() else ()
         for request in requests:
             by_account.setdefault(stream.prober or request.account, []).append(request)
         size = sum(map(_size_of, requests))
@@ -262,7 +350,7 @@ class PermitService:
             now = time.monotonic()
             started = time.thread_time()
             refusal = _TOO_EXPENSIVE if self._parsing_ms.is_exhausted(name, now) else None
-            if self._budget.must_yield(stream.owner, account, now):
+            if refusal is None and self._budget.must_yield(stream.owner, account, now):
                 refusal = _IN_DEBT
             admitted = self._admit(stream, account, group, now_ms, refusal)
             parsed = time.thread_time()
@@ -272,6 +360,33 @@ class PermitService:
             self._evaluate(stream, account, admitted, now_ms, inline_until if may_inline else 0.0)
             if may_inline and (seconds := time.thread_time() - parsed) > FREE_SECONDS:
                 self._inline_ms.reserve(name, now, 1000 * seconds)
+        for digest, ending in endings:
+            stream.transcripts.settle(digest, ending)
+        stream.must_respond |= bool(stream.transcripts.missing)
+
+    def _wants_transcripts(self) -> bool:
+        return self._reads_transcripts or (self._recorder is not None and self._evaluator.is_shadow)
+
+    def _record(self, stream: _Stream, request: PermitRequest, transcript: Transcript | None) -> None:
+        if self._recorder is not None and self._evaluator.is_shadow and not stream.prober:
+            self._recorder.add(request, transcript)
+
+    def _receive_parts(self, stream: _Stream, parts: Sequence[TranscriptPart]) -> list[tuple[str, Ending]]:
+        """Add parts to their uploads, at their accounts' expense. Return the uploads that ended, by request."""
+        endings = []
+        for part in parts:
+            name = f"{stream.owner}/{part.account}"
+            now = time.monotonic()
+            started = time.thread_time()
+            if part.entries and self._upload_ms.is_exhausted(name, now):
+                ending: Ending | None = stream.transcripts.abandon(part.account)
+            else:
+                ending = stream.transcripts.receive(part)
+            if (seconds := time.thread_time() - started) > FREE_SECONDS:
+                self._upload_ms.reserve(name, now, 1000 * seconds)
+            if ending is not None:
+                endings.append((part.request, ending))
+        return endings
 
     def _admit(
         self, stream: _Stream, account: str, requests: list[PermitRequest], now_ms: int, refusal: Judgment | None
@@ -284,6 +399,8 @@ class PermitService:
                 judgment = self._evaluator.check_origin(request, stream.agents, now_ms, max_skew_ms)
             else:
                 judgment = self._evaluator.precheck(request, stream.agents, now_ms, max_skew_ms)
+            if refusal is _IN_DEBT and self._evaluator.is_shadow:  # The request will be allowed, so it must be valid.
+                judgment = judgment or _check_contents(request)
             judgment = judgment or refusal or _check_contents(request)
             if judgment is None:
                 admitted.append(request)
@@ -295,24 +412,62 @@ class PermitService:
         self, stream: _Stream, account: str, requests: list[PermitRequest], now_ms: int, inline_until: float
     ) -> None:
         """Evaluate requests inline until the thread's CPU time reaches `inline_until`, and queue the others."""
-        if not self._policies:
-            stream.ready += [(request, account, _NO_POLICY) for request in requests]
-            return
         inline = self._inline if inline_until else None
+        wants_transcripts = self._wants_transcripts()
         for number, request in enumerate(requests, 1):
-            policy_input = self._evaluator.policy_input(request, now_ms)
+            transcript = stream.transcripts.find(request) if wants_transcripts else None
+            if wants_transcripts and request.transcript and transcript is None:
+                self._enqueue(_QueuedRequest(stream, request, account), None)
+                continue
+            self._record(stream, request, transcript)
+            if not self._policies:
+                stream.ready.append((request, account, _NO_POLICY))
+                continue
+            policy_input = self._evaluator.policy_input(request, now_ms, transcript)
             if inline is not None and (evaluation := inline.evaluate(policy_input)):
                 if evaluation.diagnostics:
                     self._queue.errors.add(policy_input, evaluation)
                 stream.ready.append((request, account, evaluation))
                 if not number % 8 and time.thread_time() > inline_until:
                     inline = None
-            elif stream.quota.enqueue(account, queued := _QueuedRequest(stream, request, account), _size_of(request)):
-                stream.queued[queued] = None
-                self._queue.ask(queued, policy_input, account, proposer=stream.owner)
-                self._enforce_queue_quota(queued)
             else:
-                stream.ready.append((request, account, _QUEUE_FULL))
+                self._enqueue(_QueuedRequest(stream, request, account), policy_input)
+
+    def _enqueue(self, queued: _QueuedRequest, policy_input: PolicyInput | None) -> None:
+        """Queue a request for the policy. Without a policy input, the request first waits for its transcript."""
+        stream = queued.stream
+        if not stream.quota.enqueue(queued.account, queued, _size_of(queued.request)):
+            stream.ready.append((queued.request, queued.account, _QUEUE_FULL))
+            return
+        stream.queued[queued] = None
+        self._limit_wait(queued)
+        if policy_input is None:
+            seconds = TRANSCRIPT_WAIT_FRACTION * self._core.application.epoch.rules.permit_ttl_ms / 1000
+            stream.transcripts.wait(queued, queued.request, seconds)
+            stream.must_respond |= not stream.is_uploading
+        else:
+            self._queue.ask(queued, policy_input, queued.account, proposer=stream.owner)
+        self._enforce_queue_quota(queued)
+
+    def _on_transcript(self, queued: _QueuedRequest, transcript: Transcript | None) -> None:
+        if transcript is None:
+            self.problems.add(Problem.TRANSCRIPT_MISSING, queued.stream.owner, queued.account)
+        self._record(queued.stream, queued.request, transcript)
+        if self._policies:
+            policy_input = self._evaluator.policy_input(queued.request, host_time_ms(), transcript)
+            self._queue.ask(queued, policy_input, queued.account, proposer=queued.stream.owner)
+        else:
+            self._on_evaluation(queued, _NO_POLICY)
+
+    def _limit_wait(self, queued: _QueuedRequest) -> None:
+        """In shadow mode, answer a request before its enforcement point gives up, however slow the policy is."""
+        if self._evaluator.is_shadow:
+            seconds = self._core.application.epoch.rules.permit_ttl_ms / 2000
+            queued.shadow_deadline = asyncio.get_running_loop().call_later(seconds, self._give_up, queued)
+
+    def _give_up(self, queued: _QueuedRequest) -> None:
+        if not self._withdraw(queued, _TOO_SLOW) and queued.stream in self._handlers:
+            self._answer(queued, _TOO_SLOW)  # The running evaluation stays charged until it finishes.
 
     def _enforce_queue_quota(self, newest: _QueuedRequest) -> None:
         """Make room for a new request at the expense of the largest account, which may be the request's own."""
@@ -322,7 +477,7 @@ class PermitService:
 
     def _withdraw(self, queued: _QueuedRequest, judgment: Judgment) -> bool:
         """Answer a request without the policy. Return False if its evaluation has already started."""
-        is_waiting = self._queue.discard(queued)
+        is_waiting = self._queue.discard(queued) or queued.stream.transcripts.cancel(queued, queued.request)
         if is_waiting:
             self._on_evaluation(queued, judgment)
         return is_waiting
@@ -348,6 +503,15 @@ class PermitService:
         stream = queued.stream
         del stream.queued[queued]
         stream.quota.dequeue(queued.account, queued)
+        if queued.shadow_deadline is not None:
+            queued.shadow_deadline.cancel()
+        if not queued.is_answered:
+            self._answer(queued, outcome)
+        stream.changed.set()
+
+    def _answer(self, queued: _QueuedRequest, outcome: Evaluation | Judgment) -> None:
+        stream = queued.stream
+        queued.is_answered = True
         stream.ready.append((queued.request, queued.account, outcome))
         stream.changed.set()
 
@@ -375,30 +539,51 @@ class PermitService:
         state_ms = self._states[-1].time_ms
         batch = stream.ready[:MAX_ITEMS]
         del stream.ready[:MAX_ITEMS]
-        judge = self._judge_probe if stream.prober else self._judge
+        excerpts: dict[str, Excerpt] = {}
         verdicts = tuple([
-            PermitVerdict.to(request, number, *judge(request, outcome, now_ms), state_ms)
+            PermitVerdict.to(request, number, *self._judge_probe(request, outcome), state_ms)
+            if stream.prober
+            else self._verdict(request, number, outcome, now_ms, excerpts)
             for number, (request, _, outcome) in enumerate(batch, self.log.next_number(now_ms))
         ])  # fmt: skip
-        self.log.append(stream.owner, [account for _, account, _ in batch], verdicts, now_ms)
+        self.log.append(stream.owner, [account for _, account, _ in batch], verdicts, now_ms, excerpts.values())
         size = 0
-        for (request, _, _), verdict in zip(batch, verdicts, strict=True):
+        for (request, _, outcome), verdict in zip(batch, verdicts, strict=True):
             size += _size_of(request)
             if not stream.prober:
                 self._core.local_voter.verdicts.record(request, verdict)
-                self.verdict_counts[verdict.value] += 1
+                self.verdict_counts.add(verdict, outcome.checks if isinstance(outcome, Evaluation) else ())
         stream.unanswered_bytes -= size
         stream.quota.answered(size)
-        signed = encode(SignedVerdicts.by(self._key, self._cluster, verdicts))
+        signed = encode(SignedVerdicts.by(self._key, self._cluster, verdicts, _for_approvers(verdicts, excerpts)))
         stream.cpu_ms += 1000 * (time.thread_time() - started)
         return signed
+
+    def _verdict(
+        self,
+        request: PermitRequest,
+        number: int,
+        outcome: Evaluation | Judgment,
+        now_ms: int,
+        excerpts: dict[str, Excerpt],
+    ) -> PermitVerdict:
+        """Return the verdict on a tool call, and add the excerpt that it signs to `excerpts`."""
+        judgment = self._judge(request, outcome, now_ms)
+        shadow = None
+        if self._evaluator.is_shadow and is_due_to_policy(outcome):
+            judgment, shadow = self._evaluator.in_shadow_mode(request, judgment)
+        excerpt = None
+        if isinstance(outcome, Evaluation) and outcome.excerpt and (shadow or judgment.value) in _OBJECTIONS:
+            excerpt = excerpt_of(request, outcome.excerpt)
+            excerpts[excerpt.digest] = excerpt
+        return PermitVerdict.to(request, number, *judgment, self._states[-1].time_ms, excerpt, shadow)
 
     def _judge(self, request: PermitRequest, outcome: Evaluation | Judgment, now_ms: int) -> Judgment:
         if isinstance(outcome, Evaluation):
             if outcome.diagnostics and outcome.has_failed:
                 self.problems.add(Problem.POLICY_FAILED, request.enforcer, request.account)
             started = time.thread_time() if len(request.line) > INLINE_INPUT_BYTES else 0.0
-            outcome = self._evaluator.verdict(request, outcome.result, now_ms, outcome.cause)
+            outcome = self._evaluator.verdict(request, outcome.result, now_ms, outcome.cause, outcome.checks)
             if started:  # The check for opaque values parses the arguments again.
                 spent_ms = 1000 * (time.thread_time() - started)
                 self._parsing_ms.reserve(f"{request.enforcer}/{request.account}", time.monotonic(), spent_ms)
@@ -406,7 +591,11 @@ class PermitService:
             self.problems.add(Problem.of(outcome), request.enforcer, request.account)
         return outcome
 
-    def _judge_probe(self, request: PermitRequest, outcome: Evaluation | Judgment, _now_ms: int) -> Judgment:
+    def _count_denial(self, request: PermitRequest, checks: tuple[str, ...]) -> None:
+        self._core.quarantine.denied(self._core.application.state, request, checks, self._driver.clock())
+        self._driver.wake()
+
+    def _judge_probe(self, request: PermitRequest, outcome: Evaluation | Judgment) -> Judgment:
         """Return the verdict on a probe, which is never `allow` or `review`, whatever the policy returned.
 
         An exception in the policy does not fail the probe, because the voter can still sign `review` verdicts.
@@ -441,7 +630,15 @@ class PermitService:
             self._states = states
             self._hold_reason.cache_clear()
             self._restriction_on.cache_clear()
+            self._set_shadow_mode(is_shadow_mode(states))
         return now_ms
+
+    def _set_shadow_mode(self, is_shadow: bool) -> None:
+        if self._evaluator.is_shadow and not is_shadow:
+            self._budget.forgive()  # Otherwise a debt from shadow mode would refuse calls afterward.
+            if self._recorder is not None:
+                self._recorder.warn_unused()
+        self._evaluator.is_shadow = is_shadow
 
     # ------------------------------------------------------------------------------------------------------ diagnostics
 
@@ -456,7 +653,7 @@ class PermitService:
 
         if not self._probes.try_acquire(caller.identity.uri, time.monotonic()):
             raise RequestRejectedError(RpcReason.TOO_MANY_CALLS, "A caller may request one probe per second.")
-        stream = _Stream(PROBES, (PROBE_NAME,), self._quotas[PROBES], caller.identity.name)
+        stream = self._new_stream(PROBES, (PROBE_NAME,), caller.identity.name)
         async with CALLER.get().computing:
             verdicts = [batch async for batch in self._serve(stream, one_message())]
         return api_messages.PermitProbe(b"".join(verdicts), self.health())
@@ -470,6 +667,7 @@ class PermitService:
             problems=self.problems.recent(),
             uncommitted_ms=self.log.uncommitted_ms(),
             clock_lead_ms=max(self._driver.clock() - host_time_ms(), 0),
+            is_recording=self._recorder is not None,
         )
 
     def _queue_usage(self) -> list[QuotaUsage]:
@@ -506,16 +704,36 @@ class PermitService:
         return await self.log.page(rpc_request)
 
 
+def _for_approvers(verdicts: tuple[PermitVerdict, ...], excerpts: dict[str, Excerpt]) -> tuple[Excerpt, ...]:
+    """Return the excerpts that an enforcement point needs to submit calls to approvers. It receives no others."""
+    if not excerpts:
+        return ()
+    return tuple(excerpts[item.excerpt] for item in verdicts if item.excerpt and item.value is VerdictValue.REVIEW)
+
+
+def _describe_monitor(policy: PolicyProcess) -> PolicyInfo:
+    settings = parse_monitor_file(policy.text, policy.name)
+    return PolicyInfo(
+        policy.kind,
+        settings.profile,
+        policy.checks,
+        effects_digest=settings.effects_digest,
+        rules_digest=settings.rules_digest,
+        file_digest=digest_of(policy.text),
+    )
+
+
 def _size_of(request: PermitRequest) -> int:
     return len(request.line) + REQUEST_OVERHEAD_BYTES
 
 
-def _requests_in(message: bytes, enforcer: str) -> list[PermitRequest]:
-    """Decode the requests in a message from an enforcement point, without parsing their arguments."""
+def _read_message(message: bytes, enforcer: str) -> tuple[list[PermitRequest], Sequence[TranscriptPart]]:
+    """Decode a message from an enforcement point, without parsing arguments or transcript entries."""
     requests = None
     if len(message) <= MAX_BATCH_BYTES:
         with suppress(DecodeError):
-            requests = [read_envelope(raw) for raw in RequestPermitsRequest.FromString(message).requests]
+            decoded = RequestPermitsRequest.FromString(message)
+            requests = [read_envelope(raw) for raw in decoded.requests]
     if requests is None:
         raise field_error("requests", f"must be sent in a RequestPermitsRequest of at most {MAX_BATCH_BYTES} bytes")
     for request in requests:
@@ -524,7 +742,10 @@ def _requests_in(message: bytes, enforcer: str) -> list[PermitRequest]:
                 RpcReason.ROLE_NOT_ALLOWED,
                 f"The TLS certificate of {enforcer} cannot request permits as {request.enforcer}",
             )
-    return requests
+    parts = decoded.transcripts
+    if len(parts) > MAX_ITEMS or any(len(part.account) > 256 or len(part.request) > 64 for part in parts):
+        raise field_error("transcripts", f"must have at most {MAX_ITEMS} parts, each with a valid request and account")
+    return requests, parts
 
 
 def _check_contents(request: PermitRequest) -> Judgment | None:

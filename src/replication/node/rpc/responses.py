@@ -262,7 +262,11 @@ def approvers(state: State) -> messages.Approvers:
 
 
 def status(
-    driver: Driver, name: str, certificate_expires_ms: int, vote_allowlist: Sequence[str] | None
+    driver: Driver,
+    name: str,
+    certificate_expires_ms: int,
+    vote_allowlist: Sequence[str] | None,
+    policy_info: messages.PolicyInfo,
 ) -> messages.ClusterStatus:
     """Return the cluster's status as this node sees it, using the latest heartbeats of the other voters."""
     core = driver.core
@@ -308,6 +312,7 @@ def status(
         missing_evidence=_backlog([item.proposed_ms for item in core.missing_evidence], driver.clock()),
         status_list_age_ms=core.status_list_age_ms(driver.clock()),
         max_status_list_age_ms=epoch.rules.max_status_list_age_ms,
+        policy=policy_info,
         shadow_mode=epoch.rules.shadow_mode,
     )
 

@@ -30,11 +30,11 @@ class ClientTools:
 
     Attributes:
         reads: The tools that only read local data, or that have no effect outside the conversation.
-        shell: The argument that contains the command, for each tool that runs a shell command.
+        commands: The argument that contains the command, for each tool that runs a shell command.
     """
 
     reads: tuple[str, ...]
-    shell: Mapping[str, str]
+    commands: Mapping[str, str]
 
 
 # Web searches, web requests and MCP resources are absent, because their arguments leave the machine.
@@ -44,11 +44,11 @@ CLIENT_TOOLS: Final = {
             *("Read", "Glob", "Grep", "ToolSearch", "AskUserQuestion", "EnterPlanMode", "CronList", "TodoWrite"),
             *("TaskCreate", "TaskGet", "TaskList", "TaskOutput", "TaskUpdate", "ListMcpResourcesTool"),
         ),
-        shell={"Bash": "command", "Monitor": "command"},
+        commands={"Bash": "command", "Monitor": "command"},
     ),
     "codex": ClientTools(
         reads=("view_image", "update_plan", "request_user_input", "list_mcp_resources", "list_mcp_resource_templates"),
-        shell={"Bash": "command"},
+        commands={"Bash": "command"},
     ),
     "gemini-cli": ClientTools(
         reads=(
@@ -56,7 +56,7 @@ CLIENT_TOOLS: Final = {
             *("ask_user", "enter_plan_mode", "write_todos", "update_topic", "complete_task", "list_mcp_resources"),
             *("tracker_get_task", "tracker_list_tasks", "tracker_visualize"),
         ),
-        shell={"run_shell_command": "command"},
+        commands={"run_shell_command": "command"},
     ),
 }
 """The tools of each coding agent, by the value of `client` in a call's context."""
@@ -115,7 +115,7 @@ class EffectSettings:
     @property
     def shell_arguments(self) -> dict[str, str]:
         """The argument that contains a shell command, for the declared tools and those of `clients`."""
-        known = {tool: name for client in self.clients for tool, name in CLIENT_TOOLS[client].shell.items()}
+        known = {tool: name for client in self.clients for tool, name in CLIENT_TOOLS[client].commands.items()}
         return known | self.shell
 
 

@@ -189,12 +189,13 @@ class Monitor:
         return call
 
     def _inspect_arguments(self, context: Mapping[str, Any], call: InspectedCall) -> tuple[Finding, ...]:
-        """Check the arguments, and the paths that a hook has resolved. The context can only add findings."""
+        """Check the arguments, and again with the paths that a hook has resolved, which can only add findings."""
         checks = self._argument_checks(_text(context, "sidecar_dir"))
         findings = checks.inspect(call)
         resolved = context.get("paths")
-        if isinstance(resolved, list) and len(resolved) > 1:  # The first path is the working directory.
-            findings += checks.inspect(replace(call, arguments={**call.arguments, "resolved_paths": resolved[1:]}))
+        if isinstance(resolved, list) and resolved:
+            located = {**call.arguments, "cwd": resolved[0], "resolved_paths": resolved[1:]}
+            findings += checks.inspect(replace(call, arguments=located))
         return findings
 
     def _create_argument_checks(self, sidecar_dir: str) -> ArgumentChecks:
@@ -238,9 +239,9 @@ def _own_findings(name: str, function: Callable[[PolicyInput], object], policy_i
     result = function(policy_input)
     if result is None:
         return []
-    is_sequence = isinstance(result, Iterable) and not isinstance(result, str | bytes | Mapping)
+    items = result if isinstance(result, Iterable) and not isinstance(result, str | bytes | Mapping) else [result]
     findings = []
-    for item in result if is_sequence and isinstance(result, Iterable) else [result]:
+    for item in items:
         if not isinstance(item, Finding):
             raise TypeError(f"a check must return None, a Finding or an iterable of Finding, not {type(item).__name__}")
         findings.append(Finding(name, str(item.reason), bool(item.deny), str(item.passage)))

@@ -8,7 +8,7 @@ from typing import Final
 
 from replication.consensus import VoteValue
 from replication.policy.engine import Evaluation, PolicyInput, PolicyResult, compile_rules, with_plain_arguments
-from replication.policy.monitor.settings import MonitorSettings
+from replication.policy.monitor.settings import MonitorSettings, parse_monitor_file
 from replication.policy.settings import PolicyKind
 from replication.schema.values import ValuePath
 
@@ -63,3 +63,14 @@ class MonitorRules:
         if evaluation.result is not None and evaluation.result.value is VoteValue.APPROVE:
             return evaluation
         return replace(evaluation, checks=self.checks)
+
+
+def validate_monitor_file(text: str, origin: str) -> MonitorSettings:
+    """Parse a monitor file and compile its rules, without importing a check or loading a model.
+
+    Raises:
+        PolicyError: The file or one of its rules is invalid.
+    """
+    settings = parse_monitor_file(text, origin)
+    MonitorRules(settings, origin)
+    return settings

@@ -84,7 +84,18 @@ class MonitorSettings:
         """A short digest that is equal for voters that declare the same effects, in any order."""
         table = msgspec.to_builtins(self.effects)
         ordered = {key: value if isinstance(value, dict) else sorted(set(value)) for key, value in table.items()}
-        return sha256(json.dumps(ordered, sort_keys=True).encode()).hexdigest()[:12]
+        return digest_of(ordered)
+
+    @property
+    def rules_digest(self) -> str:
+        """A short digest that is equal for voters whose rules decide alike and that protect the same paths."""
+        rules = [{key: value for key, value in rule.items() if key != "reason"} for rule in self.rule]
+        return digest_of([rules, sorted(set(self.protected_paths))])
+
+
+def digest_of(value: object) -> str:
+    """Return a short digest by which `acp doctor` compares settings. It detects mistakes, not forgeries."""
+    return sha256(json.dumps(value, sort_keys=True, default=str).encode()).hexdigest()[:12]
 
 
 def parse_monitor_file(text: str, origin: str) -> MonitorSettings:

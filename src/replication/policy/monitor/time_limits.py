@@ -30,13 +30,14 @@ class TimeLimits:
         self._seconds = seconds
         self._has_signals = threading.current_thread() is threading.main_thread()
         self._is_running = False
+        self._was_interrupted = False
+        self._check_deadline = 0.0
 
     def __enter__(self) -> Self:
         self._started = time.monotonic()
         if self._has_signals:
             self._outer_timer = signal.setitimer(signal.ITIMER_REAL, self._seconds / 2, REPEAT_SECONDS)
             self._outer_handler = signal.signal(signal.SIGALRM, self._interrupt)
-        self._check_deadline = self._started + self._seconds / 2
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -51,12 +52,17 @@ class TimeLimits:
     def run(self, check: Callable[[Argument], Result], argument: Argument) -> Result:
         """Call a check, and raise `CheckTimeout` if it takes too long."""
         self._check_deadline = (time.monotonic() + self._started + self._seconds) / 2
+        self._was_interrupted = False
         self._is_running = True
         try:
-            return check(argument)
+            result = check(argument)
         finally:
             self._is_running = False
+        if self._was_interrupted:  # The check caught the interruption, so its result is incomplete.
+            raise CheckTimeout
+        return result
 
     def _interrupt(self, *_: Any) -> None:
         if self._is_running and time.monotonic() >= self._check_deadline:
+            self._was_interrupted = True
             raise CheckTimeout

@@ -1,0 +1,63 @@
+"""The checks of `acp doctor` that compare the voters' policies. This module does no I/O.
+
+A permit needs the `allow` verdicts of a commit quorum, and f voters may allow anything. A check is therefore
+guaranteed to block a call only if a commit quorum of voters runs it.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+
+from replication.admin.doctor import Finding, Severity
+from replication.api.messages import PolicyInfo
+from replication.policy.settings import PolicyKind
+
+_ADVICE = "Give every voter the same monitor file, and restart the nodes one at a time."
+
+
+def describe_checks(policies: Mapping[str, PolicyInfo]) -> list[str]:
+    """Return a line for each distinct set of checks that the voters run."""
+    groups = _group({node: ", ".join(policy.checks) for node, policy in policies.items() if policy.checks})
+    return [f"Checks of {', '.join(nodes)}: {checks}" for checks, nodes in groups.items()]
+
+
+def diagnose_policies(policies: Mapping[str, PolicyInfo], voters: int, quorum: int) -> Iterator[Finding]:
+    """Report checks that too few voters run, and monitors whose settings differ.
+
+    Args:
+        policies: The policy of each voter that responded. A voter that did not respond may run any check.
+        voters: The number of voters.
+        quorum: The commit quorum.
+    """
+    runners = defaultdict[str, list[str]](list)
+    for node, policy in sorted(policies.items()):
+        for check in dict.fromkeys(policy.checks):
+            runners[check].append(node)
+    unknown = max(voters - len(policies), 0)
+    too_few = {check: ", ".join(nodes) for check, nodes in runners.items() if len(nodes) + unknown < quorum}
+    for nodes, checks in _group(too_few).items():
+        yield Finding(
+            Severity.WARNING,
+            "cluster",
+            f"these checks run only on {nodes}, and a check is guaranteed only if a commit quorum of {quorum} voters "
+            f"runs it: {', '.join(checks)}",
+            _ADVICE,
+        )
+    monitors = {node: policy for node, policy in policies.items() if policy.kind == PolicyKind.MONITOR}
+    for setting, values in (
+        ("profiles", {node: policy.profile for node, policy in monitors.items()}),
+        ("declared effects", {node: policy.effects_digest for node, policy in monitors.items()}),
+        ("rules or protected paths", {node: policy.rules_digest for node, policy in monitors.items()}),
+    ):
+        if len(groups := _group(values)) > 1:
+            listed = "; ".join(f"{value}: {', '.join(nodes)}" for value, nodes in groups.items())
+            yield Finding(Severity.WARNING, "cluster", f"the monitors have different {setting}: {listed}", _ADVICE)
+
+
+def _group(values: Mapping[str, str]) -> dict[str, list[str]]:
+    """Return the sorted names that have each value."""
+    groups = defaultdict[str, list[str]](list)
+    for name, value in sorted(values.items()):
+        groups[value].append(name)
+    return groups

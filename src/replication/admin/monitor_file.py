@@ -1,0 +1,112 @@
+"""The monitor file in a cluster directory, which `acp up` and `acp init` write and the user edits.
+
+Each node runs its own copy. `acp up` installs the cluster's file on the nodes whose copies are older.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from replication._util.files import write_file
+from replication.admin.provision import list_node_dirs
+from replication.errors import CallerError
+from replication.node.config import read_config
+from replication.node.directory import NodeDirectory
+from replication.policy.engine import read_rules
+from replication.policy.monitor.effects import EffectSettings
+from replication.policy.monitor.findings import Profile
+from replication.policy.monitor.settings import MonitorSettings, monitor_file_text, parse_monitor_file, read_effects
+from replication.policy.settings import PolicyKind, PolicySettings
+
+
+@dataclass(frozen=True, slots=True)
+class MonitorOptions:
+    """The values of --profile and --effects. None means that the option was not specified."""
+
+    profile: Profile | None = None
+    effects: EffectSettings | None = None
+
+    @classmethod
+    def read(cls, profile: Profile | None, effects: Path | None) -> MonitorOptions:
+        """Read the effects file, and raise `PolicyError` if it is invalid."""
+        return cls(profile, None if effects is None else read_effects(effects))
+
+    def __bool__(self) -> bool:
+        return self.profile is not None or self.effects is not None
+
+
+def cluster_monitor_file(directory: Path) -> Path:
+    """Return the path of the monitor file in a cluster directory."""
+    return NodeDirectory(directory).monitor
+
+
+@contextmanager
+def with_monitor_file(directory: Path, policy: PolicySettings, options: MonitorOptions) -> Iterator[PolicySettings]:
+    """Give the monitor a file while the caller installs `policy`, and then save that file in the cluster directory.
+
+    Other policies are yielded unchanged.
+
+    Raises:
+        CallerError: The options do not apply to the policy, or would discard the user's edits.
+    """
+    is_monitor = policy.kind == PolicyKind.MONITOR
+    if options and (not is_monitor or policy.file is not None):
+        fix = f"Set the profile and the effects in {policy.file}" if is_monitor else "Omit them, or omit --policy"
+        raise CallerError(f"--profile and --effects apply only to --policy monitor without a file. {fix}.")
+    if not is_monitor:
+        yield policy
+        return
+    file = cluster_monitor_file(directory)
+    current = read_rules(file) if file.exists() else None
+    if policy.file is not None:
+        text = read_rules(Path(policy.file))
+        yield policy
+    elif (text := _text_with(options, current, file)) == current:
+        yield replace(policy, file=str(file))
+    else:
+        with TemporaryDirectory() as temporary:
+            staged = Path(temporary) / file.name
+            write_file(staged, text.encode())
+            yield replace(policy, file=str(staged))
+    if text != current:
+        write_file(file, text.encode())
+
+
+def _text_with(options: MonitorOptions, current: str | None, file: Path) -> str:
+    """Return the text of the cluster's monitor file with the options applied."""
+    settings = MonitorSettings() if current is None else parse_monitor_file(current, str(file))
+    profile = options.profile or settings.profile
+    effects = options.effects or settings.effects
+    if current is not None and (profile, effects) == (settings.profile, settings.effects):
+        return current
+    if current not in (None, monitor_file_text(settings.profile, settings.effects)):
+        raise CallerError(
+            f"{file} was edited, and --profile and --effects would overwrite it. Set the profile and the effects in "
+            "that file, and repeat this command without the options."
+        )
+    return monitor_file_text(profile, effects)
+
+
+def monitor_copy(node_dir: Path) -> Path | None:
+    """Return the path of a node's monitor file, or None if the node has none."""
+    policy = read_config(NodeDirectory(node_dir).config).policy
+    return node_dir / policy.file if policy.kind == PolicyKind.MONITOR and policy.file is not None else None
+
+
+def outdated_nodes(directory: Path) -> list[Path]:
+    """Return the nodes whose monitor file differs from the cluster's file, and was not edited after that file."""
+    file = cluster_monitor_file(directory)
+    if not file.is_file():
+        return []
+    return [
+        node_dir
+        for node_dir in list_node_dirs(directory)
+        if (copy := monitor_copy(node_dir)) == NodeDirectory(node_dir).monitor
+        and copy.is_file()
+        and copy.stat().st_mtime_ns <= file.stat().st_mtime_ns
+        and copy.read_bytes() != file.read_bytes()
+    ]

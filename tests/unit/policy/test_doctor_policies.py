@@ -1,0 +1,40 @@
+"""Tests of the comparison of the voters' policies in `acp doctor`."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from replication.admin.doctor_policies import diagnose_policies
+from replication.api.messages import PolicyInfo
+
+MONITOR = PolicyInfo("monitor", "balanced", ("egress",), "effects", "rules")
+EXTENDED = replace(MONITOR, checks=("egress", "mine"))
+
+
+def warnings(*policies: PolicyInfo) -> list[str]:
+    by_node = {f"node-{number}": policy for number, policy in enumerate(policies, 1)}
+    return [finding.message for finding in diagnose_policies(by_node, voters=4, quorum=3)]
+
+
+def test_diagnose_policies_with_check_on_a_quorum_reports_nothing() -> None:
+    assert warnings(EXTENDED, EXTENDED, EXTENDED, MONITOR) == []
+    assert warnings(MONITOR, MONITOR, MONITOR, PolicyInfo("manual")) == []
+    assert warnings(*[PolicyInfo("cel")] * 4) == []
+
+
+def test_diagnose_policies_with_check_below_a_quorum_names_the_check() -> None:
+    [message] = warnings(EXTENDED, EXTENDED, MONITOR, MONITOR)
+    assert message.endswith(": mine")
+    assert warnings(MONITOR, MONITOR, PolicyInfo("cel"), PolicyInfo("manual"))
+
+
+def test_diagnose_policies_with_offline_voters_warns_only_if_certain() -> None:
+    assert warnings(EXTENDED, EXTENDED, MONITOR) == []
+    assert warnings(EXTENDED, MONITOR, MONITOR)
+
+
+@pytest.mark.parametrize("key", ["profile", "effects_digest", "rules_digest"])
+def test_diagnose_policies_with_different_setting_names_the_voter(key: str) -> None:
+    [message] = warnings(MONITOR, MONITOR, MONITOR, replace(MONITOR, **{key: "other"}))
+    assert "other: node-4" in message
