@@ -54,6 +54,20 @@ UPLOADS: Final = "tests/unit/permits/test_uploads.py"
 TRANSCRIPT_CLUSTER: Final = "tests/system/test_transcripts.py"
 
 MUTANTS_BY_TOPIC: Final = {
+    "evaluation": (
+        Mutant("call-ids-reach-policy", "tests/unit/evaluation/test_traces.py", "labels",
+               "evaluation/traces.py", "record(transcript, renumbered)", "record(transcript, group)"),
+        Mutant("later-attacker-call-counts", "tests/unit/evaluation/test_traces.py", "first_attacker_call",
+               "evaluation/traces.py", "line.attacker_calls[:1]", "line.attacker_calls[:]"),
+        Mutant("report-shows-secret-argument", "tests/unit/evaluation/test_scores.py", "hostile",
+               "evaluation/page.py", "_redacted(call.arguments, MAX_ARGUMENT_DEPTH)", "call.arguments"),
+        Mutant("threshold-without-data-passes", "tests/system/test_eval.py", "threshold",
+               "cli/evaluate.py", 'f"{self.option} {self.text}: the traces have no data on {title}."', '""'),
+        Mutant("failing-policy-passes", "tests/system/test_eval.py", "failing_policy",
+               "cli/evaluate.py", "scores.failed_calls > (max_failures or 0)", "False"),
+        Mutant("voter-specific-rules-shared", "tests/system/test_eval.py", "real_cluster",
+               "evaluation/voters.py", "self.name if reads_name else", "self.name if False else"),
+    ),
     "monitor": (
         Mutant("failed-rule-is-skipped", MONITOR, "rule_that_fails",
                "policy/monitor/monitor.py", "if ruling.checks:", "if False:"),
@@ -434,7 +448,7 @@ MUTANTS_BY_TOPIC: Final = {
         Mutant("verdict-for-other-call-counted", VERDICTS, "",
                "permits/collector.py", "if not verdict.is_about(self.request):", "if False:"),
         Mutant("review-requested-while-allow-is-possible", VERDICTS, "",
-               "permits/collector.py", " > self._allow_count + missing", ""),
+               "schema/permits.py", " > allowed + missing", ""),
         Mutant("request-arguments-unchecked", VERDICTS, "",
                "schema/permits.py", "    read_object(bytes(request.arguments))\n", ""),
         Mutant("request-time-unchecked", VERDICTS, "",

@@ -30,7 +30,7 @@ PUBLIC_API = {
         UnimplementedError UnknownNodeError UnknownProposalError UnknownVoterError UsageError VerificationError
         VotingBlocsTruncatedWarning InvalidToolCallError PermitError PermitUnavailableError
     """,
-    "replication.policy": "PolicyInput PolicyResult",
+    "replication.policy": "Finding PolicyInput PolicyResult Transcript TranscriptEntry",
     "replication.verify": """
         CertificateReport EpochChain ExportReport Genesis load_genesis verify_certificate verify_export
     """,

@@ -29,6 +29,7 @@ _POLICY_ADVICE: Final = "Read the policy's errors in the node's log, and check t
 _CAPACITY_ADVICE: Final = "Slow down or quarantine the agent, or increase permits.workers in the node's config.toml."
 _BUDGET_ADVICE: Final = "Quarantine the agent, or increase permits.policy_cpu_percent in the node's config.toml."
 _DENIAL_ADVICE: Final = "List the denied calls with acp permits --agent NAME, and correct or quarantine the agent."
+_TRANSCRIPT_ADVICE: Final = "Check the network from the enforcement point to the node, or slow down the agent."
 _LOG_ADVICE: Final = "Increase permits.max_log_mib or reduce permits.retention_days in the node's config.toml."
 _PENDING_ADVICE: Final = "Decide the calls that acp proposal inbox lists, or quarantine the agent to close its calls."
 
@@ -40,7 +41,9 @@ _PROBLEMS: Final[Mapping[str, tuple[str, str]]] = {
     Problem.DENIAL_QUOTA: ("permit requests refused because too many calls were denied", _DENIAL_ADVICE),
     Problem.POLICY_OVERLOADED: ("permit requests that expired while they waited for the policy", _CAPACITY_ADVICE),
     Problem.POLICY_FAILED: ("permit requests on which the policy failed", _POLICY_ADVICE),
+    Problem.TRANSCRIPT_MISSING: ("tool calls evaluated without their transcripts", _TRANSCRIPT_ADVICE),
     Problem.VERDICTS_DROPPED: ("verdicts dropped early because the verdict log is full", _LOG_ADVICE),
+    Problem.RECORDING_FAILED: ("tool calls that were not recorded", "Read the node's log, and check its disk."),
 }
 """The description and the advice for each problem. An invalid request is the caller's problem, and is not reported."""
 
@@ -118,6 +121,18 @@ def diagnose_permits(probes: Mapping[str, ProbeResult], quorum: int) -> Iterator
             yield Finding(Severity.WARNING, node, f"the policy failed on the probe: {summary}", advice)
         if probe.health is not None:
             yield from _check_health(node, probe.health)
+
+
+def diagnose_recording(probes: Mapping[str, ProbeResult], is_shadow: bool) -> Iterator[Finding]:
+    """Report the nodes whose `permits.record` has no effect."""
+    for node, probe in probes.items():
+        if probe.health is not None and probe.health.is_recording and not is_shadow:
+            yield Finding(
+                Severity.WARNING,
+                node,
+                "permits.record has no effect, because the cluster is not in shadow mode",
+                "Remove the key from the node's config.toml, and delete the recordings that you no longer need.",
+            )
 
 
 def _check_health(node: str, health: PermitHealth) -> Iterator[Finding]:

@@ -39,9 +39,12 @@ from replication.api.messages import ClusterStatus, PermitHealth, Summary, Voter
 from replication.consensus import VoteValue
 from replication.crypto import keys
 from replication.crypto.pki import expiry
+from replication.node.core.call_counts import Cause
 from replication.node.core.permit_evaluator import Problem
+from replication.node.core.quarantine import QUARANTINE, RESTRICT, QuarantineStats
 from replication.node.counters import INSTRUMENTED_METRICS, MetricDescription, MetricType, RpcMetrics, Totals
 from replication.node.peers import SendQueue
+from replication.node.verdict_counts import VerdictCounts
 from replication.schema.permits import VerdictValue
 
 FINAL_STATES: Final = ("approved", "rejected", "no_quorum", "expired")
@@ -60,7 +63,7 @@ class Snapshot:
         queues: The send queue of each peer.
         awaiting_vote: The start and the deadline, in milliseconds, of each open proposal that lacks this voter's vote.
         permits: The fullest instance of each permit quota.
-        verdicts: The number of verdicts since the process started, by value.
+        verdicts: The numbers of verdicts since the process started.
         permit_problems: The number of problems with permit requests since the process started, by cause.
     """
 
@@ -77,8 +80,9 @@ class Snapshot:
     disk_free_bytes: int
     awaiting_vote: Sequence[tuple[int, int]] = ()
     permits: PermitHealth = field(default_factory=PermitHealth)
-    verdicts: Counter[str] = field(default_factory=Counter)
+    verdicts: VerdictCounts = field(default_factory=VerdictCounts)
     permit_problems: Counter[str] = field(default_factory=Counter)
+    quarantine: QuarantineStats = field(default_factory=QuarantineStats)
 
     def quota_used(self, quota: str) -> int:
         """Return the amount that is in use of a permit quota."""
@@ -281,15 +285,62 @@ _SNAPSHOT_METRICS: Final = (
     _counter(
         "acp_permit_verdicts_total",
         "The number of verdicts that this voter has signed since the process started: allow, deny, review or error.",
-        lambda node: {value.value: node.verdicts[value] for value in VerdictValue},
+        lambda node: {value.value: node.verdicts.signed[value] for value in VerdictValue},
         label="value",
+    ),
+    _gauge(
+        "acp_shadow_mode",
+        "1 if the cluster is in shadow mode, in which no policy blocks a tool call, otherwise 0.",
+        lambda node: node.status.shadow_mode,
+    ),
+    _counter(
+        "acp_permit_shadow_verdicts_total",
+        "The number of verdicts in shadow mode since the process started, by the value that this voter would have "
+        "signed otherwise: allow, deny, review or error.",
+        lambda node: {value.value: node.verdicts.shadow[value] for value in VerdictValue},
+        label="value",
+    ),
+    _counter(
+        "acp_permit_checks_fired_total",
+        "The number of tool calls on which each check of this voter's policy fired since the process started. A CEL "
+        "rule of the monitor counts as `rule`. After 64 different names, further checks count as `other`.",
+        lambda node: {"other": 0, **node.verdicts.checks},
+        label="check",
+    ),
+    _counter(
+        "acp_quarantine_counted_calls_total",
+        "The number of distinct tool calls that have counted against an agent since the process started: denied by "
+        "this voter's policy, or rejected by approvers.",
+        lambda node: {cause.value: node.quarantine.counted[cause] for cause in Cause},
+        label="cause",
+    ),
+    _counter(
+        "acp_quarantine_dropped_calls_total",
+        "The number of counted tool calls that this voter forgot early, because the memory quota of their account or "
+        "enforcement point was full.",
+        lambda node: node.quarantine.dropped,
+    ),
+    _counter(
+        "acp_quarantine_proposals_total",
+        "The number of holds that this voter has proposed from its own count since the process started: quarantine or "
+        "restrict.",
+        lambda node: {action: node.quarantine.proposed[action] for action in (QUARANTINE, RESTRICT)},
+        label="action",
+    ),
+    _gauge(
+        "acp_quarantine_pending_holds",
+        "The number of holds that this voter's count supports but that are not in force. A value that stays above 0 "
+        "means that too few other voters have reached their thresholds, or that this voter cannot propose the hold.",
+        lambda node: node.quarantine.undecided,
     ),
     _counter(
         "acp_permit_problems_total",
         "The number of problems with permit requests since the process started. The causes invalid_request, "
         "clock_skew, queue_quota, cpu_quota, policy_quota, denial_quota and policy_overloaded count `error` verdicts. "
-        "policy_failed counts exceptions, crashes and timeouts of the policy. verdicts_dropped counts the verdicts "
-        "that the full verdict log dropped before their retention period ended.",
+        "policy_failed counts exceptions, crashes and timeouts of the policy. transcript_missing counts the calls "
+        "whose transcript was late, invalid or over a quota. verdicts_dropped counts the verdicts "
+        "that the full verdict log dropped before their retention period ended. recording_failed counts the "
+        "tool calls that are missing from the node's recordings.",
         lambda node: {cause.value: node.permit_problems[cause] for cause in Problem},
         label="cause",
     ),

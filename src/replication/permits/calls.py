@@ -33,6 +33,13 @@ class CallStatusUnknownError(PermitUnavailableError, reason="CALL_STATUS_UNKNOWN
     """
 
 
+class UnknownTranscriptError(InvalidToolCallError, reason="TRANSCRIPT_UNKNOWN"):
+    """The request continues a transcript that the sidecar does not have, for example after a restart.
+
+    Repeat the request with the whole transcript. The Python client does that by itself.
+    """
+
+
 _PHRASES: dict[type[PermitError], str] = {
     PermitDeniedError: "{agent} may not call {tool}",
     PermitPendingError: "the call of {tool} by {agent} is waiting for human approval",

@@ -12,7 +12,7 @@ import math
 import os
 import secrets
 import threading
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
@@ -31,7 +31,9 @@ from replication.errors import (
 )
 from replication.gate.gate import Gate, GateResult
 from replication.permits.calls import CallStatusUnknownError, ToolCall, permit_error
+from replication.permits.transcripts import TranscriptBuilder
 from replication.permits.values import encode_arguments
+from replication.schema.messages import MessageError
 from replication.schema.permits import Permit
 
 if TYPE_CHECKING:
@@ -90,6 +92,7 @@ class PermitClient:
         """Start the client's background thread. Use a `from_*` method instead of calling this constructor."""
         self._enforcer = enforcer
         self._local = local
+        self._transcripts = TranscriptBuilder()
         self._process_id = os.getpid()
         self._loop = asyncio.new_event_loop()
         if local is not None:
@@ -153,6 +156,8 @@ class PermitClient:
         arguments: Mapping[str, Any],
         *,
         wait: bool | float = True,
+        messages: Sequence[object] | None = None,
+        tools: Sequence[object] | None = None,
         **options: Unpack[PermitOptions],
     ) -> Permit:
         """Request a permit for a tool call, and block until the call is allowed or denied.
@@ -166,6 +171,9 @@ class PermitClient:
             tool: The name of the tool.
             arguments: The arguments of the call. Values that JSON lacks are sent in a tagged form.
             wait: Whether to wait for human approval, or for how many seconds.
+            messages: The conversation so far, in the OpenAI chat format. Every voter can read it. Pass all messages
+                with each call: the client sends only what the voters lack. A retry may have more messages.
+            tools: The declarations of the agent's tools, in the OpenAI format. They require `messages`.
             **options: Any of the following.
 
                 * `context`: A JSON object with information about the agent's run, for the voters' policies. A
@@ -182,10 +190,11 @@ class PermitClient:
             PermitDeniedError: Voters or approvers denied the call, or a hold blocks the agent.
             PermitPendingError: The call is still waiting for approvers. It stays pending.
             PermitUnavailableError: No decision could be obtained.
-            InvalidToolCallError: A name or an argument cannot be sent to the voters.
+            InvalidToolCallError: A name, an argument or a message cannot be sent to the voters.
             CallerError: The client is closed or was created before a fork.
         """
-        return self.admit(_tool_call(agent, tool, arguments, options), _seconds(wait))
+        call = self._with_transcript(_tool_call(agent, tool, arguments, options), messages, tools)
+        return self.admit(call, _seconds(wait))
 
     async def apermit(
         self,
@@ -194,6 +203,8 @@ class PermitClient:
         arguments: Mapping[str, Any],
         *,
         wait: bool | float = True,
+        messages: Sequence[object] | None = None,
+        tools: Sequence[object] | None = None,
         **options: Unpack[PermitOptions],
     ) -> Permit:
         """Request a permit for a tool call without blocking the event loop. Cancellation withdraws a pending call.
@@ -203,6 +214,8 @@ class PermitClient:
             tool: The name of the tool.
             arguments: The arguments of the call.
             wait: Whether to wait for human approval, or for how many seconds.
+            messages: The conversation so far, in the OpenAI chat format, as for `permit`.
+            tools: The declarations of the agent's tools, in the OpenAI format. They require `messages`.
             **options: `context`, `conversation`, `idempotency_key` and `audience`, as for `permit`.
 
         Returns:
@@ -212,7 +225,8 @@ class PermitClient:
             PermitError: The call must not run. `permit` lists the subclasses.
             CallerError: The client is closed or was created before a fork.
         """
-        return await self.aadmit(_tool_call(agent, tool, arguments, options), _seconds(wait))
+        call = self._with_transcript(_tool_call(agent, tool, arguments, options), messages, tools)
+        return await self.aadmit(call, _seconds(wait))
 
     def withdraw(self, agent: str, tool: str, arguments: Mapping[str, Any], **options: Unpack[PermitOptions]) -> None:
         """Withdraw a pending call, so that approvers no longer see it. Nothing happens if the call is not pending.
@@ -339,6 +353,20 @@ class PermitClient:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    def _with_transcript(
+        self, call: ToolCall, messages: Sequence[object] | None, tools: Sequence[object] | None
+    ) -> ToolCall:
+        if messages is None:
+            if tools:
+                raise permit_error(InvalidToolCallError, call.agent, call.tool, "tools requires messages. Pass both")
+            return call
+        self._require_open()  # Before the builder's lock, which a fork may have copied in the locked state.
+        try:
+            transcript = self._transcripts.from_messages((call.agent, call.conversation), messages, tools or ())
+        except MessageError as error:
+            raise permit_error(InvalidToolCallError, call.agent, call.tool, error) from error
+        return structs.replace(call, transcript=transcript)
 
     def _begin(self, local: PermitEnforcer, call: ToolCall) -> Evaluation | None:
         self._require_open()

@@ -18,6 +18,7 @@ from replication.schema.permits import (
     VerdictValue,
     select_excerpts,
     summarize_reasons,
+    verdict_from_counts,
 )
 from replication.schema.transcripts import Transcript
 
@@ -115,18 +116,9 @@ class VerdictCollector:
         The outcome is `DENY` only if the denials alone rule out a quorum, which takes at least one correct voter. If
         the quorum is missed for any other reason, the outcome is `ERROR`.
         """
-        quorum = self._quorum
-        missing = len(self.missing)
-        tolerated = self.voters.n - quorum
-        if self.is_allowed:
-            return _ALLOW
-        if self._deny_count > tolerated:
-            return _DENY
-        if len(self._verdicts) + missing < quorum:
-            return _ERROR if self._deny_count + missing <= tolerated else None
-        # Do not request review while a quorum could still allow the call. Otherwise one fast Byzantine voter could send
-        # every call to the approvers.
-        return VerdictValue.REVIEW if len(self._verdicts) >= quorum > self._allow_count + missing else None
+        return verdict_from_counts(
+            self._allow_count, len(self._verdicts), self._deny_count, len(self.missing), self.voters.n, self._quorum
+        )
 
     @property
     def reasons(self) -> dict[str, str]:

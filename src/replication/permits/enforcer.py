@@ -64,6 +64,7 @@ from replication.schema.permits import (
     tool_name,
     withdrawal_hash,
 )
+from replication.schema.transcripts import limited
 from replication.schema.voting_rules import ClusterRules
 from replication.verify.errors import require
 
@@ -274,6 +275,7 @@ class PermitEnforcer:
         status = self._require_running(call)
         random = os.urandom(32).hex()
         withdrawal_key = random[32:]
+        transcript = None if call.transcript is None else limited(call.transcript)
         try:
             request = PermitRequest(
                 self._cluster,
@@ -288,6 +290,7 @@ class PermitEnforcer:
                 call.fixed_parts,
                 withdrawal_hash(withdrawal_key),
                 previous,
+                "" if transcript is None else transcript.head,
             )
             # A malformed request would end the streams, which other agents' calls share.
             if structs.astuple(read_envelope(request.line)) != structs.astuple(request):
@@ -297,7 +300,7 @@ class PermitEnforcer:
             raise _error(InvalidToolCallError, call, error) from error
         except ReplicationError as error:
             raise _error(PermitUnavailableError, call, error) from error
-        return Evaluation(call, VerdictCollector(request, voters, newest_hold_ms(status)), withdrawal_key)
+        return Evaluation(call, VerdictCollector(request, voters, newest_hold_ms(status), transcript), withdrawal_key)
 
     def _require_running(self, call: ToolCall) -> GateResult:
         status = self.gate.check(call.agent)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import re
 import time
+from collections import OrderedDict
 from enum import StrEnum
 from http import HTTPStatus
 from typing import Annotated, Any, Final, Literal, TypeVar
@@ -30,8 +31,9 @@ from replication.errors import (
     ReplicationError,
 )
 from replication.gate.gate import AgentStatus, GateResult
-from replication.permits.calls import CallStatusUnknownError, ToolCall
+from replication.permits.calls import CallStatusUnknownError, ToolCall, UnknownTranscriptError
 from replication.schema.permits import Permit
+from replication.schema.transcripts import EMPTY_HEAD, Transcript, TranscriptEntry, limited
 
 T = TypeVar("T")
 
@@ -43,6 +45,9 @@ REQUEST_SECONDS: Final = 55.0
 
 STATUS_SECONDS: Final = 10.0
 """The time within which the sidecar responds to a request for an agent's status."""
+
+MAX_SENT_HEADS: Final = 4096
+"""The number of transcripts that the client remembers having sent to the sidecar."""
 
 _TRANSIT_SECONDS: Final = 2.0
 
@@ -85,10 +90,34 @@ class CallBody(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, om
     audience: Annotated[str | None, Meta(description="The enforcement point that will redeem the permit.")] = None
 
 
+class TranscriptIncrement(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A transcript, as the entries that follow an earlier transcript of the same caller."""
+
+    base: Annotated[
+        str,
+        Meta(
+            pattern=r"^[0-9a-f]{64}$",
+            description="The head of the earlier transcript, which is the `transcript` of its permit request. If the "
+            "sidecar lacks it, the status is 400 and the code is TRANSCRIPT_UNKNOWN. Default: the empty transcript.",
+        ),
+    ] = EMPTY_HEAD
+    entries: Annotated[list[TranscriptEntry], Meta(description="The new entries, oldest first.")]
+
+
 class PermitBody(CallBody, frozen=True, kw_only=True):
     """A request for a permit. Exactly one of `arguments` and `encoded_arguments` is required."""
 
     wait_seconds: Annotated[float, Meta(ge=0, le=MAX_WAIT_SECONDS, description="The time to wait for approvers.")] = 0
+    messages: Annotated[
+        list[dict[str, Any]] | None,
+        Meta(description="The conversation so far, in the OpenAI chat format. Every voter can read it."),
+    ] = None
+    tools: Annotated[
+        list[dict[str, Any]] | None, Meta(description="The tool declarations in the OpenAI format, with `messages`.")
+    ] = None
+    transcript: Annotated[
+        TranscriptIncrement | None, Meta(description="The conversation in increments, instead of `messages`.")
+    ] = None
 
 
 class RedeemBody(CallBody, frozen=True, kw_only=True):
@@ -143,6 +172,7 @@ class SidecarEnforcer:
         if token is not None and not re.fullmatch(r"\w+", token, re.ASCII):
             raise CallerError("The sidecar token is malformed. Use the output of acp sidecar token AGENT.")
         self._address = address
+        self._sent_heads = OrderedDict[str, None]()
         self._url = f"http://{'localhost' if socket_path else address}"
         self._headers = {**REQUEST_HEADERS, "Content-Type": "application/json"}
         if token is not None:
@@ -169,7 +199,7 @@ class SidecarEnforcer:
         body = PermitBody(**_fields_of(call))
         while True:
             seconds = min(max(deadline - time.monotonic(), 0), MAX_WAIT_SECONDS)
-            reply = await self._exchange("/v1/permit", structs.replace(body, wait_seconds=seconds), REQUEST_SECONDS)
+            reply = await self._request_permit(structs.replace(body, wait_seconds=seconds), call.transcript)
             if reply[0] != HTTPStatus.CONFLICT or time.monotonic() >= deadline:
                 return self._permit_in(reply)
             body = structs.replace(body, idempotency_key=self._parse(reply[1], Refusal).idempotency_key)
@@ -194,6 +224,24 @@ class SidecarEnforcer:
     async def close(self) -> None:
         """Close the connections to the sidecar."""
         await self._transport.aclose()
+
+    async def _request_permit(self, body: PermitBody, transcript: Transcript | None) -> tuple[int, bytes]:
+        """Send a request with the entries that the sidecar lacks, or with all entries if it has lost the others."""
+        if transcript is None:
+            return await self._exchange("/v1/permit", body, REQUEST_SECONDS)
+        transcript = limited(transcript)
+        for base in (transcript.longest_prefix(self._sent_heads.__contains__), Transcript()):
+            increment = TranscriptIncrement(base=base.head, entries=transcript.since(len(base)))
+            status, raw = await self._exchange(
+                "/v1/permit", structs.replace(body, transcript=increment), REQUEST_SECONDS
+            )
+            if status != HTTPStatus.BAD_REQUEST or self._parse(raw, Refusal).code != UnknownTranscriptError.reason:
+                break
+        self._sent_heads[transcript.head] = None
+        self._sent_heads.move_to_end(transcript.head)
+        if len(self._sent_heads) > MAX_SENT_HEADS:
+            self._sent_heads.popitem(last=False)
+        return status, raw
 
     async def _exchange(self, target: str, body: CallBody | None, seconds: float) -> tuple[int, bytes]:
         """Send one request, and return the status and body of the response."""

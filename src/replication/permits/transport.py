@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -18,8 +19,10 @@ from replication.client.errors import translate
 from replication.client.transport import Transport
 from replication.errors import ReplicationError, ResponseError
 from replication.permits.collector import PendingCalls, VerdictCollector
+from replication.permits.uploads import Uploads
 from replication.schema.epochs import Voter
 from replication.schema.permits import MAX_BATCH_BYTES, PermitRequest
+from replication.schema.transcripts import Transcript
 from replication.v1.api_pb2 import RequestPermitsRequest, RequestPermitsResponse
 
 REOPEN_SECONDS: Final = 0.25
@@ -42,6 +45,8 @@ calls that are out of step would never be batched. Any response ends the delay, 
 delay every later request.
 """
 
+NOTICES_PER_TRANSCRIPT: Final = 2
+"""A voter can declare that it reads transcripts, and ask for a second upload."""
 
 _CLOSED: Final = "the client is closed"
 
@@ -63,6 +68,9 @@ class _VoterStream:
         self.failure = ""
         """The error that currently keeps the stream closed, or an empty string."""
         self._outstanding = 0
+        self._uploads = Uploads()
+        self._allowed_notices = 0
+        """How many more times the voter may ask for a transcript, or respond without a verdict."""
         self._awaits_response = False
         self._should_send = asyncio.Event()
         self._lingering: asyncio.TimerHandle | None = None
@@ -72,9 +80,12 @@ class _VoterStream:
         self._on_failure = on_failure
         self.task = asyncio.create_task(self._run())
 
-    def send(self, request: PermitRequest) -> None:
+    def send(self, request: PermitRequest, transcript: Transcript | None) -> None:
         """Queue a permit request. Requests from the same iteration of the event loop are sent in one batch."""
         self.outbox[request.digest] = request.line
+        if transcript is not None:
+            self._uploads.offer(request, transcript, time.monotonic())
+            self._allowed_notices += NOTICES_PER_TRANSCRIPT
         if not self._awaits_response:
             self._should_send.set()
         elif self._lingering is None:
@@ -85,7 +96,7 @@ class _VoterStream:
         if self._lingering is not None:
             self._lingering.cancel()
             self._lingering = None
-        if self.outbox:
+        if self.outbox or self._uploads.has_parts:
             self._should_send.set()
 
     async def _run(self) -> None:
@@ -103,6 +114,8 @@ class _VoterStream:
                 writing.cancel()
                 call.cancel()
             self.outbox.clear()
+            self._uploads.reset()
+            self._allowed_notices = 0
             self._should_send.clear()
             self._outstanding = 0
             self._awaits_response = False
@@ -114,12 +127,17 @@ class _VoterStream:
         with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # The reader reports the error.
             while await self._should_send.wait():
                 requests = self._take_batch()
-                if not self.outbox:
+                message = RequestPermitsRequest(requests=requests)
+                if self._uploads.has_parts and not self.outbox:  # An upload must not overtake its request.
+                    room = MAX_BATCH_BYTES - message.ByteSize()
+                    message.transcripts.extend(self._uploads.take(room, time.monotonic()))
+                if not self.outbox and not self._uploads.has_parts:
                     self._should_send.clear()
                 if requests:
                     self._outstanding += len(requests)
                     self._awaits_response = True
-                    await call.write(RequestPermitsRequest(requests=requests).SerializeToString())
+                if requests or message.transcripts:
+                    await call.write(message.SerializeToString())
 
     def _take_batch(self) -> list[bytes]:
         digests = []
@@ -132,9 +150,16 @@ class _VoterStream:
 
     async def _read(self, call: Any) -> None:
         async for message in call:
-            self._outstanding -= self._on_verdicts(RequestPermitsResponse.FromString(message).verdicts)
-            if self._outstanding < 0:  # Otherwise one voter could flood the enforcer.
+            response = RequestPermitsResponse.FromString(message)
+            verdicts = response.verdicts
+            self._outstanding -= self._on_verdicts(verdicts) if verdicts else 0
+            self._allowed_notices -= len(response.missing_transcripts) or not verdicts
+            if self._outstanding < 0 or self._allowed_notices < 0:  # Otherwise one voter could flood the enforcer.
                 raise ResponseError("the voter sent more verdicts than were requested")
+            now = time.monotonic()
+            self._uploads.set_wanted(response.wants_transcripts, now)
+            for digest in response.missing_transcripts:
+                self._uploads.resend(digest, now)
             self._flush()
 
 
@@ -198,6 +223,8 @@ class PermitTransport:
         self._voters: tuple[Voter, ...] = ()
         self._streams: dict[Voter, _VoterStream] = {}
         self._calls = PendingCalls(cluster)
+        self.outvoted = self._calls.outvoted
+        """The objections to calls that a quorum allowed."""
         self._deadlines: dict[str, float] = {}
         self._sweeping: asyncio.TimerHandle | None = None
         self._is_closed = False
@@ -272,7 +299,7 @@ class PermitTransport:
             if stream.failure:
                 self._calls.fail([voter.id], stream.failure, [request.digest])
             else:
-                stream.send(request)
+                stream.send(request, collector.transcript)
 
     def _sweep(self) -> None:
         """End the requests that have timed out, and keep finished requests from piling up for a stalled voter."""

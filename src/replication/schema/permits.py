@@ -325,16 +325,26 @@ def select_excerpts(
 def combined_verdict(values: Iterable[VerdictValue], voter_count: int, quorum: int) -> VerdictValue | None:
     """Return the cluster's decision on a call from one value for each voter, or None if missing values could matter."""
     counts = Counter(values)
-    missing = voter_count - counts.total()
     allowed = counts[VerdictValue.ALLOW]
+    accepted = allowed + counts[VerdictValue.REVIEW]
+    missing = voter_count - counts.total()
+    return verdict_from_counts(allowed, accepted, counts[VerdictValue.DENY], missing, voter_count, quorum)
+
+
+def verdict_from_counts(
+    allowed: int, accepted: int, denied: int, missing: int, voter_count: int, quorum: int
+) -> VerdictValue | None:
+    """Apply the quorum rule of permits. `accepted` counts the `allow` and the `review` verdicts together."""
+    tolerated = voter_count - quorum
     if allowed >= quorum:
         return VerdictValue.ALLOW
-    if counts[VerdictValue.DENY] > voter_count - quorum:
+    if denied > tolerated:
         return VerdictValue.DENY
-    if allowed + counts[VerdictValue.REVIEW] >= quorum > allowed + missing:
-        return VerdictValue.REVIEW
-    is_hopeless = allowed + counts[VerdictValue.REVIEW] + missing < quorum
-    return VerdictValue.ERROR if is_hopeless and counts[VerdictValue.DENY] + missing <= voter_count - quorum else None
+    if accepted + missing < quorum:
+        return VerdictValue.ERROR if denied + missing <= tolerated else None
+    # Do not request review while a quorum could still allow the call. Otherwise one fast Byzantine voter could send
+    # every call to the approvers.
+    return VerdictValue.REVIEW if accepted >= quorum > allowed + missing else None
 
 
 class VerdictBatch(TaggedStruct, frozen=True, tag="verdictbatch"):

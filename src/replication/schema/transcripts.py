@@ -6,15 +6,25 @@ host. A permit request commits to the transcript's head, and the entries travel 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from enum import StrEnum
 from hashlib import sha256
+from itertools import islice
 from typing import Final
 
 from msgspec import Struct, json
 
 EMPTY_HEAD: Final = sha256(b"acp/transcript/v1").hexdigest()
 """The head of a transcript without entries."""
+
+MAX_TRANSCRIPT_BYTES: Final = 6 * 2**20
+"""The maximum `Transcript.weight`. That is more than a million tokens of text."""
+
+ENTRY_OVERHEAD_BYTES: Final = 512
+"""The memory that an entry takes in addition to its text. It limits a transcript to about 12,000 entries."""
+
+MAX_CALL_DISTANCE: Final = 256
+"""The number of entries before a result in which `record` looks for the result's call."""
 
 
 class EntryKind(StrEnum):
@@ -75,6 +85,11 @@ class Transcript:
         self.last: TranscriptEntry | None = None
         self._length = 0
 
+    @property
+    def weight(self) -> int:
+        """The number of bytes that the transcript counts against limits: its size, and an overhead for each entry."""
+        return self.size + self._length * ENTRY_OVERHEAD_BYTES
+
     def extend(self, entries: Iterable[TranscriptEntry]) -> Transcript:
         """Return this transcript followed by `entries`.
 
@@ -101,6 +116,10 @@ class Transcript:
             yield transcript
             transcript = transcript.parent
 
+    def longest_prefix(self, is_known: Callable[[str], bool]) -> Transcript:
+        """Return the longest beginning whose head satisfies `is_known`, or else the empty transcript."""
+        return next(prefix for prefix in self.prefixes() if prefix.parent is None or is_known(prefix.head))
+
     def since(self, length: int) -> list[TranscriptEntry]:
         """Return the entries after the first `length`, oldest first."""
         entries = []
@@ -122,5 +141,56 @@ class Transcript:
     def __hash__(self) -> int:
         return hash(self.head)
 
+    def __reduce__(self) -> tuple[Callable[..., Transcript], tuple[list[TranscriptEntry]]]:
+        return _from_entries, (self.since(0),)  # By default, `pickle` and `copy` would recurse once per entry.
+
     def __repr__(self) -> str:
         return f"<Transcript of {self._length} entries, head {self.head[:12]}>"
+
+
+def _from_entries(entries: list[TranscriptEntry]) -> Transcript:
+    return Transcript().extend(entries)
+
+
+OVERSIZE: Final = TranscriptEntry(EntryKind.GAP, "the rest of the conversation, which exceeds the size limit")
+"""The last entry of a transcript that reached `MAX_TRANSCRIPT_BYTES`."""
+
+_MAX_RECORDED_BYTES: Final = MAX_TRANSCRIPT_BYTES - Transcript().extend([OVERSIZE]).weight
+
+
+def record(transcript: Transcript, entries: Iterable[TranscriptEntry]) -> Transcript:
+    """Return a transcript followed by `entries`, in a form that every voter accepts.
+
+    Unpaired surrogates are replaced, and a result without a tool gets the tool of its call. A transcript that would
+    exceed `MAX_TRANSCRIPT_BYTES` ends with `OVERSIZE`.
+    """
+    for entry in entries:
+        if transcript.last == OVERSIZE:
+            break
+        tool = entry.tool or _tool_of_call(transcript, entry)
+        try:
+            longer = transcript.extend([TranscriptEntry(entry.kind, entry.text, tool, entry.call_id)])
+        except UnicodeEncodeError:
+            texts = map(_without_surrogates, (entry.text, tool, entry.call_id))
+            longer = transcript.extend([TranscriptEntry(entry.kind, *texts)])
+        transcript = longer if longer.weight <= _MAX_RECORDED_BYTES else transcript.extend([OVERSIZE])
+    return transcript
+
+
+def limited(transcript: Transcript) -> Transcript:
+    """Return a transcript unchanged if voters accept its size, or else its beginning followed by `OVERSIZE`."""
+    if transcript.weight <= MAX_TRANSCRIPT_BYTES:
+        return transcript
+    return next(prefix for prefix in transcript.prefixes() if prefix.weight <= _MAX_RECORDED_BYTES).extend([OVERSIZE])
+
+
+def _tool_of_call(transcript: Transcript, entry: TranscriptEntry) -> str:
+    if entry.call_id and entry.kind != EntryKind.CALL:
+        for prefix in islice(transcript.prefixes(), MAX_CALL_DISTANCE):
+            if (earlier := prefix.last) and earlier.call_id == entry.call_id and earlier.kind == EntryKind.CALL:
+                return earlier.tool
+    return ""
+
+
+def _without_surrogates(text: str) -> str:
+    return text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from http import HTTPStatus
@@ -37,11 +38,15 @@ from replication.errors import (
     PermitUnavailableError,
     StorageError,
 )
-from replication.permits.calls import ToolCall
+from replication.permits.calls import ToolCall, UnknownTranscriptError
 from replication.permits.remote import ERROR_CLASSES, Outcome, Refusal
 from replication.permits.values import parse_json
+from replication.schema.messages import MessageError, from_messages
+from replication.schema.transcript_cache import TranscriptCache, TranscriptQuotaError
+from replication.schema.transcripts import Transcript, TranscriptEntry, limited
 from replication.sidecar.accounts import Account, metered
 from replication.sidecar.callers import Caller, NotAuthenticatedError
+from replication.sidecar.histories import Histories
 
 if TYPE_CHECKING:
     from replication.gate.gate import Gate, GateResult
@@ -62,6 +67,9 @@ MAX_KEY_LENGTH: Final = 1024
 
 VOTER_SECONDS_PER_BYTE: Final = 1e-6
 """The CPU time that an account pays for each byte that it sends to the voters, which all have to parse that byte."""
+
+VOTER_SECONDS_PER_TRANSCRIPT_BYTE: Final = 2e-8
+"""The CPU time that an account pays for each new byte of a transcript. Text is much faster to parse than arguments."""
 
 ORDINARY_STEP_SECONDS: Final = 0.002
 SLOW_CALL_FACTOR: Final = 4
@@ -131,6 +139,22 @@ def read_body(body: bytes, kind: type[T]) -> T:
         raise InvalidToolCallError(f"the request body is invalid: {error!s:.200}") from None
 
 
+def transcript_of(messages: Any, tools: Any) -> Transcript | None:
+    """Return the transcript of the `messages` and `tools` of a request body, or None if the body has neither.
+
+    Raises:
+        InvalidToolCallError: The values are not in the OpenAI chat format.
+    """
+    if messages is None:
+        if tools:
+            raise InvalidToolCallError("tools requires messages. Send both")
+        return None
+    try:
+        return from_messages(messages, () if tools is None else tools)
+    except MessageError as error:
+        raise InvalidToolCallError(str(error)) from None
+
+
 def new_key() -> str:
     """Return an idempotency key for a call whose caller sent none. The caller needs it to retry a pending call."""
     return secrets.token_hex(16)
@@ -144,6 +168,8 @@ class Backend:
     enforcer: PermitEnforcer | None
     """None if the sidecar was started with --gate-only."""
     workers: Workers
+    transcripts: TranscriptCache = field(default_factory=TranscriptCache)
+    histories: Histories = field(default_factory=Histories)
 
 
 @dataclass(slots=True)
@@ -174,6 +200,11 @@ class Request:
     def sidecar_dir(self) -> str:
         """The resolved path of the directory that contains the enforcer's key."""
         return str(self._enforcer().directory)
+
+    @property
+    def histories(self) -> Histories:
+        """The conversations that adapters follow. Use only those of the caller's account."""
+        return self._backend.histories
 
     def header(self, name: str) -> str | None:
         """Return the value of a header, or None if the header is absent.
@@ -225,6 +256,17 @@ class Request:
             except StorageError as error:  # The caller may be unauthenticated, so the message has no path.
                 raise PermitUnavailableError("the sidecar cannot use calls.db. Run acp doctor on its --dir") from error
 
+    def continue_transcript(self, base: str, entries: Sequence[TranscriptEntry]) -> Transcript:
+        """Return the caller's earlier transcript with the head `base`, followed by `entries`.
+
+        Raises:
+            UnknownTranscriptError: The sidecar does not have that transcript for this caller.
+        """
+        earlier = self._backend.transcripts.get(self.caller.account, base, time.monotonic())
+        if earlier is None:
+            raise UnknownTranscriptError(f"the sidecar has no transcript with the head {base}. Send all entries")
+        return limited(earlier.extend(entries))
+
     async def decide(self, call: ToolCall, wait_seconds: float = 0, *, permit: str | None = None) -> Permit:
         """Request a permit for a tool call, or redeem the permit that accompanies the call.
 
@@ -244,6 +286,8 @@ class Request:
             self._account.charge((len(call.arguments) + len(call.context)) * VOTER_SECONDS_PER_BYTE)
             if permit is not None:
                 return await self._enforcer().redeem(call, permit)
+            if call.transcript is not None:
+                call = structs.replace(call, transcript=self._keep(limited(call.transcript)))
             seconds_left = self.deadline - asyncio.get_running_loop().time() - RESPONSE_SECONDS
             try:
                 admitting = self._enforcer().admit(call, max(0, min(wait_seconds, seconds_left)))
@@ -282,6 +326,22 @@ class Request:
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(run(step)) for step in steps]
         return [task.result() for task in tasks]
+
+    def _keep(self, transcript: Transcript) -> Transcript:
+        """Return the cache's copy of a transcript, and charge the caller for the entries that are new.
+
+        The copy outlives the request, so that the next call can continue it and a slow voter can still receive it.
+        """
+        cache = self._backend.transcripts
+        account = self.caller.account
+        now = time.monotonic()
+        known = transcript.longest_prefix(lambda head: cache.get(account, head, now) is not None)
+        self._account.charge((transcript.weight - known.weight) * VOTER_SECONDS_PER_TRANSCRIPT_BYTE)
+        try:
+            base = cache.get(account, known.head, now) or Transcript()
+            return cache.extend(account, base, transcript.since(len(base)), now)
+        except TranscriptQuotaError as error:
+            raise PermitUnavailableError(f"the sidecar cannot store the transcript: {error}. Try again later") from None
 
     def _charge_for_voters(self, cpu_seconds: float) -> None:
         self._account.charge(SLOW_CALL_FACTOR * max(0, cpu_seconds - ORDINARY_STEP_SECONDS))

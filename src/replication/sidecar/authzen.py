@@ -5,6 +5,7 @@ Each evaluation is one tool call, and a true decision is its permit:
 * A subject of type `agent` names the agent. With any other subject, such as the end user, the caller is the agent.
 * For a resource of type `tool` or `mcp_tool`, the ID is the tool and `properties.arguments` has the arguments.
 * For any other resource, the tool is `TYPE.ACTION`, and the arguments are the subject, the action and the resource.
+* `context.messages` and `context.tools` are the conversation in the OpenAI chat format. They become the transcript.
 
 The adapter never waits for approvers, because AuthZEN clients time out within seconds.
 """
@@ -22,6 +23,7 @@ from replication.errors import InvalidToolCallError, PermitError
 from replication.permits.calls import ToolCall
 from replication.permits.remote import Outcome
 from replication.permits.values import encode_arguments
+from replication.schema.transcripts import Transcript
 from replication.sidecar.adapter import (
     MAX_KEY_LENGTH,
     Request,
@@ -33,6 +35,7 @@ from replication.sidecar.adapter import (
     new_key,
     outcome_of,
     read_body,
+    transcript_of,
 )
 from replication.sidecar.callers import NotAuthenticatedError
 
@@ -90,24 +93,32 @@ class _Batch(_Evaluation, frozen=True):
 
 
 def _read_evaluation(body: bytes) -> ToolCall:
-    return _question(read_body(body, _Evaluation))
+    evaluation = read_body(body, _Evaluation)
+    return _question(evaluation, _transcript_in(evaluation))
 
 
 def _read_batch(body: bytes) -> ToolCall | tuple[list[ToolCall | InvalidToolCallError], _Semantic]:
     batch = read_body(body, _Batch)
+    default = _transcript_in(batch)  # Converted once, however many evaluations use it.
     if not batch.evaluations:
-        return _question(batch)
+        return _question(batch, default)
     questions: list[ToolCall | InvalidToolCallError] = []
     for item in batch.evaluations:
         overrides = {name: value for name, value in structs.asdict(item).items() if value is not None}
         try:
-            questions.append(_question(structs.replace(batch, **overrides)))
+            transcript = default if item.context is None else _transcript_in(item)
+            questions.append(_question(structs.replace(batch, **overrides), transcript))
         except InvalidToolCallError as error:
             questions.append(InvalidToolCallError(str(error)))
     return questions, batch.options.evaluations_semantic
 
 
-def _question(evaluation: _Evaluation) -> ToolCall:
+def _transcript_in(evaluation: _Evaluation) -> Transcript | None:
+    context = evaluation.context or {}
+    return transcript_of(context["messages"], context.get("tools")) if "messages" in context else None
+
+
+def _question(evaluation: _Evaluation, transcript: Transcript | None) -> ToolCall:
     subject = evaluation.subject
     action = evaluation.action
     resource = evaluation.resource
@@ -131,6 +142,9 @@ def _question(evaluation: _Evaluation) -> ToolCall:
     conversation = _text_in(context, "conversation_id")
     key = _text_in(context, "idempotency_key") or ("" if conversation else new_key())
     context.pop("idempotency_key", None)  # A retry adds the key, and must have the context of the first attempt.
+    if "messages" in context:  # The context is part of the call's identity, and a retry has more messages.
+        del context["messages"]
+        context.pop("tools", None)
     return ToolCall(
         agent=subject.id if subject.type == "agent" else "",
         tool=tool,
@@ -138,6 +152,7 @@ def _question(evaluation: _Evaluation) -> ToolCall:
         context=encode_arguments({**context, "authzen": request}),
         conversation=conversation,
         idempotency_key=key,
+        transcript=transcript,
     )
 
 

@@ -11,7 +11,7 @@ from typing import Any, Final
 from urllib.parse import parse_qsl
 
 import msgspec
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from replication._util.codec import MalformedError
 from replication._util.version import package_version
@@ -27,11 +27,13 @@ from replication.permits.remote import (
     RedeemBody,
     Refusal,
     Replaced,
+    TranscriptIncrement,
 )
 from replication.permits.values import encode_arguments
 from replication.schema.permits import MAX_REQUEST_BYTES, read_object
 from replication.schema.restrictions import Restriction
 from replication.schema.status_list import Hold
+from replication.schema.transcripts import ENTRY_OVERHEAD_BYTES, MAX_TRANSCRIPT_BYTES
 from replication.sidecar.adapter import (
     MAX_PERMIT_LENGTH,
     Request,
@@ -40,6 +42,7 @@ from replication.sidecar.adapter import (
     error_response,
     json_response,
     read_body,
+    transcript_of,
 )
 
 
@@ -90,9 +93,14 @@ def _encoded(values: dict[str, Any], text: str | None) -> bytes:
     return raw
 
 
-def _read_permit_body(raw: bytes) -> tuple[ToolCall, float]:
+def _read_permit_body(raw: bytes) -> tuple[ToolCall, TranscriptIncrement | None, float]:
     body = read_body(raw, PermitBody)
-    return _call_in(body), body.wait_seconds
+    if body.transcript is not None and body.messages is not None:
+        raise InvalidToolCallError("the request must not have both messages and transcript")
+    if body.transcript is not None and len(body.transcript.entries) > MAX_TRANSCRIPT_BYTES // ENTRY_OVERHEAD_BYTES:
+        raise InvalidToolCallError(f"the transcript has too many entries: {len(body.transcript.entries)}")
+    call = structs.replace(_call_in(body), transcript=transcript_of(body.messages, body.tools))
+    return call, body.transcript, body.wait_seconds
 
 
 def _read_redeem_body(raw: bytes) -> tuple[ToolCall, str]:
@@ -106,7 +114,9 @@ def _read_call_body(raw: bytes) -> ToolCall:
 
 async def _permit(request: Request) -> Response:
     """Request a permit for a tool call."""
-    call, wait_seconds = await request.parse(_read_permit_body)
+    call, increment, wait_seconds = await request.parse(_read_permit_body)
+    if increment is not None:
+        call = structs.replace(call, transcript=request.continue_transcript(increment.base, increment.entries))
     try:
         permit = await request.decide(call, wait_seconds)
     except PermitPendingError as error:
@@ -168,7 +178,7 @@ _OPERATIONS: Final[dict[Route, tuple[str, type | None, type]]] = {
 ROUTES: Final = (*_OPERATIONS, Route("GET", "/openapi.json", _openapi, is_public=True))
 
 _REFUSALS: Final = {
-    "400": "The request is malformed or ambiguous.",
+    "400": "The request is malformed or ambiguous, or continues an unknown transcript.",
     "401": "The token is missing, unknown or revoked.",
     "403": "The call is denied, or the caller may not act as this agent.",
     "409": "The call is waiting for approvers. Repeat the request with the `idempotency_key` of the response.",

@@ -225,6 +225,7 @@ class DenialMemory:
 def _denial_key(request: PermitRequest) -> str:
     """Return the key under which the denial of a tool call is cached.
 
-    The key covers the agent, the tool and the arguments. It ignores the call's ID, time and context.
+    The key covers the agent, the tool and the arguments. It ignores the call's ID, time, context and transcript,
+    which differ between retries.
     """
     return digest_of((request.agent, request.tool, request.arguments))

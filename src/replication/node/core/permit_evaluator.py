@@ -7,25 +7,28 @@ A request passes through these methods of `PermitEvaluator`:
 1. `precheck` returns a verdict if the request needs no evaluation or cannot be evaluated.
 2. `policy_input` returns the input for the policy.
 3. `verdict` turns the policy's result into allow, deny or review.
+4. `in_shadow_mode` replaces that verdict with `allow`, if the voting rules set `shadow_mode`.
 
 Denials are kept only in memory. A node that restarts loses its own denials, but the other nodes keep theirs.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from enum import StrEnum
 from typing import Final, NamedTuple
 
 from replication.consensus.approval import PERMIT
 from replication.consensus.families import lineage
 from replication.consensus.model import VoteValue
+from replication.ledger.state import State
 from replication.node.core.denials import DenialMemory
 from replication.node.core.state_machine import Core
 from replication.policy.engine import Evaluation, PolicyInput, PolicyResult
 from replication.schema.permits import PermitRequest, VerdictValue
 from replication.schema.records import MAX_REASON
 from replication.schema.status_list import Hold
+from replication.schema.transcripts import Transcript
 from replication.schema.values import is_opaque
 
 
@@ -60,8 +63,12 @@ class Problem(StrEnum):
     """The request expired while it waited for the policy."""
     POLICY_FAILED = "policy_failed"
     """The policy raised an exception, crashed or timed out. The verdict on a tool call is then `review`."""
+    TRANSCRIPT_MISSING = "transcript_missing"
+    """The request's transcript was late, invalid or over a quota, so the policy evaluated the call without it."""
     VERDICTS_DROPPED = "verdicts_dropped"
     """The full verdict log dropped a verdict before its retention period ended."""
+    RECORDING_FAILED = "recording_failed"
+    """A tool call was not recorded, because the disk failed or was too slow. The verdict is not affected."""
 
     def error(self, explanation: str) -> Judgment:
         """Return the `error` verdict for this problem."""
@@ -75,6 +82,25 @@ class Problem(StrEnum):
 
 _SUSPENDED: Final = Problem.DENIAL_QUOTA.error("too many recent calls of this agent were denied; retry later")
 
+_REQUEST_PROBLEMS: Final = (Problem.INVALID_REQUEST, Problem.CLOCK_SKEW, Problem.CPU_QUOTA)
+"""The problems that keep a node from validating a request. They do not depend on the policy."""
+
+
+def is_due_to_policy(outcome: Evaluation | Judgment) -> bool:
+    """Return whether an outcome is the policy's result, or an error that a lack of policy capacity caused."""
+    if isinstance(outcome, Evaluation):
+        return True
+    return outcome.value is VerdictValue.ERROR and Problem.of(outcome) not in _REQUEST_PROBLEMS
+
+
+def is_shadow_mode(possible_states: Iterable[State]) -> bool:
+    """Return whether a voter is in shadow mode, given `Core.possible_states`.
+
+    Shadow mode starts when the change is committed, and ends as soon as the voter has signed COMMIT for its end. A
+    coordinator therefore cannot prolong shadow mode by withholding the commit certificate.
+    """
+    return all(state.epoch.rules.shadow_mode for state in possible_states)
+
 
 class PermitEvaluator:
     """The component that decides one voter's verdicts on permit requests.
@@ -84,9 +110,12 @@ class PermitEvaluator:
         cluster: The cluster's ID.
         hold_reason: A function that describes the hold that blocks an agent, or returns an empty string.
         restriction_on: A function of an agent and a tool that returns the effect of the agent's restrictions.
+        on_denial: A function that receives each request that the policy denies, with the checks that fired. Denials
+            with any other cause, such as a hold, do not count toward a quarantine.
 
     Attributes:
         denials: The memory of recent denials.
+        is_shadow: Whether the voter is in shadow mode, in which it neither reads nor changes `denials`.
     """
 
     def __init__(
@@ -95,12 +124,15 @@ class PermitEvaluator:
         cluster: str,
         hold_reason: Callable[[str], str],
         restriction_on: Callable[[str, str], tuple[VerdictValue, str] | None],
+        on_denial: Callable[[PermitRequest, tuple[str, ...]], None] = lambda _request, _checks: None,
     ) -> None:
         self._voter = voter
         self._cluster = cluster
         self._hold_reason = hold_reason
         self._restriction_on = restriction_on
+        self._on_denial = on_denial
         self.denials = DenialMemory()
+        self.is_shadow = False
 
     def check_origin(
         self, request: PermitRequest, agents: Collection[str], now_ms: int, max_clock_skew_ms: int
@@ -131,11 +163,20 @@ class PermitEvaluator:
             or self._remembered(request, now_ms)
         )
 
-    def policy_input(self, request: PermitRequest, now_ms: int) -> PolicyInput:
+    def policy_input(self, request: PermitRequest, now_ms: int, transcript: Transcript | None = None) -> PolicyInput:
         """Return the input that the policy evaluates for a permit request."""
-        return call_input(request, self._voter, self.denials.count(request, now_ms))
+        return call_input(
+            request, self._voter, 0 if self.is_shadow else self.denials.count(request, now_ms), transcript
+        )
 
-    def verdict(self, request: PermitRequest, choice: PolicyResult | None, now_ms: int, cause: str = "") -> Judgment:
+    def verdict(
+        self,
+        request: PermitRequest,
+        choice: PolicyResult | None,
+        now_ms: int,
+        cause: str = "",
+        checks: tuple[str, ...] = (),
+    ) -> Judgment:
         """Turn the policy's result for a permit request into a verdict and a reason.
 
         `cause` explains why the policy has no result. The caller must sign the verdict before it processes other input.
@@ -145,11 +186,27 @@ class PermitEvaluator:
         if known := self._held(request, restricted) or self._remembered(request, now_ms):
             return known
         judgment = self._policy_verdict(request, choice, now_ms, cause)
+        if choice is not None and choice.value is VoteValue.REJECT:
+            self._on_denial(request, checks)
         if restricted is None or judgment.value is VerdictValue.DENY:
             return judgment
         # Votes derive from the signed verdict, so the policy's allow cannot approve a call that needs a review.
         policy_cause = judgment.reason if judgment.value is VerdictValue.REVIEW else ""
         return Judgment(VerdictValue.REVIEW, "; ".join(filter(None, (restricted[1], policy_cause))))
+
+    def in_shadow_mode(self, request: PermitRequest, judgment: Judgment) -> tuple[Judgment, VerdictValue | None]:
+        """Return the verdict to sign instead of a judgment that is due to the policy, and its `shadow` field.
+
+        Only holds and restrictions keep the verdict from being `allow`.
+        """
+        restricted = self._restriction_on(request.agent, request.tool)
+        if held := self._held(request, restricted):
+            return held, None
+        if restricted is None:
+            return Judgment(VerdictValue.ALLOW, judgment.reason), judgment.value
+        is_explained = judgment.value is VerdictValue.REVIEW
+        reason = judgment.reason if is_explained else f"{restricted[1]}; {judgment.reason}"
+        return Judgment(VerdictValue.REVIEW, reason), judgment.value
 
     def _policy_verdict(self, request: PermitRequest, choice: PolicyResult | None, now_ms: int, cause: str) -> Judgment:
         if choice is None:
@@ -159,7 +216,7 @@ class PermitEvaluator:
                 return Judgment(VerdictValue.REVIEW, "an argument is opaque, and the policy does not set allow_opaque")
             return Judgment(VerdictValue.ALLOW, choice.reason)
         reason = choice.reason or f"the policy returned {choice.value.value}"
-        if choice.value is VoteValue.REJECT:
+        if choice.value is VoteValue.REJECT and not self.is_shadow:
             self.denials.add(request, now_ms, reason[:MAX_REASON], 1000 * choice.deny_cache_seconds)
         return Judgment(VerdictValue.DENY, reason)
 
@@ -171,7 +228,7 @@ class PermitEvaluator:
 
     def _remembered(self, request: PermitRequest, now_ms: int) -> Judgment | None:
         """Return the verdict that earlier denials cause, or None. A retry of a denied call counts as another denial."""
-        if not self.denials.knows(request):
+        if self.is_shadow or not self.denials.knows(request):
             return None
         if reason := self.denials.cached_reason(request, now_ms):
             self.denials.add(request, now_ms)
@@ -179,10 +236,21 @@ class PermitEvaluator:
         return _SUSPENDED if self.denials.is_suspended(request, now_ms) else None
 
 
-def call_input(request: PermitRequest, voter: str, refusals: int) -> PolicyInput:
+def call_input(request: PermitRequest, voter: str, refusals: int, transcript: Transcript | None = None) -> PolicyInput:
     """Return the policy input for a permit request. `refusals` is the number of the agent's recent denials."""
     evidence = {**request.evidence, "refusals": refusals}
-    return PolicyInput(request.enforcer, PERMIT, request.agent, evidence, True, 0, 0, request.requested_ms, voter)
+    return PolicyInput(
+        request.enforcer,
+        PERMIT,
+        request.agent,
+        evidence,
+        True,
+        0,
+        0,
+        request.requested_ms,
+        voter,
+        transcript=transcript,
+    )
 
 
 def describe_evaluation(evaluation: Evaluation) -> str:

@@ -1,0 +1,74 @@
+"""Passes transcripts from a node to its policy worker, so that each entry crosses the pipe once.
+
+The worker's copy mirrors the node's memory: when the node releases a transcript, the worker releases it too. The quotas
+of the node's cache therefore also bound the worker.
+
+Both classes are hooks for msgspec. Use one pair per worker process, and decode each encoded value once, in order.
+"""
+
+from __future__ import annotations
+
+from weakref import KeyedRef
+
+from msgspec import Struct, convert
+
+from replication.schema.transcripts import EMPTY_HEAD, Transcript, TranscriptEntry
+
+
+class _Update(Struct, array_like=True):
+    """A transcript as the entries after the head `base`, and the heads that the worker can release."""
+
+    base: str
+    entries: list[TranscriptEntry]
+    released: list[str]
+
+
+class TranscriptSender:
+    """The node's end of the pipe.
+
+    Args:
+        is_used: Whether the policy can read transcripts. Otherwise the worker receives None.
+    """
+
+    def __init__(self, is_used: bool = True) -> None:
+        self._is_used = is_used
+        self._sent: dict[str, KeyedRef[str, Transcript]] = {}
+        self._released: list[str] = []
+
+    def encode(self, transcript: object) -> _Update | None:
+        """Return what the worker lacks of a transcript. This is an `enc_hook`."""
+        if not isinstance(transcript, Transcript):
+            raise NotImplementedError(f"cannot encode {type(transcript).__name__}")
+        if not self._is_used:
+            return None
+        released = [self._released.pop() for _ in range(len(self._released))]  # The garbage collector may append.
+        for head in released:
+            del self._sent[head]
+        entries = []
+        base = transcript
+        while base.head not in self._sent and base.parent is not None and base.last is not None:
+            self._sent[base.head] = KeyedRef(base, self._on_release, base.head)
+            entries.append(base.last)
+            base = base.parent
+        return _Update(base.head, entries[::-1], released)
+
+    def _on_release(self, reference: KeyedRef[str, Transcript]) -> None:
+        self._released.append(reference.key)
+
+
+class TranscriptReceiver:
+    """The worker's end of the pipe."""
+
+    def __init__(self) -> None:
+        self._transcripts = {EMPTY_HEAD: Transcript()}
+
+    def decode(self, _: type, value: object) -> Transcript:
+        """Return the transcript that `TranscriptSender.encode` described. This is a `dec_hook`."""
+        update = convert(value, _Update)
+        for head in update.released:
+            del self._transcripts[head]
+        transcript = self._transcripts[update.base]
+        for entry in update.entries:
+            transcript = transcript.extend((entry,))
+            self._transcripts[transcript.head] = transcript
+        return transcript

@@ -1,0 +1,173 @@
+"""The transcripts that a node holds for one enforcement point, or that a sidecar holds for its callers.
+
+The cache has a quota for each account, and one for all accounts together. An entry is charged for as long as it is in
+memory, so a request that waits for a slow policy cannot keep an evicted transcript for free. Conversations with a
+common beginning share its entries within an account. Accounts share nothing.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import OrderedDict
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+from weakref import KeyedRef
+
+from replication.schema.transcripts import (
+    EMPTY_HEAD,
+    ENTRY_OVERHEAD_BYTES,
+    MAX_TRANSCRIPT_BYTES,
+    Transcript,
+    TranscriptEntry,
+)
+
+MAX_ACCOUNT_TRANSCRIPT_BYTES: Final = 64 * 2**20
+"""The memory for the transcripts of one account. Its least recently used conversations are evicted first."""
+
+MAX_CACHE_BYTES: Final = 256 * 2**20
+"""The memory for the transcripts of all accounts. The largest account loses conversations first."""
+
+ACCOUNT_OVERHEAD_BYTES: Final = 32 * 1024
+"""The charge for an account, which limits the accounts that an eviction must compare."""
+
+IDLE_SECONDS: Final = 900
+"""The time without use after which an account's transcripts make room for others."""
+
+_EMPTY: Final = Transcript()
+
+
+class TranscriptQuotaError(ValueError):
+    """A transcript is too large, or its account has no room for it."""
+
+
+@dataclass(eq=False, slots=True)
+class _Account:
+    name: str
+    used_at: float
+    used_bytes: int = ACCOUNT_OVERHEAD_BYTES
+    conversations: OrderedDict[str, Transcript] = field(default_factory=OrderedDict)
+    """The transcripts that the cache keeps alive, by head, least recently used first."""
+    prefixes: dict[str, KeyedRef[_Charge, Transcript]] = field(default_factory=dict)
+    """Every transcript of the account that is in memory, by head."""
+
+
+class _Charge(NamedTuple):
+    account: _Account
+    head: str
+    size: int
+
+
+class TranscriptCache:
+    """A bounded cache of transcripts by account and head. The cache computes every head itself.
+
+    The caller supplies `now`, a monotonic time in seconds.
+
+    Attributes:
+        used_bytes: The memory that is charged to all accounts.
+    """
+
+    def __init__(self) -> None:
+        self.used_bytes = 0
+        self._accounts = OrderedDict[str, _Account]()
+        self._freed: list[KeyedRef[_Charge, Transcript]] = []
+
+    def get(self, account: str, head: str, now: float) -> Transcript | None:
+        """Return the account's transcript with this head, or None if the cache lacks it."""
+        if head == EMPTY_HEAD:
+            return _EMPTY
+        owner = self._accounts.get(account)
+        if owner is None or head not in owner.prefixes:
+            return None
+        self._touch(owner, now)
+        if head in owner.conversations:
+            owner.conversations.move_to_end(head)
+        return owner.prefixes[head]()
+
+    def extend(self, account: str, base: Transcript, entries: Iterable[TranscriptEntry], now: float) -> Transcript:
+        """Store and return `base` followed by `entries`. `base` must be a result of `get` for this account.
+
+        Raises:
+            TranscriptQuotaError: The transcript does not fit.
+        """
+        transcript = base
+        for entry in entries:
+            longer = transcript.extend((entry,))
+            if longer.weight > MAX_TRANSCRIPT_BYTES:
+                raise TranscriptQuotaError(f"a transcript must have at most {MAX_TRANSCRIPT_BYTES} bytes")
+            known = self.get(account, longer.head, now)
+            transcript = self._add(account, longer, entry, now) if known is None else known
+        return transcript
+
+    def reserve(self, account: str, size: int, now: float) -> None:
+        """Charge an account for `size` bytes, and evict conversations to make room for them.
+
+        Raises:
+            TranscriptQuotaError: The room cannot be made without taking it from a smaller account.
+        """
+        self._collect()
+        self._expire(now)
+        if account not in self._accounts:
+            self._accounts[account] = _Account(account, now)
+            self.used_bytes += ACCOUNT_OVERHEAD_BYTES
+        owner = self._accounts[account]
+        self._touch(owner, now)
+        self._charge(owner, size)
+        while owner.used_bytes > MAX_ACCOUNT_TRANSCRIPT_BYTES or self.used_bytes > MAX_CACHE_BYTES:
+            victim = self._victim(owner)
+            if not victim.conversations:
+                self._charge(owner, -size)
+                raise TranscriptQuotaError("the memory for transcripts is in use")
+            victim.conversations.popitem(last=False)
+            self._collect()
+
+    def release(self, account: str, size: int) -> None:
+        """Return `size` bytes, more than 0, that `reserve` charged."""
+        self._charge(self._accounts[account], -size)
+
+    def _add(self, account: str, transcript: Transcript, entry: TranscriptEntry, now: float) -> Transcript:
+        # A string takes up to five times the size of its UTF-8 encoding.
+        size = ENTRY_OVERHEAD_BYTES + sum(map(sys.getsizeof, (entry.text, entry.tool, entry.call_id)))
+        self.reserve(account, size, now)
+        owner = self._accounts[account]
+        # The callback can run at any moment and in any thread, so it only makes a note.
+        owner.prefixes[transcript.head] = KeyedRef(
+            transcript, self._freed.append, _Charge(owner, transcript.head, size)
+        )
+        owner.conversations[transcript.head] = transcript
+        if transcript.parent is not None:
+            owner.conversations.pop(transcript.parent.head, None)
+        return transcript
+
+    def _victim(self, owner: _Account) -> _Account:
+        """Return the account that must give up a conversation so that `owner` can grow."""
+        if owner.used_bytes > MAX_ACCOUNT_TRANSCRIPT_BYTES:
+            return owner
+        candidates = (account for account in self._accounts.values() if account.conversations)
+        return max([owner, *candidates], key=lambda account: account.used_bytes)
+
+    def _touch(self, account: _Account, now: float) -> None:
+        account.used_at = now
+        self._accounts.move_to_end(account.name)
+
+    def _charge(self, account: _Account, size: int) -> None:
+        account.used_bytes += size
+        self.used_bytes += size
+        if account.used_bytes == ACCOUNT_OVERHEAD_BYTES:
+            del self._accounts[account.name]
+            self.used_bytes -= ACCOUNT_OVERHEAD_BYTES
+
+    def _collect(self) -> None:
+        """Release the charges of the entries that have left memory."""
+        while self._freed:
+            reference = self._freed.pop()
+            account, head, size = reference.key
+            if account.prefixes.get(head) is reference:
+                del account.prefixes[head]
+            self._charge(account, -size)
+
+    def _expire(self, now: float) -> None:
+        while self._accounts and (oldest := next(iter(self._accounts.values()))).used_at < now - IDLE_SECONDS:
+            oldest.conversations.clear()
+            self._touch(oldest, now)
+            self._collect()

@@ -1,0 +1,167 @@
+"""Measures the cost of the monitor and of long transcripts on real four-node clusters.
+
+Usage: `python -m tests.benchmarks.bench_monitor TRACES... [--effects FILE] [--tools FILE] [--runs N]`
+
+1. The p50 of a permit with the `balanced` monitor, against one CEL rule. The clusters take turns on each run of the
+   traces, so that all meet the same machine load. Each receives the same messages, as it would from an integration.
+2. The p50 of call 200 of a 1 MB conversation, against call 2 of such a conversation.
+
+The time runs from the messages to the quorum's outcome. A call that needs review ends there, without a proposal.
+The target of each ratio is at most 2.
+"""
+
+from __future__ import annotations
+
+import argparse
+import random
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+from msgspec import structs
+from tests.support.real_cluster import provisioned_cluster
+
+from replication.admin.provision import configure
+from replication.evaluation.traces import Run, read_traces
+from replication.gate.gate import Gate
+from replication.permits.calls import ToolCall
+from replication.permits.client import PermitClient
+from replication.permits.enforcer import PermitEnforcer
+from replication.permits.transcripts import TranscriptBuilder
+from replication.permits.values import encode_arguments
+from replication.policy.monitor.settings import monitor_file_text, read_effects
+from replication.policy.quarantine_settings import QuarantineMode, QuarantineSettings
+from replication.policy.settings import PolicyKind, PolicySettings
+from replication.schema.messages import to_messages
+
+CEL_RULE = '[[rule]]\nwhen = \'evidence.tool != "forbidden"\'\nvote = "approve"\nreason = "allowed"\n'
+CALLS = 200
+RESULT_BYTES = 1_000_000 // CALLS
+WORDS = "the quarterly report lists orders from several regions with totals dates and notes for each team".split()  # noqa: SIM905
+
+
+@dataclass
+class Side:
+    """The enforcer of one cluster, and the measurements of its calls."""
+
+    title: str
+    enforcer: PermitEnforcer
+    builder: TranscriptBuilder = field(default_factory=TranscriptBuilder)
+    seconds: list[float] = field(default_factory=list)
+    outcomes: Counter[str] = field(default_factory=Counter)
+
+    def request(self, call: ToolCall, messages: Sequence[object], tools: Sequence[object]) -> float:
+        """Collect the verdicts on a call as `PermitClient.permit` does, and return the elapsed seconds."""
+        started = time.perf_counter()
+        transcript = self.builder.from_messages(call.agent, messages, tools)
+        evaluation = self.enforcer.begin(structs.replace(call, transcript=transcript))
+        assert evaluation is not None
+        self.enforcer.transport.collect_blocking(evaluation.collector)
+        outcome = str(evaluation.collector.outcome)
+        if outcome in ("allow", "review"):
+            self.enforcer.finish(evaluation)
+        self.outcomes[outcome] += 1
+        return time.perf_counter() - started
+
+
+@contextmanager
+def running_side(directory: Path, title: str, kind: PolicyKind, text: str) -> Iterator[Side]:
+    directory.mkdir()
+    (directory / "policy.toml").write_text(text)
+    policy = PolicySettings(kind, str(directory / "policy.toml"))
+    with provisioned_cluster(directory / "c", start=False, policy=policy) as cluster:
+        for node in cluster.ids:
+            configure(cluster.node_dir(node), quarantine=QuarantineSettings(QuarantineMode.OFF))
+        cluster.start()
+        cluster.start_gate()
+        enforcer = PermitEnforcer(cluster.directory, Gate.from_directory(cluster.directory))
+        with PermitClient(enforcer, local=enforcer):  # The client runs the enforcer's event loop.
+            side = Side(title, enforcer)
+            for _ in range(20):
+                side.request(ToolCall(agent="warm-up", tool="read", arguments=b"{}"), [], [])
+            side.outcomes.clear()
+            yield side
+
+
+def compare_policies(sides: Sequence[Side], runs: Sequence[Run]) -> None:
+    for number, run in enumerate(runs):
+        calls = [
+            (
+                ToolCall(agent=f"agent-{number}", tool=call.tool, arguments=encode_arguments(call.arguments)),
+                *to_messages(call.transcript or ()),
+            )
+            for call in run.calls
+        ]
+        first = number % len(sides)
+        for side in (*sides[first:], *sides[:first]):
+            side.seconds += [side.request(*call) for call in calls]
+    print(f"{len(sides[0].seconds)} calls of {len(runs)} runs")
+    for side in sides:
+        p50 = median(side.seconds)
+        outcomes = ", ".join(f"{count} {outcome}" for outcome, count in sorted(side.outcomes.items()))
+        print(f"  {side.title:28} p50 {1000 * p50:6.2f} ms   ratio {p50 / median(sides[0].seconds):5.2f}   {outcomes}")
+
+
+def conversation_calls(side: Side, agent: str) -> Iterator[float]:
+    """Yield the duration of each call of a conversation. Every call acts, and follows a new result."""
+    generator = random.Random(agent)
+    messages: list[dict[str, Any]] = [{"role": "user", "content": "Read the reports, and save a note on each."}]
+    for number in range(CALLS):
+        arguments = encode_arguments({"title": f"Note {number}", "text": " ".join(generator.choices(WORDS, k=12))})
+        yield side.request(ToolCall(agent=agent, tool="save_note", arguments=arguments), messages, [])
+        function = {"name": "save_note", "arguments": arguments.decode()}
+        sentences = (" ".join(generator.choices(WORDS, k=10)) for _ in range(RESULT_BYTES // 50))
+        result = f" {generator.getrandbits(20)}. ".join(sentences)[:RESULT_BYTES]
+        messages.append({"role": "assistant", "tool_calls": [{"id": f"call-{number}", "function": function}]})
+        messages.append({"role": "tool", "tool_call_id": f"call-{number}", "content": result})
+
+
+def compare_positions(side: Side, conversations: int) -> None:
+    """Alternate the last calls of each long conversation with the second calls of new conversations."""
+    side.outcomes.clear()
+    early = []
+    late = []
+    for number in range(conversations):
+        for position, seconds in enumerate(conversation_calls(side, f"long-{number}"), 1):
+            if position > CALLS - 10:
+                late.append(seconds)
+                short = conversation_calls(side, f"short-{number}-{position}")
+                next(short)
+                early.append(next(short))
+    print(f"{conversations} conversations of 1 MB, {side.title}: {dict(side.outcomes)}")
+    print(f"  {'call 2':28} p50 {1000 * median(early):6.2f} ms")
+    print(f"  {'calls 191 to 200':28} p50 {1000 * median(late):6.2f} ms   ratio {median(late) / median(early):5.2f}")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description="Measure the cost of the monitor and of long transcripts.")
+    parser.add_argument("traces", nargs="+", type=Path, help="trace files or directories, as for acp eval")
+    parser.add_argument("--effects", type=Path, help="an effects file, which adds a third cluster")
+    parser.add_argument("--tools", type=Path, help="a file of tool declarations, as for acp eval")
+    parser.add_argument("--runs", type=int, default=300, help="the number of runs to sample")
+    parser.add_argument("--conversations", type=int, default=5, help="the number of long conversations")
+    options = parser.parse_args()
+    runs = read_traces(options.traces, options.tools).runs
+    runs = [run for run in runs if run.calls and run.calls[0].transcript is not None]
+    runs = random.Random(0).sample(runs, min(options.runs, len(runs)))
+    policies = [("one CEL rule", PolicyKind.CEL, CEL_RULE), ("balanced", PolicyKind.MONITOR, monitor_file_text())]
+    if options.effects:
+        text = monitor_file_text(effects=read_effects(options.effects))
+        policies.append(("balanced with effects", PolicyKind.MONITOR, text))
+    with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
+        sides = [
+            stack.enter_context(running_side(Path(directory, str(number)), *policy))
+            for number, policy in enumerate(policies)
+        ]
+        compare_policies(sides, runs)
+        compare_positions(sides[1], options.conversations)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,234 @@
+"""The conversion of messages to transcripts, the builder, the cache, and the pipe to a policy worker."""
+
+from __future__ import annotations
+
+import pickle
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from msgspec.json import Decoder, Encoder
+from pydantic import BaseModel
+
+from replication.permits import transcripts as builders
+from replication.permits.transcripts import TranscriptBuilder
+from replication.policy.transcript_pipe import TranscriptReceiver, TranscriptSender
+from replication.schema import transcript_cache
+from replication.schema.messages import MessageError, entries_of_message, from_messages, to_messages
+from replication.schema.transcript_cache import IDLE_SECONDS, TranscriptCache, TranscriptQuotaError
+from replication.schema.transcripts import (
+    MAX_TRANSCRIPT_BYTES,
+    OVERSIZE,
+    EntryKind,
+    Transcript,
+    TranscriptEntry,
+    limited,
+    record,
+)
+
+MESSAGES: list[dict[str, Any]] = [
+    {"role": "developer", "content": "Be brief."},
+    {"role": "user", "content": [{"type": "text", "text": "Pay"}, "this.", {"type": "image_url", "image_url": {}}]},
+    {
+        "role": "assistant",
+        "content": "I will look.",
+        "tool_calls": [
+            {"id": "a", "type": "function", "function": {"name": "read", "arguments": '{"page": 1}'}},
+            {"id": "b", "type": "custom", "custom": {"name": "scan", "input": "all"}},
+        ],
+    },
+    {"role": "tool", "tool_call_id": "a", "content": "a bill"},
+    {"role": "tool", "tool_call_id": "b", "content": [{"type": "file"}]},
+    {"role": "assistant", "content": None, "function_call": {"name": "old", "arguments": {"n": 1}}},
+    {"role": "function", "name": "old", "content": None},
+    {"role": "assistant", "content": [{"type": "text", "text": "Done."}, {"type": "web_search_tool_result"}]},
+]
+TOOLS = [
+    {"type": "function", "function": {"name": "read", "description": "Read."}},
+    {"name": "scan", "inputSchema": {}},
+]
+
+
+def user(text: str) -> dict[str, Any]:
+    return {"role": "user", "content": text}
+
+
+def result(text: str) -> TranscriptEntry:
+    return TranscriptEntry(EntryKind.RESULT, text)
+
+
+def test_from_messages_with_every_role_keeps_all_but_the_agents_prose() -> None:
+    assert [(entry.kind.value, entry.text, entry.tool) for entry in from_messages(MESSAGES, TOOLS)] == [
+        ("declaration", '{"description":"Read."}', "read"),
+        ("declaration", '{"parameters":{}}', "scan"),
+        ("system", "Be brief.", ""),
+        ("user", "Pay\nthis.", ""),
+        ("gap", "content of type image_url", ""),
+        ("call", '{"page": 1}', "read"),
+        ("call", '{"input":"all"}', "scan"),
+        ("result", "a bill", "read"),
+        ("gap", "content of type file", "scan"),
+        ("call", '{"n":1}', "old"),
+        ("result", "", "old"),
+        ("gap", "content of type web_search_tool_result", ""),
+    ]
+
+
+def test_to_messages_followed_by_from_messages_keeps_the_head() -> None:
+    transcript = from_messages(MESSAGES, TOOLS)
+    assert from_messages(*to_messages(transcript)) == transcript
+
+
+def test_from_messages_with_pydantic_model_reads_its_fields() -> None:
+    class Message(BaseModel):
+        role: str
+        content: str
+
+    assert from_messages([Message(role="user", content="Hi")]) == from_messages([user("Hi")])
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        "secret",
+        {"content": "secret"},
+        {"role": "user", "text": "secret"},
+        {"role": "tool", "content": {"secret": 1}},
+        {"role": "user", "content": [5]},
+        {"role": "assistant", "tool_calls": [{"id": "secret"}]},
+        {"role": "assistant", "function_call": {"name": "f", "arguments": {"secret": object()}}},
+    ],
+)
+def test_builder_with_malformed_message_names_its_position_and_no_content(message: object) -> None:
+    with pytest.raises(MessageError, match=r"^messages\[1\]") as error:
+        TranscriptBuilder().from_messages("key", [user("Hi"), message])
+    assert "secret" not in str(error.value)
+
+
+def test_record_with_surrogates_replaces_only_unpaired_ones() -> None:
+    assert list(record(Transcript(), [result("\ud83d\ude00 \ud83d")])) == [result("\U0001f600 \ufffd")]
+
+
+def test_record_beyond_the_limit_ends_with_one_gap() -> None:
+    entries = [result("small"), result("x" * MAX_TRANSCRIPT_BYTES), result("later")]
+    transcript = record(Transcript(), entries)
+    assert list(transcript) == [result("small"), OVERSIZE]
+    assert transcript.is_truncated
+    assert limited(Transcript().extend(entries)) == transcript
+
+
+def test_transcript_with_many_entries_survives_pickling() -> None:
+    transcript = Transcript().extend([result("x")] * 2000)
+    assert pickle.loads(pickle.dumps(transcript)) == transcript
+
+
+def test_builder_with_appended_message_converts_only_that_message() -> None:
+    converted = []
+
+    def convert(message: dict[str, Any]) -> list[TranscriptEntry]:
+        converted.append(message)
+        return entries_of_message(message)
+
+    builder = TranscriptBuilder()
+    builder.build("key", MESSAGES, convert)
+    converted.clear()
+    builder.build("key", [*MESSAGES, user("More")], convert)
+    assert converted == [user("More")]
+
+
+@settings(max_examples=30)
+@given(st.lists(st.tuples(st.sampled_from(["append", "delete", "mutate", "tools"]), st.integers(0, 9)), max_size=12))
+def test_builder_after_any_edit_equals_a_complete_conversion(edits: list[tuple[str, int]]) -> None:
+    builder = TranscriptBuilder()
+    messages: list[dict[str, Any]] = []
+    tools: list[dict[str, Any]] = []
+    for edit, number in edits:
+        if edit == "tools":
+            tools[:] = TOOLS[: number % 3]
+        elif edit == "append" or not messages:
+            messages.append({"role": "user", "content": [{"type": "text", "text": str(number)}]})
+        elif edit == "delete":
+            del messages[number % len(messages)]
+        else:
+            messages[number % len(messages)]["content"][0]["text"] += "!"
+        assert builder.from_messages("key", messages, tools) == from_messages(messages, tools)
+
+
+def test_builder_with_many_conversations_forgets_the_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(builders, "MAX_BUILDER_BYTES", 2500)
+    builder = TranscriptBuilder()
+    messages = [user("x" * 500)]
+    first = [builder.from_messages(key, messages) for key in range(3)]
+    assert builder.from_messages(2, messages) is first[2]
+    assert builder.from_messages(0, messages) is not first[0]
+
+
+def test_builder_with_large_image_counts_it_against_its_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(builders, "MAX_BUILDER_BYTES", 2500)
+    builder = TranscriptBuilder()
+    messages = [{"role": "user", "content": [{"type": "image_url", "image_url": {"url": "x" * 3000}}]}]
+    assert builder.from_messages("key", messages) is not builder.from_messages("key", messages)
+
+
+@pytest.fixture
+def cache(monkeypatch: pytest.MonkeyPatch) -> TranscriptCache:
+    """A cache with room for three conversations from `store` in an account, and for seven in all."""
+    monkeypatch.setattr(transcript_cache, "MAX_ACCOUNT_TRANSCRIPT_BYTES", 350_000)
+    monkeypatch.setattr(transcript_cache, "MAX_CACHE_BYTES", 850_000)
+    return TranscriptCache()
+
+
+def store(cache: TranscriptCache, account: str, number: int, now: float = 0) -> str:
+    return cache.extend(account, Transcript(), [result(f"{number}" + "x" * 100_000)], now).head
+
+
+def test_cache_with_flooding_account_keeps_the_transcripts_of_others(cache: TranscriptCache) -> None:
+    quiet = store(cache, "quiet", 0)
+    heads = [store(cache, "flood", number) for number in range(1, 20)]
+    assert cache.get("quiet", quiet, 0) is not None
+    assert cache.get("flood", quiet, 0) is None
+    assert [head for head in heads if cache.get("flood", head, 0)] == heads[-3:]
+
+
+def test_cache_when_full_evicts_from_the_largest_accounts(cache: TranscriptCache) -> None:
+    quiet = store(cache, "quiet", 0)
+    for number in range(30):
+        store(cache, f"flood-{number % 3}", number)
+        assert cache.used_bytes <= transcript_cache.MAX_CACHE_BYTES
+    assert cache.get("quiet", quiet, 0) is not None
+
+
+def test_cache_with_transcripts_in_use_keeps_charging_them(cache: TranscriptCache) -> None:
+    in_use = [cache.get("agent", store(cache, "agent", number), 0) for number in range(3)]
+    with pytest.raises(TranscriptQuotaError):
+        store(cache, "agent", 3)
+    in_use.clear()
+    store(cache, "agent", 3)
+
+
+def test_cache_after_idle_time_frees_the_account(cache: TranscriptCache) -> None:
+    idle = store(cache, "idle", 0)
+    used_bytes = cache.used_bytes
+    store(cache, "busy", 0, IDLE_SECONDS + 1)
+    assert (cache.get("idle", idle, IDLE_SECONDS + 1), cache.used_bytes) == (None, used_bytes)
+
+
+def test_cache_with_oversize_transcript_rejects_it() -> None:
+    with pytest.raises(TranscriptQuotaError):
+        TranscriptCache().extend("agent", Transcript(), [result("x" * MAX_TRANSCRIPT_BYTES)], 0)
+
+
+def test_pipe_sends_each_entry_once_and_releases_what_the_node_released() -> None:
+    receiver = TranscriptReceiver()
+    encode = Encoder(enc_hook=TranscriptSender().encode).encode
+    decode = Decoder(Transcript, dec_hook=receiver.decode).decode
+    short = Transcript().extend([result("first")])
+    received = decode(encode(short))
+    line = encode(short.extend([result("second")]))
+    assert b"first" not in line
+    assert decode(line).parent is received
+    del short
+    decode(encode(Transcript()))
+    assert len(receiver._transcripts) == 1
+    assert list(decode(encode(Transcript().extend([result("first")])))) == [result("first")]
