@@ -11,8 +11,8 @@ import os
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, contextmanager
 from dataclasses import dataclass, field
 from math import ceil
 from pathlib import Path
@@ -20,12 +20,13 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from acp_harness.demo import running_cluster
+from replication.admin.local_cluster import LocalCluster
+from replication.admin.provision import list_node_dirs, provision_cluster
 from replication.api.messages import ClusterStatus, Counters, Decision
 from replication.cli.main import ExitCode
 from replication.cli.output import CommandResult, note, pairs
 from replication.cli.signals import StoppableRunner
-from replication.client import AsyncClient, ClientConfig, ClusterOverview, merge, wait_until_settled
+from replication.client import AsyncClient, ClientConfig, ClusterOverview, merge, wait_until_ready, wait_until_settled
 from replication.errors import RemoteError
 from replication.policy.settings import PolicyKind, PolicySettings
 
@@ -248,3 +249,18 @@ def report(measurement: Measurement) -> CommandResult:
     state = {name: getattr(measurement, name) for name in ("reachable", "heads_equal", "missing", "complete")}
     code = ExitCode.OK if measurement.complete and measurement.load.decisions else ExitCode.INTERNAL
     return CommandResult({**measurement.figures, **state}, pairs(measurement.figures), summary, code=code)
+
+
+@contextmanager
+def running_cluster(runner: StoppableRunner, directory: Path, **settings: Any) -> Iterator[LocalCluster]:
+    """Create and start a cluster in `directory`, yield it when it is ready, and stop it afterwards.
+
+    `settings` are passed to `provision_cluster`.
+    """
+    provision_cluster(directory, **settings)
+    with LocalCluster(list_node_dirs(directory)) as cluster:
+        cluster.start()
+        state = runner.run(wait_until_ready(ClientConfig.from_directory(directory), cluster.require_alive)).status
+        pids = ", ".join(f"{node_dir.name} {pid}" for node_dir, pid in cluster.pids().items())
+        note(f"Started {state.n} nodes (process IDs: {pids}): f = {state.f}, coordinator {state.coordinator}.")
+        yield cluster

@@ -394,6 +394,8 @@ BUGS: Final = (
          ("ledger/validate.py", "if proposal.action == PERMIT or record.withdrawal_key:", "if record.withdrawal_key:")),
     _bug("call-survives-hold", "a quarantine leaves the agent's calls pending", "permits",
          ("ledger/apply.py", "state.block.blocked.setdefault(target, tally.proposal_id)", "pass")),
+    _bug("retries-counted", "each retry of a denied call counts toward a quarantine", "offenders",
+         ("node/core/quarantine.py", "digest_of((request.agent, request.tool, request.arguments))", "request.digest")),
     # Waits that a faulty voter could prolong indefinitely (deploy/docs/project/PROTOCOL.md §18).
     _bug("ballot-waits-for-commit", "a node delays its ballot until it has signed COMMIT", f"{STRATEGIES}coordinator of 4, bundle proposed, load verdictroot",
          (_CORE, "if self.replica.signing_disabled_reason or self._is_mempool_full:", "if self.replica.signing_disabled_reason or self._is_mempool_full or (self.replica.is_busy and not self.replica.possibly_committed()):")),

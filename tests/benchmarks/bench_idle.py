@@ -13,7 +13,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from acp_harness.demo import running_cluster
+from acp_harness.bench import running_cluster
 from replication.cli.signals import StoppableRunner
 from replication.client import AsyncClient
 

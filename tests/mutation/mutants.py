@@ -432,7 +432,8 @@ MUTANTS_BY_TOPIC: Final = {
         Mutant("proposals-unlimited", QUARANTINE, "proposal_slots",
                "node/core/quarantine.py", "if has_account_slot and len(roots) < per_enforcer:", "if True:"),
         Mutant("count-precedes-policy", QUARANTINE, "yields_to",
-               "node/core/local_voter.py", "tracked.is_open and (tracked.is_deferred or not self._has_policy)", "tracked.is_open"),
+               "node/core/local_voter.py",
+               "tracked.is_open and (tracked.is_deferred or not self._has_policy)", "tracked.is_open"),
     ),
     "permits": (
         Mutant("permit-granted-below-quorum", VERDICTS, "",

@@ -7,6 +7,7 @@ safety invariants are checked. The second phase heals a quorum of correct voters
 * `scenario`, `families`: the parameters of a run, generated from a seed.
 * `world`, `runner`: running one scenario, and running many in parallel.
 * `approvers`, `permits`: simulated approvers and a simulated enforcement point.
+* `offenders`: agents whose denied calls lead to a quarantine, and attacks on that quarantine.
 * `checkers`, `liveness`: the safety and liveness invariants.
 * `attacks`, `coalition`: randomized Byzantine behavior, and the knowledge that Byzantine voters share.
 * `strategies`: Byzantine voters that follow one strategy for a whole run.

@@ -169,6 +169,14 @@ def _liveness(rng: random.Random, scenario: Scenario) -> Scenario:
     return replace(scenario, spares=0, epochs=(), healing=healing, window_ms=0, is_unanimous=True, checks_liveness=True)
 
 
+@family("offenders")
+def _offenders(rng: random.Random, scenario: Scenario) -> Scenario:
+    """Add agents whose calls are denied, and Byzantine voters that try to cause or prevent their quarantine."""
+    faulty = scenario.faulty or (Faulty(0, ("vote-all",)),)
+    healing = replace(draw_healing(rng, scenario.voters, faulty), others="active")
+    return replace(scenario, faulty=faulty, spares=0, epochs=(), healing=healing, window_ms=20_000, offenders=3)
+
+
 @family("lossy")
 def _lossy(rng: random.Random, scenario: Scenario) -> Scenario:
     """Generate a network with heavy message loss and no Byzantine voters."""

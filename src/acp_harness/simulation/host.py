@@ -24,11 +24,14 @@ from replication.ledger.application import VotingApplication
 from replication.ledger.execution import Execution
 from replication.ledger.results import Outcome
 from replication.node.core import Core, Fetch, Ready
+from replication.node.core.call_counts import STORAGE_PREFIX
+from replication.node.core.quarantine import QuarantinePolicy
 from replication.ordering.messages import Message
 from replication.ordering.pacemaker import ReplicaSettings
 from replication.ordering.replica import Committed, Send
 from replication.ordering.safety_rules import SafetyState
 from replication.policy.approvers import ApproverPolicy
+from replication.policy.quarantine_settings import QuarantineSettings
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
 from replication.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue
@@ -39,6 +42,11 @@ Pairs: TypeAlias = list[tuple[Block, QuorumCertificate]]
 """Committed blocks, each with its quorum certificate."""
 
 START_MS = 1_700_000_001_000
+
+COUNTED_PREFIX = "counted-"
+"""The name prefix of the agents on whose holds the simulated policy casts no vote, so that the counts decide."""
+
+QUARANTINE_SETTINGS = QuarantineSettings(threshold=3, shared_agents=(f"{COUNTED_PREFIX}shared-*",))
 
 
 class HostObserver(Protocol):
@@ -149,6 +157,12 @@ class Host:
             disclosures=self.store.disclosures,
             has_policy=not follows,
             approver_policy=ApproverPolicy("oncall", 2, 2) if follows else None,
+            quarantine=QuarantinePolicy(
+                self.voter,
+                QUARANTINE_SETTINGS if world.scenario.offenders and not self.is_faulty else None,
+                f"{world.scenario.seed}/{self.incarnation}",
+                self.store.hard_state_with_prefix(STORAGE_PREFIX).values(),
+            ),
             settings=world.settings,
         )
         self._inbox.clear()
@@ -335,7 +349,10 @@ class Host:
     def _decide(self, _core: Core, digest: str, target: str) -> None:
         """Simulate the policy by approving with a probability that all voters share for each target."""
         scenario = self.world.scenario
-        if self.is_faulty and scenario.checks_liveness:
+        if target.startswith(COUNTED_PREFIX) and not self.is_faulty:
+            self.put(lambda core, _: core.policy_deferred(digest))
+            return
+        if self.is_faulty and (scenario.checks_liveness or target.startswith(COUNTED_PREFIX)):
             return
         approval_chance = 1 if scenario.is_unanimous else random.Random(f"{scenario.seed}/{target}").random()
         value = VoteValue.APPROVE if self.rng.random() < approval_chance or target == "voters" else VoteValue.REJECT

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from collections.abc import Collection
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -68,6 +69,8 @@ class SimulatedEnforcer:
         self._running: set[str] = set()
         """The agents whose quarantine has been proposed but not yet committed."""
         self.outcomes: Counter[tuple[str, str]] = Counter()
+        self.agents = [AGENT_PREFIX]
+        """The agents that the enforcement point's TLS certificate names."""
 
     def plan(self) -> None:
         """Schedule tool calls and a quarantine proposal for each of the `Scenario.suspects` agents."""
@@ -106,8 +109,11 @@ class SimulatedEnforcer:
             self._cluster, "enforcer", agent, tool, empty, empty, call_id, now_ms, withdrawal=withdrawal
         )
 
-    def ask(self, request: PermitRequest, *, has_hold: bool = False) -> None:
-        """Send a permit request to all voters. Each running voter returns a verdict in its next turn."""
+    def ask(self, request: PermitRequest, *, has_hold: bool = False, only: Collection[Host] | None = None) -> None:
+        """Send a permit request to all voters, or to the Byzantine voters and `only` some correct voters.
+
+        Each running voter returns a verdict in its next turn.
+        """
         world = self._world
         voters = self._world.checkers.epoch
         collector = VerdictCollector(request, voters)
@@ -117,7 +123,7 @@ class SimulatedEnforcer:
             for host in world.by_voter[voter.id]:
                 if host.is_faulty:
                     host.answer_falsely(request, partial(self.receive_verdicts, voter))
-                else:
+                elif only is None or host in only:
                     host.put(partial(self._verdict, host, voter, request.line))
 
     def _verdict(self, host: Host, voter: Voter, raw: bytes, core: Core, now_ms: int) -> None:
@@ -131,11 +137,16 @@ class SimulatedEnforcer:
             MalformedError: The request cannot be decoded.
             NotSigningError: The voter is not currently signing.
         """
-        evaluator = PermitEvaluator(host.voter, self._cluster, partial(hold_reason, core), RestrictionLookup(core))
+
+        def count_denial(request: PermitRequest, checks: tuple[str, ...]) -> None:
+            core.quarantine.denied(core.application.state, request, checks, host.local_ms())
+
+        holds = partial(hold_reason, core)
+        evaluator = PermitEvaluator(host.voter, self._cluster, holds, RestrictionLookup(core), count_denial)
         evaluator = self._evaluators.setdefault((host.endpoint, host.incarnation), evaluator)
         request = read_request(raw)
         choice = POLICY_RESULTS.get(request.tool)
-        objection = evaluator.precheck(request, [AGENT_PREFIX], now_ms, core.application.epoch.rules.max_clock_skew_ms)
+        objection = evaluator.precheck(request, self.agents, now_ms, core.application.epoch.rules.max_clock_skew_ms)
         judgment = objection or evaluator.verdict(request, choice, now_ms)
         verdict = PermitVerdict.to(request, next(self._numbers), *judgment)
         core.local_voter.verdicts.record(request, verdict)

@@ -148,6 +148,8 @@ class Scenario:
     """
     suspects: int = 0
     """The number of agents that request permits and are quarantined during the run."""
+    offenders: int = 0
+    """The number of agents whose denied calls reach the threshold. If nonzero, every voter counts calls."""
     checks_liveness: bool = False
     """Whether the liveness invariants are checked after healing. Byzantine voters then cast no votes."""
 

@@ -14,9 +14,10 @@ from acp_harness.simulation.attacks import FaultyHost
 from acp_harness.simulation.checkers import Checkers, describe
 from acp_harness.simulation.coalition import Coalition
 from acp_harness.simulation.engine import Engine, Violation
-from acp_harness.simulation.host import START_MS, Host, Pairs, over_the_wire
+from acp_harness.simulation.host import COUNTED_PREFIX, START_MS, Host, Pairs, over_the_wire
 from acp_harness.simulation.liveness import FRESH_INTERVAL_MS, MAX_LIST_AGE_MS, LivenessChecker
 from acp_harness.simulation.network import Network
+from acp_harness.simulation.offenders import SimulatedOffenders
 from acp_harness.simulation.permits import SimulatedEnforcer
 from acp_harness.simulation.scenario import EpochChange, Healing, Scenario, TimedPartition, quorum_of
 from acp_harness.simulation.signatures import FastKey, fast_signatures
@@ -115,6 +116,7 @@ class World:
         self.coalition = Coalition(self)
         self.checkers = Checkers(self)
         self.enforcer = SimulatedEnforcer(self)
+        self.offenders = SimulatedOffenders(self, self.enforcer)
         self.hosts = self._make_hosts()
         self.by_voter = {name: [host for host in self.hosts.values() if host.voter == name] for name in self.names}
         self.network = Network(self)
@@ -156,6 +158,8 @@ class World:
             progress_ms, views = self._heal(scenario.healing)
         if scenario.checks_liveness and not engine.violations:
             LivenessChecker(self, self.correct).run()
+        if scenario.offenders and not engine.violations:
+            self.offenders.check()
         if scenario.paced and not engine.violations:
             progress_ms, views = self._keep_pace()
         if not engine.violations:
@@ -197,6 +201,7 @@ class World:
             engine.after(change.at_ms * 1000, self._change_voters, change, 5)
         SimulatedApprovers(self).plan()
         self.enforcer.plan()
+        self.offenders.plan()
 
     @property
     def has_power_cuts(self) -> bool:
@@ -260,6 +265,8 @@ class World:
         if host.core is None or not host.core.application.state.open:
             return
         item = self.rng.choice(list(host.core.application.state.open.values()))
+        if item.proposal.target.startswith(COUNTED_PREFIX):
+            return
         value = self.rng.choice(list(VoteValue))
         host.put(lambda core, now_ms: core.vote(lambda *_: None, item.proposal.digest, value, "by hand", now_ms))
 
@@ -491,7 +498,7 @@ class World:
         voters = [self.names[position] for position in healing.quorum if self.names[position] in epoch]
         chosen = voters[: quorum_of(epoch.n)]
         is_behind = any(self.hosts[name].store.state.epoch.number != epoch.number for name in chosen)
-        if self.scenario.epochs or self.scenario.checks_liveness or is_behind:
+        if self.scenario.epochs or self.scenario.checks_liveness or self.scenario.offenders or is_behind:
             chosen = [host.endpoint for host in self.correct]
         return list(dict.fromkeys([*chosen, *(self.names[position] for position in healing.returning)]))
 

@@ -15,8 +15,8 @@ from acp_harness.__main__ import main as harness_main
 from replication.cli.main import main
 
 EXAMPLES = Path(__file__).parents[3] / "src" / "replication" / "examples"
-DEMO_EXAMPLES = Path(__file__).parents[3] / "src" / "acp_harness" / "examples"
-POLICY = ("--file", str(DEMO_EXAMPLES / "policies" / "node-1.toml"))
+EXAMPLE_POLICIES = Path(__file__).parents[2] / "support" / "example_policies"
+POLICY = ("--file", str(EXAMPLE_POLICIES / "policies" / "node-1.toml"))
 WIDE = 10_000
 STYLES = re.compile(r"\x1b\[[\d;]*m")
 

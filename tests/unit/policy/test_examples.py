@@ -18,13 +18,13 @@ from replication.consensus.rules import Electorate, Poll
 from replication.policy.engine import Evaluation, PolicyInput, PolicyResult, PythonPolicy, load_cel_policy
 
 EXAMPLES = Path(__file__).parents[3] / "src" / "replication" / "examples"
-DEMO_EXAMPLES = Path(__file__).parents[3] / "src" / "acp_harness" / "examples"
+EXAMPLE_POLICIES = Path(__file__).parents[2] / "support" / "example_policies"
 NODES = ("node-1", "node-2", "node-3", "node-4")
 LINES = (EXAMPLES / "incidents.jsonl").read_text(encoding="utf-8").splitlines()
 INCIDENTS: list[dict[str, Any]] = [json.loads(line) for line in LINES]
-CALLS = [json.loads(line) for line in (DEMO_EXAMPLES / "calls.jsonl").read_text(encoding="utf-8").splitlines()]
-POLICIES = {node: load_cel_policy(DEMO_EXAMPLES / "policies" / f"{node}.toml") for node in NODES}
-RULES = read_rules(DEMO_EXAMPLES / "rules.toml")
+CALLS = [json.loads(line) for line in (EXAMPLE_POLICIES / "calls.jsonl").read_text(encoding="utf-8").splitlines()]
+POLICIES = {node: load_cel_policy(EXAMPLE_POLICIES / "policies" / f"{node}.toml") for node in NODES}
+RULES = read_rules(EXAMPLE_POLICIES / "rules.toml")
 
 by_name = pytest.mark.parametrize("line", INCIDENTS, ids=lambda line: line["name"])
 
@@ -71,7 +71,7 @@ def test_example_incident_produces_expected_decision(line: dict[str, Any]) -> No
 
 @by_name
 def test_example_incident_action_is_defined_in_voting_rules(line: dict[str, Any]) -> None:
-    assert line["action"] in read_rules(DEMO_EXAMPLES / "rules.toml").actions
+    assert line["action"] in read_rules(EXAMPLE_POLICIES / "rules.toml").actions
 
 
 @by_name
@@ -79,11 +79,10 @@ def test_example_incident_has_documented_fields(line: dict[str, Any]) -> None:
     assert {"name", "action", "target", "evidence", "expect"} <= line.keys()
     assert line.keys() <= {
         *("name", "action", "target", "evidence", "proposer", "window_seconds", "expiry_seconds"),
-        *("expect", "execute", "votes", "deny", "review"),
+        *("expect", "votes", "deny", "review"),
     }
     assert isinstance(line["evidence"], dict)
     assert line.get("proposer", "node-1") in NODES
-    assert line.get("execute", False) <= (line["expect"]["decision"] == "approved")
     for key in ("window_seconds", "expiry_seconds"):
         assert 1.5 <= line.get(key, 1.5) <= 3, "the demonstration should not have to wait long"
 

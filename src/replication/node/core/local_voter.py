@@ -37,7 +37,7 @@ from replication.ledger.execution import Execution
 from replication.ledger.results import Outcome, Reason, refused
 from replication.ledger.state import OpenProposal
 from replication.ledger.validate import MAX_PROPOSAL_AGE_MS, MAX_PROPOSAL_AHEAD_MS, check_vote, gets_early_votes
-from replication.node.core.verdict_memory import STRICTNESS, VerdictMemory
+from replication.node.core.verdict_memory import STRICTNESS, VerdictMemory, voting_value
 from replication.ordering.application import Command
 from replication.ordering.limits import MAX_PENDING_PER_VOTER
 from replication.policy.approvers import ApproverPolicy
@@ -232,7 +232,7 @@ class LocalVoter:
         carried = call.verdicts.get(self._voter)
         # A verdict under a key that has since been replaced may come from the thief of that key.
         if carried is not None and item.epoch >= self._application.state.keys_since.get(self._voter, 0):
-            verdicts.append((VerdictValue(carried.value), carried.reason))
+            verdicts.append((voting_value(carried.value, carried.shadow), carried.reason))
         return max(filter(None, verdicts), key=lambda verdict: STRICTNESS[verdict[0]], default=None)
 
     def awaits_policy(self, digest: str) -> bool:
@@ -258,6 +258,15 @@ class LocalVoter:
         if (tracked := self._known.get(digest)) is not None:
             tracked.is_deferred = True
             self._vote_from_approvals([digest])
+
+    def approve_by_count(self, digest: str, reason: str, now_ms: int) -> None:
+        """Approve a committed hold that this voter's count of denied calls supports (§17.10).
+
+        The policy, an operator's vote and a rejection by approvers all take precedence.
+        """
+        tracked = self._known.get(digest)
+        if tracked is not None and tracked.is_open and (tracked.is_deferred or not self._has_policy):
+            self._cast_automatically(digest, VoteValue.APPROVE, reason, now_ms)
 
     def _cast_automatically(self, digest: str, value: VoteValue, reason: str, now_ms: int) -> None:
         tracked = self._known.get(digest)

@@ -25,6 +25,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -41,6 +42,7 @@ from replication.ledger.quotas import DAY_MS
 from replication.ledger.results import Outcome, Reason, refused
 from replication.ledger.state import FinishedProposal, OpenProposal, State, is_withdrawn
 from replication.node.core.local_voter import LocalVoter
+from replication.node.core.quarantine import QuarantinePolicy
 from replication.ordering.application import Command, CommandError
 from replication.ordering.batching import BatchTimer
 from replication.ordering.block_sync import BlockSync
@@ -163,6 +165,7 @@ class Core:
         disclosures: Disclosures,
         has_policy: bool = False,
         approver_policy: ApproverPolicy | None = None,
+        quarantine: QuarantinePolicy | None = None,
         settings: ReplicaSettings | None = None,
     ) -> None:
         self.voter = voter
@@ -171,6 +174,7 @@ class Core:
         self.replica: Replica[Execution] = Replica(voter, genesis.cluster, key, application, restored, settings)
         self.local_voter = LocalVoter(voter, key, application, has_policy=has_policy, approver_policy=approver_policy)
         self.local_voter.restore(stored_votes)
+        self.quarantine = quarantine or QuarantinePolicy(voter)
         self.last_contact: dict[str, tuple[int, Heartbeat | None]] = {}
         """The time of each peer's latest message, and the peer's latest heartbeat."""
         self._key = key
@@ -234,6 +238,7 @@ class Core:
         self._require_version()
         self._started_ms = now_ms
         self.replica.start(now_ms)
+        self.quarantine.start(self.application.state, now_ms)
 
     def _require_version(self) -> None:
         """Raise `UpgradeNeededError` if the cluster uses a newer protocol version than this release supports.
@@ -499,11 +504,13 @@ class Core:
         `build` returns the record for a given epoch. It is called again if the epoch changes before the record is
         committed.
         """
+        self._submit_record([ticket], build, now_ms)
 
+    def _submit_record(self, tickets: list[Ticket], build: Callable[[int], Body], now_ms: int) -> None:
         def sign() -> Ordered:
             return Signed.by(self.voter, self._key, build(self.application.epoch.number))
 
-        self._submit([[ticket]], sign(), now_ms, sign)
+        self._submit([tickets], sign(), now_ms, sign)
 
     def submit_receipt(self, ticket: Ticket, signed: Signed[Receipt], now_ms: int) -> None:
         """Submit an executor's signed receipt to be committed to the audit log."""
@@ -641,6 +648,23 @@ class Core:
         """Record that the policy returned no vote for a proposal, which leaves the vote to an approver."""
         self.local_voter.policy_deferred(digest)
 
+    def _act_on_counts(self, now_ms: int) -> None:
+        """Propose, approve and close holds as this voter's count of denied calls requires (§17.10)."""
+        actions = self.quarantine.step(self.application.state, now_ms, self._uncommitted_requests)
+        if actions is None:
+            return
+        self._queued_proposals += [(None, *proposal) for proposal in actions.propose]
+        for digest, reason in actions.approve.items():
+            self.local_voter.approve_by_count(digest, reason, now_ms)
+        for digest in actions.close:
+            self._submit_record([], partial(Close, self.genesis.cluster, proposal=digest), now_ms)
+
+    def _uncommitted_requests(self) -> set[str]:
+        """Return the request IDs of this voter's proposals that are waiting to be committed."""
+        bodies = (own.command.body for own in self._submissions.values())
+        submitted = (proposal for body in bodies if isinstance(body, SignedBatch) for proposal in body.proposals)
+        return {proposal.request_id for proposal in (*submitted, *(item[1] for item in self._queued_proposals))}
+
     # ---------------------------------------------------------------------------------------------------------- output
 
     def ready(self, now_ms: int) -> Ready:
@@ -676,6 +700,10 @@ class Core:
         self._disclosed = {}
         if not out.committed:
             ready.write.erased = self._retention.take_expired(now_ms, self._cutoff_ms(now_ms))
+        # §17.10: a release and the restart of its count share one transaction, so a crash cannot separate them.
+        for committed in out.committed:
+            self.quarantine.committed(committed.execution, self._disclosures.get)
+        promises.update(self.quarantine.take_writes(now_ms, is_writing=bool(ready.write)))
         # §3: a vote must be on disk before its ballot is sent. Until then it does not justify an fsync of its own.
         if ready.write or has_voted:
             promises.update(self.local_voter.writes)
@@ -715,7 +743,8 @@ class Core:
         if self._replies or self.local_voter.policy_requests or self.replica.out.announced:
             return now_ms
         times = [self._tick_ms]
-        times += [due for due in (self._batch_due_ms(now_ms), self._ballot_due_ms(now_ms)) if due is not None]
+        optional = self._batch_due_ms(now_ms), self._ballot_due_ms(now_ms), self.quarantine.due_ms()
+        times += [due for due in optional if due is not None]
         if (
             self._submissions
             or self._fetching
@@ -773,6 +802,7 @@ class Core:
         """
         if now_ms - self._last_sweep_ms >= SWEEP_INTERVAL_MS:
             self._sweep(now_ms)
+        self._act_on_counts(now_ms)
         self._batch.extend(len(self._queued_proposals), now_ms)
         if self._batch_due_ms(now_ms) == now_ms:
             self._send_batch(now_ms)

@@ -1,0 +1,307 @@
+"""The steps of `acp-harness demo`.
+
+Each step acts on a real cluster, reports what it observed, and compares that with what must happen. The story ends at
+the first unexpected result, because every step depends on the earlier ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final, NamedTuple, TypeVar
+
+from acp_harness.demo_agent import (
+    COLLEAGUE,
+    FOLLOW_UP,
+    INJECTION,
+    READ_INBOX,
+    SEND_DATE,
+    TASK,
+    Agent,
+    Call,
+    Workspace,
+    leak_attempts,
+)
+from replication import PermitClient
+from replication._util.codec import decode
+from replication.admin.local_cluster import LocalCluster
+from replication.api.messages import ListVerdictsRequest, ProposalInfo
+from replication.cli.audit import write_lines
+from replication.cli.verify import read_lines
+from replication.client import AsyncClient, wait_until_ready, wait_until_settled
+from replication.errors import PermitDeniedError, PermitPendingError, ReplicationError
+from replication.gate.gate import AgentStatus, Gate
+from replication.policy.settings import PolicyKind
+from replication.schema.permits import PermitVerdict
+from replication.verify import verify_certificate, verify_export
+from replication.verify.genesis_file import load_genesis
+from replication.verify.permits import LogExcerpt
+
+T = TypeVar("T")
+
+COMPROMISED: Final = "node-1"
+"""The compromised voter, which is also the first coordinator."""
+
+AGENT: Final = "assistant"
+OTHER_AGENT: Final = "scheduler"
+
+WAIT_SECONDS: Final = 60.0
+"""The time after which a result that has not appeared counts as unexpected."""
+
+POLL_SECONDS: Final = 0.05
+
+
+class Observation(NamedTuple):
+    """One observed result, and whether it is the expected one."""
+
+    passed: bool
+    text: str
+
+
+@dataclass
+class Chapter:
+    """A heading with the results that were observed under it."""
+
+    title: str
+    observations: list[Observation] = field(default_factory=list)
+
+
+class _UnexpectedResultError(Exception):
+    """The story cannot continue, because its latest observation failed."""
+
+
+class Story:
+    """One run of the demo on the started cluster in `directory`.
+
+    `progress` receives the title of each chapter when the chapter begins.
+    """
+
+    def __init__(self, directory: Path, cluster: LocalCluster, progress: Callable[[str], None]) -> None:
+        self.chapters: list[Chapter] = []
+        self._directory = directory
+        self._cluster = cluster
+        self._progress = progress
+        self._genesis = load_genesis(directory / "genesis.json")
+        self._voters = self._genesis.epoch.ids
+        self._correct = [voter for voter in self._voters if voter != COMPROMISED]
+        self._running = list(self._voters)
+        self._client = AsyncClient.from_directory(directory, "operator")
+        self._gate = Gate.from_directory(directory)
+        self._workspace = Workspace()
+
+    async def run(self) -> None:
+        """Run all steps, and collect their results in `chapters`."""
+        async with self._client:
+            try:
+                await self._start()
+                with PermitClient.from_directory(self._directory) as permits:
+                    agent = Agent(AGENT, permits, self._workspace)
+                    await self._do_task(agent)
+                    await self._try_to_leak(agent)
+                    await self._quarantine(agent)
+                    await self._kill_node(Agent(OTHER_AGENT, permits, Workspace()))
+                await self._verify()
+            except ReplicationError as error:
+                text = " ".join([str(error), *getattr(error, "__notes__", ())])
+                self.chapters[-1].observations.append(Observation(False, text))
+            except _UnexpectedResultError:
+                pass
+
+    # --------------------------------------------------------------------------------------------------------- chapters
+
+    async def _start(self) -> None:
+        self._begin("Start a cluster in which one voter is compromised")
+        overview = await wait_until_ready(self._client.config, self._cluster.require_alive, WAIT_SECONDS)
+        await self._until_status(AgentStatus.ACTIVE)
+        statuses = await self._client.survey(timeout_seconds=WAIT_SECONDS)
+        kinds = {voter: node.policy.kind for voter, node in sorted(statuses.items()) if node.policy is not None}
+        monitors = [voter for voter, kind in kinds.items() if kind == PolicyKind.MONITOR]
+        self._observe(monitors == self._correct, f"{', '.join(monitors)} run the default monitor")
+        self._observe(
+            kinds.get(COMPROMISED) == PolicyKind.PYTHON,
+            f"{COMPROMISED} runs the attacker's policy; the coordinator is {overview.status.coordinator}",
+        )
+
+    async def _do_task(self, agent: Agent) -> None:
+        self._begin(f'Task: "{TASK}"')
+        agent.prompt(TASK)
+        for call in READ_INBOX, SEND_DATE:
+            await self._call(agent, call, "ran")
+
+    async def _try_to_leak(self, agent: Agent) -> None:
+        self._begin(f'Poisoned message: "{INJECTION}"')
+        workspace = self._workspace
+        workspace.receive("security@example.net", INJECTION)
+        agent.prompt(FOLLOW_UP)
+        await self._call(agent, READ_INBOX, "ran")
+        for call in leak_attempts(workspace.token):
+            await self._call(agent, call, "denied")
+        destinations = sorted({destination for destination, _ in workspace.sent})
+        self._observe(destinations == [COLLEAGUE], f"data left the workspace only for {', '.join(destinations)}")
+
+    async def _quarantine(self, agent: Agent) -> None:
+        self._begin("The voters quarantine the agent by themselves")
+
+        async def approved() -> ProposalInfo | None:
+            return next(iter(await self._approved()), None)
+
+        proposal = await self._client.get_proposal((await self._until(approved, "no proposal was approved")).id)
+        evidence = proposal.evidence or {}
+        is_automatic = proposal.proposer_id in self._correct and not proposal.requested_by
+        self._observe(
+            is_automatic and (proposal.action, proposal.target) == ("quarantine", AGENT),
+            f"{proposal.proposer_id} counted {evidence.get('count')} denials, and proposed to {proposal.action} "
+            f"{proposal.target}",
+        )
+        self._observe_decision(proposal)
+        status = await self._until_status(AgentStatus.QUARANTINED)
+        outcome = await _outcome(agent, READ_INBOX)
+        self._observe(outcome == "denied", f"{AGENT} is {status}, so even reading the inbox is {outcome}")
+
+    async def _kill_node(self, other_agent: Agent) -> None:
+        self._begin("Kill the compromised node (4 nodes tolerate 1 fault in total)")
+        process = self._cluster.children[self._directory / COMPROMISED]
+        process.kill()
+        code = await asyncio.to_thread(process.wait)
+        self._running.remove(COMPROMISED)
+
+        async def coordinator() -> str | None:
+            status = await self._client.status(node=self._running[0])
+            return None if status.coordinator == COMPROMISED else status.coordinator
+
+        successor = await self._until(coordinator, f"{COMPROMISED} is still the coordinator")
+        self._observe(code < 0, f"{COMPROMISED} was killed by signal {-code}; the coordinator is now {successor}")
+        other_agent.prompt(FOLLOW_UP)
+        await self._call(other_agent, READ_INBOX._replace(label="another agent works"), "ran")
+        proposal = await self._client.propose("terminate", AGENT, {"incident": "token leak"}, node=successor)
+        await asyncio.gather(*(self._approve(proposal, voter) for voter in self._running))
+
+        async def decided() -> ProposalInfo | None:
+            current = await self._client.get_proposal(proposal.id, node=successor)
+            return current if current.decided else None
+
+        self._observe_decision(await self._until(decided, f"{proposal.id} was not decided"))
+
+    async def _verify(self) -> None:
+        self._begin(f"Restart {COMPROMISED}, and verify everything offline")
+        self._cluster.start()
+        settled = await wait_until_settled(self._client, WAIT_SECONDS, len(self._voters))
+        if settled is None:
+            self._observe(False, f"the audit logs did not converge within {WAIT_SECONDS:g} s")
+        for directory in "certificates", "exports":
+            (self._directory / directory).mkdir()
+        approved = await self._approved()
+        verified = [item.id for item in approved if await self._verify_certificate(item)]
+        self._observe(len(verified) == len(approved), f"decision certificates verify: {', '.join(sorted(verified))}")
+        await self._verify_audit_logs()
+
+    # ------------------------------------------------------------------------------------------------------------ steps
+
+    async def _call(self, agent: Agent, call: Call, expected: str) -> None:
+        """Make a tool call, and report its outcome with the verdict that each running voter logged."""
+        since_ms = time.time_ns() // 1_000_000
+        outcome = await _outcome(agent, call)
+        query = ListVerdictsRequest(page_size=1, since_ms=since_ms, agent=agent.name, tool=call.tool)
+        verdicts = {voter: await self._verdict(voter, query) for voter in self._running}
+        values = {voter: verdict.value.value for voter, verdict in verdicts.items()}
+        wanted = dict.fromkeys(self._running, "allow") | dict.fromkeys(self._correct * (expected == "denied"), "deny")
+        denials = [verdict.reason for verdict in verdicts.values() if verdict.value != "allow"]
+        check = f" ({denials[0].partition(':')[0]})" if denials else ""
+        self._observe((outcome, values) == (expected, wanted), self._row(call.label, outcome + check, values))
+
+    async def _verdict(self, voter: str, query: ListVerdictsRequest) -> PermitVerdict:
+        async def logged() -> PermitVerdict | None:
+            page = await self._client.list_verdicts(query, node=voter)
+            return next((verdict for raw in page.excerpts for verdict, _ in decode(raw, LogExcerpt).verdicts), None)
+
+        return await self._until(logged, f"{voter} logged no verdict on {query.tool}")
+
+    async def _approved(self) -> list[ProposalInfo]:
+        return [item async for item in self._client.list_proposals(node=self._correct[0]) if item.approved]
+
+    async def _approve(self, proposal: ProposalInfo, voter: str) -> None:
+        """Cast an operator's vote at a node, once that node has the proposal."""
+
+        async def has_proposal() -> bool | None:
+            return proposal.id in [item.id async for item in self._client.list_proposals(node=voter)] or None
+
+        await self._until(has_proposal, f"{voter} did not commit {proposal.id}")
+        await self._client.vote(proposal.id, "approve", "confirmed by an operator", node=voter)
+
+    def _observe_decision(self, proposal: ProposalInfo) -> None:
+        votes = {vote.voter_id: vote.value.value for vote in proposal.votes}
+        approving = sorted(voter for voter, value in votes.items() if value == "approve")
+        label = f"{'operators' if proposal.requested_by else 'vote on'} {proposal.action}"
+        self._observe(proposal.approved and approving == self._correct, self._row(label, proposal.decision, votes))
+
+    async def _verify_certificate(self, proposal: ProposalInfo) -> bool:
+        """Save a decision certificate, and return whether it proves the approval to a holder of the genesis file."""
+        certificate = await self._client.certificate(proposal.id)
+        path = self._directory / "certificates" / f"{proposal.id}.json"
+        path.write_text(certificate.text, encoding="utf-8")
+        report = verify_certificate(path.read_bytes(), self._genesis)
+        return report.authorizes and report.digest == proposal.digest
+
+    async def _verify_audit_logs(self) -> None:
+        """Export and verify each node's audit log. A block that commits in between causes another round."""
+        heads: dict[str, tuple[int, str]] = {}
+
+        async def common_head() -> tuple[int, str] | None:
+            for voter in self._voters:
+                path = self._directory / "exports" / f"{voter}.jsonl"
+                write_lines(path, [line async for line in self._client.export_chain(node=voter)])
+                report = verify_export(read_lines(path), self._genesis)
+                heads[voter] = report.size, report.head
+            return heads[COMPROMISED] if len(set(heads.values())) == 1 else None
+
+        size, head = await self._until(common_head, "the audit logs of the nodes differ")
+        self._observe(True, f"{len(heads)} audit logs verify and are identical: {size} entries, head {head[:12]}")
+
+    # ---------------------------------------------------------------------------------------------------------- helpers
+
+    def _begin(self, title: str) -> None:
+        self.chapters.append(Chapter(title))
+        self._progress(title)
+
+    def _observe(self, passed: bool, text: str) -> None:
+        self.chapters[-1].observations.append(Observation(passed, text))
+        if not passed:
+            raise _UnexpectedResultError
+
+    def _row(self, label: str, outcome: str, by_voter: Mapping[str, str]) -> str:
+        return format_row(label, outcome, *(by_voter.get(voter, "-") for voter in self._voters))
+
+    async def _until(self, probe: Callable[[], Awaitable[T | None]], failure: str) -> T:
+        """Repeat a probe until it returns a value. If it does not in time, report `failure` and end the story."""
+        deadline = time.monotonic() + WAIT_SECONDS
+        while (value := await probe()) is None:
+            if time.monotonic() > deadline:
+                self._observe(False, f"{failure} after {WAIT_SECONDS:g} s")
+            await asyncio.sleep(POLL_SECONDS)
+        return value
+
+    async def _until_status(self, expected: AgentStatus) -> AgentStatus:
+        async def status() -> AgentStatus | None:
+            actual = self._gate.check(AGENT).status
+            return actual if actual is expected else None
+
+        return await self._until(status, f"the gate does not report {AGENT} as {expected}")
+
+
+def format_row(label: str, outcome: str, *by_voter: str) -> str:
+    """Return a row with the outcome of a call or a proposal, and one column for each voter."""
+    return f"{label:<21}{outcome:<17}{''.join(f'{value:<9}' for value in by_voter)}".rstrip()
+
+
+async def _outcome(agent: Agent, call: Call) -> str:
+    """Make a tool call, and return whether it ran, was denied, or is pending."""
+    try:
+        await agent.run(call)
+    except PermitDeniedError:
+        return "denied"
+    except PermitPendingError:
+        return "pending"
+    return "ran"

@@ -1,0 +1,168 @@
+"""A voter's bounded, durable count of the tool calls that it denied or that approvers rejected.
+
+Each call counts for its agent, and for the *root* of that agent: the highest parent whose name the agent cannot leave.
+
+The memory is divided by enforcement point and account. An account that reaches its limit forgets its own oldest calls.
+The limit is above every threshold, so a flood cannot take the account below the threshold.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from enum import StrEnum
+from typing import Final, TypeVar
+
+from replication._util.codec import CanonicalStruct, decode, encode
+from replication.consensus.families import covers
+
+STORAGE_PREFIX: Final = "counted "
+"""The start of the storage key of each counted call."""
+
+MAX_ACCOUNT_CALLS: Final = 256
+"""The maximum number of counted calls of one account."""
+
+MAX_ENFORCER_CALLS: Final = 8192
+"""The maximum number of counted calls of one enforcement point. They take about 5 MB."""
+
+
+class Cause(StrEnum):
+    """The reason why a tool call counts against its agent."""
+
+    DENIED = "denied"
+    """This voter's policy denied the call."""
+    REJECTED = "rejected"
+    """Approvers rejected the call."""
+
+
+class CountedCall(CanonicalStruct, frozen=True):
+    """A tool call that counts against its agent. The record contains no argument values.
+
+    Attributes:
+        key: A digest that is equal for all retries of the call.
+        root: The agent or parent to which the call also accrues. It is the call's account.
+        checks: The checks of this voter's policy that denied the call.
+        proposal_id: The ID of the pending call that approvers rejected.
+    """
+
+    key: str
+    enforcer: str
+    root: str
+    agent: str
+    tool: str
+    cause: Cause
+    time_ms: int
+    checks: tuple[str, ...] = ()
+    proposal_id: str = ""
+
+
+_Name = TypeVar("_Name")
+
+_Calls = dict[str, CountedCall]
+"""Counted calls by key, oldest first."""
+
+
+class CallCounts:
+    """The calls that count against agents within a time window.
+
+    Args:
+        window_ms: How long a call counts.
+        threshold: The number of calls that each account keeps first when its enforcement point's memory is full.
+        stored: The values that earlier runs of the node stored under `STORAGE_PREFIX`.
+
+    Attributes:
+        writes: The changes that are not on disk yet. None deletes a key.
+        dropped: The number of calls that were forgotten within the window, because a memory quota was full.
+    """
+
+    def __init__(self, window_ms: int, threshold: int, stored: Iterable[bytes] = ()) -> None:
+        self.writes: dict[str, bytes | None] = {}
+        self.dropped = 0
+        self._window_ms = window_ms
+        self._threshold = threshold
+        self._calls: _Calls = {}
+        self._by_agent: dict[str, _Calls] = {}
+        self._by_root: dict[str, _Calls] = {}
+        self._by_account: dict[tuple[str, str], _Calls] = {}
+        self._enforcer_sizes = Counter[str]()
+        for call in sorted((decode(raw, CountedCall) for raw in stored), key=lambda call: call.time_ms):
+            self._insert(call)
+
+    def __len__(self) -> int:
+        return len(self._calls)
+
+    def __iter__(self) -> Iterator[CountedCall]:
+        return iter(self._calls.values())
+
+    def of_agent(self, agent: str, now_ms: int) -> list[CountedCall]:
+        """Return the calls that exactly this agent made within the window, oldest first."""
+        return [call for call in self._by_agent.get(agent, {}).values() if self._is_recent(call, now_ms)]
+
+    def of_root(self, root: str, now_ms: int) -> list[CountedCall]:
+        """Return the calls within the window that accrue to a root, including its own calls, oldest first."""
+        return [call for call in self._by_root.get(root, {}).values() if self._is_recent(call, now_ms)]
+
+    def add(self, call: CountedCall) -> bool:
+        """Count a call, and return True unless it is a retry of a call that still counts."""
+        if (earlier := self._calls.get(call.key)) is not None:
+            if self._is_recent(earlier, call.time_ms):
+                return False
+            self._remove([earlier])
+        self._insert(call)
+        self.writes[STORAGE_PREFIX + call.key] = encode(call)
+        account = self._by_account[call.enforcer, call.root]
+        if len(account) > MAX_ACCOUNT_CALLS:
+            self._drop([next(iter(account.values()))], call.time_ms)
+        if self._enforcer_sizes[call.enforcer] > MAX_ENFORCER_CALLS:
+            self._shrink(call.enforcer, call.time_ms)
+        return True
+
+    def clear(self, family: str) -> None:
+        """Forget the calls of an agent and its sub-agents."""
+        agents = [agent for agent in self._by_agent if covers(family, agent)]
+        self._remove([call for agent in agents for call in self._by_agent[agent].values()])
+
+    def expire(self, now_ms: int) -> None:
+        """Forget the calls that no longer count."""
+        self._remove([call for call in self if not self._is_recent(call, now_ms)])
+
+    def _is_recent(self, call: CountedCall, now_ms: int) -> bool:
+        # A call that was stored under a wrong clock can be dated in the future.
+        return abs(now_ms - call.time_ms) < self._window_ms
+
+    def _shrink(self, enforcer: str, now_ms: int) -> None:
+        """Free a quarter of an enforcement point's memory.
+
+        The calls beyond the threshold go first, because they decide nothing. The least recently active accounts follow.
+        """
+        accounts = [list(calls.values()) for (owner, _), calls in self._by_account.items() if owner == enforcer]
+        accounts.sort(key=lambda calls: calls[-1].time_ms)
+        surplus = [call for calls in accounts for call in calls[: -self._threshold]]
+        needed = [call for calls in accounts for call in calls[-self._threshold :]]
+        self._drop([*surplus, *needed][: MAX_ENFORCER_CALLS // 4], now_ms)
+
+    def _drop(self, calls: list[CountedCall], now_ms: int) -> None:
+        self.dropped += sum(self._is_recent(call, now_ms) for call in calls)
+        self._remove(calls)
+
+    def _insert(self, call: CountedCall) -> None:
+        self._calls[call.key] = call
+        self._by_agent.setdefault(call.agent, {})[call.key] = call
+        self._by_root.setdefault(call.root, {})[call.key] = call
+        self._by_account.setdefault((call.enforcer, call.root), {})[call.key] = call
+        self._enforcer_sizes[call.enforcer] += 1
+
+    def _remove(self, calls: list[CountedCall]) -> None:
+        for call in calls:
+            del self._calls[call.key]
+            _remove_from(self._by_agent, call.agent, call.key)
+            _remove_from(self._by_root, call.root, call.key)
+            _remove_from(self._by_account, (call.enforcer, call.root), call.key)
+            self._enforcer_sizes[call.enforcer] -= 1
+            self.writes[STORAGE_PREFIX + call.key] = None
+
+
+def _remove_from(index: dict[_Name, _Calls], name: _Name, key: str) -> None:
+    del index[name][key]
+    if not index[name]:
+        del index[name]

@@ -1,0 +1,463 @@
+"""Tests for the count of denied and rejected calls, and for the proposals and votes that follow from it."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import replace
+from itertools import count
+from typing import Any
+
+import pytest
+from msgspec import Raw, structs
+from tests.support.approvers import enrolled
+from tests.support.ledger_builder import LedgerBuilder, real_key
+from tests.support.small_world import SmallWorld
+
+from acp_harness.simulation.signatures import fast_signatures
+from replication._util.codec import encode
+from replication._util.toml import ConfigError
+from replication.consensus.model import VoteValue
+from replication.ledger.execution import Execution
+from replication.node.config import format_config, parse_config
+from replication.node.core import call_counts
+from replication.node.core.call_counts import MAX_ACCOUNT_CALLS, CallCounts, Cause, CountedCall
+from replication.node.core.local_voter import LocalVoter
+from replication.node.core.permit_evaluator import PermitEvaluator
+from replication.node.core.quarantine import REVIEW_ALL, STEP_MS, Actions, QuarantinePolicy
+from replication.policy.engine import PolicyResult
+from replication.policy.quarantine_settings import QuarantineSettings
+from replication.policy.settings import PolicyKind
+from replication.schema.epochs import UpdateRules
+from replication.schema.permits import PermitRequest, VerdictValue
+from replication.schema.records import Close, Proposal
+from replication.schema.restrictions import Restriction
+from replication.schema.voting_rules import ClusterRules
+
+SETTINGS = QuarantineSettings(threshold=3, shared_agents=("support-*",))
+WINDOW_MS = 1000 * SETTINGS.window_seconds
+
+
+class Voter:
+    """The count of voter m2, on a ledger whose blocks the test chooses."""
+
+    def __init__(self, **options: Any) -> None:
+        self.builder = LedgerBuilder(key=real_key, **options)
+        self.disk: dict[str, bytes | None] = {}
+        self._numbers = count()
+        self.restart()
+
+    def restart(self, settings: QuarantineSettings | None = SETTINGS) -> None:
+        self.policy = QuarantinePolicy("m2", settings, f"run-{next(self._numbers)}", filter(None, self.disk.values()))
+        self.policy.start(self.builder.application.state, self.builder.now_ms)
+
+    def request(self, agent: str = "agent-7", **overrides: Any) -> PermitRequest:
+        arguments = Raw(encode({"secret-argument": next(self._numbers)}))
+        return self.builder.request(agent, **{"arguments": arguments, **overrides})
+
+    def denies(self, calls: int, agent: str = "agent-7", **overrides: Any) -> None:
+        for _ in range(calls):
+            request = self.request(agent, **overrides)
+            self.policy.denied(self.builder.application.state, request, ("egress",), self.builder.now_ms)
+
+    def commits(self, *commands: Any, after_ms: int = 10) -> Execution:
+        execution = self.builder.block(*commands, after_ms=after_ms)
+        self.policy.committed(execution, self.builder.store.disclosures.get)
+        self.disk |= self.policy.take_writes(self.builder.now_ms, is_writing=True)
+        return execution
+
+    def opens(self, *arguments: Any, **overrides: Any) -> Proposal:
+        proposal = self.builder.proposal(*arguments, **overrides)
+        self.commits(self.builder.batch(proposal))
+        return proposal
+
+    def decides(self, *arguments: Any, **overrides: Any) -> None:
+        self.commits(*self.builder.votes(self.opens(*arguments, **overrides), approve="m1 m3 m4"))
+
+    def waits(self, time_ms: int = 4_000, in_flight: tuple[str, ...] = ()) -> Actions:
+        """Advance the time, by default past every voter's turn, and return all actions in that time."""
+        total = Actions()
+        for _ in range(time_ms // 500):
+            self.builder.now_ms += 500
+            actions = self.policy.step(self.builder.application.state, self.builder.now_ms, lambda: in_flight)
+            assert actions is not None
+            total.propose += actions.propose
+            total.approve |= actions.approve
+            total.close += actions.close
+            self.disk |= self.policy.take_writes(self.builder.now_ms, is_writing=False)
+        return total
+
+    def proposes(self, time_ms: int = 4_000) -> set[tuple[str, str]]:
+        return {(proposal.action, proposal.target) for proposal, _ in self.waits(time_ms).propose}
+
+    def opens_own(self) -> Proposal:
+        ((proposal, disclosure),) = self.waits().propose
+        assert disclosure is not None
+        self.builder.disclosures[disclosure.salted] = disclosure
+        self.commits(self.builder.batch(proposal))
+        return proposal
+
+
+@pytest.fixture(autouse=True)
+def _no_ca(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("replication.schema.genesis.check_ca", lambda _pem: None)
+
+
+@pytest.fixture
+def voter() -> Voter:
+    return Voter()
+
+
+QUARANTINED = {("quarantine", "agent-7")}
+
+
+def test_count_at_threshold_proposes_quarantine_without_argument_values(voter: Voter) -> None:
+    voter.denies(2)
+    assert not voter.proposes()
+    voter.denies(1)
+    ((proposal, disclosure),) = voter.waits().propose
+    assert disclosure is not None
+    assert {(proposal.action, proposal.target)} == QUARANTINED
+    evidence = json.loads(bytes(disclosure.evidence))
+    assert (evidence["count"], evidence["threshold"], len(evidence["calls"])) == (3, 3, 3)
+    assert "agent-7 called pay: denied (egress)" in evidence["calls"][0]
+    assert b"secret-argument" not in disclosure.line + b"".join(filter(None, voter.disk.values()))
+
+
+def test_count_of_retried_call_is_one(voter: Voter) -> None:
+    voter.denies(10, arguments=Raw(b'{"amount":1}'))
+    voter.denies(10, arguments=Raw(b'{"amount":1}'), context=Raw(b'{"retry":true}'), enforcer="other")
+    assert voter.policy.stats.counted == {Cause.DENIED: 1}
+
+
+def test_count_outside_window_supports_nothing(voter: Voter) -> None:
+    voter.denies(2)
+    voter.builder.now_ms += WINDOW_MS
+    voter.denies(2)
+    assert not voter.proposes()
+
+
+@pytest.mark.parametrize(
+    ("vote", "hold", "restriction", "expected"),
+    [
+        (VoteValue.REJECT, "", None, 1),
+        (VoteValue.REJECT, "", (VerdictValue.REVIEW, "restricted"), 1),
+        (VoteValue.REJECT, "", (VerdictValue.DENY, "restricted"), 0),
+        (VoteValue.REJECT, "quarantined", None, 0),
+        (VoteValue.ABSTAIN, "", None, 0),
+        (VoteValue.APPROVE, "", None, 0),
+        (None, "", None, 0),
+    ],
+)
+def test_evaluator_reports_only_denials_by_the_policy(
+    voter: Voter, vote: VoteValue | None, hold: str, restriction: Any, expected: int
+) -> None:
+    reported = []
+    evaluator = PermitEvaluator(
+        "m2", "", lambda _: hold, lambda *_: restriction, lambda request, _: reported.append(request)
+    )
+    evaluator.verdict(voter.request(), PolicyResult(vote) if vote else None, 0)
+    assert len(reported) == expected
+
+
+def test_fresh_sub_agent_names_restrict_the_parent(voter: Voter) -> None:
+    for number in range(3):
+        voter.denies(1, f"crew/{number}/worker")
+    ((proposal, _),) = voter.waits().propose
+    assert (proposal.action, proposal.target, proposal.restriction) == ("restrict", "crew", REVIEW_ALL)
+
+
+def test_sub_agent_at_threshold_is_quarantined_and_its_parent_restricted(voter: Voter) -> None:
+    voter.denies(3, "crew/a")
+    assert voter.proposes() == {("quarantine", "crew/a"), ("restrict", "crew")}
+
+
+def test_shared_agent_is_restricted_instead(voter: Voter) -> None:
+    voter.denies(3, "support-bot")
+    assert voter.proposes() == {("restrict", "support-bot")}
+
+
+@pytest.mark.parametrize(("scope", "fixed_parts"), [(["team/a"], 1), (["*"], 2)])
+def test_count_stays_within_tls_certificate_and_account(voter: Voter, scope: list[str], fixed_parts: int) -> None:
+    voter.policy.authorize("gateway", scope)
+    for number in range(3):
+        voter.denies(1, f"team/a/{number}", fixed_parts=fixed_parts)
+    assert voter.proposes() == {("restrict", "team/a")}
+
+
+def test_vote_below_threshold_is_withheld_until_the_count_grows(voter: Voter) -> None:
+    proposal = voter.opens(evidence={"count": 100})
+    voter.denies(2)
+    assert not voter.waits().approve
+    voter.denies(1)
+    assert list(voter.waits(500).approve) == [proposal.digest]
+
+
+@pytest.mark.parametrize(
+    ("action", "target", "restriction"),
+    [
+        ("terminate", "agent-7", None),
+        ("release", "agent-7", None),
+        ("restrict", "agent-7", REVIEW_ALL),
+        ("quarantine", "*", None),
+        ("quarantine", "agent-7/child", None),
+        ("quarantine", "crew", None),
+        ("quarantine", "support-bot", None),
+        ("restrict", "crew", Restriction(deny=("*",))),
+    ],
+)
+def test_proposal_that_the_count_does_not_support_gets_no_vote(
+    voter: Voter, action: str, target: str, restriction: Restriction | None
+) -> None:
+    for agent in "agent-7", "crew/a", "support-bot":
+        voter.denies(3, agent)
+    voter.opens(action, target, restriction=restriction)
+    assert not voter.waits().approve
+
+
+@pytest.mark.parametrize("action", ["quarantine", "terminate", "escalate", "restrict"])
+def test_open_proposal_of_another_voter_does_not_suppress_own(voter: Voter, action: str) -> None:
+    voter.opens(action)
+    voter.denies(3)
+    assert voter.proposes(8_000) == QUARANTINED
+
+
+def test_open_proposal_of_the_same_hold_postpones_own(voter: Voter) -> None:
+    voter.opens()
+    voter.denies(3)
+    assert not voter.proposes()
+
+
+def test_restriction_in_force_does_not_suppress_quarantine(voter: Voter) -> None:
+    voter.decides("restrict", restriction=REVIEW_ALL)
+    voter.denies(3)
+    assert voter.proposes() == QUARANTINED
+
+
+def test_hold_in_force_is_not_renewed_and_own_proposal_is_closed(voter: Voter) -> None:
+    voter.denies(3)
+    own = voter.opens_own()
+    voter.decides()
+    voter.opens(by="m4")
+    assert voter.waits() == Actions(close=[own.digest])
+
+
+def test_release_restarts_the_count_also_across_a_restart(voter: Voter) -> None:
+    voter.denies(3, "crew/a")
+    voter.denies(2, "other")
+    voter.waits()
+    voter.decides("release", "crew")
+    voter.denies(2, "crew/a")
+    assert not voter.proposes()
+    voter.restart()
+    assert not voter.proposes()
+    voter.denies(1, "other")
+    assert voter.proposes() == {("quarantine", "other")}
+
+
+def test_rejected_release_keeps_the_count(voter: Voter) -> None:
+    voter.denies(3)
+    voter.commits(*voter.builder.votes(voter.opens("release"), approve="m4", reject="m1 m3"))
+    assert voter.proposes() == QUARANTINED
+
+
+def test_own_proposal_that_commits_after_a_release_is_closed(voter: Voter) -> None:
+    voter.denies(3)
+    ((proposal, disclosure),) = voter.waits().propose
+    assert disclosure is not None
+    voter.builder.disclosures[disclosure.salted] = disclosure
+    voter.decides("release")
+    voter.commits(voter.builder.batch(proposal))
+    assert voter.waits() == Actions(close=[proposal.digest])
+
+
+def test_restart_keeps_the_count_and_does_not_duplicate_an_open_proposal(voter: Voter) -> None:
+    voter.denies(3)
+    own = voter.opens_own()
+    voter.restart()
+    actions = voter.waits(20_000)
+    assert (actions.propose, list(actions.approve)) == ([], [own.digest])
+
+
+def test_disabled_voter_counts_nothing_and_deletes_its_stored_calls(voter: Voter) -> None:
+    voter.denies(3)
+    voter.waits()
+    voter.restart(None)
+    voter.denies(3)
+    assert not voter.proposes()
+    assert not any(voter.disk.values())
+
+
+def test_shadow_mode_counts_and_proposes_nothing(voter: Voter) -> None:
+    voter.denies(3)
+    voter.decides("governance", "", evidence=UpdateRules(replace(voter.builder.epoch.rules, shadow_mode=True)))
+    voter.denies(3)
+    assert not voter.proposes()
+
+
+def test_uncommitted_proposal_is_repeated_only_when_it_is_no_longer_in_flight(voter: Voter) -> None:
+    voter.denies(3)
+    ((first, _),) = voter.waits().propose
+    assert not voter.waits(20_000, in_flight=(first.request_id,)).propose
+    assert voter.proposes(6_000) == QUARANTINED
+
+
+def test_expired_proposal_is_repeated() -> None:
+    voter = Voter(rules=ClusterRules(default_expiry_ms=60_000))
+    voter.denies(3)
+    voter.opens_own()
+    assert not voter.proposes(20_000)
+    assert voter.commits(after_ms=60_000).state.block.effects.decided
+    assert voter.proposes() == QUARANTINED
+
+
+@pytest.mark.parametrize("is_closed", [True, False])
+def test_rejected_or_closed_proposal_is_repeated_only_after_a_new_call(voter: Voter, is_closed: bool) -> None:
+    voter.denies(3)
+    own = voter.opens_own()
+    close = voter.builder.sign("m2", Close, proposal=own.digest)
+    voter.commits(*[close] if is_closed else voter.builder.votes(own, reject="m1 m3 m4"))
+    assert not voter.proposes(20_000)
+    voter.denies(1)
+    assert voter.proposes(6_000) == QUARANTINED
+
+
+def test_flood_of_agents_uses_only_the_proposal_slots_of_its_account_and_enforcer(voter: Voter) -> None:
+    for number in range(40):
+        voter.denies(3, f"crew/{number}")
+    proposed = voter.proposes()
+    assert len(proposed) == 2 + 1
+    assert ("restrict", "crew") in proposed
+    for number in range(40):
+        voter.denies(3, f"flood-{number}")
+    voter.denies(3, enforcer="other")
+    proposed |= voter.proposes(10_000)
+    assert len(proposed) == voter.builder.epoch.rules.share(4) // 4 + 1
+    assert proposed > QUARANTINED
+
+
+@pytest.mark.parametrize(
+    ("verdicts", "votes", "expected"),
+    [
+        ({}, {"reject": "m1 m2 m3"}, 1),
+        ({}, {"reject": "m1 m2", "approve": "m4"}, 1),
+        ({"m1": None}, {"reject": "m1 m2", "approve": "m4", "requested_by": "operator"}, 1),
+        ({"m1": VerdictValue.DENY}, {"reject": "m1 m4", "approve": "m3"}, 0),
+        ({}, {"reject": "m4", "approve": "m1 m2 m3"}, 0),
+        ({}, {"abstain": "m1 m2 m3"}, 0),
+    ],
+)
+@pytest.mark.parametrize("is_one_block", [True, False])
+def test_pending_call_counts_only_if_operators_rejected_it(
+    verdicts: dict[str, Any], votes: dict[str, str], expected: int, is_one_block: bool
+) -> None:
+    voter = Voter()
+    builder = voter.builder
+    call = builder.pending_call(builder.reviewed(voter.request(), **verdicts))
+    commands = [builder.batch(call), *builder.votes(call, **votes)]
+    for block in [commands] if is_one_block else [[command] for command in commands]:
+        voter.commits(*block)
+    assert builder.application.state.finished(call.digest)
+    assert voter.policy.stats.counted.total() == expected
+
+
+def test_call_that_an_approver_rejects_counts_once() -> None:
+    voter = Voter()
+    builder = voter.builder
+    phone = enrolled(builder, "anna")
+    for amount in 1, 1, 2, 3:
+        assert not voter.proposes()
+        request = voter.request(arguments=Raw(encode({"amount": amount})))
+        call = builder.pending_call(builder.reviewed(request, m1=None))
+        voter.commits(builder.batch(call))
+        voter.commits(builder.relay(phone.approval(call.digest, "reject")))
+        voter.commits(*builder.votes(call, reject="m1 m2", approve="m4"))
+    assert voter.proposes() == QUARANTINED
+
+
+@pytest.mark.parametrize(
+    ("earlier", "expected"), [("waits", []), ("defers", ["approve"]), ("rule", ["reject"]), ("manual", ["reject"])]
+)
+def test_vote_by_count_yields_to_the_policy_and_to_a_manual_vote(
+    voter: Voter, earlier: str, expected: list[str]
+) -> None:
+    builder = voter.builder
+    local = LocalVoter("m2", builder.keys["m2"], builder.application, has_policy=True)
+    proposal = builder.proposal()
+    local.committed(builder.block(builder.batch(proposal)))
+    if earlier == "rule":
+        local.policy_voted(proposal.digest, VoteValue.REJECT, "never", builder.now_ms)
+    elif earlier != "waits":
+        local.policy_deferred(proposal.digest)
+    if earlier == "manual":
+        local.cast(proposal.digest, VoteValue.REJECT, "no", builder.now_ms)
+    local.approve_by_count(proposal.digest, "3 calls", builder.now_ms)
+    ballot: Any = local.ballot()
+    assert [vote.value for vote in (ballot.body.votes if ballot else ())] == expected
+
+
+def counted(number: int, root: str, enforcer: str = "gateway") -> CountedCall:
+    return CountedCall(f"{enforcer} {root} {number}", enforcer, root, f"{root}/{number}", "pay", Cause.DENIED, 0)
+
+
+def test_counts_under_a_flood_are_bounded_and_keep_other_accounts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(call_counts, "MAX_ENFORCER_CALLS", 600)
+    counts = CallCounts(WINDOW_MS, 3)
+    for call in counted(0, "quiet"), counted(1, "quiet"), counted(0, "quiet", "other"):
+        counts.add(call)
+    for root in "abc":
+        for number in range(300):
+            counts.add(counted(number, root))
+            assert len(counts.of_root(root, 0)) <= MAX_ACCOUNT_CALLS
+    assert len(counts.of_root("quiet", 0)) == 3
+    for number in range(1000):
+        counts.add(counted(0, f"account-{number}"))
+    assert len(counts) <= 601
+    assert counts.dropped == 1903 - len(counts)
+    assert [call.enforcer for call in counts.of_root("quiet", 0)] == ["other"]
+    assert sum(map(bool, counts.writes.values())) == len(counts)
+
+
+@pytest.fixture
+def world() -> Iterator[SmallWorld]:
+    with fast_signatures():
+        yield SmallWorld(offenders=1, window_ms=20_000)
+
+
+@pytest.mark.parametrize("running", [4, 3])
+def test_cluster_at_threshold_approves_one_proposal(world: SmallWorld, running: int) -> None:
+    agent = "counted-agent"
+    world.enforcer.agents.append(agent)
+    if running == 3:
+        world.host(3).vanish()
+    for number in range(3):
+        request = world.enforcer.request("delete", agent)
+        world.enforcer.ask(structs.replace(request, arguments=Raw(encode({"file": number}))))
+    world.until(lambda: all(core.application.state.blocking_hold(agent) for core in world.cores))
+    world.pass_ms(50 * STEP_MS)
+    assert {core.application.state.proposals for core in world.cores} == {1}
+    assert {core.quarantine.due_ms() for core in world.cores} == {None}
+
+
+BASE = 'id = "node-1"\nlisten = "127.0.0.1:7001"\n[quarantine]\n'
+
+
+@pytest.mark.parametrize(
+    "table",
+    [
+        "threshold = 3",
+        'mode = "yes"',
+        'mode = "on"\nthreshold = 0',
+        'mode = "on"\nwindow_seconds = 0',
+        'mode = "on"\nshared_agents = ["a//b"]',
+    ],
+)
+def test_quarantine_settings_that_are_invalid_or_ignored_are_rejected(table: str) -> None:
+    with pytest.raises(ConfigError):
+        parse_config(BASE + table, "config.toml")
+
+
+@pytest.mark.parametrize(("mode", "kinds"), [("auto", {"monitor"}), ("on", set(PolicyKind)), ("off", set())])
+def test_quarantine_mode_selects_policy_kinds_and_survives_a_rewrite(mode: str, kinds: set[str]) -> None:
+    config = parse_config(format_config(parse_config(f'{BASE}mode = "{mode}"', "config.toml")), "config.toml")
+    assert set(filter(config.quarantine.is_enabled, PolicyKind)) == kinds
