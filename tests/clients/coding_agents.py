@@ -36,6 +36,10 @@ class CodingAgent:
         self.home.mkdir()
         self.project.mkdir()
         self.launcher: tuple[str, ...] = ()
+        self.prompt = "go"
+        self.text = "done"
+        """The text of each response without a call."""
+        self._responses = 0
         self._script: Script | None = None
         self._failure: BaseException | None = None
         self._calls = 0
@@ -71,9 +75,15 @@ class CodingAgent:
 
     def _respond(self, _method: str, path: str, body: bytes, _headers: Mapping[str, str]) -> tuple[int, bytes]:
         request = json.loads(body or b"{}")
+        if self.is_summary(path, request):
+            events = self.events(None, "summary")
+            is_streamed = ":generateContent" not in path
+            return 200, "".join(map(_server_sent if is_streamed else json.dumps, events)).encode()
         if not self.is_turn(path, request):
             return 404, b"{}"
-        events = self.events(self._next_call(request), f"call_{self._calls}")
+        call = self._next_call(request)
+        self._responses += 1
+        events = self.events(call, f"call_{self._responses}")
         return 200, "".join(map(_server_sent, events)).encode()
 
     def _next_call(self, request: Any) -> Call | None:
@@ -94,6 +104,10 @@ class CodingAgent:
 
     def has_started_sub_agent(self, request: Any) -> bool:
         """Return whether the request is from an agent whose concurrent sub-agent gets the rest of the script."""
+        return False
+
+    def is_summary(self, path: str, request: Any) -> bool:
+        """Return whether a request that is not a turn asks for a summary of the conversation."""
         return False
 
     def configure(self) -> None:
@@ -141,7 +155,7 @@ class ClaudeCode(CodingAgent):
         }
 
     def command(self, *options: str) -> list[str]:
-        return ["claude", "-p", "go", *options]
+        return ["claude", "-p", self.prompt, *options]
 
     def is_turn(self, path: str, request: Any) -> bool:
         return path.partition("?")[0] == "/v1/messages" and bool(request.get("tools"))
@@ -154,7 +168,7 @@ class ClaudeCode(CodingAgent):
     def events(self, call: Call | None, call_id: str) -> Iterable[dict[str, Any]]:
         usage = {"input_tokens": 1, "output_tokens": 1}
         block: dict[str, Any] = {"type": "text", "text": ""}
-        delta = {"type": "text_delta", "text": "done"}
+        delta = {"type": "text_delta", "text": self.text}
         if call is not None:
             block = {"type": "tool_use", "id": call_id, "name": call[0], "input": {}}
             delta = {"type": "input_json_delta", "partial_json": json.dumps(call[1])}
@@ -186,10 +200,13 @@ class Codex(CodingAgent):
         )
 
     def command(self, *options: str) -> list[str]:
-        return ["codex", "exec", "--skip-git-repo-check", *options, "go"]
+        return ["codex", "exec", "--skip-git-repo-check", *options, self.prompt]
 
     def is_turn(self, path: str, request: Any) -> bool:
         return path == "/v1/responses"
+
+    def is_summary(self, path: str, request: Any) -> bool:
+        return self.is_turn(path, request) and "COMPACTION" in json.dumps(request["input"][-1])
 
     def has_started_sub_agent(self, request: Any) -> bool:
         return "agent_id" in self.last_result(request)
@@ -200,7 +217,7 @@ class Codex(CodingAgent):
     def events(self, call: Call | None, call_id: str) -> Iterable[dict[str, Any]]:
         item: dict[str, Any]
         if call is None:
-            item = {"type": "message", "role": "assistant", "content": [{"type": "output_text", "text": "done"}]}
+            item = {"type": "message", "role": "assistant", "content": [{"type": "output_text", "text": self.text}]}
         elif isinstance(call[1], str):
             item = {"type": "custom_tool_call", "call_id": call_id, "name": call[0], "input": call[1]}
         else:
@@ -234,17 +251,20 @@ class GeminiCli(CodingAgent):
         self.environment |= {"GEMINI_API_KEY": "none", "GOOGLE_GEMINI_BASE_URL": self.url}
 
     def command(self, *options: str) -> list[str]:
-        return ["gemini", "-m", "gemini-2.5-flash", *options, "-p", "go"]
+        return ["gemini", "-m", "gemini-2.5-flash", *options, "-p", self.prompt]
 
     def is_turn(self, path: str, request: Any) -> bool:
         return ":streamGenerateContent" in path
+
+    def is_summary(self, path: str, request: Any) -> bool:
+        return ":generateContent" in path and "<state_snapshot>" in json.dumps(request)
 
     def last_result(self, request: Any) -> str:
         parts = (part for content in request["contents"] for part in content["parts"])
         return json.dumps([part["functionResponse"]["response"] for part in parts if "functionResponse" in part][-1:])
 
     def events(self, call: Call | None, call_id: str) -> Iterable[dict[str, Any]]:
-        part = {"functionCall": {"name": call[0], "args": call[1]}} if call else {"text": "done"}
+        part = {"functionCall": {"name": call[0], "args": call[1]}} if call else {"text": self.text}
         yield {"candidates": [{"content": {"role": "model", "parts": [part]}, "finishReason": "STOP"}]}
 
     def shell(self, command: str) -> Call:

@@ -263,8 +263,9 @@ def fake_sidecar(
     """Install the hook for a sidecar that always sends the last of `responses`, and yield the bodies it receives."""
     bodies: list[bytes] = []
 
-    def respond(_method: str, _path: str, body: bytes, _headers: object) -> tuple[int, bytes]:
-        bodies.append(body)
+    def respond(_method: str, path: str, body: bytes, _headers: object) -> tuple[int, bytes]:
+        if "/transcript?" not in path:
+            bodies.append(body)
         return responses[-1]
 
     with http_service(respond) as port:

@@ -57,6 +57,7 @@ def proxy(
         "ID that keeps pending calls across restarts. Give each client its own ID. Default: one ID for each run.",
         "ID",
     ] = None,
+    no_transcript: Annotated[bool, "Send the voters no earlier calls, results or tool declarations."] = False,
 ) -> None:
     """Run an MCP server behind a proxy that enforces permits and holds.
 
@@ -82,6 +83,7 @@ def proxy(
         namespace=namespace or "",
         conversation=_bind_to_server(conversation, command) if conversation else "",
         wait_seconds=wait,
+        transcript=not no_transcript,
     )
     environment = {name: value for name, value in os.environ.items() if name != TOKEN_VARIABLE}
     configure_logging("info", agent)

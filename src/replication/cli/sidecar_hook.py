@@ -32,6 +32,7 @@ def hook(
         Literal["user", "project"] | None,
         "Settings that --install changes: the user's, or those of the project in this directory. Default: user.",
     ] = None,
+    no_transcript: Annotated[bool, "Do not send the session's conversation to the sidecar and the voters."] = False,
     as_json: JsonOption = False,
 ) -> CommandResult:
     """Print or install the hook that requests a permit for each tool call of a coding agent.
@@ -51,7 +52,8 @@ def hook(
     if scope is not None and not install:
         raise CallerError(f"--scope {scope} has no effect without --install. Add --install, or omit --scope.")
     address = _absolute_address(sidecar)
-    command = hook_command(coding_agent, address, token_file and _checked_token_file(token_file))
+    token_file = token_file and _checked_token_file(token_file)
+    command = hook_command(coding_agent, address, token_file, transcript=not no_transcript)
     if not install:
         advice = "A coding agent can skip a hook that you add by hand. Use --install, or managed settings."
         if not as_json:

@@ -26,9 +26,11 @@ from replication.errors import (
     PermitUnavailableError,
 )
 from replication.gate.gate import AgentStatus, Gate, GateResult
+from replication.integrations._collector import Collector
 from replication.permits.calls import ToolCall, permit_error
 from replication.permits.values import encode_arguments, restore_arguments
 from replication.schema.permits import Permit, VerdictValue
+from replication.schema.transcripts import Transcript
 
 if TYPE_CHECKING:
     from replication.permits.client import PermitClient
@@ -48,6 +50,7 @@ class CallOptions(TypedDict, total=False):
             call, even if validation generates other values, and the tool receives the values that were approved.
         context: Information for the voters' policies, which is added to the integration's context. It is part of the
             call's identity, so a retry or a withdrawal must have the same context.
+        transcript: The conversation that led to the call, or None if it is unknown.
     """
 
     agent: str
@@ -55,6 +58,7 @@ class CallOptions(TypedDict, total=False):
     idempotency_key: str
     raw: Any
     context: Mapping[str, Any]
+    transcript: Transcript | None
 
 
 class PreparedCall(NamedTuple):
@@ -122,9 +126,11 @@ class Enforcement:
         context: Information about the run for the voters' policies.
         wait: How long a call waits for approvers: True for no limit, False for not at all, or a number of seconds.
             None leaves the choice to the integration.
+        transcript: Whether to collect transcripts.
 
     Attributes:
         client: The client that requests permits, or None if only holds are enforced.
+        collector: The histories of the agent's conversations. It collects nothing if only holds are enforced.
 
     Raises:
         CallerError: An argument is invalid or would have no effect.
@@ -138,6 +144,7 @@ class Enforcement:
         exempt: Collection[str] = (),
         context: Mapping[str, Any] | None = None,
         wait: bool | float | None = None,
+        transcript: bool = True,
     ) -> None:
         if not hasattr(permits, "check"):
             raise CallerError(f"permits must be a PermitClient or a Gate, not {type(permits).__name__}.")
@@ -147,6 +154,8 @@ class Enforcement:
             raise CallerError(f"exempt must be a collection of tool names or patterns, such as [{exempt!r:.80}].")
         if wait is not None and not wait >= 0:
             raise CallerError(f"wait must be True, False or a number of seconds, not {wait!r:.80}.")
+        if not isinstance(transcript, bool):
+            raise CallerError(f"transcript must be True or False, not {type(transcript).__name__}.")
         if isinstance(permits, Gate) and (exempt or context or wait is not None):
             raise CallerError("exempt, context and wait apply only to permits. Pass a PermitClient instead of a Gate.")
         self._permits = permits
@@ -155,6 +164,7 @@ class Enforcement:
         self.exempt = tuple(exempt)
         self.context = deepcopy(dict(context or {}))
         self.wait = wait
+        self.collector = Collector(transcript and self.client is not None)
         self._encoded_context = _encode_context(self.context, CallerError)
 
     def check_exemptions(self, tools: Iterable[str]) -> None:
@@ -236,6 +246,7 @@ class Enforcement:
             idempotency_key=options.get("idempotency_key", ""),
             fixed_parts=self.agent.count("/") + 1,
             identity="" if raw is None else sha256(encode_arguments({"arguments": raw})).hexdigest(),
+            transcript=options.get("transcript") if self.collector.is_enabled else None,
         )
         return PreparedCall(call, snapshot)
 

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 from replication.errors import CallerError
 from replication.gate.gate import Gate
 from replication.integrations._binding import BoundCall
-from replication.integrations._common import Enforcement
+from replication.integrations._common import CallOptions, Enforcement
+from replication.integrations._function_transcripts import AdmittedCall, FunctionTranscripts, Messages
 
 if TYPE_CHECKING:
     from replication.permits.client import PermitClient
@@ -27,6 +28,8 @@ def protect(
     conversation: str | Callable[[], str] = "",
     context: Mapping[str, Any] | None = None,
     wait: bool | float | None = None,
+    messages: Messages | None = None,
+    transcript: bool = True,
 ) -> Callable[[Function], Function]:
     """Make each call of a function or method need a permit.
 
@@ -64,6 +67,11 @@ def protect(
         context: Information about the run for the voters' policies.
         wait: How long a call waits for approvers before it raises `PermitPendingError`: True or None for no limit, or a
             number of seconds. False does not wait, and needs a `conversation`.
+        messages: The conversation in the OpenAI chat format: a list that you keep up to date, or a function that
+            returns the current one. Without it, voters see the transcript of the framework's tool that is running, or
+            else only the earlier protected calls of the `conversation`.
+        transcript: Whether voters receive the conversation. Without it, the built-in monitor sends every call that
+            acts to review.
 
     Returns:
         The decorator.
@@ -71,14 +79,18 @@ def protect(
     Raises:
         CallerError: An argument is invalid or would have no effect, or the function already has a decorator.
     """
-    enforcement = Enforcement(permits, agent, context=context, wait=wait)
+    enforcement = Enforcement(permits, agent, context=context, wait=wait, transcript=transcript)
+    if messages is not None and not enforcement.collector.is_enabled:
+        raise CallerError("messages has no effect with a Gate or with transcript=False. Remove one of the arguments.")
+    if messages is not None and not callable(messages) and not isinstance(messages, list | tuple):
+        raise CallerError(f"messages must be a list or a function that returns one, not {type(messages).__name__}.")
     if enforcement.wait_seconds() == 0 and not conversation:
         raise CallerError("wait=False needs conversation=, because otherwise a retry cannot find the approved call.")
 
     def decorate(function: Any) -> Any:
         if isinstance(function, staticmethod | classmethod):
             return type(function)(decorate(function.__func__))
-        return _ProtectedFunction(enforcement, function, name, ignore, conversation).wrapper()
+        return _ProtectedFunction(enforcement, function, name, ignore, conversation, messages).wrapper()
 
     return cast("Callable[[Function], Function]", decorate)
 
@@ -93,6 +105,7 @@ class _ProtectedFunction:
         name: str | None,
         ignore: Collection[str],
         conversation: str | Callable[[], str],
+        messages: Messages | None,
     ) -> None:
         if not (inspect.isroutine(function) or isinstance(function, partial)):
             raise CallerError(
@@ -118,6 +131,7 @@ class _ProtectedFunction:
         self._function: Callable[..., Any] = function
         self._ignore = frozenset(ignore)
         self._conversation = conversation
+        self._transcripts = FunctionTranscripts(enforcement, self._name, function, messages)
         is_in_class = "." in getattr(function, "__qualname__", "").rpartition("<locals>.")[2]
         self._receiver = parameters[0] if is_in_class and parameters[:1] in (["self"], ["cls"]) else None
 
@@ -127,13 +141,17 @@ class _ProtectedFunction:
             return wraps(self._function)(self._async_generator())
 
         def call(*args: Any, **kwargs: Any) -> Any:
-            return self._call(args, kwargs)
+            admitted = self._admit(args, kwargs)
+            with admitted.running():
+                return admitted.record(admitted.start())
 
         async def acall(*args: Any, **kwargs: Any) -> Any:
-            return await (await self._acall(args, kwargs))
+            admitted = await self._aadmit(args, kwargs)
+            with admitted.running():
+                return admitted.record(await admitted.start())
 
         def generate(*args: Any, **kwargs: Any) -> Generator[Any, Any, Any]:
-            return (yield from self._call(args, kwargs))
+            return (yield from self._admit(args, kwargs).start())
 
         if inspect.iscoroutinefunction(self._function):
             return wraps(self._function)(acall)
@@ -142,7 +160,7 @@ class _ProtectedFunction:
     def _async_generator(self) -> Callable[..., AsyncGenerator[Any, Any]]:
         async def generate(*args: Any, **kwargs: Any) -> AsyncGenerator[Any, Any]:
             # An asynchronous generator has no `yield from`, so sent values and exceptions are forwarded by hand.
-            generator = await self._acall(args, kwargs)
+            generator = (await self._aadmit(args, kwargs)).start()
             step = generator.asend(None)
             while True:
                 try:
@@ -159,17 +177,24 @@ class _ProtectedFunction:
 
         return generate
 
-    def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    def _admit(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> AdmittedCall:
         bound = self._bind(args, kwargs)
-        approved = self._enforcement.admit(self._name, bound.values, conversation=self._current_conversation())
-        positional, keywords = bound.arguments(approved)
-        return self._function(*positional, **keywords)
+        options = self._options()
+        return self._admitted(bound, self._enforcement.admit(self._name, bound.values, **options), options)
 
-    async def _acall(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    async def _aadmit(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> AdmittedCall:
         bound = self._bind(args, kwargs)
-        approved = await self._enforcement.aadmit(self._name, bound.values, conversation=self._current_conversation())
+        options = self._options()
+        return self._admitted(bound, await self._enforcement.aadmit(self._name, bound.values, **options), options)
+
+    def _options(self) -> CallOptions:
+        conversation = self._conversation() if callable(self._conversation) else self._conversation
+        return {"conversation": conversation, "transcript": self._transcripts.current(conversation)}
+
+    def _admitted(self, bound: BoundCall, approved: dict[str, Any], options: CallOptions) -> AdmittedCall:
         positional, keywords = bound.arguments(approved)
-        return self._function(*positional, **keywords)
+        record = self._transcripts.recorder(options["conversation"], approved)
+        return AdmittedCall(partial(self._function, *positional, **keywords), options["transcript"], record)
 
     def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> BoundCall:
         self._signature.bind(*args, **kwargs)  # An incomplete call must not use up an approval.
@@ -181,6 +206,3 @@ class _ProtectedFunction:
     def _defines_function(self, kind: object) -> bool:
         owner = self._function.__qualname__.rpartition(".")[0]
         return isinstance(kind, type) and any(base.__qualname__ == owner for base in kind.__mro__)
-
-    def _current_conversation(self) -> str:
-        return self._conversation() if callable(self._conversation) else self._conversation

@@ -7,7 +7,7 @@ import logging
 import re
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final, TypeVar
 
 from replication.errors import (
@@ -56,6 +56,12 @@ INPUT_ARGUMENT: Final = "mcp:input"
 UNGATED_METHODS: Final = frozenset({"ping", "notifications/cancelled", "tasks/cancel"})
 """The methods that a blocked agent can still use. They return no data, and can only stop work."""
 
+METHOD_PREFIX: Final = "mcp:"
+"""The prefix of the tool name under which voters see a message that is not a tool call."""
+
+CONTENT_METHODS: Final = frozenset({"tools/call", "resources/read", "prompts/get", "tasks/result"})
+"""The methods whose results a client gives to the model."""
+
 _TIMEOUT_REASON: Final = re.compile(r"time[ds]?[ _-]?out|deadline", re.IGNORECASE)
 
 _OUTCOMES: Final = {
@@ -64,6 +70,14 @@ _OUTCOMES: Final = {
     PermitUnavailableError: "unavailable",
     InvalidToolCallError: "invalid",
 }
+
+
+def call_of(method: str, params: object) -> tuple[str, object]:
+    """Return the tool name and the arguments under which a transcript records a request."""
+    fields = params if isinstance(params, Mapping) else {}
+    if method == "tools/call":
+        return str(fields.get("name")), fields.get("arguments")
+    return METHOD_PREFIX + method, {name: value for name, value in fields.items() if name != "_meta"}
 
 
 def is_deliberate(reason: object) -> bool:

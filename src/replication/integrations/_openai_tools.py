@@ -9,15 +9,17 @@ from __future__ import annotations
 import inspect
 import json
 from collections.abc import Awaitable, Callable
-from typing import Any, cast
+from typing import Any, Final, cast
 
-from agents import FunctionTool, Handoff, RunState, ToolApprovalItem, handoff
+from agents import FunctionTool, Handoff, ItemHelpers, RunState, ToolApprovalItem, handoff
 from agents import tool as sdk
 from agents._function_tool_arguments import PreparedFunctionArguments
 from agents.agent_tool_state import get_agent_tool_state_scope, peek_agent_tool_run_result
 from agents.mcp import MCPUtil
 
 from replication.errors import CallerError, InvalidToolCallError
+
+_RUNNER_VARIABLES: Final = ("server_conversation_tracker", "run_state")
 
 
 class JsonTool:
@@ -147,6 +149,26 @@ def context_of(state: RunState[Any]) -> Any:
     return state._context
 
 
+def runner_variables() -> dict[str, Any]:
+    """Return the state of the run that is awaiting the caller. The SDK passes that state to no hook.
+
+    The result has the keys `server_conversation_tracker` and `run_state`, unless the SDK's run loop has changed.
+    """
+    variables: dict[str, Any] = {}
+    frame = inspect.currentframe()
+    while frame is not None and len(variables) < len(_RUNNER_VARIABLES):
+        if frame.f_globals.get("__name__") in ("agents.run", "agents.run_internal.run_loop"):
+            variables = {name: frame.f_locals[name] for name in _RUNNER_VARIABLES if name in frame.f_locals} | variables
+        frame = frame.f_back
+    return variables
+
+
+def items_of(state: RunState[Any]) -> list[Any]:
+    """Return the input and the generated items of a saved run."""
+    generated = [item.to_input_item() for item in state._generated_items if not isinstance(item, ToolApprovalItem)]
+    return [*ItemHelpers.input_to_new_input_list(state._original_input), *generated]
+
+
 def is_answered(state: RunState[Any], item: ToolApprovalItem) -> bool:
     """Return whether the application has approved or rejected an interruption."""
     owner, owned = state._find_nested_approval_state(item) or (state, item)
@@ -157,9 +179,9 @@ def is_answered(state: RunState[Any], item: ToolApprovalItem) -> bool:
 
 
 def intercept_handoff_input(
-    item: Handoff[Any, Any], admit: Callable[[Any], Awaitable[Any]]
+    item: Handoff[Any, Any], admit: Callable[[Any, Any], Awaitable[Any]]
 ) -> Callable[[Any, str], Awaitable[Any]] | None:
-    """Return an `on_invoke_handoff` that passes the validated input through `admit`.
+    """Return an `on_invoke_handoff` that passes the context and the validated input to `admit`.
 
     The result is None if the SDK validates no input for this handoff.
     """
@@ -172,7 +194,7 @@ def intercept_handoff_input(
         return None
 
     async def on_handoff(context: Any, value: Any) -> None:
-        result = callback(context, await admit(value))
+        result = callback(context, await admit(context, value))
         if inspect.isawaitable(result):
             await result
 

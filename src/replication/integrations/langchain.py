@@ -33,8 +33,11 @@ from langgraph.types import interrupt
 from replication.consensus.families import descendant
 from replication.errors import CallerError, InvalidToolCallError, PermitDeniedError, PermitError, PermitPendingError
 from replication.gate.gate import Gate, GateResult
+from replication.integrations._collector import running
 from replication.integrations._common import CallOptions, Enforcement
+from replication.integrations._langchain_messages import LangChainCollector
 from replication.integrations._langchain_tools import Bind, ProtectedRequest, Run, only_protected_tools
+from replication.schema.transcripts import Transcript
 
 if TYPE_CHECKING:
     from replication.permits.client import PermitClient
@@ -60,7 +63,10 @@ class _Caller(NamedTuple):
     conversation: str
     may_pause: bool
     """Whether the run can be resumed after an interrupt without repeating another call that needs a permit."""
+    thread: tuple[str, ...] | None
+    """The key of the graph's messages, if a checkpointer keeps them between runs."""
     tool: str = ""
+    transcript: Transcript | None = None
 
 
 _outer_call: ContextVar[_Caller | None] = ContextVar("outer_tool_call", default=None)
@@ -77,6 +83,7 @@ class PermitMiddleware(AgentMiddleware):
         exempt: Collection[str] = (),
         context: Mapping[str, Any] | None = None,
         wait: bool | float | None = None,
+        transcript: bool = True,
     ) -> None:
         """Create the middleware for an agent.
 
@@ -89,25 +96,39 @@ class PermitMiddleware(AgentMiddleware):
             wait: How long a call waits for approvers: True for no limit, False for not at all, or a number of seconds.
                 Afterward the run is interrupted if it can be resumed, and otherwise the model is told that the call is
                 pending. By default, a call interrupts the run at once if it can, and otherwise waits without a limit.
+            transcript: Whether voters receive the conversation. Without it, the built-in monitor sends every call
+                that acts to review.
 
         Raises:
             CallerError: An argument is invalid or would have no effect.
         """
         super().__init__()
-        self._enforcement = Enforcement(permits, agent, exempt=exempt, context=context, wait=wait)
+        self._enforcement = Enforcement(
+            permits, agent, exempt=exempt, context=context, wait=wait, transcript=transcript
+        )
+        self._collector = LangChainCollector(self._enforcement.collector)
         self._declared_tools: set[str] = set()
         self._are_exemptions_checked = not exempt
 
     def wrap_model_call(self, request: Any, handler: Callable[[Any], Any]) -> Any:
         """Check the gate before a model request in `invoke` or `stream`."""
-        statuses = [self._enforcement.require(agent) for agent in reversed(self._locate(get_config()).agents)]
-        return handler(self._check_hosted_tools(request, statuses[0]))
+        caller = self._locate(get_config())
+        statuses = [self._enforcement.require(agent) for agent in reversed(caller.agents)]
+        request = self._check_hosted_tools(request, statuses[0])
+        observation = self._collector.before_model(request, caller.thread)
+        response = handler(request)
+        self._collector.after_model(observation, caller.thread, response)
+        return response
 
     async def awrap_model_call(self, request: Any, handler: Callable[[Any], Awaitable[Any]]) -> Any:
         """Check the gate before a model request in `ainvoke` or `astream`."""
         caller = self._locate(get_config())
         statuses = [await self._enforcement.arequire(agent) for agent in reversed(caller.agents)]
-        return await handler(self._check_hosted_tools(request, statuses[0]))
+        request = self._check_hosted_tools(request, statuses[0])
+        observation = self._collector.before_model(request, caller.thread)
+        response = await handler(request)
+        self._collector.after_model(observation, caller.thread, response)
+        return response
 
     def wrap_tool_call(self, request: Any, handler: Callable[[Any], Any]) -> Any:
         """Check the gate and require a permit for a tool call in `invoke` or `stream`."""
@@ -156,11 +177,12 @@ class PermitMiddleware(AgentMiddleware):
                 {name, *self._declared_tools, *(tool.name for tool in request.runtime.tools)}
             )
             self._are_exemptions_checked = True
-        caller = caller._replace(tool=name, may_pause=caller.may_pause and _is_alone(request))
+        transcript = self._collector.before_tool(request, caller.thread)
+        caller = caller._replace(tool=name, may_pause=caller.may_pause and _is_alone(request), transcript=transcript)
         if caller.may_pause:
             _discard_answer_to_pause(request.runtime.config)
         boundary = _Boundary(self._enforcement, request.tool_call, caller, status)
-        with _calling(caller), only_protected_tools(boundary):
+        with _calling(caller), running(transcript), only_protected_tools(boundary):
             yield ProtectedRequest.of(request, boundary)
 
     def _locate(self, config: Mapping[str, Any]) -> _Caller:
@@ -180,7 +202,9 @@ class PermitMiddleware(AgentMiddleware):
         agents = (*(outer.agents if outer else ()), descendant(parent, *subgraphs))
         settings = config.get("configurable", {})
         can_resume = bool(settings.get("__pregel_checkpointer")) and (not outer or (outer.may_pause and inherited > 0))
-        return _Caller(root, agents, nodes, graph, _conversation(settings.get("thread_id"), outer), can_resume)
+        conversation = _conversation(settings.get("thread_id"), outer)
+        thread = (conversation, *nodes[:-1]) if conversation and settings.get("__pregel_checkpointer") else None
+        return _Caller(root, agents, nodes, graph, conversation, can_resume, thread)
 
 
 class _Boundary:
@@ -215,7 +239,10 @@ class _Boundary:
             return await run(*bound.arguments(approved))
 
     def _options(self, raw: Any) -> CallOptions:
-        return {"agent": self._caller.agents[-1], "conversation": self._caller.conversation, "raw": raw}
+        caller = self._caller
+        return CallOptions(
+            agent=caller.agents[-1], conversation=caller.conversation, raw=raw, transcript=caller.transcript
+        )
 
     def _refusal(self, tool: BaseTool, error: PermitError) -> Any:
         """Pause the run, or return the tool's result. An exception would make retry middleware repeat a denied call."""

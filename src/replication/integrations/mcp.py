@@ -33,10 +33,13 @@ from replication.errors import (
 )
 from replication.gate.gate import Gate
 from replication.integrations import _mcp
+from replication.integrations._collector import convert_or_gap, running
 from replication.integrations._common import Enforcement, PreparedCall
 from replication.permits.calls import ToolCall
 from replication.permits.client import PermitClient
+from replication.permits.collection.content import declaration, mcp_result
 from replication.schema.permits import Permit
+from replication.schema.transcripts import Transcript, TranscriptEntry
 
 __all__ = ["PERMIT_KEY", "protect_server"]
 
@@ -69,6 +72,7 @@ def protect_server(
     context: Mapping[str, Any] | None = None,
     wait: bool | float | None = None,
     conversation: Callable[[RequestContext], str] | None = None,
+    transcript: bool = True,
 ) -> None:
     """Make a server check the gate on every request, and request a permit before each tool runs.
 
@@ -88,6 +92,8 @@ def protect_server(
         conversation: A function that returns the conversation of a request. Only a retry in the same conversation can
             use an approval. The default is the connection, the HTTP session or the access token. The same rule as for
             `agent` applies.
+        transcript: Whether voters receive the earlier calls and results of the conversation. A server never sees the
+            user's messages, so the transcript begins with a gap.
 
     Raises:
         CallerError: An argument is invalid or would have no effect, or the server is already protected.
@@ -109,7 +115,7 @@ def protect_server(
         raise CallerError(f"The server {server.name!r} is already protected. Call protect_server only once.")
     if conversation is not None and isinstance(permits, Gate):
         raise CallerError("conversation applies only to permits. Pass a PermitClient instead of a Gate.")
-    enforcement_for = partial(Enforcement, permits, exempt=exempt, context=context, wait=wait)
+    enforcement_for = partial(Enforcement, permits, exempt=exempt, context=context, wait=wait, transcript=transcript)
     _Protection(server, enforcement_for, agent, conversation).install()
 
 
@@ -129,6 +135,11 @@ class _Caller:
     request: RequestContext | None = None
     connection: str = ""
     conversation: str = ""
+
+    @property
+    def history_key(self) -> str:
+        """The key of the earlier calls, or an empty string. Two agents never share them."""
+        return self.conversation and f"{self.enforcement.agent} {self.conversation}"
 
 
 class _RefusedError(ToolError):
@@ -205,13 +216,32 @@ class _Protection:
                 return None
             raise MCPError(_mcp.REFUSED_CODE, _mcp.refusal_text(error), _mcp.outcome(error)) from None
         conversation = f"custom:{name}" if self._conversation and (name := self._conversation(ctx)) else connection
-        token = self._caller.set(_Caller(enforcement, ctx, connection, conversation))
+        caller = _Caller(enforcement, ctx, connection, conversation)
+        token = self._caller.set(caller)
         depth = _DEPTH.set(0)
         try:
-            return await call_next(ctx)
+            result = await call_next(ctx)
+            self._record(caller, ctx, result)
+            return result
         finally:
             _DEPTH.reset(depth)
             self._caller.reset(token)
+
+    def _record(self, caller: _Caller, ctx: RequestContext, result: Any) -> None:
+        """Add the content that the client receives to the conversation's transcript."""
+        if ctx.method in _mcp.CONTENT_METHODS:
+
+            def entries(tool: str, call_id: str) -> list[TranscriptEntry]:
+                return mcp_result(result if isinstance(result, dict) else _as_json(result), tool, call_id)
+
+            tool, arguments = _mcp.call_of(ctx.method, ctx.params)
+            self._default.collector.add_exchange(caller.history_key, tool, arguments, entries)
+
+    def _transcript(self) -> Transcript | None:
+        caller = self._caller.get()
+        tools = self._server._tool_manager.list_tools()
+        declarations = (entry for tool in tools for entry in convert_or_gap(_declare, tool))
+        return self._default.collector.exchanges(caller.history_key if caller else "", declarations)
 
     async def _cancel(self, connection: str, params: Mapping[str, Any]) -> None:
         """Withdraw the call of a request that the client canceled deliberately. The SDK cancels the handler."""
@@ -246,18 +276,25 @@ class _Protection:
     async def _run(self, tool: Tool, raw: dict[str, Any], context: Context[Any, Any], /, **kwargs: Any) -> Any:
         injected = {name: value for name, value in kwargs.items() if name == tool.context_kwarg}
         values = {name: value for name, value in kwargs.items() if name not in injected}
+        transcript = self._transcript()
         try:
-            values = await self._admit(tool, values, raw, context)
+            values = await self._admit(tool, values, raw, context, transcript)
         except PermitError as error:
             raise _RefusedError(error) from None
         token = _DEPTH.set(_DEPTH.get() + 1)
         try:
-            return await tool.fn_metadata.call_fn(tool.fn, tool.is_async, values, injected)
+            with running(transcript):
+                return await tool.fn_metadata.call_fn(tool.fn, tool.is_async, values, injected)
         finally:
             _DEPTH.reset(token)
 
     async def _admit(
-        self, tool: Tool, values: dict[str, Any], raw: dict[str, Any], context: Context[Any, Any]
+        self,
+        tool: Tool,
+        values: dict[str, Any],
+        raw: dict[str, Any],
+        context: Context[Any, Any],
+        transcript: Transcript | None,
     ) -> dict[str, Any]:
         """Return the values with which the tool may run."""
         caller = self._caller.get()
@@ -280,6 +317,7 @@ class _Protection:
             raw=[raw, supplied],
             conversation=caller.conversation,
             idempotency_key="" if caller.conversation else secrets.token_hex(16),
+            transcript=transcript,
         )
         permit = await self._redeem(caller, prepared) or await self._wait(self._waiter, caller, prepared.call)
         approved = prepared.approved_values(permit)
@@ -334,6 +372,10 @@ async def _report_progress(request: RequestContext | None, progress: float, text
     if request is not None:
         with suppress(MCPError):
             await request.session.report_progress(progress, None, text)
+
+
+def _declare(tool: Tool) -> list[TranscriptEntry]:
+    return [declaration(tool.name, tool.description, tool.parameters, tool.annotations)]
 
 
 def _as_json(response: Any) -> Any:

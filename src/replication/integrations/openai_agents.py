@@ -47,8 +47,11 @@ from replication.errors import (
 )
 from replication.gate.gate import Gate, GateResult
 from replication.integrations import _openai_tools as tools
+from replication.integrations._collector import running
 from replication.integrations._common import Enforcement, HeldError, HeldPermit
+from replication.integrations._openai_messages import OpenAICollector
 from replication.permits.values import parse_json
+from replication.schema.transcripts import Transcript
 
 if TYPE_CHECKING:
     from replication.permits.client import PermitClient
@@ -89,6 +92,8 @@ class OpenAIPermitHooks:
         context: Information about the run for the voters' policies.
         wait: How long a call waits for approvers before it interrupts the run: True for no limit, or a number of
             seconds. By default, it interrupts the run at once.
+        transcript: Whether voters receive the conversation. Without it, the built-in monitor sends every call that
+            acts to review.
 
     Raises:
         CallerError: An argument is invalid.
@@ -103,9 +108,12 @@ class OpenAIPermitHooks:
         json_tools: Collection[str] = (),
         context: Mapping[str, Any] | None = None,
         wait: bool | float | None = None,
+        transcript: bool = True,
     ) -> None:
         """Create the hooks for an agent and its sub-agents."""
-        self._enforcement = Enforcement(permits, agent, exempt=exempt, context=context, wait=wait)
+        self._enforcement = Enforcement(
+            permits, agent, exempt=exempt, context=context, wait=wait, transcript=transcript
+        )
         if isinstance(json_tools, str):
             raise CallerError(f"json_tools must be a collection of tool names, such as [{json_tools!r:.80}].")
         if json_tools and self._enforcement.client is None:
@@ -148,7 +156,7 @@ class OpenAIPermitHooks:
                 state.reject(
                     item, rejection_message="The arguments must be a valid JSON object without duplicate keys."
                 )
-            elif not await invoker.needs_approval(context, arguments, item.call_id):
+            elif not await invoker.is_pending(context, arguments, item.call_id, None):
                 state.approve(item)
         return state
 
@@ -242,6 +250,7 @@ class _Protection:
     def __init__(self, enforcement: Enforcement, inventory: _Inventory, name: str) -> None:
         self.enforcement = enforcement
         self.name = name
+        self.collector = OpenAICollector(enforcement.collector)
         self._inventory = inventory
         self.handovers: dict[tuple[str, str, str, str], HeldPermit | HeldError] = {}
         """The outcomes that await an invocation, by conversation, tool, call ID and arguments."""
@@ -259,7 +268,9 @@ class _Protection:
         base = type(agent)
 
         async def get_all_tools(instance: Agent[Any], run_context: Any) -> list[Any]:
-            return await self._offer(instance, await base.get_all_tools(instance, run_context))
+            offered = await self._offer(instance, await base.get_all_tools(instance, run_context))
+            self.collector.before_turn(_conversation(run_context), run_context, instance, offered)
+            return offered
 
         # A subclass also covers the clones of the agent, which the SDK creates for sandboxes.
         members = {"get_all_tools": get_all_tools, "_acp_protection": self, "__module__": base.__module__}
@@ -270,9 +281,12 @@ class _Protection:
     async def require(self) -> GateResult:
         return await self.enforcement.arequire(self.name)
 
-    async def admit(self, tool: str, values: Mapping[str, Any]) -> dict[str, Any]:
+    def transcript(self, context: Any) -> Transcript | None:
+        return self.enforcement.collector.transcript(_conversation(context)) if context else None
+
+    async def admit(self, context: Any, tool: str, values: Mapping[str, Any]) -> dict[str, Any]:
         """Request a permit for a call that cannot interrupt the run."""
-        return await self.enforcement.aadmit(tool, values, agent=self.name)
+        return await self.enforcement.aadmit(tool, values, agent=self.name, transcript=self.transcript(context))
 
     async def _offer(self, agent: Agent[Any], listed: list[Any]) -> list[Any]:
         """Return the tools for one turn, including those of MCP servers and those that were added later."""
@@ -338,11 +352,13 @@ class _Protection:
         """Wrap the function of a tool whose input the SDK has already parsed."""
 
         async def call(*arguments: Any) -> Any:
+            context = getattr(arguments[0], "ctx_wrapper", arguments[0])
             try:
-                await self.admit(name, values_of(*arguments))
+                await self.admit(context, name, values_of(*arguments))
             except _REFUSALS as error:
                 return str(error)
-            return await _resolved(function(*arguments))
+            with running(self.transcript(context)):
+                return await _resolved(function(*arguments))
 
         return call
 
@@ -353,15 +369,15 @@ class _Protection:
         name = original.tool_name
         self._inventory.names.add(name)
 
-        async def admit_input(value: Any) -> Any:
-            return (await self.admit(name, {"input": value}))["input"]
+        async def admit_input(context: Any, value: Any) -> Any:
+            return (await self.admit(context, name, {"input": value}))["input"]
 
         invoke_with_input = tools.intercept_handoff_input(original, admit_input)
 
         async def invoke(context: Any, text: str) -> Any:
             if invoke_with_input is not None:
                 return await invoke_with_input(context, text)
-            values = await self.admit(name, _parse(text))
+            values = await self.admit(context, name, _parse(text))
             target = await original.on_invoke_handoff(context, json.dumps(values))
             self._protect_sub_agent(target)  # A handoff that was built by hand chooses its target at run time.
             return target
@@ -393,6 +409,11 @@ class _FunctionInvoker:
         self._handovers = protection.handovers
 
     async def needs_approval(self, context: Any, arguments: dict[str, Any], call_id: str) -> bool:
+        return await self.is_pending(context, arguments, call_id, self._protection.transcript(context))
+
+    async def is_pending(
+        self, context: Any, arguments: dict[str, Any], call_id: str, transcript: Transcript | None
+    ) -> bool:
         text = json.dumps(arguments)
         own = await evaluate_function_tool_approval(self._adapter.tool, context, text, call_id)
         if own.outcome != "invoke":
@@ -404,7 +425,7 @@ class _FunctionInvoker:
         if not conversation or self._enforcement.client is None or self._enforcement.is_exempt(self._name):
             return False
         try:
-            values = await self._admit(_parse(text), conversation, self._enforcement.wait or False)
+            values = await self._admit(_parse(text), conversation, transcript, self._enforcement.wait or False)
             outcome = HeldPermit(self._name, values, status)
         except PermitPendingError:
             return True
@@ -428,16 +449,19 @@ class _FunctionInvoker:
 
     async def __call__(self, context: ToolContext[Any], text: str) -> Any:
         conversation = _conversation(context)
+        transcript = self._protection.transcript(context)
         token = _outer_conversation.set(conversation if tools.sub_agent_of(self._adapter.tool) else "")
         try:
-            with _ending_the_run():
-                return await self._invoke(context, text, conversation)
+            with _ending_the_run(), running(transcript):
+                return await self._invoke(context, text, conversation, transcript)
         except _REFUSALS as error:
             return tools.error_result(context, str(error))
         finally:
             _outer_conversation.reset(token)
 
-    async def _invoke(self, context: ToolContext[Any], text: str, conversation: str) -> Any:
+    async def _invoke(
+        self, context: ToolContext[Any], text: str, conversation: str, transcript: Transcript | None
+    ) -> Any:
         status = await self._protection.require()
         if not self._enforcement.needs_permit(self._name, status) or self._adapter.is_continuation(context):
             return await self._adapter.invoke(context, text)
@@ -449,19 +473,21 @@ class _FunctionInvoker:
             if isinstance(handover, HeldPermit) and handover.covers(self._name, handover.values, status):
                 values = handover.values
             else:
-                values = await self._admit(arguments, conversation, None)
+                values = await self._admit(arguments, conversation, transcript, None)
         except _ValidationFailedError as failure:
             return await self._adapter.report(context, failure.error)
         return await self._adapter.run(context, arguments, values)
 
-    async def _admit(self, arguments: dict[str, Any], conversation: str, wait: bool | float | None) -> dict[str, Any]:
+    async def _admit(
+        self, arguments: dict[str, Any], conversation: str, transcript: Transcript | None, wait: bool | float | None
+    ) -> dict[str, Any]:
         try:
             values = self._adapter.validate(arguments)
         except Exception as error:
             raise _ValidationFailedError(error) from None
         agent = self._protection.name
         return await self._enforcement.aadmit(
-            self._name, values, wait=wait, agent=agent, conversation=conversation, raw=arguments
+            self._name, values, wait=wait, agent=agent, conversation=conversation, raw=arguments, transcript=transcript
         )
 
 
@@ -473,20 +499,25 @@ class _ValidationFailedError(Exception):
 
 
 class _GateHooks(AgentHooks[Any]):
-    """Checks the gate before each model request, and passes every event to the agent's own hooks."""
+    """Checks the gate before each model request, records the conversation, and passes events to the agent's hooks."""
 
     def __init__(self, protection: _Protection, own: Any) -> None:
         self._protection = protection
         self._own = own or AgentHooks()
         for event in dir(AgentHooks()):
-            if event.startswith("on_") and event != "on_llm_start":
+            if event.startswith("on_") and event not in ("on_llm_start", "on_llm_end"):
                 setattr(self, event, getattr(self._own, event))
 
     async def on_llm_start(self, context: Any, agent: Any, *arguments: Any) -> None:
         await self._protection.require()
         if context.tool_input is None and not _outer_conversation.get():
             context.tool_input = {CONVERSATION_KEY: secrets.token_hex(16)}
+        self._protection.collector.before_model(_conversation(context), context, agent, *arguments)
         await self._own.on_llm_start(context, agent, *arguments)
+
+    async def on_llm_end(self, context: Any, agent: Any, response: Any) -> None:
+        self._protection.collector.after_model(_conversation(context), context, response)
+        await self._own.on_llm_end(context, agent, response)
 
 
 class _BlockedError(AgentBlockedError, AgentsException):

@@ -24,8 +24,11 @@ from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, WrapperToolset
 
 from replication.errors import CallerError, InvalidToolCallError, PermitDeniedError, PermitPendingError
 from replication.gate.gate import Gate
+from replication.integrations._collector import running
 from replication.integrations._common import CallOptions, Enforcement, HeldPermit, have_same_encoding
+from replication.integrations._pydantic_messages import PydanticCollector
 from replication.permits.values import replace_attributes, split_record
+from replication.schema.transcripts import Transcript
 
 if TYPE_CHECKING:
     from replication.permits.client import PermitClient
@@ -76,6 +79,7 @@ class _Execution:
     tool: str
     leaf: _Leaf | None
     """The tool to which the name `tool` refers."""
+    transcript: Transcript | None
     permit: HeldPermit | None = None
     """The permit that has not been used yet."""
 
@@ -99,6 +103,8 @@ class PermitCapability(AbstractCapability[Any]):
         context: Information about the run for the voters' policies.
         wait: How long a call waits for approvers before it is deferred: True for no limit, or a number of seconds. By
             default, it is deferred at once.
+        transcript: Whether voters receive the conversation. Without it, the built-in monitor sends every call that
+            acts to review.
 
     Raises:
         CallerError: An argument is invalid.
@@ -112,9 +118,13 @@ class PermitCapability(AbstractCapability[Any]):
         exempt: Collection[str] = (),
         context: Mapping[str, Any] | None = None,
         wait: bool | float | None = None,
+        transcript: bool = True,
     ) -> None:
         """Create the capability for an agent."""
-        self._enforcement = Enforcement(permits, agent, exempt=exempt, context=context, wait=wait)
+        self._enforcement = Enforcement(
+            permits, agent, exempt=exempt, context=context, wait=wait, transcript=transcript
+        )
+        self._collector = PydanticCollector(self._enforcement.collector)
         self._are_exemptions_checked = False
 
     def get_ordering(self) -> CapabilityOrdering:
@@ -123,7 +133,12 @@ class PermitCapability(AbstractCapability[Any]):
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
         """Place a check directly around each toolset that runs tools."""
-        return _NamingToolset(_protect_leaves(self._enforcement, toolset))
+        return _NamingToolset(_protect_leaves(self._enforcement, toolset), self._collector)
+
+    async def wrap_model_request(self, ctx: RunContext[Any], *, request_context: Any, handler: Any) -> Any:
+        """Record the messages before history processors trim or summarize them."""
+        self._collector.before_processing(ctx)
+        return await handler(request_context)
 
     async def prepare_model_request(self, ctx: RunContext[Any], request_context: Any) -> Any:
         """Check the gate and the configuration before a model request, and remove the restricted native tools."""
@@ -138,6 +153,7 @@ class PermitCapability(AbstractCapability[Any]):
             enforcement.check_exemptions([*offered, *native, *_registered_tools(ctx), OUTPUT_TOOL])
             self._are_exemptions_checked = True
         await self._withdraw_denied_calls(ctx)
+        self._collector.before_model(ctx, request_context)
         hidden = {name for name in (*native, *external) if not enforcement.may_offer(name, status)}
         if not hidden:
             return request_context
@@ -152,7 +168,8 @@ class PermitCapability(AbstractCapability[Any]):
         self, ctx: RunContext[Any], *, call: Any, tool_def: Any, args: Any, handler: Any
     ) -> Any:
         """Track a tool call until it reaches its toolset."""
-        with _executing(_Execution(call.tool_name, _leaf_of(_offered_tools(ctx).get(call.tool_name)))):
+        leaf = _leaf_of(_offered_tools(ctx).get(call.tool_name))
+        with _executing(_Execution(call.tool_name, leaf, self._collector.before_tool(ctx))):
             return await handler(args)
 
     async def before_tool_execute(self, ctx: RunContext[Any], *, call: Any, tool_def: Any, args: Any) -> Any:
@@ -165,6 +182,7 @@ class PermitCapability(AbstractCapability[Any]):
             if not enforcement.needs_permit(name, status):
                 return args
             options = _identity(ctx, call)
+            options["transcript"] = _current_transcript()
             validator = getattr(tool, "args_validator", None)
             if not (isinstance(validator, _Validator) and validator.has_produced(args, call)):
                 del options["raw"]  # Restoring the approved values would undo another capability's change.
@@ -172,6 +190,13 @@ class PermitCapability(AbstractCapability[Any]):
             if execution := _execution.get():
                 execution.permit = HeldPermit(name, values, status)
             return values
+
+    async def wrap_output_process(self, ctx: RunContext[Any], *, output_context: Any, output: Any, handler: Any) -> Any:
+        """Track an output function, which can start other agents like a tool."""
+        if not output_context.has_function:
+            return await handler(output)
+        with _executing(_Execution(OUTPUT_TOOL, None, self._collector.before_tool(ctx))):
+            return await handler(output)
 
     async def before_output_process(self, ctx: RunContext[Any], *, output_context: Any, output: Any) -> Any:
         """Request a permit for an output function. It waits for approvers, because outputs cannot be deferred."""
@@ -190,7 +215,9 @@ class PermitCapability(AbstractCapability[Any]):
                     f"function, or add {name!r} to exempt."
                 )
             context = {"function": output_context.function_name}
-            return await _admit_object(enforcement, name, output, None, context=context)
+            return await _admit_object(
+                enforcement, name, output, None, context=context, transcript=_current_transcript()
+            )
         except (PermitDeniedError, InvalidToolCallError) as error:
             raise ModelRetry(str(error)) from error
 
@@ -212,12 +239,23 @@ class PermitCapability(AbstractCapability[Any]):
                 return
 
 
+@dataclass
 class _NamingToolset(WrapperToolset[Any]):
     """Records the name of the called tool before prefixes and renaming are undone."""
 
+    collector: PydanticCollector
+
+    async def _collect_instruction_contributions(self, ctx: RunContext[Any]) -> Any:
+        # Overriding `get_instructions` would make this toolset the author, and so change the IDs of the instructions.
+        contributions = await super()._collect_instruction_contributions(ctx)
+        self.collector.distrust(part.content for contribution in contributions for part in contribution.parts)
+        return contributions
+
     async def call_tool(self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: Any) -> Any:
         execution = _execution.get()
-        with _executing(execution if execution and execution.tool == name else _Execution(name, _leaf_of(tool))):
+        if execution is None or execution.tool != name:
+            execution = _Execution(name, _leaf_of(tool), _current_transcript())
+        with _executing(execution):
             return await self.wrapped.call_tool(name, tool_args, ctx, tool)
 
 
@@ -243,7 +281,7 @@ class _ProtectedToolset(WrapperToolset[Any]):
         execution = _execution.get()
         if execution is None or execution.leaf != leaf:  # A wrapper has chosen another tool.
             offered = (key for key, candidate in _offered_tools(ctx).items() if _leaf_of(candidate) == leaf)
-            execution = _Execution(next(offered, leaf.name), leaf)
+            execution = _Execution(next(offered, leaf.name), leaf, _current_transcript())
         with _reporting_to_model():
             status = await self.enforcement.arequire()
             if self.enforcement.needs_permit(execution.tool, status):
@@ -252,9 +290,14 @@ class _ProtectedToolset(WrapperToolset[Any]):
                     execution.permit = None
                     tool_args = permit.values
                 else:  # The call waits for approvers, because deferring it now would discard the first permit.
-                    context = {"function": leaf.name}
-                    tool_args = await _admit(self.enforcement, execution.tool, tool_args, tool, None, context=context)
+                    options = CallOptions(context={"function": leaf.name}, transcript=execution.transcript)
+                    tool_args = await _admit(self.enforcement, execution.tool, tool_args, tool, None, **options)
         return await self.wrapped.call_tool(name, tool_args, ctx, tool)
+
+
+def _current_transcript() -> Transcript | None:
+    execution = _execution.get()
+    return execution.transcript if execution else None
 
 
 def _offered_tools(ctx: RunContext[Any]) -> Mapping[str, Any]:
@@ -355,7 +398,8 @@ def _registered_tools(ctx: RunContext[Any]) -> list[str]:
 def _executing(execution: _Execution) -> Iterator[None]:
     token = _execution.set(execution)
     try:
-        yield
+        with running(execution.transcript):
+            yield
     finally:
         _execution.reset(token)
 

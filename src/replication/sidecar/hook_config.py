@@ -43,9 +43,9 @@ _GEMINI_TIMEOUT_MS: Final = 2**31 - 1
 """The longest timer of Node.js, about 25 days. Gemini CLI runs the tool when a hook times out."""
 
 
-def hook_command(client: ClientName, address: str, token_file: Path | None) -> str:
+def hook_command(client: ClientName, address: str, token_file: Path | None, *, transcript: bool = True) -> str:
     """Return the shell command of the hook. It contains the path of the token file, never the token."""
-    program = [sys.executable, "-I", "-S", hook_client.__file__]
+    program = [sys.executable, "-I", "-S", hook_client.__file__, *([] if transcript else [hook_client.NO_TRANSCRIPT])]
     arguments = [client, address, *([str(token_file)] if token_file else [])]
     return shlex.join(["/bin/sh", "-c", WRAPPER, HOOK_NAME, *program, *arguments])
 

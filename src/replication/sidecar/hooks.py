@@ -2,6 +2,9 @@
 
 The caller is `hook_client`. The adapter never waits for approvers, because a client can run the tool when its hook
 times out. It refuses a pending call, and the model's identical retry redeems the approval.
+
+The sidecar never opens a client's session files. The hook reads them with the agent's privileges, and first sends the
+new lines to `POST /v1/hooks/CLIENT/transcript`.
 """
 
 from __future__ import annotations
@@ -10,16 +13,18 @@ from dataclasses import replace
 from functools import partial
 from http import HTTPStatus
 from typing import Annotated, Any, Final
+from urllib.parse import parse_qsl
 
-from msgspec import Meta, Struct, json, structs
+from msgspec import Meta, Struct, ValidationError, convert, json, structs
 
 from replication._util.codec import encode
 from replication.consensus.families import descendant
 from replication.errors import InvalidToolCallError, PermitError
 from replication.permits.calls import ToolCall
+from replication.permits.collection.session_files import Session, parse_lines
 from replication.permits.remote import Outcome
 from replication.permits.values import encode_arguments
-from replication.sidecar.adapter import Request, Response, Route, describe, error_response, read_body
+from replication.sidecar.adapter import Request, Response, Route, describe, error_response, json_response, read_body
 from replication.sidecar.hook_client import DEADLINE_SECONDS, PATH_ARGUMENTS, PERMITTED_BODY
 from replication.sidecar.hook_config import EVENTS, ClientName
 
@@ -53,6 +58,7 @@ class _Event(Struct, frozen=True):
     session_id: _Text
     tool_name: _Text
     tool_input: Any
+    tool_use_id: _Label | None = None
     agent_id: _Label | None = None
     agent_type: _Label | None = None
     mcp_context: _McpContext | None = None
@@ -76,10 +82,33 @@ class _Body(Struct, frozen=True, forbid_unknown_fields=True):
     project: _Path
     paths: Annotated[list[_Path], Meta(min_length=1, max_length=1 + len(PATH_ARGUMENTS))]
     event: _Event
+    has_transcript: bool = False
+    """Whether the hook has sent the lines of the session's files."""
 
 
-def read_call(raw: bytes, client: ClientName, agent: str, sidecar_dir: str) -> ToolCall:
+class _Upload(Struct, frozen=True, forbid_unknown_fields=True):
+    """The query of a request with lines of a session file.
+
+    Attributes:
+        session: The ID of the session.
+        file: A name for the file. The sidecar uses it only as a key.
+        call: The call whose hook is running: its ID, or its tool if the client reports no ID.
+        offset: The position of the lines in the file. Lines at another position than the expected one are ignored.
+        restart: Whether the file was rewritten before `offset`, so that the hook must send it again.
+    """
+
+    session: _Label
+    file: Annotated[str, Meta(max_length=4096)]
+    call: _Label
+    offset: int = -1
+    restart: bool = False
+
+
+def read_call(raw: bytes, client: ClientName, agent: str, sidecar_dir: str) -> tuple[ToolCall, str | None]:
     """Convert the body of a hook request to a tool call of `agent` or of one of its sub-agents.
+
+    Returns:
+        The call, and its name in the session's files. The name is None if the hook has not sent those files.
 
     Raises:
         InvalidToolCallError: The body is malformed, or is not the client's pre-tool event.
@@ -92,20 +121,45 @@ def read_call(raw: bytes, client: ClientName, agent: str, sidecar_dir: str) -> T
         raise InvalidToolCallError("the arguments of a tool must be a JSON object")
     locations = {"project": body.project, "cwd": body.paths[0], "paths": body.paths, "sidecar_dir": sidecar_dir}
     context = encode({"client": client, **locations})
-    return ToolCall(
+    call = ToolCall(
         agent=descendant(agent, *event.sub_agent),
         tool=event.tool,
         arguments=encode_arguments(event.tool_input),
         context=context,
         conversation=event.session_id,
     )
+    name = event.tool_name if client == "gemini-cli" else event.tool_use_id
+    return call, name if body.has_transcript else None
 
 
 async def _handle(client: ClientName, request: Request) -> Response:
     request.require_json()
-    call = await request.parse(read_call, client, request.caller.agent(), request.sidecar_dir)
+    call, name = await request.parse(read_call, client, request.caller.agent(), request.sidecar_dir)
+    session = request.histories.get(request.caller.account, (client, call.conversation))
+    if session is not None and name is not None:
+        call = structs.replace(call, transcript=session.transcript(name))
     await request.decide(call)
     return Response(HTTPStatus.OK, PERMITTED_BODY)
+
+
+async def _receive_lines(client: ClientName, request: Request) -> Response:
+    """Add lines to a session, and return the position at which the hook must continue."""
+    try:
+        upload = convert(dict(parse_qsl(request.query, keep_blank_values=True)), _Upload, strict=False)
+    except ValidationError as error:
+        raise InvalidToolCallError(f"the query is invalid: {error!s:.200}") from None
+    lines = await request.parse(parse_lines, client)
+    account = request.caller.account
+    session = request.histories.get(account, (client, upload.session)) or Session()
+    if upload.offset == session.file(upload.file).offset:  # The hook of a parallel call may have been faster.
+        if upload.restart:
+            session.restart(upload.file)
+        else:
+            session.add(upload.file, lines)
+    request.histories.put(account, (client, upload.session), session, session.weight)
+    file = session.file(upload.file)
+    state = {"offset": file.offset, "tail": file.tail.hex(), "is_current": session.is_current(upload.call)}
+    return json_response(state | {"is_full": session.is_full})
 
 
 def _refuse(error: PermitError) -> Response:
@@ -116,6 +170,7 @@ def _refuse(error: PermitError) -> Response:
 
 
 ROUTES: Final = tuple(
-    Route("POST", f"/v1/hooks/{client}", partial(_handle, client), _refuse, timeout_seconds=DEADLINE_SECONDS - 5)
+    Route("POST", f"/v1/hooks/{client}{suffix}", partial(handle, client), _refuse, timeout_seconds=DEADLINE_SECONDS - 5)
     for client in EVENTS
+    for suffix, handle in (("", _handle), ("/transcript", _receive_lines))
 )

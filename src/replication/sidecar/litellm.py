@@ -4,6 +4,8 @@ LiteLLM calls the adapter before it sends a request to the model, and again with
 checks the gate. The second call also requests a permit for each tool call in the response. The adapter judges what the
 model returned and never sees what the agent runs, so it does not guarantee fidelity.
 
+Only the first call contains the messages, so the adapter keeps their transcript until the second call.
+
 The operator configures the adapter with headers in LiteLLM's configuration, because an agent can override the
 guardrail's other parameters in its request.
 """
@@ -12,9 +14,11 @@ from __future__ import annotations
 
 import json
 from collections import Counter
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import replace
 from hashlib import sha256
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 from msgspec import Struct, structs
 
@@ -27,7 +31,11 @@ from replication.errors import (
     PermitUnavailableError,
 )
 from replication.permits.calls import ToolCall
+from replication.permits.collection.content import TRUSTED_KINDS, chat_entries, chat_items, gap, untrusted
+from replication.permits.collection.history import History
 from replication.permits.values import encode_arguments, parse_json
+from replication.schema.messages import MessageError, entries_of_tool
+from replication.schema.transcripts import Transcript, TranscriptEntry, record
 from replication.sidecar.adapter import Request, Response, Route, describe, json_response, new_key, read_body
 
 WAIT_HEADER: Final = "X-Acp-Wait"
@@ -35,6 +43,9 @@ WAIT_HEADER: Final = "X-Acp-Wait"
 
 CONVERSATION_HEADER: Final = "X-Acp-Conversation"
 """The header that selects what a conversation is: `session`, which is the default, or `key`."""
+
+TRANSCRIPT_HEADER: Final = "X-Acp-Transcript"
+"""The header that selects whether voters receive the request's messages: `on`, which is the default, or `off`."""
 
 SESSION_HEADER: Final = "x-litellm-session-id"
 """The header of the agent's request that names its session."""
@@ -49,10 +60,6 @@ The same applies to `shell` and `local_shell`, but LiteLLM does not report the d
 """
 
 
-class _Tool(Struct):
-    type: str | None = None
-
-
 class _Key(Struct):
     user_api_key_hash: str | None = None
     user_api_key_alias: str | None = None
@@ -65,26 +72,47 @@ class _Phase(Struct):
     input_type: Literal["request", "response"]
     request_data: _Key
     request_headers: dict[str, str] | None = None
-    tools: list[_Tool] | None = None
+    litellm_call_id: str | None = None
+    structured_messages: list[Any] | None = None
+    tools: list[dict[str, Any]] | None = None
     tool_calls: list[dict[str, object]] | None = None
 
 
 class _Check(Struct, frozen=True):
-    """The parsed body: the agent that the key names, and the tool calls of a response."""
+    """The parsed body.
+
+    Attributes:
+        key_alias: The agent that the key names.
+        request_id: The ID that connects a request with its response, or an empty string.
+        conversation: The conversation of a request that names its session, or else an empty string.
+        calls: The tool calls of a response.
+        messages: The entries of a request's messages, or None for a response.
+        tools: The entries of a request's tools.
+    """
 
     key_alias: str
+    request_id: str
+    conversation: str
     calls: tuple[ToolCall, ...] = ()
+    messages: Transcript | None = None
+    tools: Transcript | None = None
 
 
-def _read_check(body: bytes, is_session_needed: bool) -> _Check:
+def _read_check(body: bytes, is_session_needed: bool, wants_transcript: bool) -> _Check:
     document = read_body(body, _Phase)
     key_alias = (document.request_data.user_api_key_alias or "")[:1024]
+    names = [key_alias, document.request_data.user_api_key_hash, document.litellm_call_id]
+    request_id = sha256(json.dumps(names).encode()).hexdigest() if document.litellm_call_id else ""
+    check = _Check(key_alias, request_id, _conversation(document, is_session_needed=True))
     if document.input_type == "request":
-        if unreported := _UNREPORTED_TOOL_TYPES.intersection(tool.type or "" for tool in document.tools or ()):
+        if unreported := _UNREPORTED_TOOL_TYPES.intersection(str(tool.get("type")) for tool in document.tools or ()):
             raise InvalidToolCallError(
                 f"voters cannot judge calls of tools of the type {min(unreported)}. Declare function tools instead"
             )
-        return _Check(key_alias)
+        if not wants_transcript or document.structured_messages is None:
+            return check
+        messages = _converted(chat_items(document.structured_messages), _entries_of_message)
+        return structs.replace(check, messages=messages, tools=_converted(document.tools or (), _entries_of_tool))
     if len(document.tool_calls or ()) > MAX_CALLS:
         raise InvalidToolCallError(f"a response must have at most {MAX_CALLS} tool calls")
     conversation = _conversation(document, is_session_needed)
@@ -95,7 +123,37 @@ def _read_check(body: bytes, is_session_needed: bool) -> _Check:
         repetitions[tool, arguments] += 1  # Two identical calls in one response need two approvals.
         key = str(repetitions[tool, arguments]) if conversation else new_key()
         calls.append(ToolCall(agent="", tool=tool, arguments=arguments, conversation=conversation, idempotency_key=key))
-    return _Check(key_alias, tuple(calls))
+    return structs.replace(check, calls=tuple(calls))
+
+
+def _converted(items: Iterable[Any], convert: Callable[[Any], list[TranscriptEntry]]) -> Transcript:
+    transcript = Transcript()
+    for item in items:
+        try:
+            transcript = record(transcript, convert(item))
+        except MessageError:
+            transcript = record(transcript, [gap("a message or a tool in an unknown format")])
+    return transcript
+
+
+def _entries_of_message(item: tuple[Any, bool]) -> list[TranscriptEntry]:
+    """Convert a message. Coding agents put files and notifications into the user's message, between tags."""
+    entries = []
+    for entry in chat_entries(item):
+        start = entry.text.find("<system-reminder>") if entry.kind in TRUSTED_KINDS else -1
+        if start < 0:
+            entries.append(entry)
+            continue
+        inside, end, after = entry.text[start:].rpartition("</system-reminder>")
+        typed = (entry.text[:start] + after if end else entry.text[:start]).strip()
+        entries += [untrusted(inside + end if end else after), *([TranscriptEntry(entry.kind, typed)] if typed else [])]
+    return entries
+
+
+def _entries_of_tool(tool: dict[str, Any]) -> list[TranscriptEntry]:
+    """Convert a declaration. LiteLLM does not report the results of the tools that the provider runs."""
+    is_hosted = tool.get("type") not in ("function", "custom") and "input_schema" not in tool
+    return [*entries_of_tool(tool), *([gap("the results of a hosted tool")] if is_hosted else [])]
 
 
 def _read_call(reported: dict[str, object]) -> tuple[str, bytes]:
@@ -123,7 +181,7 @@ def _conversation(document: _Phase, is_session_needed: bool) -> str:
 async def _handle(request: Request) -> Response:
     request.require_json()
     wait_seconds = _wait_seconds(request)
-    check = await request.parse(_read_check, _is_session_needed(request))
+    check = await request.parse(_read_check, _is_session_needed(request), _wants_transcript(request))
     is_gateway = request.caller.family == EVERY_TARGET
     if is_gateway and not check.key_alias:
         raise InvalidToolCallError("the LiteLLM key has no alias. With a gateway token, the alias names the agent")
@@ -132,9 +190,33 @@ async def _handle(request: Request) -> Response:
         raise (PermitDeniedError if status.holds else PermitUnavailableError)(
             f"{status.agent} may not run: {status.reason}"
         )
-    calls = [structs.replace(call, agent=status.agent) for call in check.calls]
-    errors = await _admit_all(request, calls, wait_seconds)
-    return _blocked(*errors) if errors else json_response({"action": "NONE"})
+    if check.messages is not None:
+        _remember_request(request, check, check.messages)
+        return json_response({"action": "NONE"})
+    history = request.histories.pop(request.caller.account, check.request_id)
+    transcript = history.transcript if history else None
+    calls = [structs.replace(call, agent=status.agent, transcript=transcript) for call in check.calls]
+    if errors := await _admit_all(request, calls, wait_seconds):
+        return _blocked(*errors)
+    if calls and (session := request.histories.get(request.caller.account, check.conversation)):
+        # Until the results arrive, an unrelated prompt in this session comes from a tool that runs a sub-agent.
+        waiting = replace(session, awaits_results=True)
+        request.histories.put(request.caller.account, check.conversation, waiting, waiting.weight)
+    return json_response({"action": "NONE"})
+
+
+def _remember_request(request: Request, check: _Check, messages: Transcript) -> None:
+    """Keep a request's transcript for its response. A session also remembers the messages that were trimmed."""
+    histories = request.histories
+    account = request.caller.account
+    history = (histories.get(account, check.conversation) or History()).include(check.tools or ()).observe(messages)
+    if check.conversation:
+        histories.put(account, check.conversation, history, history.weight)
+    if check.request_id:
+        # An agent can choose the ID, so a response could otherwise be judged with the messages of another request.
+        if (other := histories.get(account, check.request_id)) is not None and other.log != history.log:
+            history = history.append([gap("the messages of another request with the same ID")])
+        histories.put(account, check.request_id, history, history.weight)
 
 
 async def _admit_all(request: Request, calls: list[ToolCall], wait_seconds: int) -> list[PermitError]:
@@ -184,6 +266,13 @@ def _is_session_needed(request: Request) -> bool:
     if scope not in ("session", "key"):
         raise InvalidToolCallError(f"{CONVERSATION_HEADER} must be session or key, not {scope!r:.80}")
     return scope == "session"
+
+
+def _wants_transcript(request: Request) -> bool:
+    setting = request.header(TRANSCRIPT_HEADER) or "on"
+    if setting not in ("on", "off"):
+        raise InvalidToolCallError(f"{TRANSCRIPT_HEADER} must be on or off, not {setting!r:.80}")
+    return setting == "on"
 
 
 def _blocked(*errors: PermitError) -> Response:

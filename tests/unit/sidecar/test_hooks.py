@@ -20,7 +20,7 @@ POLICY = load_cel_policy(Path(__file__).parents[3] / "deploy/examples/policies/c
 def call_of(client: ClientName = "claude-code", paths: tuple[str, ...] = ("/app",), **fields: Any) -> ToolCall:
     event = {"hook_event_name": EVENTS[client], "session_id": "s", "tool_name": "Bash", "tool_input": {}, **fields}
     body = json.dumps({"project": "/app", "paths": paths, "event": event}).encode()
-    return read_call(body, client, "claude", "/app/cluster")
+    return read_call(body, client, "claude", "/app/cluster")[0]
 
 
 def test_read_call_sub_agent_extends_caller_name() -> None:

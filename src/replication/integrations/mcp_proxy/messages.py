@@ -13,7 +13,14 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from replication.errors import InvalidToolCallError, PermitError
-from replication.integrations._mcp import INPUT_ARGUMENT, OUTCOME_KEY, REFUSED_CODE, outcome, refusal_text
+from replication.integrations._mcp import (
+    INPUT_ARGUMENT,
+    METHOD_PREFIX,
+    OUTCOME_KEY,
+    REFUSED_CODE,
+    outcome,
+    refusal_text,
+)
 from replication.permits.values import parse_json
 
 Message = dict[str, Any]
@@ -22,9 +29,6 @@ MAX_CLIENT_LINE_BYTES: Final = 16 * 1024 * 1024
 MAX_SERVER_LINE_BYTES: Final = 256 * 1024 * 1024
 INVALID_REQUEST: Final = -32600
 INTERNAL_ERROR: Final = -32603
-
-METHOD_PREFIX: Final = "mcp:"
-"""The prefix of the tool name under which voters see a message that is not a tool call."""
 
 PROTOCOL_META_PREFIX: Final = "io.modelcontextprotocol/"
 _VERSION_KEY: Final = PROTOCOL_META_PREFIX + "protocolVersion"

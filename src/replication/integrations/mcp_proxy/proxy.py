@@ -22,11 +22,15 @@ from typing import Any, Final, NamedTuple
 
 from replication.errors import CallerError, InvalidToolCallError, PermitError, PermitUnavailableError
 from replication.integrations import _mcp
+from replication.integrations._collector import convert_or_gap
 from replication.integrations._common import Enforcement
 from replication.integrations.mcp_proxy import messages
 from replication.integrations.mcp_proxy.messages import Message
 from replication.permits.calls import ToolCall
 from replication.permits.client import PermitClient
+from replication.permits.collection.content import mcp_result
+from replication.schema.messages import entries_of_tool
+from replication.schema.transcripts import TranscriptEntry
 
 logger = logging.getLogger(__name__)
 
@@ -79,6 +83,7 @@ class ProxySettings:
         namespace: The name that qualifies the server's tools as `NAMESPACE.TOOL`, or an empty string.
         conversation: The conversation of all calls. If it is empty, the conversation ends with the proxy.
         wait_seconds: How long a request waits for approvers.
+        transcript: Whether voters receive the declarations, calls and results that have passed through the proxy.
     """
 
     agent: str
@@ -86,6 +91,7 @@ class ProxySettings:
     namespace: str = ""
     conversation: str = ""
     wait_seconds: float = _mcp.DEFAULT_WAIT_SECONDS
+    transcript: bool = True
 
 
 @dataclass
@@ -110,12 +116,12 @@ class McpProxy:
         self._settings = settings
         self._client = client
         self._server = server
-        self._enforcement = Enforcement(permits, settings.agent, exempt=settings.exempt)
+        self._enforcement = Enforcement(permits, settings.agent, exempt=settings.exempt, transcript=settings.transcript)
         self._waiter = _mcp.CallWaiter(permits, settings.wait_seconds)
         self._conversation = settings.conversation or secrets.token_hex(16)
         self._tasks = asyncio.TaskGroup()
         self._waiting: dict[str, _Waiting] = {}
-        self._forwarded: dict[str, _Round | None] = {}
+        self._forwarded: dict[str, tuple[Message, _Round | None]] = {}
         self._inputs_by_state: dict[bytes, list[Message]] = {}
         self._server_requests: dict[str, Message] = {}
         self._own_requests: dict[str, asyncio.Future[Message]] = {}
@@ -241,7 +247,7 @@ class McpProxy:
             self._server.send(messages.refusal(request, error))
 
     def _forward(self, request: Message, this_round: _Round | None = None) -> None:
-        _mcp.remember(self._forwarded, messages.id_key(request), this_round)
+        _mcp.remember(self._forwarded, messages.id_key(request), (request, this_round))
         self._server.send(request)
 
     # Permits
@@ -282,7 +288,7 @@ class McpProxy:
             else:
                 params = messages.normalize_params(params)
                 values = {name: value for name, value in params.items() if name != "_meta"}
-                await self._admit(messages.METHOD_PREFIX + request["method"], values, params)
+                await self._admit(_mcp.METHOD_PREFIX + request["method"], values, params)
                 self._forward(request | {"params": params})
         except PermitError as error:
             self._client.send(messages.refusal(request, error))
@@ -324,13 +330,16 @@ class McpProxy:
                 raise InvalidToolCallError("The result of the client's response is not a JSON object.")
             result = messages.normalize_params(response["result"])
             answer = {name: value for name, value in result.items() if name != "_meta"}
-            await self._admit(f"{messages.METHOD_PREFIX}{request['method']}", {"request": question, "response": answer})
+            await self._admit(f"{_mcp.METHOD_PREFIX}{request['method']}", {"request": question, "response": answer})
             self._server.send(response | {"result": result})
         except PermitError as error:
             self._server.send(messages.refusal(request, error))
 
     async def _admit(self, name: str, values: Message, params: Message | None = None) -> None:
-        call = self._enforcement.prepare(self._qualified(name), values, conversation=self._conversation).call
+        transcript = self._enforcement.collector.exchanges(self._conversation)
+        call = self._enforcement.prepare(
+            self._qualified(name), values, conversation=self._conversation, transcript=transcript
+        ).call
         task = asyncio.current_task()
         if task is not None:
             self._waiting[task.get_name()].call = call
@@ -428,11 +437,27 @@ class McpProxy:
             if not own.done():
                 own.set_result(response)
             return False
-        this_round = self._forwarded.pop(key, None)
+        request, this_round = self._forwarded.pop(key, ({}, None))
+        self._record(request, response)
         result = response.get("result")
         if this_round and isinstance(result, dict) and isinstance(state := result.get("requestState"), str):
             _mcp.remember(self._inputs_by_state, _state_key(this_round.call_digest, state), this_round.inputs)
         return True
+
+    def _record(self, request: Message, response: Message) -> None:
+        """Add the content that the client receives to the transcript."""
+        collector = self._enforcement.collector
+        method = request.get("method", "unknown")
+        content = response.get("result", response)
+        if method == "tools/list":
+            collector.exchanges(self._conversation, convert_or_gap(self._declarations, content))
+        elif method in _mcp.CONTENT_METHODS or method not in GATE_ONLY_METHODS | _mcp.UNGATED_METHODS:
+            tool, arguments = _mcp.call_of(method, request.get("params"))
+            collector.add_exchange(self._conversation, self._qualified(tool), arguments, partial(mcp_result, content))
+
+    def _declarations(self, listing: Message) -> list[TranscriptEntry]:
+        tools = [tool | {"name": self._qualified(tool["name"])} for tool in listing.get("tools", ())]
+        return [entry for tool in tools for entry in entries_of_tool(tool)]
 
     async def _gate_allows(self, method: str) -> bool:
         try:
