@@ -16,9 +16,9 @@ from typing import Any
 
 import pytest
 from msgspec import json as msgspec_json
+from tests.support.describing_policy import describe
 from tests.support.permits import RunningSidecar, approvers_decide, request_for, running_sidecar
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until
-from tests.support.transcript_policy import describe
 
 from replication import PermitClient
 from replication._util.codec import decode
@@ -56,7 +56,7 @@ def seen_in(permit: Permit) -> set[str]:
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("transcripts")
     (directory / "review.toml").write_text('[default]\nvote = "none"\n')
-    policy = PolicySettings(PolicyKind.PYTHON, entry="tests.support.transcript_policy:decide")
+    policy = PolicySettings(PolicyKind.PYTHON, entry="tests.support.describing_policy:decide")
     with provisioned_cluster(directory / "c", start=False, policy=policy) as running:
         configure(running.node_dir("node-4"), policy=PolicySettings(PolicyKind.CEL, str(directory / "review.toml")))
         running.start()
