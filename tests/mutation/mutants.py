@@ -50,10 +50,34 @@ EXECUTOR: Final = "tests/unit/executor/test_executor.py"
 SHADOW: Final = "tests/unit/permits/test_shadow_mode.py"
 EXCERPTS: Final = "tests/unit/ledger/test_excerpts.py"
 TRANSCRIPTS: Final = "tests/unit/permits/test_transcripts.py"
+COLLECTION: Final = "tests/unit/permits/test_collection.py"
 UPLOADS: Final = "tests/unit/permits/test_uploads.py"
 TRANSCRIPT_CLUSTER: Final = "tests/system/test_transcripts.py"
+REMOTE_POLICIES: Final = "tests/system/test_remote_policies.py"
 
 MUTANTS_BY_TOPIC: Final = {
+    "remote": (
+        Mutant("unpinned-key-accepted", REMOTE_POLICIES, "unpinned_key",
+               "policy/remote/connection.py", "if pin not in pins:", "if False:"),
+        Mutant("https-needs-no-pin", "tests/unit/policy/test_remote.py", "unprotected",
+               "policy/remote/settings.py", '"https" and not self.pinned_keys', '"https" and False'),
+        Mutant("plain-http-leaves-host", "tests/unit/policy/test_remote.py", "unprotected",
+               "policy/urls.py", 'parts.scheme == "http" and not', "False and not"),
+        Mutant("error-status-is-answer", REMOTE_POLICIES, "error_redirect",
+               "policy/remote/connection.py", "response.status_code != HTTPStatus.OK", "False"),
+        Mutant("oversize-answer-accepted", REMOTE_POLICIES, "oversize_answer",
+               "policy/remote/connection.py", "len(content) > MAX_ANSWER_BYTES", "False"),
+        Mutant("worker-needs-no-token", REMOTE_POLICIES, "without_voters_token",
+               "node/policy_server.py", "if not hmac.compare_digest(", "if False and not hmac.compare_digest("),
+        Mutant("waiting-is-unbounded", "tests/unit/node/test_policy_queue.py", "concurrency_limit",
+               "node/policy_queue.py", "min(self._concurrency, free_slots)", "free_slots"),
+        Mutant("busy-accounts-take-all-slots", "tests/unit/node/test_policy_queue.py", "keeps_slots",
+               "node/policy_queue.py", "min(self._concurrency, free_slots)", "self._concurrency * (free_slots > 0)"),
+        Mutant("bystander-of-crash-is-lost", "tests/system/test_waiting_policies.py", "repeats_the_others",
+               "policy/worker.py", "if evaluation is not INTERRUPTED:", "if True:"),
+        Mutant("next-input-blamed-for-coroutine", "tests/system/test_waiting_policies.py", "inside_coroutine",
+               "policy/worker_pipe.py", "bystander if running_ticket or ", "bystander if "),
+    ),
     "evaluation": (
         Mutant("call-ids-reach-policy", "tests/unit/evaluation/test_traces.py", "labels",
                "evaluation/traces.py", "record(transcript, renumbered)", "record(transcript, group)"),
@@ -87,6 +111,24 @@ MUTANTS_BY_TOPIC: Final = {
                "policy/monitor/explanations.py", "redact(text)", "redact(text[:MAX_EXCERPT])"),
         Mutant("two-of-four-counts-as-quorum", DOCTOR_POLICIES, "",
                "admin/doctor_policies.py", "unknown < quorum", "unknown < quorum - 1"),
+    ),
+    "collection": (
+        Mutant("summary-is-trusted", COLLECTION, "summary_is_untrusted",
+               "permits/collection/history.py", "new += demoted([entry])", "new += [entry]"),
+        Mutant("replaced-history-is-trusted", COLLECTION, "summary_is_untrusted",
+               "permits/collection/history.py", " and (has_known_entries or not self.awaits_results)", ""),
+        Mutant("message-during-run-is-trusted", COLLECTION, "during_run",
+               "permits/collection/history.py", "new if may_have_prompt else demoted(new)", "new"),
+        Mutant("sub-agent-prompt-is-trusted", COLLECTION, "inside_tool",
+               "integrations/_collector.py", "is_delegated=True", "is_delegated=False"),
+        Mutant("sub-agent-file-is-trusted", COLLECTION, "main_thread",
+               "permits/collection/session_files.py", "entries if file.is_main else demoted(entries)", "entries"),
+        Mutant("generated-message-is-trusted", COLLECTION, "generated_message",
+               "permits/collection/session_files.py", " and not is_generated", ""),
+        Mutant("lagging-file-looks-complete", COLLECTION, "without_open_call",
+               "permits/collection/session_files.py", "if self.is_current(call) else [LAGGING]", ""),
+        Mutant("smallest-account-loses-history", COLLECTION, "flood",
+               "sidecar/histories.py", "largest = max(", "largest = min("),
     ),
     "transcripts": (
         Mutant("mutated-message-unnoticed", TRANSCRIPTS, "after_any_edit",

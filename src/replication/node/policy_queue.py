@@ -187,8 +187,10 @@ class PolicyQueue(Generic[Key]):
         """Discard the queued inputs and cancel the running evaluations."""
         for key in list(self._owners):
             self._remove(key)
-        for task in (*self._tasks.values(), *self._waiting):
+        for task in self._tasks.values():
             task.cancel()
+        for outcome in self._waiting:
+            outcome.cancel()
 
     def _add(self, owner: _Owner, key: Key, policy_input: PolicyInput) -> None:
         self.discard(key)

@@ -20,9 +20,11 @@ The modules of this package are internal:
 
 * `engine`: the input and result types, and the evaluation of CEL and Python policies.
 * `cel`: the compilation of one CEL condition, and the variables that conditions can use.
-* `worker`: the child process that keeps a slow or crashing policy from stopping the node.
+* `worker`: the child process that keeps a slow or crashing policy from stopping the node. `worker_main` is its
+  program, `worker_pipe` is the node's end of it, and `waiting` runs the evaluations that wait for the network.
+* `remote`: the policies that ask a server over HTTP. `urls` validates the addresses of such servers.
 * `monitor`: the built-in monitor, which inspects tool calls.
-* `transcript_pipe`: the transfer of transcripts to that process.
+* `transcript_pipe`: the transfer of transcripts to a worker process.
 * `approvers`: the policy that follows the votes of a group of approvers.
 * `dry_run`: the comparison of a policy's votes with expected or past votes, for `acp policy test`.
 * `settings`: the `[policy]` table of `config.toml`.

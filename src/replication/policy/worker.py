@@ -104,9 +104,10 @@ class PolicyProcess:
         self.name = settings.entry or (str(file) if settings.file else str(settings.kind))
         if settings.http is not None:
             self.name = settings.http.url
-        text = read_rules(file) if settings.file else ""
+        self.text = read_rules(file) if settings.file else ""
+        """The content of the policy file."""
         self._source = PolicySource(
-            settings, str(node_dir), self.name, text, timeout_seconds, only_proposals, cluster_paths(node_dir)
+            settings, str(node_dir), self.name, self.text, timeout_seconds, only_proposals, cluster_paths(node_dir)
         )
         self._pipe: WorkerPipe | None = None
         self._turn = asyncio.Lock()

@@ -72,6 +72,9 @@ ROWS = {
     "service supervise": "{evil} --gate-dir {directory} --genesis {cluster}/genesis.json -- true",
     "proposal inbox": "",
     "init": NO_UNTRUSTED_TEXT,
+    "policy pin": NO_UNTRUSTED_TEXT,
+    "policy serve": NO_UNTRUSTED_TEXT,
+    "eval": NO_UNTRUSTED_TEXT,  # from a node; tests/system/test_eval.py gives it hostile traces
     "policy test": "--from-cluster --entry tests.integration.cli.test_hostile_text:quoting",
     "sidecar": NO_UNTRUSTED_TEXT,
     "sidecar hook": NO_UNTRUSTED_TEXT,
@@ -102,6 +105,7 @@ ROWS = {
     "propose": "quarantine agent-1 --wait",
     "audit report": "",
     "admin rules propose": "{directory}/rules",
+    "admin rules shadow": "on",
     "admin rules show": "",
     "show": "prop-0001",
     "status": "",
@@ -121,6 +125,7 @@ SILENT = {
         "admin voters replace",
         "admin voters reweight",
         "admin rules propose",
+        "admin rules shadow",
     ),
 }
 """The commands that never print unverified text."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import subprocess
 import sys
@@ -18,11 +19,13 @@ from replication.errors import OperatorError
 from replication.policy import engine as policies
 from replication.policy.engine import (
     CelPolicy,
+    Evaluation,
     PolicyError,
     PolicyErrorLog,
     PolicyInput,
     PolicyResult,
     PythonPolicy,
+    import_function,
     load_cel_policy,
     load_python_policy,
     parse_cel_policy,
@@ -372,6 +375,12 @@ def test_load_cel_policy_rejects_unreadable_file(tmp_path: Path) -> None:
 # ----------------------------------------------------------------------------------------------------- python
 
 
+def evaluation_of(policy: PythonPolicy) -> Evaluation:
+    evaluation = policy.evaluate(incident())
+    assert isinstance(evaluation, Evaluation)
+    return evaluation
+
+
 def returning(result: object) -> PythonPolicy:
     return PythonPolicy(lambda policy_input: result)
 
@@ -388,7 +397,7 @@ def returning(result: object) -> PythonPolicy:
     ],
 )
 def test_python_policy_with_supported_return_value_converts_it(result: object, choice: PolicyResult | None) -> None:
-    evaluation = returning(result).evaluate(incident())
+    evaluation = evaluation_of(returning(result))
     assert (evaluation.result, evaluation.diagnostics) == (choice, ())
 
 
@@ -413,14 +422,15 @@ BAD_REASON: Any = 7
     ],
 )
 def test_python_policy_with_unsupported_return_value_casts_no_vote(result: object) -> None:
-    evaluation = returning(result).evaluate(incident())
+    evaluation = evaluation_of(returning(result))
     assert evaluation.result is None
     assert "a policy must return a PolicyResult" in str(evaluation.diagnostics[0])
 
 
-def test_python_policy_returning_coroutine_casts_no_vote() -> None:
-    evaluation = PythonPolicy(lambda policy_input: asynchronous(policy_input)).evaluate(incident())
-    assert (evaluation.result, len(evaluation.diagnostics)) == (None, 1)
+def test_python_policy_returning_coroutine_votes_when_awaited() -> None:
+    pending = PythonPolicy(lambda policy_input: asynchronous(policy_input)).evaluate(incident())
+    assert asyncio.iscoroutine(pending)
+    assert asyncio.run(pending).result == PolicyResult(APPROVE)
 
 
 @pytest.mark.parametrize("error", [ValueError("bad"), SystemExit(3), GeneratorExit(), RecursionError(), KeyError("x")])
@@ -428,24 +438,22 @@ def test_python_policy_raising_exception_casts_no_vote(error: BaseException) -> 
     def fail(policy_input: PolicyInput) -> None:
         raise error
 
-    evaluation = PythonPolicy(fail).evaluate(incident())
+    evaluation = evaluation_of(PythonPolicy(fail))
     assert evaluation.result is None
     assert type(error).__name__ in str(evaluation.diagnostics[0])
 
 
 def test_python_policy_with_overlong_or_unencodable_reason_sanitizes_it() -> None:
-    choice = returning(PolicyResult(APPROVE, "é" * (MAX_TEXT + 1))).evaluate(incident()).result
+    choice = evaluation_of(returning(PolicyResult(APPROVE, "é" * (MAX_TEXT + 1)))).result
     assert choice is not None
     assert choice.reason.endswith("é…")
     assert len(choice.reason) == MAX_TEXT
     longest = PolicyResult(APPROVE, "é" * MAX_TEXT)
-    assert returning(longest).evaluate(incident()).result == longest
-    assert returning(PolicyResult(APPROVE, "a\ud800b")).evaluate(incident()).result == PolicyResult(APPROVE, "a?b")
+    assert evaluation_of(returning(longest)).result == longest
+    assert evaluation_of(returning(PolicyResult(APPROVE, "a\ud800b"))).result == PolicyResult(APPROVE, "a?b")
 
 
-def test_load_python_policy_accepts_only_importable_synchronous_functions(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_load_python_policy_accepts_only_importable_functions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "acp_test_policy.py").write_text(
         "def decide(paper): return 'reject'\nasync def later(paper): return None\n"
         "class Holder: decide = decide\nN = 1\n"
@@ -454,10 +462,12 @@ def test_load_python_policy_accepts_only_importable_synchronous_functions(
     monkeypatch.syspath_prepend(tmp_path)
 
     load = load_python_policy
-    assert load("acp_test_policy:decide").evaluate(incident()).result == PolicyResult(REJECT)
-    assert load("acp_test_policy:Holder.decide").evaluate(incident()).result == PolicyResult(REJECT)
+    assert evaluation_of(load("acp_test_policy:decide")).result == PolicyResult(REJECT)
+    assert evaluation_of(load("acp_test_policy:Holder.decide")).result == PolicyResult(REJECT)
+    load("acp_test_policy:later")
+    with pytest.raises(PolicyError):
+        import_function("acp_test_policy:later", "check.entry")
     for entry, expected in {
-        "acp_test_policy:later": "async function",
         "acp_test_policy:N": "not a function",
         "acp_test_policy:absent": "has no attribute 'absent'",
         "acp_test_absent:decide": "cannot be imported: ModuleNotFoundError",
@@ -499,6 +509,7 @@ def test_policy_error_log_with_several_errors_writes_one_short_warning(caplog: p
 def test_policy_error_log_never_quotes_evidence(failing: Any, caplog: pytest.LogCaptureFixture) -> None:
     policy_input = incident({"x": "DE00 SECRET 1234"})
     evaluation = (PythonPolicy(failing) if callable(failing) else policy(rule(failing))).evaluate(policy_input)
+    assert isinstance(evaluation, Evaluation)
     assert evaluation.diagnostics
     PolicyErrorLog("test").add(policy_input, evaluation)
     assert "SECRET" not in caplog.text
@@ -563,5 +574,5 @@ def test_cel_policy_without_a_result_names_the_cause(amount: object, last_rule: 
 
 
 def test_python_policy_without_a_result_names_the_cause_but_no_value() -> None:
-    assert PythonPolicy(lambda _: ("none", "new payee")).evaluate(incident()).cause.endswith("review: new payee")
-    assert PythonPolicy(lambda _: int("secret")).evaluate(incident()).cause == "the policy failed"
+    assert evaluation_of(PythonPolicy(lambda _: ("none", "new payee"))).cause.endswith("review: new payee")
+    assert evaluation_of(PythonPolicy(lambda _: int("secret"))).cause == "the policy failed"

@@ -117,3 +117,61 @@ def test_policy_queue_with_endless_fresh_accounts_still_serves_established_accou
     arrivals = (("shared", f"fresh-{number}") for number in count())
     order = served_order([*[("shared", "quiet")] * 50, next(arrivals)], arrivals)
     assert order[:100].count("shared/quiet") >= 5
+
+
+class WaitingPolicy:
+    """A policy whose evaluations wait until the test resolves their futures."""
+
+    kind = "http"
+    name = "test"
+
+    def __init__(self) -> None:
+        self.waiting: list[tuple[str, asyncio.Future[Evaluation]]] = []
+
+    async def submit(self, policy_inputs: Sequence[PolicyInput]) -> list[Outcome]:
+        future: asyncio.Future[Evaluation] = asyncio.get_running_loop().create_future()
+        self.waiting.append((policy_inputs[0].target, future))
+        return [future]
+
+
+async def flooded(queue: PolicyQueue[object], *owners: tuple[str, str]) -> None:
+    """Queue 20 inputs for each owner in turn, and let the queue start as many as it will."""
+    for proposer, account in owners:
+        for _ in range(20):
+            queue.ask(object(), incident(f"{proposer}/{account}"), account, proposer=proposer)
+        await asyncio.sleep(0)
+
+
+def test_policy_queue_at_concurrency_limit_starts_next_input_when_one_finishes() -> None:
+    async def scenario() -> None:
+        policy: Any = WaitingPolicy()
+        finished: list[object] = []
+        queue = PolicyQueue[object]([policy], lambda _: True, lambda key, _: finished.append(key), concurrency=4)
+        await flooded(queue, ("gateway", "busy"))
+        assert len(policy.waiting) == 4
+        policy.waiting[2][1].set_result(Evaluation(None))
+        for _ in range(5):
+            await asyncio.sleep(0)
+        assert (len(finished), len(policy.waiting)) == (1, 5)
+        queue.close()
+        await asyncio.sleep(0)
+        assert all(future.done() for _, future in policy.waiting)
+        assert len(finished) == 1
+
+    asyncio.run(scenario())
+
+
+def test_policy_queue_with_busy_owners_keeps_slots_for_new_account_and_new_enforcer() -> None:
+    async def scenario() -> None:
+        policy: Any = WaitingPolicy()
+        queue = PolicyQueue[object]([policy], lambda _: True, lambda *_: None, concurrency=4)
+        await flooded(queue, *[("shared", f"busy-{number}") for number in range(4)], ("shared", "quiet"))
+        await flooded(queue, *[(f"busy-{enforcer}", f"fresh-{name}") for enforcer in range(4) for name in range(30)])
+        await flooded(queue, ("other", "quiet"))
+        started = [target for target, _ in policy.waiting]
+        assert {"shared/quiet", "other/quiet"} <= set(started)
+        assert sum(target.startswith("busy-0/") for target in started) == 4 * 4
+        assert len(started) <= 16 * 4
+        queue.close()
+
+    asyncio.run(scenario())

@@ -1,0 +1,126 @@
+"""Policy servers for tests: monitor workers, a load balancer, and servers with scripted answers."""
+
+from __future__ import annotations
+
+import asyncio
+import datetime as dt
+import secrets
+import socket
+import ssl
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from starlette.requests import Request
+from starlette.responses import Response
+from tests.support import acp_processes
+from tests.support.real_cluster import until
+from tests.support.served_http import ServedHttp
+
+from replication._util.http import connection_of, serve_http
+from replication.admin.addresses import pick_free_ports
+from replication.policy.engine import Evaluation, PolicyInput
+from replication.policy.remote.connection import pin_of
+from replication.policy.remote.settings import HttpSettings
+from replication.policy.settings import PolicyKind, PolicySettings
+from replication.policy.worker import PolicyProcess
+from replication.schema.transcripts import Transcript
+
+
+class ServerKey(NamedTuple):
+    """A self-signed TLS certificate, its private key and its pin."""
+
+    certificate: Path
+    key: Path
+    pin: str
+
+    def context(self) -> ssl.SSLContext:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(self.certificate, self.key)
+        return context
+
+
+def server_key(directory: Path) -> ServerKey:
+    """Create a key and a TLS certificate that is valid for localhost."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "localhost")])
+    now = dt.datetime.now(dt.UTC)
+    day = dt.timedelta(days=1)
+    builder = x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number(), now - day, now + day)
+    builder = builder.add_extension(x509.SubjectAlternativeName([x509.DNSName("localhost")]), critical=False)
+    certificate = builder.sign(key, hashes.SHA256())
+    stem = directory / secrets.token_hex(4)
+    files = ServerKey(stem.with_suffix(".pem"), stem.with_suffix(".key"), pin_of(certificate))
+    pem = serialization.Encoding.PEM
+    files.certificate.write_bytes(certificate.public_bytes(pem))
+    files.key.write_bytes(key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()))
+    return files
+
+
+def scripted_server(respond: Callable[[Request], Awaitable[Response]], tls: ssl.SSLContext | None = None) -> ServedHttp:
+    """Return a server that passes every request to `respond`."""
+
+    async def application(scope: Any, receive: Any, send: Any) -> None:
+        connection_of(scope).mark_used("test")
+        response = await respond(Request(scope, receive))
+        await response(scope, receive, send)
+
+    async def serve(listener: socket.socket) -> None:
+        await serve_http(application, listener, tls=tls)
+
+    return ServedHttp(serve)
+
+
+class Worker(NamedTuple):
+    """A process of `acp policy serve`."""
+
+    address: str
+    process: Any
+
+
+@contextmanager
+def running_worker(token_file: Path, *options: str, address: str = "") -> Iterator[Worker]:
+    """Run `acp policy serve` on `address` or on a free port."""
+    address = address or f"127.0.0.1:{pick_free_ports(1)[0]}"
+    log = token_file.with_name(f"worker-{secrets.token_hex(4)}.log")
+    arguments = ("policy", "serve", "--listen", address, "--token-file", str(token_file), *options)
+    process = acp_processes.start(*arguments, log=log)
+    try:
+        until(lambda: process.poll() is not None or "listening on" in log.read_text(), "the worker is listening")
+        assert process.poll() is None, log.read_text()
+        yield Worker(address, process)
+    finally:
+        process.terminate()
+        process.wait(30)
+
+
+def http_policy(protocol: Any, url: str, **options: Any) -> PolicySettings:
+    return PolicySettings(PolicyKind.HTTP, http=HttpSettings(protocol, url, **options))
+
+
+def call(tool: str = "transfer_funds", transcript: Transcript | None = None, /, **arguments: object) -> PolicyInput:
+    """Return the input for a tool call of agent-7."""
+    evidence = {"tool": tool, "arguments": arguments, "context": {}}
+    return PolicyInput("enforcer", "permit", "agent-7", evidence, True, 0, 0, 0, "node-1", transcript=transcript)
+
+
+def evaluate_all(settings: PolicySettings, *policy_inputs: PolicyInput, seconds: float = 60.0) -> list[Evaluation]:
+    """Evaluate inputs one after another in one worker process."""
+
+    async def run() -> list[Evaluation]:
+        process = PolicyProcess(settings, Path(), timeout_seconds=seconds)
+        try:
+            await process.start()
+            return [(await process.evaluate([policy_input]))[0] for policy_input in policy_inputs]
+        finally:
+            await process.end()
+
+    return asyncio.run(run())
+
+
+def vote_of(evaluation: Evaluation) -> str:
+    return "none" if evaluation.result is None else evaluation.result.value.value
