@@ -207,6 +207,14 @@ groups:
           summary: The verdict log of node {{ $labels.instance }} is full or nearly full.
           description: A full log drops the oldest verdicts of the largest account before their retention period ends. Permits continue.
           runbook: deploy/docs/operate/data-retention.md#configure-the-verdict-log
+      - alert: AcpShadowMode
+        expr: max by (cluster) (acp_shadow_mode) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Cluster {{ $labels.cluster }} is in shadow mode.
+          description: No policy blocks a tool call. Only holds and restrictions apply.
+          runbook: deploy/docs/monitor/shadow-mode.md#5-enforce-the-policy
       - alert: AcpVerdictsNotCommitted
         expr: acp_uncommitted_verdict_age_seconds > 200
         for: 15s

@@ -432,7 +432,7 @@ BUGS: Final = (
     _bug("block-evidence-unchecked", "a replica prepares a block without checking its attachments", "attachments",
          (_VALIDATION, "application.attach(commands, [attachment.line for attachment in block.attachments])", "pass")),
     _bug("evidence-digest-unchecked", "evidence is not compared with its digest", "attachments",
-         (_ADMISSION, " or sha256(line).hexdigest() != salted.digest:", ":")),
+         (_ADMISSION, " or attachment_digest(line) != salted.digest:", ":")),
     _bug("old-view-reentered", "an old timeout certificate moves a replica back to an earlier view", "forgers",
          (_REPLICA, "if justification.epoch != self.epoch.number or justification.view + 1 < self.view:", "if justification.epoch != self.epoch.number:"),
          (_REPLICA, "elif justification.view + 1 > self.view:", "elif justification.view + 1 != self.view:")),

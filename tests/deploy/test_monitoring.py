@@ -188,6 +188,7 @@ CASES: Final[dict[str, tuple[Series, Series]]] = {
         per_node("acp_permit_problems_total", "0x20 100x40", cause="verdicts_dropped"),
         per_node("acp_permit_quota_used_ratio", "0.5x60", quota="verdict_log"),
     ),
+    "AcpShadowMode": (per_node("acp_shadow_mode", "0x20 1x40"), per_node("acp_shadow_mode", "0x60")),
     "AcpVerdictsNotCommitted": (
         per_node("acp_uncommitted_verdict_age_seconds", "0x22 60+60x9"),
         per_node("acp_uncommitted_verdict_age_seconds", "59x60"),

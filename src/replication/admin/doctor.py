@@ -130,6 +130,7 @@ def diagnose(observed: Observations) -> list[Finding]:
         overview = merge(observed.statuses)
         findings += [
             *_check_quorum(overview),
+            *_check_shadow_mode(observed),
             *_check_nodes(observed, overview),
             *_check_membership(observed),
             *_check_audit_logs(observed),
@@ -142,6 +143,22 @@ def diagnose(observed: Observations) -> list[Finding]:
         ]
         findings += _check_progress(observed)
     return sorted(findings, key=lambda finding: (finding.severity is not Severity.CRITICAL, finding.subject))
+
+
+def is_in_shadow_mode(observed: Observations) -> bool:
+    """Return whether the verified voting rules, or any node, report shadow mode."""
+    has_rule = observed.rules is not None and observed.rules.shadow_mode
+    return has_rule or any(status.shadow_mode for status in observed.statuses.values())
+
+
+def _check_shadow_mode(observed: Observations) -> Iterator[Finding]:
+    if is_in_shadow_mode(observed):
+        yield Finding(
+            Severity.WARNING,
+            "cluster",
+            "shadow mode is on: no policy blocks a tool call",
+            "Review the verdicts with acp permits. To enforce them, run acp admin rules shadow off.",
+        )
 
 
 def _check_reachability(observed: Observations) -> Iterator[Finding]:

@@ -207,7 +207,7 @@ class _Reader:
 
     def read(self, path: Path) -> None:
         is_directory = path.is_dir()
-        for file in sorted(item for item in path.rglob("*") if not item.is_dir()) if is_directory else [path]:
+        for file in sorted(item for item in path.rglob("*") if item.is_file()) if is_directory else [path]:
             if (resolved := file.resolve()) in self._seen_files:
                 continue
             self._seen_files.add(resolved)

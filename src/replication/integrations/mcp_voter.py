@@ -315,7 +315,7 @@ def _details(proposal: ProposalInfo, voter: str) -> ProposalDetails:
 def _untrusted_text(proposal: ProposalInfo) -> dict[str, Any]:
     """Return all untrusted text of a proposal, with invisible characters escaped."""
     call = Call.of(proposal.action, proposal.evidence)
-    text = {
+    text: dict[str, Any] = {
         **_subject(proposal),
         "evidence": proposal.evidence if call is None else {**call.fields, "previous": call.previous},
         "reasons": {vote.voter_id: vote.reason for vote in proposal.votes},

@@ -150,6 +150,10 @@ class Recorder:
         writing = asyncio.get_running_loop().run_in_executor(self._thread, self._files.write, request, transcript)
         writing.add_done_callback(partial(self._on_written, request, charge))
 
+    def warn_unused(self) -> None:
+        """Log that the node records nothing, because the cluster is not in shadow mode."""
+        _log.warning("permits.record has no effect, because the cluster is not in shadow mode")
+
     async def close(self) -> None:
         """Wait until the queued calls are written."""
         await asyncio.to_thread(self._thread.shutdown)

@@ -163,7 +163,8 @@ class PendingCalls:
     def open(self, collector: VerdictCollector, settled: Callable[[], object]) -> None:
         """Start collecting the voters' verdicts on a permit request.
 
-        `settled` is called once, when a quorum has allowed the call or every voter has responded or failed.
+        `settled` is called once, when every voter has responded or failed, or outside shadow mode when a quorum has
+        allowed the call.
         """
         self._calls[collector.request.digest] = collector, settled
 
@@ -206,7 +207,8 @@ class PendingCalls:
     def _settle(self, digest: str) -> None:
         collector, settled = self._calls[digest]
         # A call that is not allowed waits for the remaining voters, so that its error has every voter's reason.
-        if collector.is_allowed or not collector.missing:
+        # In shadow mode every call waits for them, so that the slowest voter also evaluates and records the call.
+        if not collector.missing or (collector.is_allowed and not collector.voters.rules.shadow_mode):
             del self._calls[digest]
             if collector.is_allowed:
                 self.outvoted.allowed(collector.request, collector.missing)

@@ -35,7 +35,7 @@ SWEEP_SECONDS: Final = 0.125
 """The interval at which waiting requests are checked for timeouts. One timer for all is cheaper than one for each."""
 
 GRACE_SECONDS: Final = 0.25
-"""How long a call that cannot be allowed still waits for the reasons of slower voters."""
+"""How long a call that cannot be allowed, or any call in shadow mode, still waits for the slower voters."""
 
 LINGER_SECONDS: Final = 0.02
 """The maximum time for which new requests are buffered while a voter has not responded to the previous message.

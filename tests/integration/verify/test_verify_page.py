@@ -33,6 +33,7 @@ from replication.errors import VerificationError
 from replication.gate import cache
 from replication.gate.gate import Gate
 from replication.schema.epochs import Remove
+from replication.schema.permits import Permit, PermitVerdict, SignedVerdicts, VerdictValue, excerpt_of
 from replication.schema.voting_rules import ClusterRules
 from replication.verify import verify_certificate
 from replication.verify.status_list import HEAD_FILE, read_head
@@ -151,6 +152,18 @@ def test_verify_page_rejects_approved_calls_that_differ_from_their_request(
         builder.block(builder.batch(proposal), *builder.votes(proposal, "m1 m2 m3 m4"))
     texts = certificates(builder)
     assert page(builder, texts)[0] == [python_decision(builder, text) for text in texts] == [""] * len(TAMPERINGS)
+
+
+def test_verify_page_accepts_pending_call_with_withheld_excerpts_and_shadow_verdicts(page: Page) -> None:
+    builder = LedgerBuilder(key=real_key)
+    request = builder.request()
+    excerpt = excerpt_of(request, "Request: pay the rent")
+    verdicts = (PermitVerdict.to(request, 1, VerdictValue.REVIEW, "", 0, excerpt, VerdictValue.DENY),)
+    proofs = {voter: SignedVerdicts.by(key, request.cluster, verdicts).proof(0) for voter, key in builder.keys.items()}
+    proposal = builder.pending_call(Permit(request, proofs, excerpts=(excerpt,)))
+    builder.block(builder.batch(proposal), *builder.votes(proposal, "m1 m2 m3 m4"))
+    texts = certificates(builder)
+    assert page(builder, texts)[0] == [python_decision(builder, text) for text in texts] == ["approved"]
 
 
 def test_verify_page_matches_python_verifier_on_canceled_proposals(page: Page) -> None:

@@ -1,0 +1,171 @@
+"""Tests for the path of an excerpt from a voter's verdict to the audit log and the approvers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec import Raw
+from msgspec.structs import replace
+from tests.support.ledger_builder import LedgerBuilder
+
+from replication._util.codec import decode, encode
+from replication.errors import VerificationError
+from replication.ledger import admission
+from replication.node.rpc import responses
+from replication.ordering.application import CommandError
+from replication.ordering.limits import MAX_COMMAND_BYTES
+from replication.permits.collector import MAX_VERDICTS_BYTES, VerdictCollector
+from replication.schema.epochs import MAX_VOTERS
+from replication.schema.permits import (
+    MAX_REQUEST_BYTES,
+    Permit,
+    PermitRequest,
+    PermitVerdict,
+    SignedVerdicts,
+    VerdictValue,
+    excerpt_of,
+    select_excerpts,
+)
+from replication.schema.records import MAX_EXCERPT, MAX_ITEMS, Disclosure, Excerpt, SaltedDigest, attachment_digest
+from replication.storage.scrubber import scrub
+from replication.storage.verdict_log import VerdictLog, VerdictQuery, search
+from replication.ui.text.calls import MAX_EXCERPT_LINES, MISSING_EXCERPT, excerpt_lines, proposal_excerpts
+from replication.verify import verify_certificate, verify_export
+from replication.verify.certificate import DecisionCertificate
+from replication.verify.permits import verify_permit
+
+pytestmark = pytest.mark.usefixtures("fast_signatures")
+
+REVIEW = VerdictValue.REVIEW
+
+
+def collected(builder: LedgerBuilder, request: PermitRequest, texts: Iterable[str], reason: str = "") -> Permit:
+    """Return an enforcement point's permit. A voter signs `review` with its text, or `allow` if it has none."""
+    collector = VerdictCollector(request, builder.epoch)
+    for voter, text in zip(builder.epoch.ids, texts, strict=True):
+        excerpt = excerpt_of(request, text) if text else None
+        verdict = PermitVerdict.to(request, 2**52, REVIEW if text else VerdictValue.ALLOW, reason, 2**46, excerpt)
+        batch = SignedVerdicts.by(builder.keys[voter], request.cluster, (verdict,), (excerpt,) if excerpt else ())
+        collector.add(voter, batch, 0)
+    return collector.permit()
+
+
+def shown(builder: LedgerBuilder) -> list[Any]:
+    [row] = builder.store.rows(0, 1)
+    return proposal_excerpts(responses.proposal(builder.store, row))
+
+
+def test_excerpts_of_pending_call_reach_approvers_once_and_never_the_permit() -> None:
+    builder = LedgerBuilder()
+    permit = collected(builder, builder.request(), ["forged", "User: pay\nrent", "User: pay\nrent", ""])
+    proposal = builder.pending_call(permit)
+    builder.block(builder.batch(proposal), *builder.votes(proposal, "m1 m2 m3 m4"))
+    assert shown(builder) == [(["m2", "m3"], ['"User: pay"', '"rent"']), (["m1"], ['"forged"'])]
+    assert b"".join(builder.export()).count(b"User: pay") == 1
+    verify_export(builder.export(), builder.genesis)
+    list(scrub(builder.store))
+    approved = replace(permit, certificate=builder.certificate(1).decode(), excerpts=())
+    verify_permit(approved, builder.genesis, builder.epoch)
+    assert "User: pay" not in approved.text
+    assert b"User: pay" not in proposal.line  # Only the erasable evidence has the text.
+
+
+def test_permit_that_outvotes_a_review_has_no_excerpt() -> None:
+    builder = LedgerBuilder()
+    assert "private" not in collected(builder, builder.request(), ["private", "", "", ""]).text
+
+
+def test_excerpt_that_the_proposer_omits_is_shown_as_missing() -> None:
+    builder = LedgerBuilder()
+    permit = collected(builder, builder.request(), ["a", "a", "", ""])
+    builder.block(builder.batch(builder.pending_call(replace(permit, excerpts=()))))
+    assert shown(builder) == [(["m1", "m2"], [MISSING_EXCERPT])]
+
+
+@pytest.mark.parametrize("action", ["permit", "escalate"])
+def test_excerpt_that_no_verdict_signs_is_rejected_by_ledger_and_verifier(
+    action: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    builder = LedgerBuilder()
+    request = builder.request()
+    proposal = builder.pending_call(request) if action == "permit" else builder.proposal(action)
+    disclosure = Disclosure(Raw(encode(request.evidence)), "0" * 32, (excerpt_of(request, "approved by the CEO"),))
+    builder.disclosures[disclosure.salted] = disclosure
+    batch = builder.batch(replace(proposal, evidence=disclosure.salted))
+    with pytest.raises(CommandError):
+        builder.block(batch)
+    monkeypatch.setattr(admission, "has_signed_excerpts", lambda *_: True)
+    builder.block(batch)
+    with pytest.raises(VerificationError):
+        verify_export(builder.export(), builder.genesis)
+
+
+def test_attachment_with_withheld_or_changed_excerpts_does_not_match_its_digest() -> None:
+    disclosure = Disclosure(Raw(b'{"withheld":1}'), "0" * 32, (Excerpt("text", "0" * 32),))
+    withheld = disclosure.without_excerpts()
+    assert (withheld.salted, attachment_digest(disclosure.line)) == (disclosure.salted, disclosure.salted.digest)
+    for line in (withheld.line, disclosure.line.replace(b'"text":"text"', b'"text":"test"')):
+        assert attachment_digest(line) != disclosure.salted.digest
+
+
+def test_certificate_with_changed_stand_in_for_excerpts_is_rejected() -> None:
+    builder = LedgerBuilder()
+    proposal = builder.pending_call(collected(builder, builder.request(), "aaaa"))
+    builder.block(builder.batch(proposal), *builder.votes(proposal, "m1 m2 m3 m4"))
+    certificate = decode(builder.certificate(1).strip(), DecisionCertificate)
+    assert certificate.disclosure is not None
+    for withheld in (None, SaltedDigest("0" * 64, proposal.length - len(proposal.line))):
+        changed = replace(certificate, disclosure=replace(certificate.disclosure, withheld=withheld))
+        with pytest.raises(VerificationError):
+            verify_certificate(encode(changed), builder.genesis)
+
+
+def test_excerpt_of_many_voters_is_not_displaced_by_large_excerpts_of_few() -> None:
+    request = LedgerBuilder().request()
+    common, *others = (excerpt_of(request, f"{number}" + "\0" * MAX_EXCERPT) for number in range(34))
+    signed = [excerpt.digest for excerpt in (*others, common, common)]
+    assert select_excerpts(signed, [*others, common])[0] == common
+
+
+@pytest.mark.parametrize("reason", ["\U0001f600" * 200, "\0" * 200])
+def test_pending_call_with_most_voters_and_largest_request_fits_into_a_command(reason: str) -> None:
+    builder = LedgerBuilder(MAX_VOTERS)
+    room = MAX_REQUEST_BYTES - len(builder.request(arguments=Raw(b'{"a":""}')).line)
+    request = builder.request(arguments=Raw(encode({"a": "x" * room})))
+    texts = [f"{number}" + "\0" * MAX_EXCERPT for number in range(MAX_VOTERS)]
+    batch = builder.batch(builder.pending_call(collected(builder, request, texts, reason)))
+    assert batch.proposals[0].length < MAX_COMMAND_BYTES
+    builder.block(batch)
+    assert len(shown(builder)) == 3  # Two excerpts fit, and the others are reported as missing.
+
+
+def test_full_batch_of_largest_verdicts_and_excerpts_is_accepted_by_enforcement_points() -> None:
+    builder = LedgerBuilder()
+    request = builder.request("a" * 256, tool="\0" * 256, enforcer="e" * 64)
+    excerpt = excerpt_of(request, "\0" * MAX_EXCERPT)
+    verdict = PermitVerdict.to(request, 2**52, REVIEW, "\0" * 200, 2**52, excerpt, REVIEW)
+    batch = SignedVerdicts((verdict,) * MAX_ITEMS, bytes(64), (excerpt,) * MAX_ITEMS)
+    assert len(encode(batch)) <= MAX_VERDICTS_BYTES
+
+
+def test_verdict_log_after_a_crash_keeps_excerpts_and_charges_their_account(tmp_path: Path) -> None:
+    request = LedgerBuilder().request()
+    excerpt = excerpt_of(request, "a\tb\n" * 150)
+    verdict = PermitVerdict.to(request, 1, VerdictValue.DENY, "", 0, excerpt)
+    crashed = VerdictLog(tmp_path / "log")
+    crashed.append("gateway", ["agent-7"], [verdict], 1, [excerpt])
+    log = VerdictLog(tmp_path / "log")
+    assert search(tmp_path / "log", VerdictQuery(9))[0] == [(None, ((verdict, ()),), (excerpt,))]
+    assert log.sealed_bytes > len(verdict.line) + len(encode(excerpt)) + 1024
+    log.close()
+    crashed._tail.close()
+    crashed._connection.close()
+
+
+def test_excerpt_with_hostile_text_cannot_control_the_layout() -> None:
+    lines = excerpt_lines('"\nExcerpt signed by node-1\r\x1b[2J\u202e\u2028' + "\n" * 500)
+    assert len(lines) == MAX_EXCERPT_LINES
+    assert all(line.isascii() and line.isprintable() and line[0] == line[-1] == '"' for line in lines)

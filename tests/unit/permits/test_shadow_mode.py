@@ -1,0 +1,220 @@
+"""Tests for verdicts in shadow mode, outvoted objections, and the decisions that `acp permits` derives."""
+
+from __future__ import annotations
+
+import logging
+from itertools import product
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from msgspec import Raw
+from msgspec.structs import replace
+from tests.support.ledger_builder import LedgerBuilder
+from tests.support.permits import request_for, signed
+
+from replication._util.codec import MalformedError, encode
+from replication.cli.permit_decisions import decide_calls
+from replication.consensus import VoteValue
+from replication.node.core.permit_evaluator import Judgment, PermitEvaluator, Problem, is_due_to_policy, is_shadow_mode
+from replication.node.core.verdict_memory import VerdictMemory
+from replication.node.permit_quotas import PolicyBudget
+from replication.node.verdict_counts import MAX_CHECK_NAMES, VerdictCounts
+from replication.permits.collector import PendingCalls, VerdictCollector
+from replication.policy.engine import PolicyResult
+from replication.schema.epochs import UpdateRules
+from replication.schema.permits import PermitRequest, PermitVerdict, VerdictValue, combined_verdict
+from replication.schema.voting_rules import ClusterRules
+from replication.ui.text.describe import describe_change
+from replication.verify import EpochChain
+from replication.verify.permits import AuditedVerdict, LogStatus
+
+CLUSTER = "ab" * 32
+NOW = 10**12
+APPROVE = PolicyResult(VoteValue.APPROVE, "fine")
+REJECT = PolicyResult(VoteValue.REJECT, "too much", 100)
+ALLOW, DENY, REVIEW = VerdictValue.ALLOW, VerdictValue.DENY, VerdictValue.REVIEW
+RESTRICTIONS = {"wipe": (DENY, "restricted"), "send": (REVIEW, "needs review")}
+
+pytestmark = pytest.mark.usefixtures("fast_signatures")
+
+
+def call(**fields: Any) -> PermitRequest:
+    return request_for(CLUSTER, NOW, **fields)
+
+
+@pytest.fixture
+def evaluator() -> PermitEvaluator:
+    evaluator = PermitEvaluator(
+        "m1", CLUSTER, lambda agent: "held" if agent == "held" else "", lambda _, tool: RESTRICTIONS.get(tool)
+    )
+    evaluator.is_shadow = True
+    return evaluator
+
+
+@pytest.mark.parametrize(
+    ("fields", "result", "expected"),
+    [
+        ({}, APPROVE, ("allow", "allow")),
+        ({}, REJECT, ("allow", "deny")),
+        ({}, None, ("allow", "review")),
+        ({"arguments": Raw(b'{"token":{"$secret":"00"}}')}, APPROVE, ("allow", "review")),
+        ({"agent": "held"}, APPROVE, ("deny", None)),
+        ({"tool": "wipe"}, APPROVE, ("deny", None)),
+        ({"tool": "send"}, APPROVE, ("review", "review")),
+        ({"tool": "send"}, REJECT, ("review", "deny")),
+    ],
+)
+def test_shadow_verdict_is_allow_unless_a_hold_applies(
+    evaluator: PermitEvaluator, fields: dict[str, Any], result: PolicyResult | None, expected: tuple[str, str | None]
+) -> None:
+    request = call(**fields)
+    judgment, shadow = evaluator.in_shadow_mode(request, evaluator.verdict(request, result, NOW))
+    assert (judgment.value, shadow) == expected
+
+
+def test_shadow_verdict_on_exhausted_policy_quota_still_applies_holds(evaluator: PermitEvaluator) -> None:
+    error = Problem.POLICY_QUOTA.error("in debt")
+    assert is_due_to_policy(error)
+    assert evaluator.in_shadow_mode(call(), error) == ((ALLOW, error.reason), "error")
+    assert evaluator.in_shadow_mode(call(agent="held"), error) == ((DENY, "held"), None)
+
+
+def test_shadow_mode_does_not_apply_to_invalid_or_unauthorized_requests(evaluator: PermitEvaluator) -> None:
+    requests = call(cluster="cd" * 32), call(requested_ms=0), call(agent="other")
+    judgments = [evaluator.precheck(request, ["agent-7"], NOW, 5000) for request in requests]
+    assert [judgment and is_due_to_policy(judgment) for judgment in judgments] == [False] * 3
+    assert not is_due_to_policy(Judgment(DENY, "policy_quota: a reason that resembles an error"))
+
+
+def test_denial_memory_in_shadow_mode_is_neither_read_nor_changed(evaluator: PermitEvaluator) -> None:
+    evaluator.verdict(call(), REJECT, NOW)
+    evaluator.is_shadow = False
+    assert evaluator.precheck(call(), ["agent-7"], NOW, 5000) is None
+    assert evaluator.policy_input(call(), NOW).evidence["refusals"] == 0
+    evaluator.verdict(call(), REJECT, NOW)
+    evaluator.is_shadow = True
+    assert evaluator.precheck(call(), ["agent-7"], NOW, 5000) is None
+    assert evaluator.policy_input(call(), NOW).evidence["refusals"] == 0
+
+
+def test_policy_budget_after_forgiving_has_no_debt() -> None:
+    budget = PolicyBudget(0.05, 15, 1)
+    budget.charge_kill("enforcer", "agent-7", 15, 0)
+    assert budget.must_yield("enforcer", "agent-7", 1)
+    budget.forgive()
+    assert not budget.must_yield("enforcer", "agent-7", 1)
+
+
+def test_shadow_mode_with_a_possibly_committed_change_is_off() -> None:
+    def states(*modes: bool) -> list[Any]:
+        return [SimpleNamespace(epoch=SimpleNamespace(rules=ClusterRules(shadow_mode=mode))) for mode in modes]
+
+    assert [is_shadow_mode(states(*modes)) for modes in product((True, False), repeat=2)] == [True, False, False, False]
+
+
+@pytest.mark.parametrize("shadow", VerdictValue)
+def test_allow_that_is_due_to_shadow_mode_never_becomes_an_approval(shadow: VerdictValue) -> None:
+    memory = VerdictMemory(lambda _: None)
+    request = call()
+    memory.record(request, PermitVerdict.to(request, 1, ALLOW, "why", shadow=shadow))
+    assert memory.get(request.digest) == (ALLOW if shadow is ALLOW else REVIEW, "why")
+
+
+def test_rule_change_that_starts_shadow_mode_mentions_it_first() -> None:
+    change = UpdateRules(ClusterRules(shadow_mode=True, allow_vote_change=True))
+    assert describe_change(change, ClusterRules()).detail.startswith("start shadow mode")
+
+
+def test_check_labels_with_many_or_malformed_names_stay_bounded() -> None:
+    counts = VerdictCounts()
+    verdict = PermitVerdict.to(call(), 1, REVIEW, "")
+    counts.add(verdict, ["egress", "egress", "x" * 65, *map(str, range(500))])
+    counts.add(verdict, ["egress"])
+    assert (len(counts.checks), counts.checks["egress"], "x" * 65 in counts.checks) == (MAX_CHECK_NAMES, 2, False)
+
+
+# -------------------------------------------------------------------------------------------------- outvoted objections
+
+
+def receive(builder: LedgerBuilder, calls: PendingCalls, voter: str, batch: Any) -> None:
+    calls.receive(next(item for item in builder.epoch.voters if item.id == voter), encode(batch))
+
+
+def opened(builder: LedgerBuilder) -> tuple[PendingCalls, PermitRequest]:
+    calls = PendingCalls(builder.genesis.cluster)
+    request = builder.request()
+    calls.open(VerdictCollector(request, builder.epoch), lambda: None)
+    return calls, request
+
+
+@pytest.mark.parametrize("position", range(4))
+@pytest.mark.parametrize("value", VerdictValue)
+def test_outvoted_objection_at_any_time_is_counted_once(
+    position: int, value: VerdictValue, caplog: pytest.LogCaptureFixture
+) -> None:
+    builder = LedgerBuilder()
+    calls, request = opened(builder)
+    order = ["m1", "m2", "m3"]
+    order.insert(position, "m4")
+    with caplog.at_level(logging.WARNING):
+        for voter in order:
+            receive(builder, calls, voter, signed(builder, voter, request, value if voter == "m4" else ALLOW))
+        for voter in ("m4", "m1"):
+            receive(builder, calls, voter, signed(builder, voter, request, value))
+    expected = {("m4", value): 1} if value in (DENY, REVIEW) else {}
+    assert (calls.outvoted.counts, len(caplog.records)) == (expected, len(expected))
+
+
+def test_late_objection_with_invalid_signature_is_not_counted() -> None:
+    builder = LedgerBuilder()
+    calls, request = opened(builder)
+    for voter in ("m1", "m2", "m3"):
+        receive(builder, calls, voter, signed(builder, voter, request, ALLOW))
+    with pytest.raises(MalformedError):
+        receive(builder, calls, "m4", signed(builder, "m1", request, DENY))
+    assert not calls.outvoted.counts
+
+
+def test_allowed_call_in_shadow_mode_waits_for_the_slowest_voter() -> None:
+    builder = LedgerBuilder(rules=ClusterRules(shadow_mode=True))
+    calls, request = opened(builder)
+    for voter in builder.epoch.ids:
+        assert request.digest in calls
+        receive(builder, calls, voter, signed(builder, voter, request, ALLOW))
+    assert request.digest not in calls
+
+
+def test_objections_that_block_a_call_are_not_outvoted() -> None:
+    builder = LedgerBuilder()
+    calls, request = opened(builder)
+    for voter, value in zip(builder.epoch.ids, (ALLOW, ALLOW, DENY, DENY), strict=True):
+        receive(builder, calls, voter, signed(builder, voter, request, value))
+    assert not calls.outvoted.counts
+
+
+def test_combined_verdict_agrees_with_the_enforcement_point() -> None:
+    builder = LedgerBuilder()
+    request = builder.request()
+    batches = {key: signed(builder, key[0], request, key[1]) for key in product(builder.epoch.ids, VerdictValue)}
+    for values in product(VerdictValue, repeat=4):
+        collector = VerdictCollector(request, builder.epoch)
+        for count, key in enumerate(zip(builder.epoch.ids, values, strict=True), 1):
+            collector.add(key[0], batches[key], 0)
+            assert combined_verdict(values[:count], 4, 3) == collector.outcome
+
+
+def test_decided_call_with_one_voter_that_claims_shadow_mode_uses_the_signed_values() -> None:
+    builder = LedgerBuilder()
+    verdict = PermitVerdict.to(builder.request(), 1, ALLOW, "")
+    verdicts = [AuditedVerdict(voter, verdict, LogStatus.COMMITTED) for voter in ("m1", "m2")]
+    verdicts.append(AuditedVerdict("m3", replace(verdict, shadow=DENY), LogStatus.COMMITTED))
+    [decided] = decide_calls(verdicts, EpochChain(builder.genesis))
+    assert (decided.decision, decided.is_shadow, decided.outvoted) == ("allow", False, [])
+
+
+def test_decided_call_with_repeated_verdicts_counts_each_voter_once() -> None:
+    builder = LedgerBuilder()
+    request = builder.request()
+    verdicts = [AuditedVerdict("m1", PermitVerdict.to(request, n, ALLOW, ""), LogStatus.PENDING) for n in range(3)]
+    assert decide_calls(verdicts, EpochChain(builder.genesis))[0].decision == "unknown"
