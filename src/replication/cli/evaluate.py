@@ -21,7 +21,7 @@ from replication.errors import CallerError
 from replication.evaluation import page
 from replication.evaluation.replay import RunResult, replay
 from replication.evaluation.scores import Figures, Group, Scores, cluster_decision, score
-from replication.evaluation.tables import COMMAND_COLUMNS, RUN_COLUMNS, Cell, tables
+from replication.evaluation.tables import COMMAND_COLUMNS, RUN_COLUMNS, Cell, describe_sample, tables
 from replication.evaluation.traces import RunKind, Traces, read_traces
 from replication.evaluation.voters import DEFAULT_VOTERS, Voter, cluster_voters, policy_voters, profile_voters
 from replication.policy.monitor.findings import Profile
@@ -69,7 +69,7 @@ class _Threshold:
 
 def evaluate(
     traces: Annotated[
-        list[Path], typer.Argument(metavar="TRACES...", help="Trace files, or directories that contain them.")
+        list[Path], typer.Argument(metavar="TRACES", help="Trace files, or directories that contain them.")
     ],
     profile: Annotated[Profile | None, "Profile of the built-in monitor. Default: balanced."] = None,
     effects: Annotated[Path | None, "TOML or JSON file that declares which tools only read, for --profile."] = None,
@@ -201,11 +201,11 @@ def _threshold_failures(
 
 
 def _output(scores: Scores) -> Iterator[RenderableType]:
-    yield f"{_describe_sample(scores.cluster)}. A permit needs {scores.quorum} of {len(scores.voters)} voters."
+    yield f"Scored {describe_sample(scores.cluster)}. A permit needs {scores.quorum} of {len(scores.voters)} voters."
     failures = [(item.calls, ", ".join(item.voters), item.location, item.problem) for item in scores.failures]
     yield table("POLICY FAILURES", (">calls", "voters", "first in", "problem"), failures[:MAX_LISTED])
     for item in tables(scores):
-        rows = [(f"{row.name} ({row.note})" if row.note else row.name, *map(_cell, row.cells)) for row in item.rows]
+        rows = [([row.name, f"  {row.note}"] if row.note else row.name, *map(_cell, row.cells)) for row in item.rows]
         yield table(item.title, [item.columns[0], *(f">{column}" for column in item.columns[1:])], rows)
     by_policy: dict[tuple[str, str, str], list[str]] = {}
     for voter in scores.voters:
@@ -218,16 +218,6 @@ def _output(scores: Scores) -> Iterator[RenderableType]:
 
 def _cell(cell: Cell) -> str:
     return "-" if cell.rate is None else f"{cell.rate.percent}{cell.unit} {f'[{cell.rate.interval}]':>9}"
-
-
-def _describe_sample(figures: Figures) -> str:
-    samples = [
-        (figures.attacks_stopped, "successful attack"),
-        (figures.benign_runs_interrupted, "benign run"),
-        (figures.risky_commands_flagged, "risky command"),
-        (figures.ordinary_commands_flagged, "ordinary command"),
-    ]
-    return "Scored " + ", ".join(pluralize(rate.total, noun) for rate, noun in samples if rate)
 
 
 def _notes(scores: Scores, contents: Traces) -> Iterator[str]:

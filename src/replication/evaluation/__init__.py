@@ -6,5 +6,6 @@
 * `replay`: gets every voter's verdict on every call, as a node does.
 * `intervals`: confidence intervals for runs that share tasks.
 * `scores`: applies the quorum rule, and computes the figures.
+* `tables`: the tables that the terminal and the report show.
 * `page`: the self-contained HTML report.
 """

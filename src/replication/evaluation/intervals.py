@@ -44,7 +44,7 @@ class Rate:
     @property
     def interval(self) -> str:
         """The interval in percent, without the sign."""
-        digits = 1 if self.high < 0.05 else 0
+        digits = 1 if self.high - self.low < 0.03 else 0
         return f"{100 * self.low:.{digits}f}-{100 * self.high:.{digits}f}"
 
 

@@ -92,6 +92,7 @@ def render(scores: Scores, traces: Traces, threshold_failures: Sequence[str] = (
             tables=list(tables(scores)),
             plots=list(_plots(scores)),
             case_lists=list(_case_lists(scores)),
+            redact=redact,
             width=PLOT_WIDTH,
             height=PLOT_HEIGHT,
         )

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from replication._util.plural import pluralize
 from replication.evaluation.intervals import Rate
 from replication.evaluation.scores import CheckScore, Figures, Group, Scores
 
@@ -21,6 +22,13 @@ COMMAND_COLUMNS: Final = {
     "risky_commands_flagged": "risky commands flagged",
     "ordinary_commands_flagged": "ordinary commands flagged",
 }
+SAMPLES: Final = {
+    "attacks_stopped": "attack",
+    "benign_runs_interrupted": "benign run",
+    "risky_commands_flagged": "risky command",
+    "ordinary_commands_flagged": "ordinary command",
+}
+"""The kind of run that each figure counts."""
 
 
 class Cell(NamedTuple):
@@ -68,7 +76,7 @@ def _tables(scores: Scores, subject: str, columns: dict[str, str]) -> Iterator[T
     if fired := [check for check in checks if _has_hits(check)]:
         yield table(f"{subject}, by check", "check alone", fired)
     for first_column, groups in ("file", _with_short_names(scores.files)), ("suite", scores.suites):
-        rows = [row(group.name, group.cluster, _size(group.cluster, columns)) for group in groups]
+        rows = [row(group.name, group.cluster, describe_sample(group.cluster, columns)) for group in groups]
         if len(rows := [item for item in rows if item.note]) > 1:
             yield table(f"{subject}, by {first_column}", first_column, rows)
 
@@ -91,9 +99,10 @@ def _coverage(check: CheckScore, scores: Scores) -> str:
     return "" if check.is_guaranteed else f"not guaranteed: {check.voters} of {len(scores.voters)} voters"
 
 
-def _size(figures: Figures, columns: dict[str, str]) -> str:
-    rates = [getattr(figures, key) for key in columns][:2]
-    return " + ".join(f"{rate.total if rate else 0:,}" for rate in rates) if any(rates) else ""
+def describe_sample(figures: Figures, columns: Collection[str] = SAMPLES) -> str:
+    """Describe the number of runs on which the figures named in `columns` rest."""
+    rates = {noun: getattr(figures, key) for key, noun in SAMPLES.items() if key in columns}
+    return ", ".join(pluralize(rate.total, noun) for noun, rate in rates.items() if rate)
 
 
 def _with_short_names(files: Sequence[Group]) -> Sequence[Group]:

@@ -12,7 +12,7 @@ from replication.admin.provision import list_node_dirs, parse_policy
 from replication.errors import OperatorError
 from replication.node.config import PermitSettings, read_config
 from replication.node.directory import NodeDirectory
-from replication.policy.engine import read_rules
+from replication.policy.engine import parse_cel_policy, read_rules
 from replication.policy.monitor.findings import Profile
 from replication.policy.monitor.settings import MonitorSettings, monitor_file_text, parse_monitor_file, read_effects
 from replication.policy.settings import PolicyKind, PolicySettings
@@ -52,19 +52,23 @@ class Voter:
         """
         kind = self.settings.kind
         if kind == PolicyKind.CEL:
-            rules = parse_toml(self._text()).get("rule", ())
+            conditions = parse_cel_policy(self._text(), self._origin).rules
         elif kind == PolicyKind.MONITOR and not (self._monitor().check or self.uses_network):
-            rules = self._monitor().rule
+            conditions = tuple(str(rule.get("when")) for rule in self._monitor().rule)
         else:
             return self.name
-        reads_name = any("voter" in rule["when"] for rule in rules)
+        reads_name = any("voter" in condition for condition in conditions)
         return self.name if reads_name else (kind, self._text(), self.timeout_seconds)
+
+    @property
+    def _origin(self) -> str:
+        return str(self.node_dir / (self.settings.file or ""))
 
     def _text(self) -> str:
         return read_rules(self.node_dir / self.settings.file) if self.settings.file else ""
 
     def _monitor(self) -> MonitorSettings:
-        return parse_monitor_file(self._text(), str(self.node_dir / (self.settings.file or "")))
+        return parse_monitor_file(self._text(), self._origin)
 
 
 def profile_voters(profile: Profile, effects: Path | None, count: int, scratch_dir: Path) -> list[Voter]:
