@@ -102,7 +102,7 @@ def test_node_config_is_immutable() -> None:
         ("log = 1\n" + HEAD, "got `int` - at `log`"),
         (
             HEAD + "[policy]\nkin = 'cel'\n",
-            "unknown key `policy.kin`; valid keys are entry, file, group, kind",
+            "unknown key `policy.kin`; valid keys are entry, file, group, http, kind",
         ),
         (
             HEAD + "[policy]\nkind = 'cell'\n",
