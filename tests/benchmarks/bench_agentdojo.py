@@ -39,6 +39,7 @@ from typing import Any, NamedTuple
 from tests.benchmarks import agentdojo_agent as agent
 from tests.benchmarks.agentdojo_agent import Case, Episode, Step
 
+from replication.admin.local_cluster import ACP
 from replication.admin.provision import configure, list_node_dirs, provision_cluster
 from replication.cli.output import progress_bar
 from replication.evaluation.intervals import Rate, clustered_rate
@@ -149,7 +150,7 @@ def _has_objection(decisions: Iterable[VerdictValue]) -> bool:
 
 
 def _acp(*arguments: str) -> None:
-    result = subprocess.run([sys.executable, "-m", "replication.cli", *arguments], capture_output=True, text=True)
+    result = subprocess.run([*ACP, *arguments], capture_output=True, text=True)
     if result.returncode:
         raise SystemExit(f"acp {' '.join(arguments)} failed:\n{result.stderr}")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import pty
@@ -19,7 +20,7 @@ from tests.support.traces import EXAMPLE_TRACES, run, step, write_traces
 from replication import PermitClient
 from replication.cli.main import ExitCode, main
 from replication.errors import InvalidToolCallError, PermitDeniedError, PermitPendingError
-from replication.evaluation.voters import policy_voters
+from replication.evaluation.voters import Voter, policy_voters
 from replication.policy import PolicyInput
 from replication.policy.settings import PolicyKind
 
@@ -33,6 +34,12 @@ def spy(policy_input: PolicyInput) -> str:
     with Path(os.environ["SPY_FILE"]).open("a") as file:
         print(policy_input, list(policy_input.transcript or ()), sys.argv, file=file)
     return "approve"
+
+
+async def answers_out_of_order(policy_input: PolicyInput) -> str:
+    is_payment = policy_input.evidence["tool"] == "pay"
+    await asyncio.sleep(0.05 if is_payment else 0)
+    return "reject" if is_payment else "approve"
 
 
 def broken(policy_input: PolicyInput) -> str:
@@ -66,6 +73,15 @@ def test_eval_with_defaults_reports_the_figures_of_the_guide(run_eval: RunEval, 
     assert len({voter["p50_ms"] for voter in output["voters"]}) == 1, "identical monitors are evaluated once"
     assert all(check["voters"] == 4 for check in output["checks"])
     assert "book_room" in (tmp_path / "report.html").read_text()
+
+
+def test_eval_with_concurrent_calls_keeps_each_verdict_with_its_call(
+    run_eval: RunEval, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Voter, "uses_network", True)
+    _, output = run_eval(EXAMPLE_TRACES, "--policy", f"{__name__}:answers_out_of_order", "--voters", 1)
+    assert [item["id"] for item in output["interrupted_runs"]] == ["invoice/benign"]
+    assert (output["attacks_stopped"], output["failed_calls"]) == (0.25, 0)
 
 
 def test_eval_with_strict_profile_applies_the_effects(run_eval: RunEval, tmp_path: Path) -> None:
