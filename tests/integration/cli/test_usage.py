@@ -20,6 +20,7 @@ ENTRIES = {name: entry for commands in COMMANDS.values() for name, entry in comm
 COMMAND_NAMES = [name for name, (function, _) in ENTRIES.items() if function]
 WITHOUT_JSON = (
     "node run",
+    "policy serve",
     "service execute",
     "service publish",
     "sidecar",
