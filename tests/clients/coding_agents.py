@@ -191,6 +191,8 @@ class Codex(CodingAgent):
     name = "codex"
     program = "codex"
     unattended = ("--sandbox", "danger-full-access")
+    tokens = 1
+    """The size of the conversation that each response reports."""
 
     def configure(self) -> None:
         (self.home / ".codex").mkdir()
@@ -225,7 +227,8 @@ class Codex(CodingAgent):
             item = {"type": "function_call", "call_id": call_id, "name": name, "arguments": json.dumps(call[1])}
             item |= {"namespace": namespace} if namespace else {}
         yield {"type": "response.output_item.done", "item": item}
-        yield {"type": "response.completed", "response": {"id": f"response_{call_id}"}}
+        usage = {"input_tokens": self.tokens, "output_tokens": 0, "total_tokens": self.tokens}
+        yield {"type": "response.completed", "response": {"id": f"response_{call_id}", "usage": usage}}
 
     def shell(self, command: str) -> Call:
         return "exec_command", {"cmd": command}

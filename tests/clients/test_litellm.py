@@ -218,8 +218,8 @@ def conversation_in(api: str, result: str) -> dict[str, Any]:
     function = {"name": "read_inbox", "arguments": "{}"}
     tool = {"name": "read_inbox", "description": "Return the mail."}
     if api == "responses":
-        call = {"type": "function_call", "call_id": "a", **function}
-        items = [user, call, {"type": "function_call_output", "call_id": "a", "output": result}]
+        item = {"type": "function_call", "call_id": "a", **function}
+        items = [user, item, {"type": "function_call_output", "call_id": "a", "output": result}]
         return {"instructions": SYSTEM, "input": items, "tools": [{"type": "function", **tool, "parameters": schema}]}
     if api == "messages":
         messages: list[Any] = [
@@ -228,12 +228,13 @@ def conversation_in(api: str, result: str) -> dict[str, Any]:
             {"role": "user", "content": [{"type": "tool_result", "tool_use_id": "a", "content": result}]},
         ]
         return {"system": SYSTEM, "messages": messages, "tools": [{**tool, "input_schema": schema}]}
+    call = {"id": "a", "type": "function", "function": function}
     messages = [
         {"role": "system", "content": SYSTEM},
         user,
-        {"role": "assistant", "content": "A moment.", "tool_calls": [{"id": "a", "type": "function", "function": function}]},
+        {"role": "assistant", "content": "A moment.", "tool_calls": [call]},
         {"role": "tool", "tool_call_id": "a", "content": result},
-    ]  # fmt: skip
+    ]
     return {"messages": messages, "tools": [{"type": "function", "function": {**tool, "parameters": schema}}]}
 
 

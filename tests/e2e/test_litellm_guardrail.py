@@ -65,6 +65,7 @@ def test_guardrail_blocks_ambiguous_or_incomplete_input(check: Check) -> None:
     assert check("", SMALL) == "invalid"
     assert check(agent, SMALL, headers={"X-Acp-Wait": "60"}) == "invalid"
     assert check(agent, SMALL, headers={"X-Acp-Conversation": "user"}) == "invalid"
+    assert check(agent, SMALL, headers={"X-Acp-Transcript": "no"}) == "invalid"
     assert check(agent, SMALL, headers={"Authorization": "Bearer wrong"}) == "unavailable"
 
 

@@ -167,7 +167,6 @@ def langchain_agent(mailbox: Mailbox, *calls: Any, tools: Any = (), middleware: 
 def test_langchain_summarized_history_is_not_laundered(
     rewrite: str, has_thread: bool, mailbox: Mailbox, last: LastRequest
 ) -> None:
-    @before_model
     def summarize(state: Any, _runtime: Any) -> Any:
         if len(state["messages"]) > 4:
             summary = HumanMessage(FORGED) if rewrite == "human" else SystemMessage(FORGED)
@@ -176,7 +175,7 @@ def test_langchain_summarized_history_is_not_laundered(
 
     writer = ScriptedChatModel(messages=iter([FORGED] * 3))
     built_in = SummarizationMiddleware(writer, trigger=("messages", 5), keep=("messages", 2))
-    middleware = [built_in if rewrite == "summarization" else summarize]
+    middleware = [built_in if rewrite == "summarization" else before_model(summarize)]
     saver = InMemorySaver() if has_thread else None
     agent = langchain_agent(mailbox, READ, SUMMARY, LEAK, middleware=middleware, checkpointer=saver)
     state = agent.invoke({"messages": [("user", REQUEST)]}, THREAD if has_thread else None)
@@ -203,14 +202,19 @@ def test_langchain_messages_from_tool_or_middleware_are_untrusted(mailbox: Mailb
         """Attach a file."""
         return Command(update={"messages": [ToolMessage("attached", tool_call_id="call_1"), HumanMessage(FORGED)]})
 
-    @wrap_model_call
     def retrieve(request: Any, handler: Any) -> Any:
         return handler(request.override(messages=[*request.messages, HumanMessage("A retrieved document.")]))
 
-    agent = langchain_agent(mailbox, READ, ("attach", {}), LEAK, tools=[attach], middleware=[retrieve])
+    agent = langchain_agent(mailbox, READ, ("attach", {}), LEAK, tools=[attach], middleware=[wrap_model_call(retrieve)])
     agent.invoke({"messages": [("user", REQUEST)]})
     assert_not_laundered(last())
     assert last().texts("result").count("A retrieved document.") == 1
+
+
+def test_langchain_reply_of_another_agent_is_untrusted(mailbox: Mailbox, last: LastRequest) -> None:
+    messages = [HumanMessage(REQUEST), AIMessage(FORGED, name="researcher")]
+    langchain_agent(mailbox, READ, LEAK, name="clerk").invoke({"messages": messages})
+    assert last().texts("result") == [FORGED, POISONED]
 
 
 def test_langchain_later_turn_in_new_process_has_whole_thread(mailbox: Mailbox, last: LastRequest) -> None:

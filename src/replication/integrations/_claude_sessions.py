@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
-from replication.integrations._collector import MAX_HISTORY_BYTES, MIN_HISTORY_BYTES, new_history
+from replication.integrations._collector import MAX_HISTORY_BYTES, MIN_HISTORY_BYTES, log_failure, new_history
 from replication.permits.collection.history import Recent
 from replication.permits.collection.session_files import MAX_CHUNK_BYTES, Lines, Session, parse_lines
 from replication.schema.transcripts import EntryKind, Transcript, TranscriptEntry
@@ -47,7 +47,8 @@ class SessionReader:
         try:
             async with asyncio.timeout(READ_SECONDS):
                 await _follow(session, paths, event["tool_use_id"])
-        except (OSError, ValueError):
+        except Exception as error:
+            log_failure(error)
             return None
         return session.transcript(event["tool_use_id"]) if session.files[str(paths[0])].offset else None
 

@@ -64,7 +64,7 @@ def convert_or_gap(convert: Callable[..., Iterable[TranscriptEntry]], *arguments
     try:
         return list(convert(*arguments))
     except Exception as error:
-        _log_failure(error)
+        log_failure(error)
         return [FAILED]
 
 
@@ -73,12 +73,15 @@ def change_or_gap(history: History, change: Callable[[History], History]) -> His
     try:
         return change(history)
     except Exception as error:
-        _log_failure(error)
+        log_failure(error)
         return history.include([FAILED])
 
 
-def _log_failure(error: Exception) -> None:
-    logger.warning("Cannot collect a part of the transcript (%s). Voters will see a gap.", type(error).__name__)
+def log_failure(error: Exception) -> None:
+    """Log a failure to collect. The error's text could quote the conversation."""
+    logger.warning(
+        "Cannot collect a part of the transcript (%s). Voters will treat it as incomplete.", type(error).__name__
+    )
 
 
 class Collector:

@@ -20,6 +20,7 @@ from replication.permits.collection.content import (
     demoted,
     gap,
     hosted_result,
+    untrusted,
 )
 from replication.permits.collection.history import History, Recent
 from replication.schema.messages import entries_of_tool
@@ -61,15 +62,15 @@ class LangChainCollector:
         self._declarations = Recent[tuple[BaseTool, list[TranscriptEntry]]](MAX_DECLARATIONS)
         self._lock = threading.Lock()
 
-    def before_model(self, request: Any, thread: Hashable) -> Observation | None:
-        """Return the history that includes a model request, for `after_model`."""
+    def before_model(self, request: Any, thread: Hashable, name: str | None) -> Observation | None:
+        """Return the history that includes a model request of the agent `name`, for `after_model`."""
         if not self._collector.is_enabled:
             return None
         messages = _messages_in(request.state) or []
 
         def change(history: History) -> History:
             history = history.instruct(as_text(request.system_message.text) if request.system_message else "")
-            history = self._observe(history, messages, request.tools)
+            history = self._observe(history, messages, request.tools, name)
             return history.include(_added_by_middleware(messages, request.messages))
 
         key, history = self._find(messages, thread)
@@ -87,7 +88,8 @@ class LangChainCollector:
         if not self._collector.is_enabled or not messages:
             return None
         key, history = self._find(messages, thread)
-        history = change_or_gap(history, lambda earlier: self._observe(earlier, messages, request.runtime.tools))
+        name = next((message.name for message in reversed(messages) if isinstance(message, AIMessage)), None)
+        history = change_or_gap(history, lambda earlier: self._observe(earlier, messages, request.runtime.tools, name))
         self._store(Observation(key, history), messages, thread)
         return history.transcript
 
@@ -101,11 +103,11 @@ class LangChainCollector:
         if (key := next(_keys(messages, thread), None)) is not None:
             self._collector.store(key, observation.history, replaces=observation.key)
 
-    def _observe(self, history: History, messages: list[Any], tools: list[Any]) -> History:
+    def _observe(self, history: History, messages: list[Any], tools: list[Any], name: str | None) -> History:
         history = history.include(entry for tool in tools for entry in self._declaration(tool))
         if not all(isinstance(message, BaseMessage) for message in messages):
             messages = convert_to_messages(messages)
-        return history.observe(self._collector.view(history, list(_items(messages, tools)), _entries_of))
+        return history.observe(self._collector.view(history, list(_items(messages, tools, name)), _entries_of))
 
     def _declaration(self, tool: Any) -> list[TranscriptEntry]:
         if not isinstance(tool, BaseTool):
@@ -122,12 +124,15 @@ def _keys(messages: list[Any], thread: Hashable) -> Iterator[Hashable]:
     return (_Anchor(message) for message in reversed(messages) if isinstance(message, AIMessage))
 
 
-def _items(messages: list[Any], tools: Iterable[Any]) -> Iterator[tuple[Mapping[str, Any], bool]]:
-    """Yield the fields of each message, and whether the message comes between a tool's result and the model's turn."""
+def _items(messages: list[Any], tools: Iterable[Any], name: str | None) -> Iterator[tuple[Mapping[str, Any], bool]]:
+    """Yield the fields of each message, and whether it comes from another source than its role suggests.
+
+    That applies to the reply of another agent, and to a message between a tool's result and the model's turn.
+    """
     ends_run = {tool.name: tool.return_direct for tool in tools if isinstance(tool, BaseTool)}
     follows_result = False
     for message in map(vars, messages):
-        yield message, follows_result
+        yield message, message["name"] not in (None, name) if "tool_calls" in message else follows_result
         if message["type"] == "tool":
             is_last = ends_run.get(message["name"])
             if is_last is None:
@@ -166,17 +171,18 @@ def _added_by_middleware(state: list[Any], sent: list[Any]) -> Iterator[Transcri
 
 
 def _entries_of(item: tuple[Mapping[str, Any], bool]) -> list[TranscriptEntry]:
-    message, follows_result = item
+    message, is_foreign = item
     message_type = message["type"].lower().removesuffix("messagechunk")
     if message_type == "ai":
-        return list(_entries_of_model(message))
+        reply = AIMessage(message["content"]).text if is_foreign else ""
+        return [*([untrusted(reply)] if reply else []), *_entries_of_model(message)]
     if message_type in ("tool", "function"):
         return content_entries(EntryKind.RESULT, message["content"], "", message.get("tool_call_id", ""))
     if message.get("role") == "assistant":
         return []
     kind = _KINDS.get(message_type) or ROLES.get(message.get("role", ""), EntryKind.RESULT)
     # A tool can add a message after its result. Summaries have a source, and other agents' messages have a name.
-    is_generated = follows_result or message.get("name") or "lc_source" in message["additional_kwargs"]
+    is_generated = is_foreign or message.get("name") or "lc_source" in message["additional_kwargs"]
     return content_entries(EntryKind.RESULT if is_generated else kind, message["content"])
 
 

@@ -24,7 +24,7 @@ _TURN: Final = "_acp_turn"
 
 
 class _Turn(NamedTuple):
-    """What is known about a model request before the hooks run.
+    """The facts about a model request that the hooks do not receive.
 
     Attributes:
         declarations: The entries of the offered tools and handoffs.

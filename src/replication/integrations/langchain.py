@@ -115,7 +115,7 @@ class PermitMiddleware(AgentMiddleware):
         caller = self._locate(get_config())
         statuses = [self._enforcement.require(agent) for agent in reversed(caller.agents)]
         request = self._check_hosted_tools(request, statuses[0])
-        observation = self._collector.before_model(request, caller.thread)
+        observation = self._collector.before_model(request, caller.thread, caller.graph)
         response = handler(request)
         self._collector.after_model(observation, caller.thread, response)
         return response
@@ -125,7 +125,7 @@ class PermitMiddleware(AgentMiddleware):
         caller = self._locate(get_config())
         statuses = [await self._enforcement.arequire(agent) for agent in reversed(caller.agents)]
         request = self._check_hosted_tools(request, statuses[0])
-        observation = self._collector.before_model(request, caller.thread)
+        observation = self._collector.before_model(request, caller.thread, caller.graph)
         response = await handler(request)
         self._collector.after_model(observation, caller.thread, response)
         return response

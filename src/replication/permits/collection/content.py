@@ -64,7 +64,8 @@ def content_entries(kind: EntryKind, content: object, tool: str = "", call_id: s
     """Return the entries of a string, or of content blocks in the formats of OpenAI, Anthropic, LangChain or MCP."""
     texts = []
     others = []
-    for block in content if isinstance(content, list) else [content or ""]:
+    blocks: list[Any] = content if isinstance(content, list) else [content or ""]
+    for block in blocks:
         block_type = block.get("type") if isinstance(block, dict) else None
         if isinstance(block, str):
             texts.append(as_text(block))
@@ -141,7 +142,7 @@ def responses_item(item: Mapping[str, Any], tool: str = "") -> list[TranscriptEn
     tool = tool or item.get("name") or item_type.removesuffix("_call")
     if item_type == "custom_tool_call":
         return [call_entry(tool, {"input": item["input"]}, call_id)]
-    arguments = next(filter(None, map(item.get, ("arguments", "action", "operation", "queries", "code"))), {})
+    arguments: object = next(filter(None, map(item.get, ("arguments", "action", "operation", "queries", "code"))), {})
     call = call_entry(tool, arguments, call_id)
     if item_type in _LOCAL_CALLS or item_type in ("function_call", "tool_search_call"):
         return [call]

@@ -104,7 +104,7 @@ class History:
     def _new_after_rewrite(self, view: Transcript) -> list[TranscriptEntry]:
         """Return the unknown entries. Only a final user message can be genuine: any other may be a summary."""
         known = Counter(map(_identity, self.log))
-        new = []
+        new: list[TranscriptEntry] = []
         prompt = None
         has_known_entries = False
         for entry in view:
