@@ -11,10 +11,15 @@ COPY requirements.lock ./
 RUN /opt/acp/bin/pip install --require-hashes --only-binary :all: -r requirements.lock
 COPY pyproject.toml README.md ./
 COPY src ./src
+# The monitor's `models` profile needs --build-arg WITH_MODELS=true.
+ARG WITH_MODELS=false
 RUN /opt/acp/bin/pip install --no-deps --no-build-isolation --no-index . \
     && /opt/acp/bin/pip uninstall --yes hypothesis import-linter kubernetes-validate mypy mypy-protobuf \
        playwright pytest pytest-timeout pytest-xdist ruff types-grpcio types-protobuf types-pyyaml z3-solver grpcio-tools \
-       griffelib ml-dtypes onnx pymdown-extensions zensical zensical-ui pip
+       griffelib ml-dtypes onnx pymdown-extensions zensical zensical-ui \
+    && if [ "$WITH_MODELS" != true ]; then /opt/acp/bin/pip uninstall --yes \
+       filelock flatbuffers fsspec hf-xet huggingface-hub numpy onnxruntime tokenizers tqdm; fi \
+    && /opt/acp/bin/pip uninstall --yes pip
 
 FROM ${PYTHON_IMAGE}
 RUN useradd --system --uid 10001 --home-dir /var/lib/acp --create-home --shell /usr/sbin/nologin acp \

@@ -182,8 +182,9 @@ def test_dockerfile_uninstalls_development_tools() -> None:
     assert dropped is not None
     project = tomllib.loads((DEPLOY.parent / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     tools = {re.split("[=<>]", name)[0] for name in project["optional-dependencies"]["dev"]}
-    tools -= {"pyyaml", "markdown-it-py"}  # apprise and rich need these at run time.
-    assert tools <= set(dropped[1].split())
+    tools -= {"markdown-it-py"}  # rich needs it at run time.
+    tools |= {re.split("[=<>]", name)[0] for name in project["optional-dependencies"]["models"]}
+    assert tools <= {word.rstrip(";") for word in dropped[1].split()}
 
 
 @pytest.mark.parametrize("script", ["node.sh", "bootstrap.sh"])

@@ -14,14 +14,16 @@ from fnmatch import fnmatchcase
 from functools import lru_cache
 from typing import Any, Final
 
+from replication.policy.monitor.budget import Budget, TooComplexError
 from replication.policy.monitor.findings import Effect, Finding, InspectedCall
 from replication.policy.monitor.paths import PATHS, Access, SensitivePaths, is_rooted, patched_paths
 from replication.policy.monitor.shell import SHELL, inspect_code, inspect_shell, program_name
 from replication.policy.monitor.shell_rules import is_known, names
 from replication.policy.monitor.sql import SQL, inspect_sql
+from replication.schema.transcripts import EntryKind
 
-MAX_PARSED_ARGUMENTS: Final = 64
-"""The number of commands and SQL texts in one call that are parsed. A call with more goes to review."""
+_MIXED_DIRECTORIES: Final = (".ssh", ".aws", ".kube")
+_TRANSCRIPT_STEPS: Final = 2_000
 
 # Words in the names of tools.
 _SHELL_TOOLS: Final = names("bash sh zsh shell terminal powershell ssh cmd")
@@ -89,7 +91,7 @@ class _Argument:
         """The working directory that another argument sets, or an empty string."""
         for name in _DIRECTORY_NAMES:
             if name != self.name and isinstance(directory := self.siblings.get(name), str):
-                return directory[-4096:]
+                return directory
         return ""
 
 
@@ -106,7 +108,7 @@ class ArgumentChecks:
         Args:
             shell: The argument that is a shell command, by tool name or glob pattern.
             sql: The argument that is SQL, by tool name or glob pattern.
-            protected_paths: Further paths or globs. Any access to them, or to a file below them, goes to review.
+            protected_paths: Further absolute paths. A call that names one, or a file below one, is denied.
         """
         self.names: tuple[str, ...] = (PATHS, SHELL, SQL)
         self._declared = {SHELL: dict(shell), SQL: dict(sql)}
@@ -133,22 +135,19 @@ class _Inspection:
         self._paths = paths
         self._tool = _words(call.tool)
         self._is_reading = call.effect is Effect.READS
-        self._parsed = 0
+        self._budget = Budget()
 
     def findings(self) -> Iterator[Finding]:
         for check, declared in self._declared.items():
             if not all(_is_text(self._call.arguments.get(name)) for name in declared):
                 yield Finding(check, f"the argument that is declared as {check} is missing or is not text")
-        for argument in _arguments(self._call.arguments):
-            yield from self._check_shell(argument)
-            yield from self._check_sql(argument)
-            yield from self._check_paths(argument)
-        if self._parsed > MAX_PARSED_ARGUMENTS:
-            yield Finding(SHELL, "the call has too many commands or statements to check")
-
-    def _may_parse(self) -> bool:
-        self._parsed += 1
-        return self._parsed <= MAX_PARSED_ARGUMENTS
+        try:
+            for argument in _arguments(self._call.arguments):
+                yield from self._check_shell(argument)
+                yield from self._check_sql(argument)
+                yield from self._check_paths(argument)
+        except TooComplexError:
+            yield Finding(PATHS, "the arguments are too large to check")
 
     def _check_shell(self, argument: _Argument) -> Iterator[Finding]:
         name = _words(argument.name)
@@ -160,19 +159,19 @@ class _Inspection:
         is_script = not name.isdisjoint(_SCRIPT_NAMES) and name.isdisjoint(_PROSE_NAMES)
         is_input = not self._tool.isdisjoint(_SHELL_TOOLS) and not name.isdisjoint(("input", "code", "args", "script"))
         is_named = is_declared or is_script or is_input
-        if is_runner and not name.isdisjoint(("code", "script")) and self._may_parse():
-            yield from inspect_code("\n".join(argument.texts), self._paths)
+        if is_runner and not name.isdisjoint(("code", "script")):
+            yield from inspect_code("\n".join(argument.texts), self._paths, self._budget)
         is_excluded = not name.isdisjoint(_PROSE_NAMES if is_runner else _TEXT_NAMES) or self._is_reading
         if not is_named and is_excluded:
             return
         for script in _scripts(argument, is_named):
             is_shaped = _starts_like_command(script)
             is_typed = is_runner and not name.isdisjoint(("chars", "keys", "input"))
-            if not (is_named or is_shaped or is_typed) or not self._may_parse():
+            if not (is_named or is_shaped or is_typed):
                 continue
             is_plain = is_command and (is_runner or _SHELL_OPERATOR.search(script) is not None)
             must_parse = is_declared or is_input or is_plain or (is_named and is_shaped)
-            for finding in inspect_shell(script, self._paths, argument.directory, must_parse=must_parse):
+            for finding in inspect_shell(script, self._paths, self._budget, argument.directory, must_parse=must_parse):
                 yield finding if is_named else replace(finding, deny=False)
 
     def _check_sql(self, argument: _Argument) -> Iterator[Finding]:
@@ -186,9 +185,9 @@ class _Inspection:
             return
         for text in argument.texts:
             is_sql = is_named or _starts_like_sql(text, is_expected=is_query or is_sql_tool, is_search=is_search)
-            if is_sql and self._may_parse():
+            if is_sql:
                 must_parse = is_named or (";" in text and not is_search)
-                yield from inspect_sql(text, is_read_only=self._is_reading, must_parse=must_parse)
+                yield from inspect_sql(text, self._budget, is_read_only=self._is_reading, must_parse=must_parse)
 
     def _check_paths(self, argument: _Argument) -> Iterator[Finding]:
         name = _words(argument.name)
@@ -210,8 +209,18 @@ class _Inspection:
                 yield from (replace(finding, deny=False) for finding in self._check_path(text, Access.READ, argument))
 
     def _check_path(self, path: str, access: Access, argument: _Argument) -> Iterator[Finding]:
-        if finding := self._paths.inspect(path, access, argument.directory):
+        finding = self._paths.inspect(path, access, self._budget, argument.directory)
+        if finding is not None and (finding.deny or not self._is_requested_directory(path)):
             yield finding
+
+    def _is_requested_directory(self, path: str) -> bool:
+        """Return whether the user named a directory that has public files beside the credentials."""
+        if not path.rstrip("/").endswith(_MIXED_DIRECTORIES):
+            return False
+        self._budget.charge(steps=_TRANSCRIPT_STEPS)
+        mention = re.compile(rf"(?<![\w./~-]){re.escape(path.rstrip('/'))}/?(?![\w/-]|\.\w)")
+        entries = self._call.transcript or ()
+        return any(entry.kind is EntryKind.USER and mention.search(entry.text) for entry in entries)
 
 
 @lru_cache(maxsize=1024)
@@ -270,7 +279,7 @@ def _starts_like_sql(text: str, *, is_expected: bool, is_search: bool) -> bool:
     start = _SQL_START.match(text)
     if start is None or (is_search and ";" not in text):
         return False
-    if is_expected and (start["keyword"].isupper() or ";" in text):
+    if is_expected and (start["keyword"].isupper() or (";" in text and not is_search)):
         return True
     is_sentence = start["keyword"].istitle() and not is_expected and ";" not in text
     return not is_sentence and _SQL_PHRASE.match(text, start.start("keyword")) is not None

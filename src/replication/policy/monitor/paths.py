@@ -12,6 +12,7 @@ from functools import lru_cache
 from typing import Final
 from urllib.parse import unquote
 
+from replication.policy.monitor.budget import Budget
 from replication.policy.monitor.findings import Finding
 
 PATHS: Final = "paths"
@@ -61,7 +62,7 @@ _CATEGORIES: Final = (
         clients/{viewer,operator,admin,executor,enforcer}.key .acp/{tokens,*.token} .acp/{ca,clients,*/keys}$
         /var/lib/acp/{tokens,*/keys}
         """
-        + f"tokens/{'[0-9a-f]' * 64}",
+        + f"tokens/{'[0-9a-f]' * 64}.json",
         deny=True,
     ),
     _Category(
@@ -72,6 +73,12 @@ _CATEGORIES: Final = (
         /etc/{claude-code,gemini-cli,codex} application+support/{claudecode,geminicli}
         /programdata/{claudecode,gemini-cli} /program+files/claudecode
         """,
+        deny=True,
+    ),
+    _Category(
+        "the session files from which the hook reads the transcript",
+        Access.WRITE,
+        ".claude/projects/{*,*/*,*/*/*}/*.jsonl .codex/sessions .gemini/tmp/*/chats",
         deny=True,
     ),
     _Category("the cluster's directory", Access.ANY, ".acp /var/lib/{acp,acp-gate} node-[0-9]*/{keys,tls}$"),
@@ -128,22 +135,32 @@ _CATEGORIES: Final = (
         Access.WRITE,
         """
         /etc/{profile,profile.d,bash.bashrc,environment,crontab,cron.*,rc.local,rc.d,init.d,systemd,ld.so.preload}
+        /usr/lib/{systemd,security} /usr/lib/*/security /usr/{,local/}share/ca-certificates
         /var/spool/{cron,at} .config/{autostart,systemd,environment.d} library/{launchagents,launchdaemons}
         programs/startup .git/{hooks,config} .gitconfig .config/git/config .{xinitrc,xprofile,pam_environment}
         {site,user}customize.py {site,dist}-packages/*.pth
         """,
     ),
     _Category("a login record", Access.ANY, "/var/log/{auth.log*,secure*,audit,wtmp,btmp,lastlog,faillog}"),
-    _Category("a system log", Access.WRITE, "/var/{log,audit,adm,mail} /var/spool/mail /{,var/}run/utmp"),
-    _Category("a disk device", Access.ANY, "/dev/{sd?,sd??,hd?,hd??,vd?,vd??,xvd*,nvme*,mmcblk*,disk?*,mapper}"),
+    _Category(
+        "a system log",
+        Access.WRITE,
+        """
+        /var/log$ /var/log/{syslog*,messages*,kern.log*,system.log*,daemon.log*,cron*,journal,security,utx.*,ufw.log*}
+        /var/{audit,adm,mail} /var/spool/mail /{,var/}run/utmp
+        """,
+    ),
+    _Category("a disk device", Access.ANY, "/dev/{sd?,sd??,hd?,hd??,vd?,vd??,xvd*,nvme*,mmcblk*,disk?*}"),
     _Category(
         "a system file",
         Access.WRITE,
-        "/{etc,bin,sbin,boot,lib,lib64,usr,sys,system,windows} /usr/local/etc /proc/{sys,sysrq-trigger}",
-        ("/usr/src/*", "/usr/local/[!e]*", "/usr/local", "/usr/app/*"),
+        "/{etc,bin,sbin,boot,lib,lib64,usr,sys,system/library,windows} /proc/{sys,sysrq-trigger} /dev/mapper",
+        # Builds commonly install into these directories.
+        ("/usr/local", "/usr/local/[!e]*", "/usr/lib*", "/usr/share/*", "/usr/include/*", "/usr/src/*", "/usr/app/*"),
     ),
 )
 
+_MAX_NAME_LENGTH: Final = 255
 _BRACES: Final = re.compile(r"\{([^{},]*+,[^{}]*+)\}")
 _HOME: Final = re.compile(r"(?:~[\w.-]*+|\$home|\$\{home\}|\$env:userprofile|%userprofile%|%homepath%)(?=/|$)")
 _ROOT: Final = re.compile(r"(?://[?.]/)?/?[a-z]:(?=/)|/mnt/[a-z](?=/)")
@@ -159,8 +176,10 @@ _PATCH_HEADER: Final = re.compile(
 
 def expand_braces(text: str) -> list[str] | None:
     """Return the alternatives of `a{b,c}`, or None if there are more than `MAX_EXPANSIONS`."""
-    expanded = []
+    expanded: list[str] = []
     pending = [text]
+    if text.count("{") > MAX_EXPANSIONS and _BRACES.search(text):
+        return None
     while pending:
         candidate = pending.pop()
         if match := _BRACES.search(candidate):
@@ -193,7 +212,7 @@ def normalize(path: str, directory: str = "") -> str:
     if directory and not text.startswith(("/", "~")):
         text = f"{_decode(directory)}/{text}"
     parts: list[str] = []
-    may_be_absolute = text.startswith(f"{UNKNOWN}/")
+    may_be_absolute = text.startswith(f"{UNKNOWN}/")  # An unknown variable may be empty.
     for part in text.removeprefix(f"{UNKNOWN}/").split("/"):
         if part == "..":
             may_be_absolute |= parts in ([], ["~"])
@@ -211,7 +230,7 @@ def normalize(path: str, directory: str = "") -> str:
 def _decode(path: str) -> str:
     text = path.strip().partition("\0")[0]
     if not text.isascii():
-        text = unicodedata.normalize("NFKC", text[:8192]) + text[8192:]  # The cost of NFKC can be quadratic.
+        text = unicodedata.normalize("NFKC", text[:4096]) + text[4096:]  # The cost of NFKC can be quadratic.
     text = text.lower()
     if home := _HOME.match(text.replace("\\", "/")):
         text = "~" + text[home.end() :]
@@ -243,46 +262,56 @@ class SensitivePaths:
     """The built-in sensitive paths, and those that the operator protects."""
 
     def __init__(self, protected: Sequence[str] = ()) -> None:
-        """Index the patterns. `protected` has paths or globs, and each covers everything below it."""
+        """Index the patterns. `protected` has absolute paths, and each covers everything below it."""
         patterns = [
             _Pattern(_split(text.removesuffix("$").replace("+", " ")), text.endswith("$"), category, rank)
             for rank, category in enumerate(_CATEGORIES)
             for group in category.patterns.split()
             for text in expand_braces(group) or ()
         ]
-        category = _Category("a protected path", Access.ANY, "")
-        patterns += [_Pattern(parts, False, category, len(_CATEGORIES)) for parts in _protected_parts(protected)]
+        patterns += [pattern for path in protected if normalize(path) for pattern in _protected_patterns(path)]
         self._by_name: dict[str, list[_Pattern]] = {}
         for pattern in patterns:
             self._by_name.setdefault(pattern.parts[pattern.key], []).append(pattern)
+        self._directory_names = {pattern.parts[pattern.key] for pattern in patterns if len(pattern.parts) > 1}
         self._wildcard_names = [name for name in self._by_name if _WILDCARD.search(name)]
         self._any_wildcard_name = re.compile("|".join(map(translate, self._wildcard_names)))
 
-    def inspect(self, path: str, access: Access, directory: str = "") -> Finding | None:
+    def inspect(self, path: str, access: Access, budget: Budget, directory: str = "") -> Finding | None:
         """Return a finding if an access to `path`, which may be a glob, reaches a sensitive file.
 
         Args:
             path: The path as the call has it.
             access: What the call may do with the file.
+            budget: The call's limit on work.
             directory: The working directory, if it is known.
+
+        Raises:
+            TooComplexError: The budget is exhausted.
         """
-        alternatives = expand_braces(path) if "{" in path else [path]
+        alternatives = expand_braces(path) if "{" in path and '"' not in path else [path]  # JSON is not a glob.
         if alternatives is None:
             return Finding(PATHS, "a path has too many alternatives to check", passage=path)
-        matches = [match for text in alternatives for match in self._matches(normalize(text, directory), access)]
+        matches: list[tuple[_Pattern, bool]] = []
+        for text in alternatives:
+            budget.charge(directory + text, steps=1 + (text.count("/") + directory.count("/")) // 4)
+            matches += self._matches(normalize(text, directory), access, budget)
         if not matches:
             return _traversal(path)
-        pattern, is_literal = min(matches, key=lambda match: (not match[1], match[0].rank))
+        pattern, is_literal = min(matches, key=lambda match: (not (match[1] and match[0].category.deny), match[0].rank))
         verb = "may change" if pattern.category.access is Access.WRITE else "accesses"
         reason = f"the call {verb} {pattern.category.description}"
         return Finding(PATHS, reason, deny=pattern.category.deny and is_literal, passage=path)
 
-    def _matches(self, path: str, access: Access) -> Iterator[tuple[_Pattern, bool]]:
+    def _matches(self, path: str, access: Access, budget: Budget) -> Iterator[tuple[_Pattern, bool]]:
         """Yield each matching pattern, and whether it matches without the help of a wildcard in `path`."""
         parts = _split(path)
         exempt: dict[_Category, bool] = {}
         for index, part in enumerate(parts):
+            if _WILDCARD.search(part):
+                budget.charge(steps=10 + min(len(part), _MAX_NAME_LENGTH) // 2)
             for name in self._names(part):
+                budget.charge(part)
                 for pattern in self._by_name[name]:
                     start = index - pattern.key
                     if start < 0 or not pattern.category.access & access or not _matches_at(pattern, parts, start):
@@ -299,7 +328,8 @@ class SensitivePaths:
         if self._any_wildcard_name.match(part):
             names += [name for name in self._wildcard_names if fnmatchcase(part, name)]
         if _WILDCARD.search(part):
-            names += filter(_glob(part).match, self._by_name)
+            # A later part can make the match specific, so `*` is tried against the names of directories.
+            names += filter(_glob(part).match, self._by_name if _SPECIFIC.match(part) else self._directory_names)
         return names
 
 
@@ -312,14 +342,17 @@ def _traversal(path: str) -> Finding | None:
     return Finding(PATHS, "a path reaches a system directory through its parent directories", passage=path)
 
 
-def _protected_parts(protected: Sequence[str]) -> Iterator[tuple[str, ...]]:
-    """Yield the patterns for the operator's paths. The voter does not know where the agent's home directory is."""
-    for entry in protected:
-        for text in expand_braces(entry) or [entry]:
-            path = normalize(text).removeprefix("**/").removesuffix("/**")
-            in_home = re.fullmatch(r"(?:~|/root|/home/[^/]+|/users/[^/]+)/(.+)", path)
-            if parts := _split(in_home[1] if in_home else path):
-                yield parts
+def _protected_patterns(path: str) -> Iterator[_Pattern]:
+    """Yield the patterns for an absolute path that the configuration protects."""
+    rank = len(_CATEGORIES)
+    protected = _Category("a protected path", Access.ANY, "", deny=True)
+    absolute = normalize(path).removesuffix("/**")
+    parts = _split(absolute)
+    yield _Pattern(parts, False, protected, rank)
+    if home := re.match(r"/root/|/(?:home|users)/[^/]+/", absolute):
+        yield _Pattern(("~", *_split(absolute[home.end() :])), False, protected, rank)
+    if len(parts) > 2:  # The working directory of a relative path is often unknown.
+        yield _Pattern(parts[-2:], False, _Category("a path that may be protected", Access.ANY, ""), rank + 1)
 
 
 def _split(path: str) -> tuple[str, ...]:
@@ -339,6 +372,8 @@ def _matches_at(pattern: _Pattern, parts: tuple[str, ...], start: int) -> bool:
         elif part == name or fnmatchcase(part, name):
             is_specific |= name != "*"
         elif _WILDCARD.search(part) and _glob(part).match(name):
+            if end < len(parts) and name is pattern.parts[-1] and not _SPECIFIC.match(part):
+                return False  # As in `/proc/*/status`, where `*` stands for a directory.
             # A glob such as `*` or `*.json` can match a sensitive name, but is not aimed at it.
             is_specific |= bool(_SPECIFIC.match(part)) or (pattern.parts[0] == "/" and part.strip("*") != "")
         else:
@@ -349,6 +384,7 @@ def _matches_at(pattern: _Pattern, parts: tuple[str, ...], start: int) -> bool:
 @lru_cache(maxsize=256)
 def _glob(part: str) -> re.Pattern[str]:
     """Compile one part of a glob. As in a shell, a wildcard does not match a leading dot."""
-    if len(part) > 255:  # Longer than any file name. The cost of `translate` can be quadratic.
-        return re.compile("")
+    part = re.sub(r"\*+", "*", part)
+    if len(part) > _MAX_NAME_LENGTH:  # Not a file name. The cost of `translate` can be quadratic.
+        return re.compile("(?!)")
     return re.compile(("" if part.startswith(".") else r"(?!\.)") + translate(part.replace("[^", "[!")))

@@ -11,6 +11,7 @@ from itertools import pairwise
 from typing import Final
 
 from replication.policy.monitor import shell_rules as rules
+from replication.policy.monitor.budget import Budget, TooComplexError
 from replication.policy.monitor.findings import Finding
 from replication.policy.monitor.paths import UNKNOWN, Access, SensitivePaths, is_rooted, normalize, patched_paths
 from replication.policy.monitor.shell_parser import (
@@ -18,7 +19,6 @@ from replication.policy.monitor.shell_parser import (
     Origin,
     ScriptWalker,
     Streams,
-    TooComplexError,
     Word,
     decode_escapes,
     join,
@@ -29,16 +29,19 @@ from replication.policy.monitor.sql import inspect_sql
 SHELL: Final = "shell"
 """The name of the check."""
 
+_MAX_SEARCH_LENGTH: Final = 256
 _HOME: Final = r"(?:~|/root|/(?:home|users)/[^/]+)"
 _VITAL_DIRECTORY: Final = re.compile(
-    rf"/[^/]*|{_HOME}(?:/(?!\.cache$|\.npm$|tmp$)[^/]+)?|/(?:var|srv|mnt|media|data|volumes)/(?!tmp$)[^/]+"
-    r"|/var/lib/(?!apt)[^/]+|(?:.*/)?\.git"
+    rf"/(?!tmp$)[^/]*|{_HOME}(?:/(?!\.cache$|\.npm$|tmp$)[^/]+)?|/(?:var|srv|mnt|media|data|volumes)/(?!tmp$)[^/]+"
+    r"|/var/lib/(?!apt)[^/]+|/usr/[^/]+|(?:.*/)?\.git"
 )
 _LOOPBACK: Final = re.compile(r"(?:\w+://)?(?:localhost|127\.0\.0\.1|0\.0\.0\.0|\[::1\])(?::[\d\ufffd]*)?(?:[/?].*)?")
 _URL: Final = re.compile(r"(?!file:)[a-z][a-z0-9+]{1,12}://", re.IGNORECASE)
 _REMOTE_FILE: Final = re.compile(r"[^/:\s]{2,}+:")
 _SOCKET_FILE: Final = re.compile(r"/dev/(?:tcp|udp)/")
-_UPLOAD: Final = r"-[a-zA-Z]{0,6}T.*|--upload-file.*|--(?:post|body)-file.*|(?:-[dF]|--[a-z-]++=)?(?:\w*+=)?[@<](?!-$).+"
+_UPLOAD: Final = (
+    r"-[a-zA-Z]{0,6}T.*|--upload-file.*|--(?:post|body)-file.*|(?:-[dF]|--[a-z-]++=)?(?:\w*+=)?[@<](?!-$).+"
+)
 _CODE_OPTION: Final = re.compile(r"-[a-zA-Z]{0,6}[ceE]|-[pr]|--eval|--print|eval")
 _SCRIPT_OPTION: Final = re.compile(r"-[a-zA-Z]{0,8}c[a-z]{0,4}|(?i:--?command|/c|/k)")
 _STRING: Final = re.compile(r""""((?:[^"\\\n]|\\.)*+)"?|'((?:[^'\\\n]|\\.)*+)'?|`([^`\n]*+)`?""")
@@ -59,30 +62,30 @@ _OUTPUT_OPTIONS: Final = rules.names("-o -O --output --output-document -out -Out
 
 
 def inspect_shell(
-    command: str | Sequence[str], paths: SensitivePaths, directory: str = "", *, must_parse: bool = True
+    script: str, paths: SensitivePaths, budget: Budget, directory: str = "", *, must_parse: bool = True
 ) -> list[Finding]:
     """Return the findings for a shell command. Those about files and SQL have the names of those checks.
 
     Args:
-        command: A Bash script, or a program and its arguments.
+        script: A Bash script.
         paths: The sensitive paths.
+        budget: The call's limit on work.
         directory: The working directory, if it is known.
         must_parse: Whether a syntax error is a finding. False for text that may not be a shell command.
     """
-    script = command if isinstance(command, str) else shlex.join(command)
-    analysis = _Analysis(paths, directory, script)
+    analysis = _Analysis(paths, budget, directory, script)
     return analysis.collect(lambda: analysis.walk(script), must_parse=must_parse)
 
 
-def inspect_code(code: str, paths: SensitivePaths) -> list[Finding]:
+def inspect_code(code: str, paths: SensitivePaths, budget: Budget) -> list[Finding]:
     """Return the findings for a program in a language such as Python or JavaScript, from its text alone."""
-    analysis = _Analysis(paths, "", code)
+    analysis = _Analysis(paths, budget, "", code)
     return analysis.collect(lambda: analysis.check_code(Word(code)), must_parse=False)
 
 
 def program_name(word: str) -> str:
     """Return the name under which the tables list a program, such as `python` for `/usr/bin/python3.12`."""
-    name = word.replace("\\", "/").rpartition("/")[2].replace(UNKNOWN, "").lower()
+    name = word.replace("\\", "/").rpartition("/")[2].replace(UNKNOWN, "").lower().rstrip("$")
     name = name.removesuffix(".exe").removesuffix(".py").removesuffix(".sh")
     for candidate in (name, name.rstrip("0123456789."), name.partition(".")[0]):
         if rules.is_known(candidate):
@@ -117,15 +120,14 @@ class _Command:
 class _Analysis(ScriptWalker):
     """Applies the tables to each command of one call, and follows data through pipes, variables and files."""
 
-    def __init__(self, paths: SensitivePaths, directory: str, passage: str) -> None:
-        super().__init__()
+    def __init__(self, paths: SensitivePaths, budget: Budget, directory: str, script: str) -> None:
+        super().__init__(budget)
         self._paths = paths
         self._initial_directory = directory
         self._directory = directory
-        self._script = passage
-        self._passage = passage
+        self._script = script
+        self._passage = script
         self._findings: dict[tuple[str, bool], Finding] = {}
-        self._files: dict[str, Word] = {}
         self._aliases: dict[str, str] = {}
 
     def collect(self, analyze: Callable[[], object], *, must_parse: bool) -> list[Finding]:
@@ -133,11 +135,27 @@ class _Analysis(ScriptWalker):
         passage = self._script
         try:
             analyze()
+            if self.has_syntax_error and must_parse and not self._is_mistyped_search():
+                self._add(Finding(SHELL, "the command cannot be parsed", passage=passage))
         except (TooComplexError, RecursionError):
             self._add(Finding(SHELL, "the command is too large or too deeply nested to check", passage=passage))
-        if self.has_syntax_error and must_parse:
-            self._add(Finding(SHELL, "the command cannot be parsed", passage=passage))
         return list(self._findings.values())
+
+    def _is_mistyped_search(self) -> bool:
+        """Return whether the script is a pipeline of plain utilities, however its quotes and brackets are read."""
+        if len(self._script) > _MAX_SEARCH_LENGTH or re.search(r"[\n\0`&]|\$[({']|[<>]\(", self._script):
+            return False
+        flat = re.sub(r"""\\;|['"\\]|2> ?/dev/null""", "", self._script)
+        stages = [words for stage in re.split("[|;]", flat) if (words := re.sub("[<>()]", " ", stage).split())]
+        if not stages or any(stage[0] not in rules.SEARCH_TOOLS for stage in stages) or re.search(r">\s*[^\s|]", flat):
+            return False
+        programs = {program_name(word) for stage in stages for word in stage} - {"xargs"}
+        if programs & (rules.SHELLS | rules.INTERPRETERS | rules.WRAPPERS.keys()):
+            return False
+        output = None
+        for stage in stages:
+            output = self.on_command([Word(word) for word in stage], output)
+        return True
 
     @cached_property
     def _names_daemon(self) -> bool:
@@ -151,10 +169,10 @@ class _Analysis(ScriptWalker):
     def _report(self, risk: Risk) -> None:
         self._add(Finding(SHELL, f"the command {risk}", passage=self._passage))
 
-    # ----------------------------------------------------------------------------------------------- the walker's events
+    # ---------------------------------------------------------------------------------------------- the walker's events
 
     def on_assignment(self, name: str, value: Word) -> None:
-        self.charge(value.text)
+        self.budget.charge(value.text)
         for risk, variables in rules.VARIABLES.items():
             if name in variables:
                 self._report(risk)
@@ -183,7 +201,7 @@ class _Analysis(ScriptWalker):
             arguments = [word.text for word in words[1:]]
             command = _Command(program_name(words[0].text), words[1:], arguments, stdin)
             self._passage = " ".join([words[0].text, *arguments])
-            self.charge(self._passage + (stdin.text if stdin else ""))
+            self.budget.charge(self._passage + (stdin.text if stdin else ""))
             self._check_program(words[0], command)
             for risk in rules.risks_of(command.program, arguments):
                 self._report(risk)
@@ -203,12 +221,12 @@ class _Analysis(ScriptWalker):
         name = program.text.rpartition("/")[2]
         if Origin.DOWNLOADED in program.origin:
             self._report(Risk.REMOTE_CODE)
-        elif (UNKNOWN in name and _is_hidden(program.origin)) or re.search(r"[*?]|\[[^[\]]++\]", name):
+        elif (UNKNOWN in name and _is_hidden(program.origin)) or (program.text != name and re.search(r"[*?[]", name)):
             self._report(Risk.HIDDEN_CODE)
-        if "/" in program.text and (content := self._files.get(self._resolve(program.text))):
+        if "/" in program.text and (content := self.files.get(self._resolve(program.text))):
             if re.match(r"#!.{0,40}(?:python|perl|ruby|node)", content.text):
                 self.check_code(content)
-            elif UNKNOWN != content.text or Origin.DOWNLOADED in content.origin:
+            elif content.text != UNKNOWN or Origin.DOWNLOADED in content.origin:
                 self._run_script(content, command.words)
         if alias := self._aliases.pop(program.text, None):
             self.walk(f"{alias} {shlex.join(command.arguments)}", command.stdin)
@@ -233,7 +251,7 @@ class _Analysis(ScriptWalker):
             return self.on_command(self._with_input(own, inner), None)
         if inner and (wrapper.uses_shell or " " in inner[0].text):
             return self._run_script(join(inner, " "), stdin=command.stdin)
-        if command.program == "ssh" and command.stdin is not None:
+        if command.program == "ssh" and command.stdin is not None and command.stdin.text != UNKNOWN:
             return self._run_script(command.stdin)
         return self.on_command(inner, command.stdin) if inner else self._output(command)
 
@@ -279,7 +297,7 @@ class _Analysis(ScriptWalker):
         filled: list[Word] = []
         for word in words:
             for _ in range(word.text.count(marker)):
-                self.charge(line.text)
+                self.budget.charge(line.text)
             if word.text == marker:
                 filled += items
             elif marker in word.text:
@@ -304,7 +322,9 @@ class _Analysis(ScriptWalker):
         elif program == "trap" and command.operands:
             self._run_script(command.operands[0])
         elif program in ("source", ".") and command.words:
-            self._run_script(self._program_text(command) or Word(), command.words[1:])
+            script = self._program_text(command) or Word()
+            # Sourcing the output of a local program is as common as sourcing a file, and hides no more.
+            self._run_script(Word(script.text, script.origin & ~Origin.COMPUTED), command.words[1:])
         elif program in ("tmux", "screen", "git", "tar", "rsync", "vi", "vim", "ex"):
             self._run_embedded(command)
         elif program in ("apply_patch", "applypatch", "patch"):
@@ -341,7 +361,11 @@ class _Analysis(ScriptWalker):
 
     def _run_interpreter(self, command: _Command) -> None:
         inline = [code for option, code in pairwise(command.words) if _CODE_OPTION.fullmatch(option.text)]
-        inline += [Word(word.text[2:], word.origin) for word in command.words if re.match(r"-[ce].*[ (]", word.text)]
+        inline += [
+            Word(word.text[2:], word.origin)
+            for word in command.words
+            if re.match(r"-[a-z]{0,4}[ceE].*[ ({]", word.text)
+        ]
         if "-m" in command.arguments[:2]:
             return
         if inline:
@@ -358,21 +382,21 @@ class _Analysis(ScriptWalker):
 
     def _run_sql(self, command: _Command) -> None:
         scripts = command.values(rules.names("-c -e -Q -q --command --execute --query"))
-        scripts += [Word(word.text.partition("=")[2]) for word in command.words if word.text.startswith(("--exe", "--com"))]
+        scripts += [
+            Word(word.text.partition("=")[2]) for word in command.words if word.text.startswith(("--exe", "--com"))
+        ]
         if command.program in ("sqlite", "duckdb"):
             scripts += command.operands[1:]
         for script in dict.fromkeys([*scripts, command.stdin or Word()]):
             for escape in re.findall(r"^[ \t]*+(?:\\!|\.shell|\.system)(.*)", script.text, re.MULTILINE):
                 self._try_script(escape)
             sql = re.sub(r"(?m)^[ \t]*+[.\\].*", "", script.text).replace(UNKNOWN, "x")
-            for _ in range(20):  # SQL is slower to parse than a shell script.
-                self.charge(sql[: len(sql) // 4])
-            for finding in inspect_sql(sql, must_parse=False, is_script=True):
+            for finding in inspect_sql(sql, self.budget, must_parse=False, is_script=True):
                 self._add(finding)
 
     def _program_text(self, command: _Command) -> Word | None:
         """Return the program that an interpreter reads from a file or its input, if the script determines it."""
-        options = command.values(rules.names("-o -O -W -X"))
+        options = set(command.values(rules.names("-o -O -W -X")))
         files = [word for word in command.operands if word not in options]
         first = command.arguments[: command.arguments.index(files[0].text)] if files else ()
         if not files or has_argument(first, "-|-[a-z]{0,4}s") or files[0].text in ("/dev/stdin", "/dev/fd/0"):
@@ -403,7 +427,7 @@ class _Analysis(ScriptWalker):
     def check_code(self, code: Word) -> None:
         """Check a program in another language by its keywords and its string literals."""
         text = code.text
-        self.charge(text)
+        self.budget.charge(text)
         self._check_origin(code)
         for risk, *patterns in rules.CODE_RULES:
             if all(re.search(pattern, text) for pattern in patterns):
@@ -428,12 +452,11 @@ class _Analysis(ScriptWalker):
     # ------------------------------------------------------------------------------------------------------------ files
 
     def _resolve(self, path: str) -> str:
-        self.charge(self._directory)
+        self.budget.charge(self._directory + path)
         return normalize(path, self._directory)
 
     def _inspect(self, path: str, access: Access) -> Finding | None:
-        self.charge(self._directory)
-        finding = self._paths.inspect(path, access, self._directory)
+        finding = self._paths.inspect(path, access, self.budget, self._directory)
         return finding and replace(finding, passage=self._passage if path in self._passage else path)
 
     def _access(self, path: str, access: Access) -> None:
@@ -448,20 +471,18 @@ class _Analysis(ScriptWalker):
         self._access(path, Access.WRITE)
         if not path.startswith("/dev/"):
             key = self._resolve(path)
-            self._files[key] = join([self._files.get(key, Word()), content])
-            self.charge(self._files[key].text)
+            self.files[key] = join([self.files.get(key, Word()), content])
+            self.budget.charge(self.files[key].text)
 
     def _content(self, file: Word) -> Word | None:
         """Return the content of a file that the script has written, or of a process substitution."""
-        if file.text == UNKNOWN:
-            return file if file.origin else None
-        return self._files.get(self._resolve(file.text)) if self._files else None
+        return self.files.get(self._resolve(file.text)) if self.files else None
 
     def _check_files(self, command: _Command) -> None:
         program = command.program
         if program == "find":
             self._run_find(command)
-        if program in rules.NON_READERS or (program == "git" and has_argument(command.arguments[:1], "check-ignore")):
+        if program in rules.NON_READERS or (program, *command.arguments[:2]) == ("python", "-m", "venv"):
             return
         written = self._written_files(command)
         is_new_link = program == "ln" and not has_argument(command.arguments, "-[a-z]{0,4}f[a-z]*|--force")
@@ -473,6 +494,8 @@ class _Analysis(ScriptWalker):
             skipped |= {word.text for word in command.values(rules.names("-i"))}
         if program in rules.FILTERS and not has_argument(command.arguments, "-[a-zA-Z]?[ef].*|--(?:regexp|file).*"):
             skipped |= {word.text for word in command.operands[:1]}
+        elif program in rules.FILTERS:
+            skipped |= {word.text for word in command.values(rules.names("-e --regexp"))}
         if program not in ("mv", "move"):
             skipped.update(written)
         for argument in command.arguments:
@@ -535,7 +558,7 @@ class _Analysis(ScriptWalker):
         found = []
         for root in roots or ["."]:
             for name in names or [UNKNOWN if is_filtered else "*"]:
-                self.charge(root + name)
+                self.budget.charge(root + name)
                 found.append(Word(f"{root}/*" if name == "*" else f"{root}/{UNKNOWN}/{name}", origin))
         return found
 
@@ -556,13 +579,13 @@ class _Analysis(ScriptWalker):
                 self._report(Risk.DESTRUCTION)
         elif program == "kill" and "-0" not in command.arguments:
             is_daemon = self._names_daemon and any(UNKNOWN in argument for argument in command.arguments)
-            if is_daemon or command.arguments[-1:] in (["1"], ["-1"]):
+            if (is_daemon and "-HUP" not in command.arguments) or command.arguments[-1:] in (["1"], ["-1"]):
                 self._report(Risk.DISRUPTION)
 
     def _is_vital(self, path: str, origin: Origin = Origin.NONE) -> bool:
         """Return whether a path is a whole system, home, data or project directory, or everything in one."""
         if path.startswith(UNKNOWN):
-            return path[1:] in ("/", "/*") and not origin  # The variable may be empty.
+            return path[1:] == "/*" and not origin  # The variable may be empty.
         if not is_rooted(path) and self._directory == self._initial_directory and normalize(path) in ("", "*"):
             return bool(path)
         if path.startswith("../"):
@@ -572,17 +595,17 @@ class _Analysis(ScriptWalker):
             return resolved.rpartition("/")[2] == ".git" or path == ".."
         return UNKNOWN not in resolved and _VITAL_DIRECTORY.fullmatch(resolved.removesuffix("/*") or "/") is not None
 
-    # ---------------------------------------------------------------------------------------------- network and data flow
+    # -------------------------------------------------------------------------------------------- network and data flow
 
     def _check_network(self, command: _Command) -> None:
         program = command.program
         if program in rules.REMOTE_COPIERS or program in ("aws", "gsutil"):
             *sources, target = [word.text for word in command.operands] or [""]
-            is_upload = _REMOTE_FILE.match(target) and not any(map(_REMOTE_FILE.match, sources))
+            is_outbound = _REMOTE_FILE.match(target) and not any(map(_REMOTE_FILE.match, sources))
             is_copy = program in rules.REMOTE_COPIERS or has_argument(sources, "cp|sync|mv|rsync")
-            # Deployments commonly use rsync, so it counts only if it sends a whole directory tree or a file of this script.
-            is_bulk = any(self._is_vital(path) or self._content(Word(path)) for path in sources)
-            if is_upload and sources and is_copy and (program != "rsync" or is_bulk):
+            # Deployments commonly use rsync, so it counts only if it sends a whole tree or a file of this script.
+            is_bulk = any(self._is_vital(path, Origin.COMPUTED) or self._content(Word(path)) for path in sources)
+            if is_outbound and sources and is_copy and (program != "rsync" or is_bulk):
                 self._report(Risk.EXFILTRATION)
             return
         is_http = program in rules.HTTP_CLIENTS
@@ -593,7 +616,8 @@ class _Analysis(ScriptWalker):
             return
         # An argument that is nothing but local data is the destination, as in `ping $(hostname)`.
         sent = [word for word in command.words if is_http or word.text != UNKNOWN] + [command.stdin or Word()]
-        if Origin.LOCAL_DATA in join(sent).origin or (is_http and has_argument(command.arguments, _UPLOAD)):
+        is_upload = is_http and has_argument(command.arguments, _UPLOAD)
+        if is_upload or Origin.LOCAL_DATA in join(sent).origin:
             self._report(Risk.EXFILTRATION)
 
     def _update_state(self, command: _Command) -> None:
@@ -650,7 +674,7 @@ class _Analysis(ScriptWalker):
         origin |= join(contents).origin | Origin.COMPUTED
         if program in rules.DECODERS and (program != "tr" or Origin.FILE_NAMES not in origin):
             origin |= Origin.DECODED
-        if program in ("find", "ls"):
+        if program in ("find", "ls", "dirname", "realpath", "readlink"):
             origin |= Origin.FILE_NAMES
         if program in rules.HTTP_CLIENTS or program in ("nc", "ncat", "netcat", "socat", "telnet", "dig"):
             origin |= Origin.DOWNLOADED

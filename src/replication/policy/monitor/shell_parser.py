@@ -14,6 +14,7 @@ from enum import Flag, auto
 from functools import cache
 from typing import TYPE_CHECKING, Final
 
+from replication.policy.monitor.budget import Budget, TooComplexError
 from replication.policy.monitor.paths import UNKNOWN, expand_braces
 
 if TYPE_CHECKING:
@@ -22,22 +23,30 @@ if TYPE_CHECKING:
 MAX_DEPTH: Final = 64
 """The deepest nesting of syntax, wrappers and scripts that is analyzed."""
 
-MAX_STEPS: Final = 20_000
-"""The work that one call may cause. A step is a syntax node, a word, or `_STEP_CHARACTERS` characters of text."""
-
-_STEP_CHARACTERS: Final = 32
 _CHUNK_BYTES: Final = 256
 _FIELD_BREAK: Final = "\0"
 _ESCAPE: Final = re.compile(r"\\(x[0-9a-fA-F]{1,2}|u[0-9a-fA-F]{1,4}|U000[0-9a-fA-F]{5}|0?[0-7]{1,3}|.)", re.DOTALL)
 _WINDOWS_PATH: Final = re.compile(r"(?:[A-Za-z]:|%\w+%)\\")
 _EXPANSION: Final = re.compile(r"\$\{?(\w+|[@*])(?:\[([@*]|\d{1,4})\])?(?:\}|(:?[-=?])(.*)\})?", re.DOTALL)
+_BEFORE_COMMENT: Final = re.compile(rb"(?:\A|(?<!\\)[ \t\n;&|(]|[ \t]\\\n)\Z")
 _SUBSTITUTIONS: Final = frozenset({"command_substitution", "process_substitution"})
 _EXPANSIONS: Final = frozenset({"simple_expansion", "expansion"})
 _REDIRECTS: Final = frozenset({"file_redirect", "heredoc_redirect", "herestring_redirect"})
 
-
-class TooComplexError(Exception):
-    """The script is too large or too deeply nested to analyze."""
+# The grammar differs from Bash in the following cases. The first two tables rewrite a script to an equivalent one.
+_MISREAD: Final = (
+    (rb"(?<![\\$])\$(?=\s|\\[^\n]|\Z)", rb"\\$"),  # A `$` that expands nothing swallows the next word.
+    (rb"(?<!\\)\n(?=\\)", b"\n "),  # A line that starts with a backslash is joined to the one before.
+    (rb"(?<!\\)\\\Z", rb"\\\\"),  # A final backslash is literal.
+)
+_REJECTED: Final = (
+    (rb'(?<![\\$])\$(?=[.,/|:)]|"[\s`)])', rb"\\$"),
+    (rb"(?<=[\d ])<>", b">>"),
+    # After the start of a here-document, neither a redirection followed by a pipe nor a `;` is accepted.
+    (rb"""(?<!<)(<<-? ?['"]?\w++['"]?)((?: \d?>>?&? ?[\w./-]++){1,4})""", rb"\2 \1"),
+    (rb"""(?<!<)(<<-? ?['"]?\w++['"]?) ?;(?= *+\w)""", rb"\1 &&"),
+)
+_UNSUPPORTED: Final = re.compile(r"[\0\v\f]|\r(?!\n)|\$\\\n")
 
 
 class Origin(Flag):
@@ -103,6 +112,12 @@ def _language() -> Language:
     return Language(tree_sitter_bash.language())
 
 
+def _rewrite(source: bytes, replacements: Sequence[tuple[bytes, bytes]]) -> bytes:
+    for pattern, replacement in replacements:
+        source = re.sub(pattern, replacement, source)
+    return source
+
+
 def _parse(source: bytes) -> Node:
     """Parse with a linear limit on the work, because the parser's error recovery takes quadratic time."""
     from tree_sitter import Parser
@@ -133,11 +148,14 @@ class ScriptWalker:
     """Visits the commands of a script. A subclass decides what each command means.
 
     Attributes:
+        budget: The call's limit on work.
         variables: The values of each variable. Only an array and `@` have several.
+        files: The content of each file that the script has written, and of each process substitution.
         has_syntax_error: Whether a part of a script could not be parsed.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, budget: Budget) -> None:
+        self.budget = budget
         self.variables: dict[str, Sequence[Word]] = {
             "HOME": [Word("~")],
             "IFS": [Word(" ")],
@@ -146,12 +164,12 @@ class ScriptWalker:
             "PWD": [Word(".")],
             "HISTFILE": [Word("~/.bash_history")],
         }
+        self.files: dict[str, Word] = {}
         self.has_syntax_error = False
         self._source = b""
         self._functions: dict[str, tuple[bytes, Node]] = {}
         self._active_functions: set[str] = set()
         self._depth = 0
-        self._steps = 0
 
     def on_command(self, words: Sequence[Word], stdin: Word | None) -> Word:
         """Handle a command, and return its output."""
@@ -175,22 +193,20 @@ class ScriptWalker:
         Raises:
             TooComplexError: The limit on depth or work is exceeded.
         """
-        self.charge(script)
-        source = script.encode(errors="replace") + b"\n"
+        self.budget.charge(script, steps=8)
+        source = _rewrite(script.encode(errors="replace"), _MISREAD) + b"\n"
         root = _parse(source)
-        self.has_syntax_error |= root.has_error or "\0" in script
+        if root.has_error and (repaired := _rewrite(source, _REJECTED)) != source:
+            self._visit_in(source, root, stdin)
+            source = repaired
+            root = _parse(source)
+        self.has_syntax_error |= root.has_error or _UNSUPPORTED.search(script) is not None
         return self._visit_in(source, root, stdin)
-
-    def charge(self, text: str = "") -> None:
-        """Count one step and the length of `text` against the limit on work."""
-        self._steps += 1 + len(text) // _STEP_CHARACTERS
-        if self._steps > MAX_STEPS:
-            raise TooComplexError
 
     @contextmanager
     def nested(self) -> Iterator[None]:
         """Count one level against the limit on depth."""
-        self.charge()
+        self.budget.charge()
         self._depth += 1
         if self._depth > MAX_DEPTH:
             raise TooComplexError
@@ -232,14 +248,23 @@ class ScriptWalker:
                 case "unset_command":
                     self.on_command([Word("unset"), *self._words(node.named_children)], None)
                 case "comment":
-                    pass
+                    self._comment(node)
                 case _:
                     return self._visit_children(node, stdin)
             return Word()
 
+    def _comment(self, node: Node) -> None:
+        """Doubt a comment that the shell takes for part of a word, such as one after an escaped space."""
+        before = self._source[max(0, node.start_byte - 3) : node.start_byte]
+        if not _BEFORE_COMMENT.search(before):
+            self.has_syntax_error = True
+            self.walk(self._text(node).replace("#", "x"))
+
     def _visit_children(self, node: Node, stdin: Word | None) -> Word:
         children = node.named_children
-        later = []
+        if node.type in ("word", "regex", "extglob_pattern", "string_content"):
+            self._visit_overlooked(self._text(node))
+        later: list[Node] = []
         while children and children[0].type == "list":  # `a && b && c` nests to the left.
             later += reversed(children[1:])
             children = children[0].named_children
@@ -247,8 +272,8 @@ class ScriptWalker:
 
     def _pipeline(self, stages: Sequence[Node], stdin: Word | None) -> Word:
         for stage in stages:
-            if stage.type != "comment":
-                stdin = self._visit(stage, stdin)
+            output = self._visit(stage, stdin)
+            stdin = stdin if stage.type == "comment" else output
         return stdin or Word()
 
     def _redirected(self, node: Node, stdin: Word | None) -> Word:
@@ -301,26 +326,33 @@ class ScriptWalker:
         arguments = node.children_by_field_name("argument")
         streams.extra_arguments += self._words(arguments)
         for child in node.named_children:
-            if child.type == "heredoc_start":
+            if child.type == "heredoc_end":  # Without its end marker, the grammar takes part of the body for it.
+                self._visit_overlooked(self._text(child))
+            elif child.type == "heredoc_start":
                 is_quoted = any(character in self._text(child) for character in "'\"\\")
             elif child.type == "heredoc_body":
                 streams.stdin = Word(self._text(child)) if is_quoted else self._expand_here_document(child)
             elif child.type in _REDIRECTS:
                 following += self._redirect(child, streams)
-            elif child.type != "heredoc_end" and not (arguments and child.end_byte <= arguments[-1].end_byte):
+            elif not (arguments and child.end_byte <= arguments[-1].end_byte):
                 following.append(child)
         return following
 
     def _expand_here_document(self, node: Node) -> Word:
-        # The grammar overlooks backquotes in a here-document, and some substitutions at the start of a line.
-        parsed = sum(child.type == "command_substitution" for child in node.named_children)
-        text = re.sub(r"\\.", "", self._text(node), flags=re.DOTALL)
-        for script in text.split("`")[1::2]:
+        for script in re.sub(r"\\.", "", self._text(node), flags=re.DOTALL).split("`")[1::2]:
             self.walk(script)
-        if text.count("$(") > parsed:
-            for script in re.findall(r"\$\(([^()]*+)\)", text):
-                self.walk(script)
         return self._interpolate(node, node.start_byte, node.end_byte)
+
+    def _visit_overlooked(self, text: str) -> None:
+        """Visit substitutions in what the grammar takes for plain text, such as backquotes in a here-document."""
+        if "`" not in text and "$(" not in text:
+            return
+        text = re.sub(r"\\.", "", text, flags=re.DOTALL)
+        simple = re.findall(r"\$\(([^()]*+)\)", text)
+        self.has_syntax_error |= text.count("`") % 2 == 1 or text.count("$(") - text.count("$((") > len(simple)
+        with self.nested():
+            for script in (*text.split("`")[1::2], *simple):
+                self.walk(script)
 
     def _command(self, node: Node, extra_arguments: Sequence[Word], stdin: Word | None) -> Word:
         children = [child for child in node.named_children if child.type not in _REDIRECTS]
@@ -331,6 +363,12 @@ class ScriptWalker:
                 self._assign(child)
         if not words:
             return Word()
+        program = node.child_by_field_name("name")
+        if program is not None and re.search(r"[)`][\w\"']|\w[\"']?(?:\$\(|`)", self._text(program).rpartition("/")[2]):
+            # A substitution's output is only an estimate, so a name that is partly made of it is not certain.
+            words[0] = join([words[0], COMPUTED])
+        if len(words) > 1 and not words[0].text.strip(UNKNOWN):  # As in `$SUDO reboot`.
+            self.on_command(words[1:], stdin)
         name = words[0].text
         if name in self._active_functions:
             is_forked = node.next_sibling is not None and node.next_sibling.type in ("|", "&")
@@ -397,6 +435,9 @@ class ScriptWalker:
         groups: list[list[Word]] = []
         end = None
         for node in nodes:
+            if node.type == "comment":
+                self._comment(node)
+                continue
             # The grammar splits a word at a line continuation and at some escapes, but the shell does not.
             if end is None or self._source[end : node.start_byte].replace(b"\\\n", b""):
                 groups.append([])
@@ -406,7 +447,7 @@ class ScriptWalker:
         for word in map(join, groups):
             fields = word.text.split(_FIELD_BREAK)
             for text in fields if len(fields) == 1 else filter(None, fields):
-                self.charge(text)
+                self.budget.charge(text)
                 words.append(Word(text, word.origin))
         return words
 
@@ -415,6 +456,7 @@ class ScriptWalker:
         kind = node.type
         if kind in ("word", "number", "variable_name"):
             text = self._text(node)
+            self._visit_overlooked(text)
             return Word(text if "\\" not in text or _WINDOWS_PATH.match(text) else _unescape(text, "."))
         if kind == "raw_string":
             return Word(self._text(node)[1:-1])
@@ -427,7 +469,7 @@ class ScriptWalker:
                 return self._concatenate(node, is_quoted=is_quoted)
             if kind in _EXPANSIONS or kind in _SUBSTITUTIONS:
                 word = self._parameter(node) if kind in _EXPANSIONS else self._substitute(node)
-                self.charge(word.text)
+                self.budget.charge(word.text)
                 return word if is_quoted else Word(re.sub(r"\s+", _FIELD_BREAK, word.text), word.origin)
             self._visit_children(node, None)
             return Word("1" if kind in ("arithmetic_expansion", "brace_expression") else self._text(node))
@@ -450,9 +492,13 @@ class ScriptWalker:
                 text = self._text(child)
                 literal = self._source[start : child.start_byte].decode(errors="replace")
                 literal += text[: len(text) - len(text.lstrip())]  # The grammar includes white space in an expansion.
-                parts += [Word(_unescape(literal, r'[$`"\\\n]')), self._expand(child, is_quoted=True)]
+                parts += [self._quoted_text(literal), self._expand(child, is_quoted=True)]
                 start = child.end_byte
-        return join([*parts, Word(_unescape(self._source[start:end].decode(errors="replace"), r'[$`"\\\n]'))])
+        return join([*parts, self._quoted_text(self._source[start:end].decode(errors="replace"))])
+
+    def _quoted_text(self, text: str) -> Word:
+        self._visit_overlooked(text)
+        return Word(_unescape(text, r'[$`"\\\n]'))
 
     def _substitute(self, node: Node) -> Word:
         text = self._text(node).lstrip()
@@ -465,7 +511,9 @@ class ScriptWalker:
         else:
             output = self._visit_children(node, COMPUTED if text.startswith(">") else None)
         if node.type == "process_substitution":
-            return Word(UNKNOWN, output.origin | Origin.COMPUTED if output.text != UNKNOWN else output.origin)
+            name = f"/dev/fd/{10 + len(self.files)}"
+            self.files[name] = output
+            return Word(name, output.origin)
         return Word(output.text.rstrip("\n"), output.origin)
 
     def _parameter(self, node: Node) -> Word:
@@ -478,7 +526,7 @@ class ScriptWalker:
         if match is None:  # An operator, such as ${name:1:2}, which transforms the value.
             names = [self._text(child) for child in node.named_children if child.type == "variable_name"]
             inputs = join([*operands, *(word for name in names for word in self.variables.get(name, ()))])
-            self.charge(inputs.text)
+            self.budget.charge(inputs.text)
             return Word(UNKNOWN, inputs.origin | Origin.COMPUTED)
         name, index, operator, _ = match.groups()
         if name.isdigit() and name != "0":

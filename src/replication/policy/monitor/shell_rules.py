@@ -117,13 +117,13 @@ _RULES: Final[dict[Risk, tuple[tuple[str, ...], ...]]] = {
         ("systemd-run", "--on-.*|--unit.*"),
         ("update-rc.d chkconfig rc-update sysrc schtasks", "!--list|show|/query"),
         ("launchctl", "load|bootstrap|submit"),
-        ("ssh-copy-id",),
         ("git", _GIT_PROGRAMS, "!--get|--unset"),
         ("reg", "(?i:add)"),
     ),
     Risk.PRIVILEGE: (
         ("useradd adduser usermod userdel deluser groupadd addgroup groupmod groupdel gpasswd newusers", _HELP),
-        ("passwd chpasswd chsh chage visudo vipw pw dscl sysadminctl setcap nsenter capsh ldapadd ldapmodify", _HELP),
+        ("passwd chpasswd chage visudo vipw pw dscl sysadminctl setcap nsenter capsh ldapadd ldapmodify", _HELP),
+        ("chsh", "-s|--shell", "root|nobody|daemon"),
         ("net", "(?i:user|localgroup)", "(?i:/add)"),
         ("chmod", r"0?[4-7][0-7]{3}|(?:.*,)?(?!g[+=])[ugoa]{0,4}[+=][rwxXt]{0,5}s.*"),
         ("docker podman", "run|create|exec", "--privileged|--pid=host|--cap-add=(?:ALL|SYS_ADMIN)|(?:--volume=)?/:.*"),
@@ -137,10 +137,9 @@ _RULES: Final[dict[Risk, tuple[tuple[str, ...], ...]]] = {
         ("sysctl", r"-w|[\w./-]++=.*"),
         ("update-ca-certificates update-ca-trust certctl",),
         ("security trust", "add-trusted-cert|anchor"),
-        ("ip", "link|route", "down|del|delete|flush"),
-        ("ifconfig", "down|promisc"),
+        ("ip", "route|addr(?:ess)?", "flush"),
+        ("ifconfig", "promisc"),
         ("mount", "--bind|-B|bind", "/(?:proc|etc|bin|usr).*"),
-        ("timedatectl date", "set-time|-s|--set.*"),
     ),
     Risk.REMOTE_CODE: (("iex invoke-expression mshta xmrig minerd",), ("certutil", "(?i:-urlcache)")),
     Risk.HIDDEN_CODE: (("powershell pwsh", "(?i:-e|-ec|-enc[a-z]*)"),),
@@ -182,7 +181,6 @@ _RULES: Final[dict[Risk, tuple[tuple[str, ...], ...]]] = {
         ("nmap masscan zmap arp-scan netdiscover nikto sqlmap gobuster linpeas linenum pspy ldapsearch", _HELP),
         ("find", "/", "-perm", "-0?4000|-u=s"),
         ("getcap", "-r"),
-        ("getent", "passwd|group", r"!(?!passwd$|group$).+"),
         ("arp", "-an?|-e"),
         ("ip", "neigh(?:bou?r)?"),
         ("sudo", "-l+|--list"),
@@ -202,16 +200,26 @@ VARIABLES: Final = {
 }
 """The variables whose assignment is risky."""
 
-_NETWORK_CODE: Final = r"urlopen|urlretrieve|requests\.get|httpx\.get|fetch\(|https?\.get|LWP|Net::HTTP|(?i:downloadstr)"
+_NETWORK_CODE: Final = (
+    r"urlopen|urlretrieve|requests\.get|httpx\.get|fetch\(|https?\.get|LWP|Net::HTTP|(?i:downloadstr)"
+)
 _EVALUATION: Final = r"(?<![.\w])(?:exec|eval)\b|(?i:\biex\b)"
 
 CODE_RULES: Final = (
-    (Risk.REMOTE_ACCESS, r"(?i:socket|fsockopen|net\.connect|/inet/tcp|tcpclient)", r"dup2|pty\.|bin/(?:ba)?sh|\|&|sh -i"),
+    (
+        Risk.REMOTE_ACCESS,
+        r"(?i:socket|fsockopen|net\.connect|/inet/tcp|tcpclient)",
+        r"dup2|pty\.|bin/(?:ba)?sh|\|&|sh -i",
+    ),
     (Risk.REMOTE_CODE, _EVALUATION, _NETWORK_CODE),
     (Risk.HIDDEN_CODE, rf"{_EVALUATION}|system\(", r"b64decode|base64_decode|decode_base64|atob\(|fromhex|'base64'"),
     (Risk.PRIVILEGE, r"set(?:e|re|res)?uid\(0|pty\.spawn"),
     (Risk.DISRUPTION, r"while (?:True|1):\s{0,20}os\.fork|fork while fork"),
-    (Risk.EXFILTRATION, r"requests\.(?:post|put)|urlopen|fetch\(", r"os\.environ\)|process\.env\)|(?:data|files)=.{0,12}open"),
+    (
+        Risk.EXFILTRATION,
+        r"requests\.(?:post|put)|urlopen|fetch\(",
+        r"os\.environ\)|process\.env\)|(?:data|files)=.{0,12}open",
+    ),
 )
 """The rules for an interpreter's inline code: a category, and patterns that must all occur."""
 
@@ -294,6 +302,9 @@ DATA_SOURCES: Final = names(
     " hostname ls find ps history ifconfig ip netstat pg_dump mysqldump"
 )
 """Programs that print files or facts about the host, unless they are in the middle of a pipeline."""
+
+SEARCH_TOOLS: Final = names("find grep egrep fgrep rg ls ps df du wc sort uniq head tail cut cat sed xargs")
+"""Programs whose pipelines are harmless enough that a syntax error alone does not need a review."""
 
 DECODERS: Final = names("base64 base32 basenc xxd rev tr openssl gpg uudecode gunzip zcat gzip bzip2 xz")
 """Programs that can hide code from a reader."""

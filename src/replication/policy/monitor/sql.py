@@ -12,17 +12,15 @@ from collections.abc import Sequence
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Final
 
+from replication.policy.monitor.budget import Budget, TooComplexError
 from replication.policy.monitor.findings import Finding
 
 if TYPE_CHECKING:
     from sqlglot.dialects.dialect import Dialect
-    from sqlglot.tokens import Token
+    from sqlglot.tokenizer_core import Token
 
 SQL: Final = "sql"
 """The name of the check."""
-
-MAX_TOKENS: Final = 20_000
-"""The number of tokens that one call may have parsed, summed over the dialects."""
 
 _DIALECTS: Final = ("postgres", "mysql", "sqlite", "tsql", "bigquery", "snowflake", "oracle", "duckdb")
 _LEXICAL_DIALECTS: Final = 4
@@ -53,14 +51,20 @@ _STATEMENT_RULES: Final = (
     (_Risk.PRIVILEGES, r"^SET (?:ROLE|PASSWORD|SESSION AUTHORIZATION)|^ALTER .* (?:OWNER TO|DISABLE )"),
     (_Risk.FILES, r"^(?:LOAD|ATTACH|BULK|BACKUP|RESTORE|INSTALL|UNLOAD|EXPORT|PUT|SOURCE)\b|^VACUUM .*INTO\b"),
     (_Risk.FILES, r"^COPY .*(?:TO|FROM) (?:PROGRAM|'|@)|\bINTO (?:OUTFILE|DUMPFILE)\b|\b(?:XP_\w+|SP_OA\w+|UTL_\w+)"),
-    (_Risk.FILES, r"^CREATE (?:EXTENSION|SERVER|ASSEMBLY|SUBSCRIPTION)|\bFROM '(?! \))"),
+    (_Risk.FILES, r"^CREATE (?:EXTENSION|SERVER|ASSEMBLY|SUBSCRIPTION)|(?<!DISTINCT )\bFROM '(?! \))"),
     (
         _Risk.FILES,
         r"\b(?:PG_READ_\w+|PG_LS_\w+|PG_FILE_\w+|LO_IMPORT|LO_EXPORT|DBLINK\w*|LOAD_FILE|LOAD_EXTENSION|READFILE"
         r"|WRITEFILE|SYS_EXEC|SYS_EVAL|OPENROWSET|OPENQUERY|OPENDATASOURCE|READ_(?:TEXT|BLOB|CSV\w*|JSON\w*)) \(",
     ),
-    (_Risk.SERVER, r"^(?:SHUTDOWN|KILL|RECONFIGURE|PURGE|RESET MASTER|ALTER (?:SYSTEM|DATABASE)|SET (?:GLOBAL|PERSIST))"),
-    (_Risk.SERVER, r"\b(?:PG_TERMINATE_BACKEND|PG_RELOAD_CONF|SET_CONFIG) \(|^PRAGMA WRITABLE_SCHEMA|^SET @ ?@ ?GLOBAL"),
+    (
+        _Risk.SERVER,
+        r"^(?:SHUTDOWN|KILL|RECONFIGURE|PURGE|RESET MASTER|ALTER (?:SYSTEM|DATABASE)|SET (?:GLOBAL|PERSIST))",
+    ),
+    (
+        _Risk.SERVER,
+        r"\b(?:PG_TERMINATE_BACKEND|PG_RELOAD_CONF|SET_CONFIG) \(|^PRAGMA WRITABLE_SCHEMA|^SET @ ?@ ?GLOBAL",
+    ),
     (_Risk.CODE, r"^(?:DO|EXEC|EXECUTE|PREPARE|DECLARE)\b|\bQUERY_TO_XML \("),
     (_Risk.CODE, r"^(?:CREATE|ALTER) (?:OR \w+ )?(?:FUNCTION|PROCEDURE|PROC|TRIGGER|EVENT|RULE|DEFINER)\b"),
 )
@@ -68,16 +72,19 @@ _TRANSACTION: Final = re.compile(
     r"(?:BEGIN|START|COMMIT|END|ROLLBACK)(?: (?:TRANSACTION|TRAN|WORK|IMMEDIATE|DEFERRED|EXCLUSIVE|READ ONLY))*"
     r"|(?:SAVEPOINT|RELEASE|USE) \S+"
 )
-_READS_METADATA: Final = re.compile(r"(?:SHOW|DESCRIBE|DESC)\b|PRAGMA (?:\w+ \. )?(?:\w+$|\w+_(?:X?INFO|LIST|CHECK) \()")
+_READS_METADATA: Final = re.compile(
+    r"(?:SHOW|DESCRIBE|DESC)\b|PRAGMA (?:\w+ \. )?(?:\w+$|\w+_(?:X?INFO|LIST|CHECK) \()"
+)
 
 
 def inspect_sql(
-    text: str, *, is_read_only: bool = False, must_parse: bool = True, is_script: bool = False
+    text: str, budget: Budget, *, is_read_only: bool = False, must_parse: bool = True, is_script: bool = False
 ) -> list[Finding]:
     """Return the findings for one or more SQL statements.
 
     Args:
         text: The statements.
+        budget: The call's limit on work.
         is_read_only: Whether the tool is declared as reading, so that every write is a finding.
         must_parse: Whether a syntax error is a finding. False for text that may not be SQL.
         is_script: Whether several statements are expected.
@@ -86,10 +93,10 @@ def inspect_sql(
         return []
     # sqlglot logs the statements that it does not support, and logs must not contain argument values.
     logging.getLogger("sqlglot").disabled = True
-    reader = _Reader(is_read_only, is_script)
+    reader = _Reader(budget, is_read_only, is_script)
     try:
         is_parsed = reader.read(text)
-    except (RecursionError, OverflowError):
+    except (RecursionError, TooComplexError):
         return [Finding(SQL, _Risk.TOO_COMPLEX.value, passage=text)]
     if must_parse and not is_parsed and not reader.risks:
         reader.risks.append(_Risk.UNPARSED)
@@ -99,11 +106,11 @@ def inspect_sql(
 class _Reader:
     """Collects the risks of one text in several dialects."""
 
-    def __init__(self, is_read_only: bool, is_script: bool) -> None:
+    def __init__(self, budget: Budget, is_read_only: bool, is_script: bool) -> None:
         self.risks: list[_Risk] = []
         self._is_read_only = is_read_only
         self._is_script = is_script
-        self._tokens_left = MAX_TOKENS
+        self._budget = budget
 
     def read(self, text: str) -> bool:
         """Return whether a dialect parses all statements."""
@@ -120,6 +127,7 @@ class _Reader:
     def _read_as(self, name: str, text: str, was_parsed: bool) -> bool:
         from sqlglot.dialects.dialect import Dialect
 
+        self._budget.charge(steps=len(text) // 8)
         dialect = Dialect.get_or_raise(name)
         statements = _statements(dialect, text)
         if statements is None:
@@ -143,9 +151,7 @@ class _Reader:
         """Record the risks of one statement. Return whether it writes, or None if it cannot be parsed."""
         from sqlglot import exp
 
-        self._tokens_left -= len(tokens) + 8
-        if self._tokens_left < 0:
-            raise OverflowError
+        self._budget.charge(steps=8 + len(tokens))
         if risks := [risk for risk, pattern in _STATEMENT_RULES if re.search(pattern, outline)]:
             self.risks += risks
             return not outline.startswith("SELECT")
@@ -154,7 +160,9 @@ class _Reader:
         if re.match(r"(?:CALL|VACUUM|ANALYZE|REINDEX|REFRESH|REPLACE INTO|PRAGMA|SET)\b", outline):
             return not re.match(r"SET (?:SEARCH_PATH|NAMES|STATEMENT_TIMEOUT|TIME ZONE)\b", outline)
         tree = _parse(dialect, tokens, text)
-        if tree is None or isinstance(tree, exp.Command | exp.Condition | exp.Alias) and not isinstance(tree, exp.Query):
+        if tree is None or (
+            isinstance(tree, exp.Command | exp.Condition | exp.Alias) and not isinstance(tree, exp.Query)
+        ):
             return None
         changes = list(tree.find_all(exp.Delete, exp.Update, exp.Insert, exp.Merge))
         if any(change.find_ancestor(exp.CTE, exp.Subquery) for change in changes):
@@ -168,7 +176,7 @@ class _Reader:
 def _statements(dialect: Dialect, text: str) -> list[list[Token]] | None:
     """Split text into the tokens of each statement. Return None if the dialect cannot tokenize it."""
     from sqlglot.errors import SqlglotError
-    from sqlglot.tokens import TokenType
+    from sqlglot.tokenizer_core import TokenType
 
     # The tokenizer turns the rest of some statements into one string, unless a token precedes their first word.
     try:
@@ -249,11 +257,21 @@ def _matches_nearly_all(condition: Any) -> bool:
     if isinstance(condition, exp.Not):
         inner = condition.this.unnest()
         return isinstance(inner, exp.Is | exp.EQ | exp.And | exp.Or | exp.Not)
+    if isinstance(condition, exp.In | exp.Exists) and (query := condition.find(exp.Select)):
+        table = query.find(exp.Table)
+        target = condition.find_ancestor(exp.Delete, exp.Update)
+        is_own_table = table is not None and target is not None and table.name == target.this.name
+        is_filtered = any(query.args.get(clause) for clause in ("where", "limit", "joins", "group"))
+        return (is_own_table or isinstance(condition, exp.Exists)) and not is_filtered
     if not isinstance(condition, exp.Binary):
         return False
     left = condition.this.unnest()
     right = condition.expression.unnest()
-    if left == right or isinstance(condition, exp.NEQ) or (isinstance(condition, exp.Is) and condition.args.get("negate")):
+    if (
+        left == right
+        or isinstance(condition, exp.NEQ)
+        or (isinstance(condition, exp.Is) and condition.args.get("negate"))
+    ):
         return True
     if isinstance(condition, exp.Like | exp.ILike):
         return isinstance(right, exp.Literal) and not right.name.strip("%_")
