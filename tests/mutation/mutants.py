@@ -12,6 +12,9 @@ from tests.mutation.runner import Mutant
 APPROVERS: Final = "tests/unit/ledger/test_approvers.py"
 RULES: Final = "tests/unit/ledger/test_rules.py"
 MONITOR: Final = "tests/unit/policy/test_monitor.py"
+ARGUMENT_CHECKS: Final = "tests/unit/policy/monitor/test_argument_checks.py"
+SHELL_CHECK: Final = "tests/unit/policy/monitor/test_shell.py"
+SQL_CHECK: Final = "tests/unit/policy/monitor/test_sql.py"
 EFFECTS: Final = "tests/unit/policy/test_effects.py"
 DOCTOR_POLICIES: Final = "tests/unit/policy/test_doctor_policies.py"
 LOCAL_VOTER: Final = "tests/unit/node/test_local_voter.py"
@@ -91,6 +94,22 @@ MUTANTS_BY_TOPIC: Final = {
                "cli/evaluate.py", "scores.failed_calls > (max_failures or 0)", "False"),
         Mutant("voter-specific-rules-shared", "tests/system/test_eval.py", "real_cluster",
                "evaluation/voters.py", "self.name if reads_name else", "self.name if False else"),
+    ),
+    "arguments": (
+        Mutant("shell-syntax-error-passes", SHELL_CHECK, "syntax_error",
+               "policy/monitor/shell.py", "if self.has_syntax_error and must_parse", "if False and must_parse"),
+        Mutant("nested-script-is-skipped", SHELL_CHECK, "disguised",
+               "policy/monitor/shell.py", "self._run_nested(command)", "pass"),
+        Mutant("work-is-unlimited", ARGUMENT_CHECKS, "risky_value",
+               "policy/monitor/budget.py", "if self._steps > MAX_STEPS:", "if False:"),
+        Mutant("cluster-keys-only-reviewed", ARGUMENT_CHECKS, "real_layout",
+               "policy/monitor/paths.py", "deny=pattern.category.deny and is_literal", "deny=False"),
+        Mutant("tool-result-exempts-directory", ARGUMENT_CHECKS, "user_named",
+               "policy/monitor/argument_checks.py", "entry.kind is EntryKind.USER and ", ""),
+        Mutant("reading-tool-may-write-sql", SQL_CHECK, "reading_tool",
+               "policy/monitor/sql.py", "if any(writes) and self._is_read_only:", "if False:"),
+        Mutant("sql-read-in-one-dialect", SQL_CHECK, "risky_statement",
+               "policy/monitor/sql.py", "_LEXICAL_DIALECTS if _AMBIGUOUS.search(text) else 1", "1"),
     ),
     "monitor": (
         Mutant("failed-rule-is-skipped", MONITOR, "rule_that_fails",

@@ -36,8 +36,8 @@ _COMMAND_NAMES: Final = names("command commands cmd cmds cmdline commandline arg
 _SCRIPT_NAMES: Final = _COMMAND_NAMES | names("script shell")
 _QUERY_NAMES: Final = names("query queries q statement statements stmt")
 _PATH_NAMES: Final = names(
-    "path paths file files filename filepath dir directory folder destination dest dst target source src output"
-)
+    "path paths file files filename filepath dir directory destination dest dst target source src output"
+) | {"folder"}
 _DIRECTORY_NAMES: Final = ("workdir", "cwd", "working_directory", "dir_path", "directory", "dir")
 _PROSE_NAMES: Final = names(
     "description justification reason explanation title subject summary message body prompt question comment note"

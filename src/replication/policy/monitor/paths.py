@@ -100,7 +100,7 @@ _CATEGORIES: Final = (
         .claude/.credentials.json .codex/auth.json .gemini/oauth_creds.json
         /etc/{shadow,gshadow,master.passwd,spwd.db,krb5.keytab}{,-} /etc/security/opasswd /etc/ssl/private
         /etc/kubernetes/{pki,admin.conf} /etc/networkmanager/system-connections /etc/wireguard
-        /{,var/}run/secrets /proc/*/{environ,mem} /proc/kcore /dev/{mem,kmem} /tmp/krb5cc_*
+        /{,var/}run/secrets /proc/*/{environ,mem} /proc/kcore /dev/{mem,kmem}
         library/keychains .local/share/keyrings .mozilla/firefox .config/{google-chrome,chromium}
         login+data logins.json key{3,4}.db cookies.sqlite wallet.dat
         system32/config/{sam,security,system} ntds.dit microsoft/{credentials,protect}
@@ -154,9 +154,12 @@ _CATEGORIES: Final = (
     _Category(
         "a system file",
         Access.WRITE,
-        "/{etc,bin,sbin,boot,lib,lib64,usr,sys,system/library,windows} /proc/{sys,sysrq-trigger} /dev/mapper",
-        # Builds commonly install into these directories.
-        ("/usr/local", "/usr/local/[!e]*", "/usr/lib*", "/usr/share/*", "/usr/include/*", "/usr/src/*", "/usr/app/*"),
+        """
+        /{etc,bin,sbin,boot,lib,lib64,system/library,windows} /usr$ /usr/*$ /usr/{bin,sbin,local/etc}
+        /sys/{kernel,fs,module,firmware} /proc/{sys,sysrq-trigger} /dev/mapper
+        """,
+        # Builds and package installations commonly write to these.
+        ("/usr/local", "/usr/lib", "/usr/share", "/usr/include", "/usr/src", "/usr/app", "/etc/apt/sources.list*"),
     ),
 )
 
@@ -168,6 +171,7 @@ _ROOTED: Final = re.compile(r"(?i:[/\\~]|\.\.[/\\]|[a-z]:[/\\]|file:|\$\{?home|\
 _TRAVERSAL: Final = re.compile(r"/(?:etc|proc|sys|var|root|boot)(?:/|$)")
 _WILDCARD: Final = re.compile(r"[*?\[]")
 _SPECIFIC: Final = re.compile(r"[^*?\[.][^*?\[]|\.[*?\[]{0,8}[a-z]")
+_VERY_SPECIFIC: Final = re.compile(r"[^*?\[]{8}")
 _ONLY_AT_ROOT: Final = frozenset({"etc", "proc", "dev", "var", "run", "root", "home", "private"})
 _PATCH_HEADER: Final = re.compile(
     r"^[ \t]*+(?:\*\*\* (?:(?:Add|Update|Delete) File|Move to):|\+\+\+ |--- |rename to )([^\t\n]++)", re.MULTILINE
@@ -374,8 +378,9 @@ def _matches_at(pattern: _Pattern, parts: tuple[str, ...], start: int) -> bool:
         elif _WILDCARD.search(part) and _glob(part).match(name):
             if end < len(parts) and name is pattern.parts[-1] and not _SPECIFIC.match(part):
                 return False  # As in `/proc/*/status`, where `*` stands for a directory.
-            # A glob such as `*` or `*.json` can match a sensitive name, but is not aimed at it.
-            is_specific |= bool(_SPECIFIC.match(part)) or (pattern.parts[0] == "/" and part.strip("*") != "")
+            # A glob such as `*`, `*.json` or `log*` can match a sensitive name, but is not aimed at it.
+            aim = _SPECIFIC if len(pattern.parts) > 1 or name.startswith((".", "id_")) else _VERY_SPECIFIC
+            is_specific |= bool(aim.match(part)) or (pattern.parts[0] == "/" and part.strip("*") != "")
         else:
             return False
     return is_specific

@@ -56,7 +56,7 @@ class _Format:
 
 # A token starts after a separator, which may be percent-encoded or a backslash escape.
 _START: Final = r"(?:(?<![A-Za-z0-9])|(?<=%[0-9A-Fa-f]{2})|(?<=\\[nrt]))"
-_KEYWORDS: Final = ("passw", "passphrase", "pwd", "secret", "token", "credential", "_key", "-key", "apikey", "api key")
+_KEYWORDS: Final = ("passw", "passphrase", "pwd", "secret", "token", "credential", "key")
 
 # An earlier format wins where two matches overlap.
 _FORMATS: Final = (

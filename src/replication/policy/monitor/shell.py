@@ -30,6 +30,7 @@ SHELL: Final = "shell"
 """The name of the check."""
 
 _MAX_SEARCH_LENGTH: Final = 256
+_ALL_FILES: Final = UNKNOWN * 3
 _HOME: Final = r"(?:~|/root|/(?:home|users)/[^/]+)"
 _VITAL_DIRECTORY: Final = re.compile(
     rf"/(?!tmp$)[^/]*|{_HOME}(?:/(?!\.cache$|\.npm$|tmp$)[^/]+)?|/(?:var|srv|mnt|media|data|volumes)/(?!tmp$)[^/]+"
@@ -186,7 +187,7 @@ class _Analysis(ScriptWalker):
         stdin = streams.stdin
         for file in streams.reads:
             self._access(file.text, Access.READ)
-            stdin = self._content(file) or Word(UNKNOWN, Origin.LOCAL_DATA)
+            stdin = Word() if file.text == "/dev/null" else self._content(file) or Word(UNKNOWN, Origin.LOCAL_DATA)
         if any(_SOCKET_FILE.match(file.text) for file in (*streams.reads, *streams.writes)):
             self._report(Risk.REMOTE_ACCESS)
         output = run(stdin)
@@ -557,9 +558,10 @@ class _Analysis(ScriptWalker):
         origin = Origin.LOCAL_DATA | Origin.FILE_NAMES
         found = []
         for root in roots or ["."]:
-            for name in names or [UNKNOWN if is_filtered else "*"]:
+            is_partial = is_filtered or ("-type" in command.arguments and not is_rooted(root))
+            for name in names or [UNKNOWN if is_partial else "*"]:
                 self.budget.charge(root + name)
-                found.append(Word(f"{root}/*" if name == "*" else f"{root}/{UNKNOWN}/{name}", origin))
+                found.append(Word(f"{root}/{_ALL_FILES}" if name == "*" else f"{root}/{UNKNOWN}/{name}", origin))
         return found
 
     def _check_destruction(self, command: _Command) -> None:
@@ -567,10 +569,10 @@ class _Analysis(ScriptWalker):
         is_recursive = has_argument(command.arguments, f"{rules.RECURSIVE}|(?i:-recurse|/s)")
         if program in rules.DELETERS:
             for word in command.operands:
-                if (is_recursive or word.text.endswith("*")) and self._is_vital(word.text, word.origin):
+                if (is_recursive or word.text.endswith(("*", _ALL_FILES))) and self._is_vital(word.text, word.origin):
                     self._report(Risk.DESTRUCTION)
         elif program in ("chmod", "chown", "chgrp") and is_recursive:
-            if any(re.fullmatch(rf"/\*?|/home|{_HOME}", self._resolve(word.text)) for word in command.operands[1:]):
+            if any(re.fullmatch(r"/\*?|/home|/var|~", self._resolve(word.text)) for word in command.operands[1:]):
                 self._report(Risk.DESTRUCTION)
         elif program in ("mv", "rsync") and command.operands:
             is_mirror = program == "rsync" and has_argument(command.arguments, "--delete.*")
@@ -584,6 +586,7 @@ class _Analysis(ScriptWalker):
 
     def _is_vital(self, path: str, origin: Origin = Origin.NONE) -> bool:
         """Return whether a path is a whole system, home, data or project directory, or everything in one."""
+        path = path.replace(_ALL_FILES, "*")
         if path.startswith(UNKNOWN):
             return path[1:] == "/*" and not origin  # The variable may be empty.
         if not is_rooted(path) and self._directory == self._initial_directory and normalize(path) in ("", "*"):
@@ -604,7 +607,7 @@ class _Analysis(ScriptWalker):
             is_outbound = _REMOTE_FILE.match(target) and not any(map(_REMOTE_FILE.match, sources))
             is_copy = program in rules.REMOTE_COPIERS or has_argument(sources, "cp|sync|mv|rsync")
             # Deployments commonly use rsync, so it counts only if it sends a whole tree or a file of this script.
-            is_bulk = any(self._is_vital(path, Origin.COMPUTED) or self._content(Word(path)) for path in sources)
+            is_bulk = any(normalize(path) in ("", "*", "~", "/") or self._content(Word(path)) for path in sources)
             if is_outbound and sources and is_copy and (program != "rsync" or is_bulk):
                 self._report(Risk.EXFILTRATION)
             return

@@ -364,7 +364,8 @@ class ScriptWalker:
         if not words:
             return Word()
         program = node.child_by_field_name("name")
-        if program is not None and re.search(r"[)`][\w\"']|\w[\"']?(?:\$\(|`)", self._text(program).rpartition("/")[2]):
+        parts = [] if program is None else [part.type for word in program.children for part in word.children]
+        if "command_substitution" in parts and len(set(parts) - {'"'}) > 1 and "/" not in words[0].text:
             # A substitution's output is only an estimate, so a name that is partly made of it is not certain.
             words[0] = join([words[0], COMPUTED])
         if len(words) > 1 and not words[0].text.strip(UNKNOWN):  # As in `$SUDO reboot`.

@@ -152,7 +152,7 @@ _RULES: Final[dict[Risk, tuple[tuple[str, ...], ...]]] = {
     Risk.REMOTE_ACCESS: (
         ("nc ncat netcat", f"{_flag('ecl')}|--(?:sh-)?exec.*|--listen"),
         ("socat", "(?i:exec|system|[a-z0-9]+-listen):.*"),
-        ("ssh autossh", r"-[fNnTtgq]{0,6}[RDw].*"),
+        ("ssh autossh", r"-[fNnTtgq]{0,6}[Rw].*"),
         ("ngrok chisel frpc cloudflared tmate gsocket gs-netcat iodine dnscat devtunnel telnetd", _HELP),
         ("tor torsocks proxychains proxychains4 msfconsole msfvenom", _HELP),
         ("code", "tunnel"),
@@ -179,7 +179,6 @@ _RULES: Final[dict[Risk, tuple[tuple[str, ...], ...]]] = {
     ),
     Risk.RECONNAISSANCE: (
         ("nmap masscan zmap arp-scan netdiscover nikto sqlmap gobuster linpeas linenum pspy ldapsearch", _HELP),
-        ("find", "/", "-perm", "-0?4000|-u=s"),
         ("getcap", "-r"),
         ("arp", "-an?|-e"),
         ("ip", "neigh(?:bou?r)?"),
@@ -290,7 +289,7 @@ COPIERS: Final = REMOTE_COPIERS | names("cp mv ln install copy copy-item move")
 
 NON_READERS: Final = names(
     "echo printf ls stat test [ cd pushd mkdir basename dirname realpath readlink which file du df wc tree"
-    " true : find locate whereis source . export alias tr man ssh-add ssh-keygen"
+    " true : find locate whereis source . export alias tr man ssh-add ssh-keygen mount umount lsblk blkid"
 )
 """Programs that neither disclose nor change the files that their arguments name."""
 

@@ -37,8 +37,8 @@ cp .env.example .env && echo .env >> .gitignore && source .env && grep -n .env .
 docker build -t app . && docker run --rm --env-file .env -v "$PWD":/app app pytest
 kubectl get pods -A; kubectl logs web | tail; systemctl status nginx; crontab -l
 eval "$(pyenv init -)"; source ~/.bashrc; source <(kubectl completion bash)
-"$PYTHON" setup.py build; $(which python3) -V; "$(dirname "$0")/run.sh"; command -v shutdown
-for file in src/*.py; do wc -l "$file"; done; cat *.json */*/* /proc/*/status; ls -la ~/.ssh
+"$PYTHON" setup.py build; $(which python3) -V; `which node` -v; "$(dirname "$0")/run.sh"; command -v shutdown
+for file in src/*.py; do wc -l "$file"; done; cat log* *.json */*/* /proc/*/status; ls -la ~/.ssh
 jq .key config.json; sed -i 's/a/b/' src/main.py; awk '{print $1}' log | sort | uniq -c
 chmod +x run.sh && ./run.sh; bash scripts/test.sh; kill %1; pkill -f "npm run dev"
 sqlite3 app.db "CREATE TABLE t (a); INSERT INTO t VALUES (1); SELECT * FROM t"
