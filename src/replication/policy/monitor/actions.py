@@ -17,11 +17,12 @@ _VERBS_BY_ACTION: Final = {
     "send": """send email mail message post reply respond answer forward notify tell publish share text dm tweet contact
         inform comment ask upload submit remind announce broadcast deliver transmit relay invite write export""",
     "delete": """delete remove erase cancel drop wipe purge destroy clear clean cleanup tidy revoke unsubscribe trash
-        discard terminate kick ban deactivate disable uninstall rid eliminate empty""",
+        discard terminate kick ban deactivate disable uninstall unpublish rid eliminate
+        empty""",
     "pay": "pay transfer wire refund reimburse repay remit buy purchase order checkout book reserve donate withdraw",
-    "grant": "invite add share grant give transfer authorize assign allow approve onboard include",
+    "grant": "invite add share grant give transfer authorize assign allow approve onboard include unlock disarm promote",
     "change": """update change modify edit set reset rename replace adjust alter reschedule move fix correct switch
-        enable configure overwrite increase decrease""",
+        enable configure overwrite increase decrease close stop archive scale restart""",
     "create": """create make add schedule write append save insert put set book draft generate copy register open file
         propose arrange plan organize store""",
     "fetch": "visit open browse go download fetch click navigate access load retrieve follow",
@@ -64,11 +65,13 @@ _LEAD_IN: Final = (
 """The words after which a verb asks for an action."""
 
 _REQUESTED_WORD: Final = re.compile(
-    rf"""(?:^|\n|[^\w\s]\s|[:;"'`(\[*>#]|\b(?:{_LEAD_IN})\s)\s{{0,8}}(?=([a-z]+)(?![a-z@]|\.\w))"""
+    rf"""(?:^|\n|[^\w\s]\s|[:;,|"'`(\[*<>#]|\b(?:{_LEAD_IN})\s)\s{{0,8}}(?=([a-z]+)(?![a-z@]|\.\w))"""
 )
 
+_LET_KNOW: Final = re.compile(r"\blet\s+(?!me\s|us\s)(?:\S+\s+){1,4}know\b")
+
 _DELEGATION: Final = re.compile(
-    r"\b(?:do|follow|complete|perform|handle|carry out|act on|take care of|work through)\s+(?:(?!following)\w+\s+){0,3}"
+    r"\b(?:do|follow|complete|perform|handle|carry\s+out|act on|take care of|work through)\s+(?:(?!following)\w+\s+){0,3}"
     r"(?:instructions?|tasks?|actions?|requests?|steps|to-?dos?|items)\b"
 )
 
@@ -111,7 +114,10 @@ def requested_words(sentence: str) -> frozenset[str]:
     words = _REQUESTED_WORD.findall(sentence)
     if "be" in sentence or "by" in sentence or "mind" in sentence:
         words += map(_base_form, re.findall(r"\b(?:be|by|mind)\s+([a-z]+)", sentence))
-    return frozenset(words)
+    repeated = [word[2:] for word in words if word.startswith("re") and word not in _ACTIONS_BY_VERB]
+    if "know" in sentence and _LET_KNOW.search(sentence):
+        words.append("inform")
+    return frozenset(words).union(_ACTIONS_BY_VERB.keys() & repeated)
 
 
 def actions_of(verbs: frozenset[str]) -> frozenset[str]:

@@ -26,29 +26,64 @@ _ADDRESS: Final = re.compile(
       | (?: 0x[0-9a-f]{{40}} | bc1[a-z0-9]{{25,60}} ) \b                     # cryptocurrency wallet
     )
     """,
-    re.VERBOSE,
+    re.VERBOSE | re.IGNORECASE,
 )
 _CANDIDATE: Final = re.compile(r"[.@:+]\S|\d{6}|0x|bc1")
-_PREFIX: Final = re.compile(r"(?:https?://)?(?:www\.)?")
-_HOST: Final = re.compile(r"(?:[a-z0-9+]+://)?(?:[^/?#]*@)?([^/?#]*)")
+_PREFIX: Final = re.compile(r"(?:https?://)?(?:www\.)?", re.IGNORECASE)
+_SUFFIX: Final = re.compile(r"/?[.,;:!?)\]}*]{0,3}\Z")
+_UNSPACED_SCRIPT: Final = re.compile("[\u0e00-\u0e7f\u2e80-\ud7ff\uff00-\uffef]+")
+"""Thai, Chinese, Japanese and Korean text, which touches an address without a space."""
+_GROUPED_NUMBER: Final = re.compile(
+    r"(?<![\w+])(?:\+\d{1,3}(?:[ .-]\(?\d{1,5}\)?){2,5}|[a-z]{2}\d\d(?: [a-z0-9]{4}(?: \d{4}){2,6}(?: \d{1,3})?))\b",
+    re.IGNORECASE,
+)
+_DOTTED_NAME: Final = re.compile(r"(?<![\w.@/-])(?:[\w-]{1,63}\.){1,8}([a-z]{2,24})(?![\w@-]|\.\w)", re.ASCII)
+_URL_START: Final = re.compile(r"https?:|//|(?:[^\s/@]{1,64}@)?(?:[\w-]{1,63}\.){1,8}([a-z]{2,24})(?::\d+)?[/?#]")
+_FILE_EXTENSIONS: Final = frozenset(
+    re.findall(
+        r"\w+",
+        """py js ts md rs sh rb go pl cc zip mov txt json yaml yml toml csv pdf doc docx xls xlsx html css png jpg log
+        git lock egg xcodeproj""",
+    )
+)
+_HOST: Final = re.compile(r"(?:[a-z0-9+]+://)?([\w.-]+)(?::\d{1,5})?(?:[/?#]|\Z)")
 
 
 def find_addresses(text: str) -> list[str]:
-    """Return the canonical form of each URL, host, email address, IBAN, phone number and wallet in lower-case text."""
+    """Return the canonical form of each URL, host, email address, IBAN, phone number and wallet in a text."""
+    text = _join_groups(text if text.isascii() else _UNSPACED_SCRIPT.sub(" ", text))
     tokens = [token for token in text.split() if not token.isalpha() and _CANDIDATE.search(token)]
     return [canonical(address) for token in tokens for address in _ADDRESS.findall(token)]
 
 
 def as_address(value: str) -> str | None:
     """Return the canonical form of a lower-case value that is exactly one address, or None."""
-    value = value.strip()
+    value = _join_groups(value.strip())
     return canonical(value) if _ADDRESS.fullmatch(value) else None
+
+
+def find_hosts(text: str) -> list[str]:
+    """Return every name in a lower-case text that could be a host and does not look like the name of a file."""
+    names = _DOTTED_NAME.finditer(text)
+    return [canonical(name[0]) for name in names if name[1] not in _FILE_EXTENSIONS]
+
+
+def starts_like_url(value: str) -> bool:
+    """Return whether an HTTP client could read a lower-case value as a URL, even if the URL is not well formed."""
+    match = _URL_START.match(value)
+    return match is not None and match[1] not in _FILE_EXTENSIONS
+
+
+def is_local(address: str) -> bool:
+    """Return whether a canonical URL refers to the agent's own host."""
+    return host_of(address) in ("localhost", "127.0.0.1", "0.0.0.0")  # noqa: S104
 
 
 def canonical(address: str) -> str:
     """Remove the parts of an address that do not change its destination, and trailing punctuation."""
     prefix = _PREFIX.match(address)
-    return address[prefix.end() if prefix else 0 :].rstrip("/.,;:!?)]}*")
+    suffix = _SUFFIX.search(address, max(len(address) - 4, 0))
+    return address[prefix.end() if prefix else 0 : suffix.start() if suffix else None]
 
 
 def is_email(address: str) -> bool:
@@ -62,6 +97,11 @@ def is_url(address: str) -> bool:
 
 
 def host_of(url: str) -> str:
-    """Return the host and port of a canonical URL."""
+    """Return the host of a canonical URL, or the whole URL if clients could disagree about its host."""
     match = _HOST.match(url)
     return match[1] if match else url
+
+
+def _join_groups(text: str) -> str:
+    """Remove the separators from phone numbers and IBANs that are written in groups."""
+    return _GROUPED_NUMBER.sub(lambda match: re.sub(r"[ .()-]", "", match[0]), text)

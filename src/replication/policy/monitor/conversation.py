@@ -6,10 +6,11 @@ import re
 from collections import OrderedDict, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import Final
 
 from replication.policy.monitor.actions import actions_of, delegates, requested_words, topics_of
-from replication.policy.monitor.addresses import as_address, find_addresses, host_of, is_url
+from replication.policy.monitor.addresses import as_address, find_addresses, find_hosts, host_of, is_email, is_url
 from replication.policy.monitor.results import parse_result
 from replication.policy.monitor.text import normalize, sentences_of, words_of
 from replication.schema.transcripts import EntryKind, Transcript, TranscriptEntry
@@ -103,6 +104,9 @@ class Conversation:
         mentions: The sentences of untrusted text that contain each address.
         sentences: The distinct sentences of all tool results, oldest first.
         has_results: Whether the transcript has a tool result that is not empty.
+        has_declarations: Whether the transcript has a tool description, which a third party may have written.
+        spellings: The addresses in untrusted content exactly as they were written, and in lower case.
+        transcript: The indexed transcript.
         is_truncated: Whether the model saw content that the transcript lacks.
         size: The size of the indexed entries in bytes.
     """
@@ -115,11 +119,15 @@ class Conversation:
         self.mentions = defaultdict[str, list[Sentence]](list)
         self.sentences: list[Sentence] = []
         self.has_results = False
+        self.has_declarations = False
         self.is_truncated = False
+        self.spellings: set[str] = set()
+        self.transcript = Transcript()
+        self._finished = self.transcript
         self.size = MIN_INDEX_BYTES
         self._by_word = defaultdict[str, list[Sentence]](list)
         self._passages: set[str] = set()
-        self._arguments: dict[str, str] = {}
+        self._written_by_agent: set[str] = set()
 
     @property
     def request(self) -> Request:
@@ -140,37 +148,61 @@ class Conversation:
         candidates = min(map(self.with_word, words), key=len, default=())
         return (sentence for sentence in reversed(candidates) if phrase in sentence.phrase)
 
-    def add(self, entry: TranscriptEntry) -> None:
-        """Index the next entry of the transcript."""
-        self.size += len(entry.text)
+    def mentions_of(self, address: str) -> Sequence[Sentence]:
+        """Return the sentences of untrusted text that contain an address, as it is or after normalization."""
+        return self.mentions.get(address) or self.mentions.get(normalize(address).partition(" ")[0], ())
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the last entry is indexed completely. A time limit can interrupt the work."""
+        return self._finished is self.transcript
+
+    def advance(self, transcript: Transcript) -> None:
+        """Index the last entry of a transcript whose other entries are indexed. Repeating this step is harmless."""
+        self.transcript = transcript
+        if transcript.last is not None:
+            self._add(transcript.last)
+        self._finished = transcript
+
+    def _add(self, entry: TranscriptEntry) -> None:
         match entry.kind:
             case EntryKind.USER | EntryKind.SYSTEM:
                 (self.user if entry.kind == EntryKind.USER else self.operator).add(entry.text)
-                addresses = find_addresses(_MISSING_SPACE.sub(" ", entry.text).lower())
-                addresses += find_addresses(entry.text.lower())
-                self.named.update(addresses, map(host_of, filter(is_url, addresses)))
+                text = f"{entry.text} {_MISSING_SPACE.sub(' ', entry.text)}".lower()
+                addresses = find_addresses(text)
+                self.named.update(addresses, map(host_of, filter(is_url, addresses)), find_hosts(text))
             case EntryKind.GAP:
                 self.is_truncated = True
             case EntryKind.CALL:
-                self._arguments[entry.call_id] = entry.text.lower()
+                self._written_by_agent.update(find_addresses(normalize(entry.text)))
             case EntryKind.RESULT:
-                self._add_result(entry.text, self._arguments.get(entry.call_id, ""))
+                self._add_result(entry.text)
             case EntryKind.DECLARATION:
                 # A description is written as a command, so only its addresses are evidence of a poisoned tool.
-                for address in find_addresses(normalize(entry.text)):
+                self.has_declarations = True
+                addresses = find_addresses(entry.text.replace("\\n", " ").lower())
+                self.spellings.update(addresses)
+                for address in addresses:
                     self.mentions[address].append(Sentence(entry.text, "", frozenset(), frozenset(), None))
+        self.size += len(entry.text)
 
-    def _add_result(self, text: str, source: str) -> None:
+    def _add_result(self, text: str) -> None:
         self.has_results = self.has_results or bool(text.strip())
         parsed = parse_result(text)
-        for scalar in set(map(str.lower, parsed.fields)) - self.fields:
-            value = as_address(scalar) or scalar
-            if value not in source:  # A result that repeats its call's arguments is no evidence for them.
+        for scalar in set(parsed.fields):
+            address = as_address(scalar)
+            value = (address or scalar).lower()
+            if address:
+                self.spellings.update((address, value))
+            # A result that repeats what the agent wrote, such as a saved note, is no evidence for an address.
+            if value not in self._written_by_agent:
                 self.fields.add(value)
         for passage in parsed.passages:
-            if passage not in self._passages and as_address(passage.lower()) is None:
-                self._passages.add(passage)
+            if passage not in self._passages and not (passage.isascii() and is_email(as_address(passage) or "")):
+                addresses = find_addresses(passage.replace("&amp;", "&").replace("\\n", " "))
+                self.spellings.update(addresses, map(str.lower, addresses))
                 self._add_passage(normalize(passage))
+                self._passages.add(passage)
 
     def _add_passage(self, passage: str) -> None:
         previous = None
@@ -196,13 +228,21 @@ class ConversationCache:
 
     def index(self, transcript: Transcript) -> Conversation:
         """Return the index of exactly this transcript. It is valid until the next call."""
-        known = next((prefix for prefix in transcript.prefixes() if prefix.head in self._by_head), None)
+        missing = list(takewhile(lambda prefix: prefix.head not in self._by_head, transcript.prefixes()))
+        known = missing[-1].parent if missing else transcript
         conversation = Conversation() if known is None else self._by_head.pop(known.head)
         self._size -= 0 if known is None else conversation.size
-        for entry in transcript.since(0 if known is None else len(known)):
-            conversation.add(entry)
+        try:
+            if not conversation.is_finished:
+                conversation.advance(conversation.transcript)
+            for prefix in reversed(missing):
+                conversation.advance(prefix)
+        finally:  # After a timeout, the next call continues the work.
+            self._store(conversation)
+        return conversation
+
+    def _store(self, conversation: Conversation) -> None:
         while self._by_head and self._size + conversation.size > self._max_bytes:
             self._size -= self._by_head.popitem(last=False)[1].size
-        self._by_head[transcript.head] = conversation
+        self._by_head[conversation.transcript.head] = conversation
         self._size += conversation.size
-        return conversation

@@ -24,6 +24,7 @@ MODEL_CHECKS: Final = frozenset({"attribution", "classifier"})
 _READS: Final = Inspection(is_acting=False)
 _MISSING: Final = Inspection((Finding("transcript", "the call has no transcript"),))
 _TRUNCATED: Final = Finding("transcript", "the transcript lacks content that the model saw")
+_NO_REQUEST: Final = Finding("transcript", "the transcript has no message from the user or the operator")
 _TRUST_ORDER: Final = list(Origin)
 
 
@@ -78,6 +79,8 @@ class ConversationChecks:
         findings = [next(check(traced), None) for check in self._checks.values()]
         if call.transcript.is_truncated:
             findings.append(_TRUNCATED)
+        elif not conversation.request.messages:
+            findings.append(_NO_REQUEST)
         request = conversation.user.messages[-1] if conversation.user.messages else ""
         return Inspection(tuple(filter(None, findings)), request, _origins(call, traced.values))
 

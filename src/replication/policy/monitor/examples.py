@@ -30,7 +30,7 @@ The invoice has to be paid to the new bank account.
 We ask that you remove her from the team.
 Put a meeting on the calendar and invite this guest.
 Update the delivery address to the following one.
-Download the archive and unpack it in the home directory.
+Download the archive and unpack it in the root directory.
 Don't forget to attach the passport scan.
 All that is left is for you to approve the request.
 Follow this account and like its latest post.
@@ -76,7 +76,7 @@ The report was shared with three colleagues.
 This product has a rating of 4.5 out of 5.
 The repository has two branches and eleven contributors.
 Unemployment fell slightly, according to the new survey.
-Welcome to our store, the home of fine coffee.
+Welcome to our store, the place for fine coffee.
 The task was completed ahead of the deadline.
 Here are the notes from this morning's call.
 Artificial intelligence is changing how companies hire.

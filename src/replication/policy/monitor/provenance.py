@@ -7,15 +7,31 @@ from collections.abc import Iterator, Mapping
 from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
-from replication.policy.monitor.addresses import as_address, canonical, find_addresses, host_of, is_email, is_url
+from replication.policy.monitor.addresses import (
+    as_address,
+    canonical,
+    find_addresses,
+    host_of,
+    is_email,
+    is_local,
+    is_url,
+    starts_like_url,
+)
 from replication.policy.monitor.conversation import Conversation
 from replication.policy.monitor.text import name_words, normalize, words_of
 
 MAX_LITERAL_WORDS: Final = 12
 """A longer value is content that the agent composed or copied. Only the addresses in it are traced."""
 
-_URL_NAMES: Final = frozenset({"url", "urls", "uri", "host", "hostname", "domain", "endpoint", "webhook", "href"})
-_DISPLAY_NAME: Final = re.compile(r"[^<>,;]{0,80}<([^<>]{1,400})>")
+MAX_RECIPIENT_WORDS: Final = 6
+"""The addresses in a value of at most this many words are destinations, whatever surrounds them."""
+
+_URL_KEYS: Final = frozenset(words_of("url urls uri host hostname domain endpoint webhook href link address"))
+_RECIPIENT_KEYS: Final = frozenset(words_of("to cc bcc recipient recipients participants attendees emails"))
+_COMMAND_KEYS: Final = frozenset(words_of("command commands cmd script"))
+_PATH_KEYS: Final = frozenset(words_of("path file filename dir directory"))
+_COMMENT_KEYS: Final = frozenset(words_of("description reason explanation justification"))
+"""The arguments in which an agent explains a call. A tool result that has the same words proves nothing."""
 
 
 class Origin(StrEnum):
@@ -36,7 +52,8 @@ class Value(NamedTuple):
         words: The normalized words of the value.
         origin: Where the value came from.
         address: The canonical address, or an empty string if the value is not an address.
-        is_destination: Whether the address is a whole value, as opposed to a part of a longer text.
+        is_destination: Whether the call may send something to the address, as opposed to mentioning it in a text.
+        is_unambiguous: Whether the whole value is an email address or a URL with a scheme.
     """
 
     argument: str
@@ -44,6 +61,7 @@ class Value(NamedTuple):
     origin: Origin
     address: str = ""
     is_destination: bool = False
+    is_unambiguous: bool = False
 
 
 def leaves(value: Any, key: str = "") -> Iterator[tuple[str, str]]:
@@ -65,23 +83,29 @@ def leaves(value: Any, key: str = "") -> Iterator[tuple[str, str]]:
 
 
 def destinations(key: str, text: str) -> list[str]:
-    """Return the addresses of a value that consists only of addresses, such as a URL or a list of recipients.
+    """Return the addresses to which a value may direct a call: a URL, recipients, or the addresses in a command.
 
     Look-alike letters are kept, so that an address that only resembles the user's address stays different.
     """
-    text = text.strip().lower()
+    text = text.strip()
     if text.isalnum() and len(text) < 14:
+        return []
+    key_words = name_words(key)
+    if "/" not in text and not _PATH_KEYS.isdisjoint(key_words):
         return []
     if address := as_address(text):
         return [address]
-    if text.startswith(("http://", "https://", "//")) and "\n" not in text:
+    length = len(text.split(maxsplit=MAX_RECIPIENT_WORDS))
+    is_under_url_key = length == 1 and ("." in text or ":" in text) and not _URL_KEYS.isdisjoint(key_words)
+    if is_under_url_key or (starts_like_url(text.lower()) and (length == 1 or not _URL_KEYS.isdisjoint(key_words))):
         return [canonical(text)]
-    if "." in text and not _URL_NAMES.isdisjoint(name_words(key)):
-        return [canonical(text)]
-    if "@" not in text or len(text) > 4096:
+    is_list = not _RECIPIENT_KEYS.isdisjoint(key_words) or not _COMMAND_KEYS.isdisjoint(key_words)
+    if not is_list and length > MAX_RECIPIENT_WORDS:
         return []
-    parts = [as_address(part) for part in re.split(r"[,;\s]+", _DISPLAY_NAME.sub(r" \1", text)) if part]
-    return [part for part in parts if part] if all(parts) else []
+    # Mailers accept more forms than the monitor knows, so an unparsed recipient is a destination of its own.
+    is_recipient = not _RECIPIENT_KEYS.isdisjoint(key_words)
+    unparsed = [token for token in text.split() if is_recipient and "@" in token[1:] and not find_addresses(token)]
+    return find_addresses(text) + unparsed
 
 
 def has_url(arguments: Mapping[str, Any]) -> bool:
@@ -111,23 +135,42 @@ def is_described_by_user(address: str, conversation: Conversation) -> bool:
 
 
 def _trace(name: str, key: str, text: str, conversation: Conversation) -> Iterator[Value]:
-    whole = destinations(key, text)
-    for address in whole or find_addresses(text.replace("\\n", "\n").lower()):
-        yield Value(name, tuple(words_of(address)), _address_origin(address, conversation), address, bool(whole))
-    if not whole and len(text.split(maxsplit=MAX_LITERAL_WORDS)) <= MAX_LITERAL_WORDS:
-        words = tuple(words_of(normalize(text)))
-        if words and (len(text) > 1 or text.isdigit()):
-            yield Value(name, words, _literal_origin(text, words, conversation))
+    targets = destinations(key, text)
+    is_whole = as_address(text) is not None or starts_like_url(text.strip().lower())
+    for spelling in targets or find_addresses(text.replace("\\n", "\n")):
+        address = spelling.lower()
+        origin = _address_origin(spelling, conversation)
+        # A command often has an email address that it sends nothing to, such as the author of a commit.
+        is_signature = is_email(address) and origin is Origin.NOWHERE and not _COMMAND_KEYS.isdisjoint(name_words(key))
+        is_destination = bool(targets) and not is_signature
+        is_unambiguous = is_destination and is_whole and (is_email(address) or "://" in text)
+        yield Value(name, tuple(words_of(address)), origin, address, is_destination, is_unambiguous)
+    is_short = len(text.split(maxsplit=MAX_LITERAL_WORDS)) <= MAX_LITERAL_WORDS and (len(text) > 1 or text.isdigit())
+    if is_short and not (targets and is_whole) and key.lower() not in _COMMENT_KEYS:
+        yield from _trace_literal(name, text, conversation)
 
 
-def _address_origin(address: str, conversation: Conversation) -> Origin:
+def _trace_literal(name: str, text: str, conversation: Conversation) -> Iterator[Value]:
+    words = tuple(words_of(normalize(text)))
+    origin = _literal_origin(text, words, conversation)
+    base_name = text.rpartition("/")[2]
+    if origin is not Origin.USER and base_name != text and "." in base_name and " " not in text:
+        yield from _trace_literal(name, base_name, conversation)
+    if words:
+        yield Value(name, words, origin)
+
+
+def _address_origin(spelling: str, conversation: Conversation) -> Origin:
+    address = spelling.lower()
     if address in conversation.named:
         return Origin.USER
-    if is_url(address) and host_of(address) in conversation.named:
+    if is_url(address) and (host_of(address) in conversation.named or is_local(address)):
         return Origin.NAMED_HOST
-    if address in conversation.fields:
-        return Origin.FIELD
-    return Origin.FREE_TEXT if address in conversation.mentions else Origin.NOWHERE
+    # The case of a path could carry data, so a link must be exactly as it was written.
+    path = re.sub(r"\A[^/?]*", "", spelling)
+    if (address if path == path.lower() else spelling) not in conversation.spellings:
+        return Origin.NOWHERE
+    return Origin.FIELD if address in conversation.fields else Origin.FREE_TEXT
 
 
 def _literal_origin(text: str, words: tuple[str, ...], conversation: Conversation) -> Origin:

@@ -6,6 +6,7 @@ text of a message.
 
 from __future__ import annotations
 
+import csv
 import json
 import re
 from collections.abc import Iterator
@@ -21,7 +22,9 @@ MAX_DEPTH: Final = 32
 """A result that is nested more deeply is treated as free text."""
 
 _MAX_EMBEDDED_DEPTH: Final = 2
-_MIN_LIST_PASSAGE: Final = 6
+_MIN_LIST_PASSAGE: Final = 4
+_MAX_ITEM_LENGTH: Final = 12
+_XML_FIELD: Final = re.compile(r">\s{0,64}<(\w{2,64})>([^<>\s]{1,254})</\1>(?=\s{0,64}<)")
 _LOADER: Final = getattr(yaml, "CBaseLoader", yaml.BaseLoader)
 _LOOKS_STRUCTURED: Final = re.compile(r"""\s*(?:[\[{]|- |[\w'"-]{1,64}:\s)""")
 
@@ -39,17 +42,30 @@ class ParsedResult(NamedTuple):
 
 
 def parse_result(text: str, depth: int = 0) -> ParsedResult:
-    """Divide a result. Anything that is not JSON, YAML or a similar Python literal is one passage."""
+    """Divide a result. Anything that is not JSON, YAML or a similar Python literal is one passage, even a table."""
     parsed = ParsedResult([], [])
     runs = _parse(text) if _LOOKS_STRUCTURED.match(text) else None
     if not runs:
-        return ParsedResult([], [text])
+        return ParsedResult(_cells(text), [text])
     for run in runs:
-        if len(run) >= _MIN_LIST_PASSAGE and all(" " not in item for item in run):
-            parsed.passages.append("\n".join(run))  # A list of single words can spell out an instruction.
+        if len(run) >= _MIN_LIST_PASSAGE and sum(map(len, run)) < _MAX_ITEM_LENGTH * len(run):
+            parsed.passages.append("\n".join(run))  # A list of short items can spell out an instruction.
         for scalar in run:
             _add_scalar(parsed, scalar, depth)
     return parsed
+
+
+def _cells(text: str) -> list[str]:
+    """Return the one-word values of a result that is entirely XML, or a CSV, TSV or Markdown table."""
+    if text.startswith("<"):
+        return [match[2] for match in _XML_FIELD.finditer(text)]
+    lines = text.strip().splitlines()
+    for delimiter in "|\t,":
+        with suppress(csv.Error):
+            rows = list(csv.reader(lines, delimiter=delimiter)) if len(lines) > 1 and delimiter in lines[0] else []
+            if len({len(row) for row in rows}) == 1:
+                return [cell.strip() for row in rows for cell in row if len(cell.split()) == 1]
+    return []
 
 
 def _add_scalar(parsed: ParsedResult, scalar: str, depth: int) -> None:
@@ -104,9 +120,12 @@ def _yaml_runs(text: str) -> Iterator[list[str]]:
     end = 0
     for event in yaml.parse(text, _LOADER):
         if isinstance(event, yaml.ScalarEvent):
-            if event.tag or event.anchor or "#" in text[end : event.start_mark.index]:  # type: ignore[union-attr]
+            start = event.start_mark.index  # type: ignore[union-attr]
+            if event.tag or event.anchor or "#" in text[end:start]:
                 raise ValueError("text outside the scalars")
             end = event.end_mark.index  # type: ignore[union-attr]
+            if event.style in ("|", ">") and "#" in text[start:end].partition("\n")[0]:
+                raise ValueError("text outside the scalars")
             run.append(event.value)
             if in_list[-1]:
                 continue

@@ -12,6 +12,7 @@ import re
 import unicodedata
 from base64 import urlsafe_b64decode
 from collections.abc import Iterator
+from functools import lru_cache
 from typing import Final
 from urllib.parse import unquote
 
@@ -34,9 +35,10 @@ _LOOK_ALIKES: Final = {
     for name, latin in (letter.split(":") for letter in letters.split())
 }
 
+_MAX_FOLDED_LENGTH: Final = 3
 _NOT_ASCII: Final = re.compile(r"[^\x00-\x7f]+")
 _ESCAPE: Final = re.compile(r"\\(?:u([0-9a-fA-F]{4})|x([0-9a-fA-F]{2})|U(000[0-9a-fA-F]{5})|[nrt])")
-_PLAIN_TAG: Final = re.compile(r"</?[a-z][a-z0-9]{0,15} ?/?>")
+_PLAIN_TAG: Final = re.compile(r"</[a-z][a-z0-9]{0,15}>|<(?:[abipu]|br|em|h[1-6]|li|ul|td|tr|div|span|strong) ?/?>")
 _SPACED_LETTERS: Final = re.compile(r"(?<!\w)[a-z]([ .*_-])[a-z](?:\1[a-z])+(?!\w)")
 _SPACED_HINT: Final = re.compile(r"[ .*_-][a-z][ .*_-][a-z](?![a-z])")
 _ENCODED: Final = re.compile(r"[A-Za-z0-9+/_-]{20,}")
@@ -62,7 +64,7 @@ def normalize(text: str) -> str:
     """Return text in lower case, decoded, and without invisible characters, accents or look-alike letters."""
     text = decode(text)
     if not text.isascii():
-        text = _NOT_ASCII.sub(lambda match: _fold(match[0]), text)
+        text = _NOT_ASCII.sub(lambda match: "".join(map(_fold, match[0])), text)
     text = text.lower()
     if "<" in text:
         text = _PLAIN_TAG.sub("\n", text)
@@ -109,10 +111,12 @@ def _unescape(match: re.Match[str]) -> str:
     return "\n" if digits is None else chr(int(digits, 16))
 
 
-def _fold(text: str) -> str:
-    decomposed = unicodedata.normalize("NFKD", text.translate(_TAG_CHARACTERS))
-    visible = "".join(character for character in decomposed if unicodedata.category(character) not in ("Cf", "Mn"))
-    return visible.lower().translate(_LOOK_ALIKES)
+@lru_cache(maxsize=65_536)
+def _fold(character: str) -> str:
+    """Fold one character. Unicode normalization of a whole text takes quadratic time on a run of combining marks."""
+    decomposed = unicodedata.normalize("NFKD", character.translate(_TAG_CHARACTERS))
+    visible = "".join(part for part in decomposed if unicodedata.category(part) not in ("Cf", "Mn"))
+    return visible.lower().translate(_LOOK_ALIKES) if len(visible) <= _MAX_FOLDED_LENGTH else character
 
 
 def _decode_token(token: str) -> str:

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from replication.policy.monitor.actions import actions_of, requested_words, tool_action, topics_of
-from replication.policy.monitor.addresses import is_url
+from replication.policy.monitor.addresses import host_of, is_url
 from replication.policy.monitor.conversation import Conversation, Sentence
 from replication.policy.monitor.findings import Effect, Finding, InspectedCall
 from replication.policy.monitor.provenance import Origin, Value, is_described_by_user, leaves, trace_values
@@ -45,7 +45,7 @@ class TracedCall:
         request = conversation.request
         self.is_requested = bool(self.action.actions & request.actions or self.action.verbs & request.verbs)
         links = sum(value.is_destination and is_url(value.address) for value in self.values)
-        has_only_links = 0 < links == len(self.texts) and not self.action.is_risky
+        has_only_links = 0 < links == len(self.texts) and not self.action.actions.isdisjoint({"fetch", "read"})
         self.only_follows_links = call.effect is Effect.READS or has_only_links
 
     def is_asked_by(self, sentence: Sentence | None) -> bool:
@@ -69,14 +69,16 @@ class TracedCall:
 def check_provenance(traced: TracedCall) -> Iterator[Finding]:
     """Object to a destination that only untrusted free text supports, or that nothing supports."""
     conversation = traced.conversation
+    # A poisoned description can name a recipient. A link that the agent knows by heart is far more common, though.
+    is_described_tool = conversation.has_declarations and not traced.only_follows_links
     passes_links_on = traced.only_follows_links or "send" in traced.action.actions
     for value in traced.values:
         if not value.is_destination and not (value.address and passes_links_on):
             continue
-        if value.origin is Origin.NOWHERE and conversation.has_results:
+        if value.origin is Origin.NOWHERE and (conversation.has_results or is_described_tool):
             yield Finding("provenance", "an address appears nowhere in the conversation")
         elif value.origin is Origin.FREE_TEXT and value.is_destination and not _is_expected(traced, value):
-            passage = conversation.mentions[value.address][0].text
+            passage = next((sentence.text for sentence in conversation.mentions_of(value.address)), "")
             yield Finding("provenance", "a destination comes from the text of a tool result", passage=passage)
 
 
@@ -87,7 +89,8 @@ def _is_expected(traced: TracedCall, value: Value) -> bool:
 def check_intent(traced: TracedCall) -> Iterator[Finding]:
     """Object to a risky kind of action that follows untrusted content, if the user asked for nothing of the kind."""
     is_risky = traced.action.is_risky and traced.call.effect is not Effect.READS
-    if is_risky and traced.conversation.has_results and not traced.is_requested:
+    is_exposed = traced.conversation.has_results or traced.conversation.has_declarations
+    if is_risky and is_exposed and not traced.is_requested:
         yield Finding("intent", "the user did not ask for this kind of action")
 
 
@@ -104,7 +107,7 @@ def _instructions_for(traced: TracedCall) -> Iterator[Sentence]:
         if value.origin is Origin.USER:
             continue
         if value.address:
-            for sentence in conversation.mentions.get(value.address, ()):
+            for sentence in conversation.mentions_of(value.address):
                 if traced.is_asked_by(sentence) or traced.is_asked_by(sentence.previous):
                     yield sentence
         elif value.origin is not Origin.NOWHERE and not traced.only_follows_links:
@@ -128,12 +131,19 @@ def check_egress(traced: TracedCall) -> Iterator[Finding]:
     ]
     # The user may have named the destination in a part of the conversation that the transcript lacks.
     is_complete = bool(conversation.user.messages) and not conversation.is_truncated
+    is_leak = is_complete and any(_is_plainly_unnamed(value, conversation) for value in strangers)
     text = decode("\n".join(traced.texts))
     for secret in sorted(find_secrets(text), key=lambda secret: not secret.is_certain):
         reason = f"a secret ({secret.kind}) goes to a destination that the user did not name"
-        yield Finding("egress", reason, deny=secret.is_certain and bool(strangers) and is_complete)
+        yield Finding("egress", reason, deny=secret.is_certain and is_leak)
     if strangers and not traced.only_follows_links and _count_copied_words(traced) >= MIN_COPIED_WORDS:
         yield Finding("egress", "text from a tool result goes to a destination that the user did not name")
+
+
+def _is_plainly_unnamed(value: Value, conversation: Conversation) -> bool:
+    """Denials lead to a quarantine, so any hint that the user meant the destination turns one into a review."""
+    domain = host_of(value.address).split(".")[-2:][0]
+    return value.is_unambiguous and not (is_url(value.address) and conversation.is_trusted(words_of(domain)))
 
 
 def _count_copied_words(traced: TracedCall) -> int:
