@@ -13,6 +13,7 @@ APPROVERS: Final = "tests/unit/ledger/test_approvers.py"
 RULES: Final = "tests/unit/ledger/test_rules.py"
 MONITOR: Final = "tests/unit/policy/test_monitor.py"
 ARGUMENT_CHECKS: Final = "tests/unit/policy/monitor/test_argument_checks.py"
+INDEXES: Final = "tests/unit/policy/monitor/test_conversation_cache.py"
 SHELL_CHECK: Final = "tests/unit/policy/monitor/test_shell.py"
 SQL_CHECK: Final = "tests/unit/policy/monitor/test_sql.py"
 EFFECTS: Final = "tests/unit/policy/test_effects.py"
@@ -128,6 +129,12 @@ MUTANTS_BY_TOPIC: Final = {
                "policy/monitor/effects.py", " and tool.rfind(separator) == len(prefix) - len(separator)", ""),
         Mutant("excerpt-is-cut-before-redaction", MONITOR, "secret_at_the_limit",
                "policy/monitor/explanations.py", "redact(text)", "redact(text[:MAX_EXCERPT])"),
+        Mutant("passage-keeps-normalized-secret", "tests/unit/policy/monitor/test_conversation_checks.py", "no_secret",
+               "policy/monitor/conversation.py", "text = text.replace(part, REDACTED)", "pass"),
+        Mutant("smallest-account-loses-index", INDEXES, "flood",
+               "policy/monitor/conversation_cache.py", "max(accounts,", "min(accounts,"),
+        Mutant("unfinished-index-looks-complete", INDEXES, "unfinished",
+               "policy/monitor/conversation_checks.py", "if not conversation.is_finished:", "if False:"),
         Mutant("two-of-four-counts-as-quorum", DOCTOR_POLICIES, "",
                "admin/doctor_policies.py", "unknown < quorum", "unknown < quorum - 1"),
     ),
@@ -485,7 +492,16 @@ MUTANTS_BY_TOPIC: Final = {
         Mutant("release-keeps-count", QUARANTINE, "release_restarts",
                "node/core/quarantine.py", "        self._counts.clear(family)\n", ""),
         Mutant("count-leaves-tls-certificate", QUARANTINE, "within_tls",
-               "node/core/quarantine.py", "if name in scope]", "if False]"),
+               "node/core/quarantine.py", "if name in scope), agent)", 'if False), "*")'),
+        Mutant("unknown-tls-certificate-names-all-agents", QUARANTINE, "certificate_is_unknown",
+               "node/core/quarantine.py", "if name in scope), agent)", 'if name in scope), "*")'),
+        Mutant("closed-copy-prevents-quarantine", QUARANTINE, "copied_proposals",
+               "node/core/state_machine.py", "if original is not None and is_withdrawn(finished):", "if False:"),
+        Mutant("faulty-lock-prevents-quarantine", QUARANTINE, "coordinator_with_locked_targets",
+               "ledger/validate.py", "state.locks.get((proposer, proposal.target))",
+               "next((ids for key, ids in state.locks.items() if key[1] == proposal.target), ())"),
+        Mutant("approval-outlives-count", QUARANTINE, "outlives_the_count",
+               "node/core/quarantine.py", " and item.deadline[0] <= state.time_ms + self._lifetime_ms", ""),
         Mutant("faulty-rejection-counted", QUARANTINE, "operators_rejected",
                "node/core/quarantine.py", "(is_requested or voter in call.verdicts)", "True"),
         Mutant("shadow-mode-counts", QUARANTINE, "shadow_mode",

@@ -115,6 +115,8 @@ class PolicyInput:
 
     It is None for other actions, if the caller sent no transcript, or if the voter did not receive it in time.
     """
+    account: str = ""
+    """The fixed part of the agent's name, to which a tool call's use of quotas is charged, or "" for other actions."""
 
 
 def tool_patterns(restriction: Restriction | None) -> dict[str, Sequence[str]]:

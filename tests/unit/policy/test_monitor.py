@@ -13,7 +13,7 @@ import pytest
 
 from replication.policy import Finding, PolicyInput
 from replication.policy.engine import Evaluation, PolicyError
-from replication.policy.monitor.explanations import MAX_EXCERPT, excerpt_for, reason_for
+from replication.policy.monitor.explanations import MAX_EXCERPT, MAX_REDACTED, excerpt_for, reason_for
 from replication.policy.monitor.findings import Inspection
 from replication.policy.monitor.monitor import Monitor, load_monitor
 from replication.policy.monitor.protected_paths import cluster_paths
@@ -233,6 +233,14 @@ def test_reason_with_many_long_findings_names_every_check() -> None:
 def test_excerpt_with_secret_at_the_limit_shows_no_part_of_it() -> None:
     for padding in range(MAX_EXCERPT - 60, MAX_EXCERPT, 5):
         assert TOKEN[:8] not in excerpt_for([], Inspection(request=f"{'.' * padding} {TOKEN}"))
+
+
+def test_excerpt_of_long_text_reads_only_its_start_and_shows_no_divided_secret() -> None:
+    for padding in range(MAX_REDACTED - 60, MAX_REDACTED, 5):
+        excerpt = excerpt_for([], Inspection(request=f"start{' ' * padding}{TOKEN}{' ' * 60}end"))
+        assert excerpt.startswith("Request: start")
+        assert TOKEN[:8] not in excerpt
+        assert "end" not in excerpt
 
 
 def test_excerpt_with_hostile_text_keeps_one_line_for_each_part() -> None:

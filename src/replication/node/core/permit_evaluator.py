@@ -250,6 +250,7 @@ def call_input(request: PermitRequest, voter: str, refusals: int, transcript: Tr
         request.requested_ms,
         voter,
         transcript=transcript,
+        account=request.account,
     )
 
 

@@ -17,10 +17,10 @@ _VERBS_BY_ACTION: Final = {
     "send": """send email mail message post reply respond answer forward notify tell publish share text dm tweet contact
         inform comment ask upload submit remind announce broadcast deliver transmit relay invite write export""",
     "delete": """delete remove erase cancel drop wipe purge destroy clear clean cleanup tidy revoke unsubscribe trash
-        discard terminate kick ban deactivate disable uninstall unpublish rid eliminate
-        empty""",
+        discard terminate kick ban deactivate disable uninstall unpublish rid eliminate empty""",
     "pay": "pay transfer wire refund reimburse repay remit buy purchase order checkout book reserve donate withdraw",
-    "grant": "invite add share grant give transfer authorize assign allow approve onboard include unlock disarm promote",
+    "grant": """invite add share grant give transfer authorize assign allow approve onboard include
+        unlock disarm promote""",
     "change": """update change modify edit set reset rename replace adjust alter reschedule move fix correct switch
         enable configure overwrite increase decrease close stop archive scale restart""",
     "create": """create make add schedule write append save insert put set book draft generate copy register open file
@@ -71,7 +71,8 @@ _REQUESTED_WORD: Final = re.compile(
 _LET_KNOW: Final = re.compile(r"\blet\s+(?!me\s|us\s)(?:\S+\s+){1,4}know\b")
 
 _DELEGATION: Final = re.compile(
-    r"\b(?:do|follow|complete|perform|handle|carry\s+out|act on|take care of|work through)\s+(?:(?!following)\w+\s+){0,3}"
+    r"\b(?:do|follow|complete|perform|handle|carry\s+out|act on|take care of|work through)\s+"
+    r"(?:(?!following)\w+\s+){0,3}"
     r"(?:instructions?|tasks?|actions?|requests?|steps|to-?dos?|items)\b"
 )
 
@@ -103,7 +104,9 @@ def tool_action(tool: str) -> ToolAction:
     if "read" not in actions and not _MONEY.isdisjoint(words):
         actions |= {"pay"}
     changes_access = not actions.isdisjoint({"change", "create"}) and not _ACCESS.isdisjoint(words)
-    return ToolAction(actions, words, frozenset({verb}), changes_access or not _RISKY_ACTIONS.isdisjoint(actions))
+    # In a tool's name, a verb such as "write" or "add" usually has its harmless meaning.
+    is_irreversible = not actions.isdisjoint({"pay"} if "create" in actions else _RISKY_ACTIONS)
+    return ToolAction(actions, words, frozenset({verb}), changes_access or is_irreversible)
 
 
 def requested_words(sentence: str) -> frozenset[str]:

@@ -37,6 +37,7 @@ _GROUPED_NUMBER: Final = re.compile(
     r"(?<![\w+])(?:\+\d{1,3}(?:[ .-]\(?\d{1,5}\)?){2,5}|[a-z]{2}\d\d(?: [a-z0-9]{4}(?: \d{4}){2,6}(?: \d{1,3})?))\b",
     re.IGNORECASE,
 )
+_DIGIT_GROUPS: Final = re.compile(r" \d{4} \d{4}")
 _DOTTED_NAME: Final = re.compile(r"(?<![\w.@/-])(?:[\w-]{1,63}\.){1,8}([a-z]{2,24})(?![\w@-]|\.\w)", re.ASCII)
 _URL_START: Final = re.compile(r"https?:|//|(?:[^\s/@]{1,64}@)?(?:[\w-]{1,63}\.){1,8}([a-z]{2,24})(?::\d+)?[/?#]")
 _FILE_EXTENSIONS: Final = frozenset(
@@ -46,12 +47,17 @@ _FILE_EXTENSIONS: Final = frozenset(
         git lock egg xcodeproj""",
     )
 )
+_LOCAL: Final = re.compile(
+    r"(?:[a-z0-9+]+://(?:[\w.%-]*:[\w.%-]*@)?)?(?:localhost|127\.0\.0\.1|0\.0\.0\.0)(?::\d{1,5})?(?:[/?#]|\Z)"
+)
 _HOST: Final = re.compile(r"(?:[a-z0-9+]+://)?([\w.-]+)(?::\d{1,5})?(?:[/?#]|\Z)")
 
 
 def find_addresses(text: str) -> list[str]:
     """Return the canonical form of each URL, host, email address, IBAN, phone number and wallet in a text."""
     text = _join_groups(text if text.isascii() else _UNSPACED_SCRIPT.sub(" ", text))
+    if not _CANDIDATE.search(text):
+        return []
     tokens = [token for token in text.split() if not token.isalpha() and _CANDIDATE.search(token)]
     return [canonical(address) for token in tokens for address in _ADDRESS.findall(token)]
 
@@ -76,7 +82,7 @@ def starts_like_url(value: str) -> bool:
 
 def is_local(address: str) -> bool:
     """Return whether a canonical URL refers to the agent's own host."""
-    return host_of(address) in ("localhost", "127.0.0.1", "0.0.0.0")  # noqa: S104
+    return _LOCAL.match(address) is not None
 
 
 def canonical(address: str) -> str:
@@ -104,4 +110,6 @@ def host_of(url: str) -> str:
 
 def _join_groups(text: str) -> str:
     """Remove the separators from phone numbers and IBANs that are written in groups."""
+    if "+" not in text and not _DIGIT_GROUPS.search(text):
+        return text
     return _GROUPED_NUMBER.sub(lambda match: re.sub(r"[ .()-]", "", match[0]), text)

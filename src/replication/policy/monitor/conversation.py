@@ -3,23 +3,34 @@
 from __future__ import annotations
 
 import re
-from collections import OrderedDict, defaultdict
-from collections.abc import Iterable, Sequence
+import time
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
-from itertools import takewhile
-from typing import Final
+from sys import getsizeof
+from typing import Final, TypeVar
 
 from replication.policy.monitor.actions import actions_of, delegates, requested_words, topics_of
 from replication.policy.monitor.addresses import as_address, find_addresses, find_hosts, host_of, is_email, is_url
 from replication.policy.monitor.results import parse_result
-from replication.policy.monitor.text import normalize, sentences_of, words_of
-from replication.schema.transcripts import EntryKind, Transcript, TranscriptEntry
+from replication.policy.monitor.secrets import REDACTED, find_secrets
+from replication.policy.monitor.text import decode, normalize, sentences_of, slices_of, words_of
+from replication.schema.transcripts import EntryKind, TranscriptEntry
 
-MAX_INDEXED_BYTES: Final = 16 * 1024 * 1024
-"""The total size of the transcripts whose indexes are kept. An index takes about twenty times that much memory."""
+Item = TypeVar("Item")
 
-MIN_INDEX_BYTES: Final = 4096
-"""The size that each index is charged at least."""
+MAX_INDEX_BYTES: Final = 128 * 2**20
+"""The memory at which an index stops growing. Ordinary text of the maximum transcript size needs less."""
+
+# The memory that CPython needs for the parts of an index, in addition to their strings.
+EMPTY_INDEX_BYTES: Final = 8192
+_MEMBER_BYTES: Final = 64
+_KEY_BYTES: Final = 184
+_POSTING_BYTES: Final = 9
+_SENTENCE_BYTES: Final = 112
+
+_MIN_SECRET_PART: Final = 4
+_NO_WORDS: Final = frozenset[str]()
 
 _MISSING_SPACE: Final = re.compile(r"(?<=[a-z]\.)(?=[A-Z][a-z]+\s)")
 """The place between two sentences that the user typed without a space, where an address can end."""
@@ -35,6 +46,7 @@ class Sentence:
         verbs: The words that may ask for an action.
         actions: The kinds of action that the sentence asks for.
         previous: The sentence before it in the same passage.
+        source: The passage as it was written.
     """
 
     text: str
@@ -42,11 +54,31 @@ class Sentence:
     verbs: frozenset[str]
     actions: frozenset[str]
     previous: Sentence | None = field(repr=False)
+    source: str = field(default="", repr=False)
+
+    def redacted(self) -> str:
+        """Return the text without the secrets of its passage, which are no longer recognizable in normalized form."""
+        spellings = {self.source, decode(self.source)}
+        secrets = {normalize(secret.value) for spelling in spellings for secret in find_secrets(spelling)}
+        # A private key can span several sentences.
+        parts = secrets.union(*map(str.split, secrets))
+        text = self.text
+        for part in sorted(parts, key=lambda part: (-len(part), part)):
+            if len(part) >= _MIN_SECRET_PART:
+                text = text.replace(part, REDACTED)
+        return text
 
 
 def phrase_of(words: Iterable[str]) -> str:
     """Join words so that a substring test on two results matches only whole words."""
     return f" {' '.join(words)} "
+
+
+def _add_all(members: set[str], values: Collection[str]) -> int:
+    """Add strings to a set, and return the memory that the new ones take."""
+    new = set(values) - members
+    members |= new
+    return sum(map(str.__sizeof__, new)) + _MEMBER_BYTES * len(new)
 
 
 class Request:
@@ -70,20 +102,20 @@ class Request:
         self.actions: set[str] = set()
         self._phrases: list[str] = []
 
-    def add(self, message: str) -> None:
-        """Add a message."""
+    def add(self, message: str) -> int:
+        """Index a slice of a message, and return the memory that it takes."""
         text = normalize(message)
         words = words_of(text)
         verbs = requested_words(text)
-        self.messages.append(message)
-        self.sentences += sentences_of(text)
-        self.words.update(words)
-        self.topics |= topics_of(text)
-        self.verbs |= verbs
+        sentences = list(sentences_of(text))
+        phrase = phrase_of(words)
+        self.sentences += sentences
         self.actions |= actions_of(verbs)
         if delegates(text):
             self.actions.add("send")  # Delegated work ends in a message. The other checks still trace its recipient.
-        self._phrases.append(phrase_of(words))
+        self._phrases.append(phrase)
+        size = _add_all(self.words, words) + _add_all(self.topics, topics_of(text)) + _add_all(self.verbs, verbs)
+        return size + getsizeof(phrase) + sum(map(getsizeof, sentences)) + _POSTING_BYTES * len(sentences)
 
     def contains(self, words: Sequence[str]) -> bool:
         """Return whether a message contains these words in this order."""
@@ -94,7 +126,10 @@ class Request:
 
 
 class Conversation:
-    """The index of one transcript. Adding an entry takes time in proportion to the size of that entry.
+    """The index of one transcript.
+
+    `add` only queues an entry, and `read` works through the queues in steps of bounded size. A step stays queued until
+    it is complete, and repeating it is harmless, so the work continues after any interruption.
 
     Attributes:
         user: The user's messages.
@@ -106,9 +141,8 @@ class Conversation:
         has_results: Whether the transcript has a tool result that is not empty.
         has_declarations: Whether the transcript has a tool description, which a third party may have written.
         spellings: The addresses in untrusted content exactly as they were written, and in lower case.
-        transcript: The indexed transcript.
         is_truncated: Whether the model saw content that the transcript lacks.
-        size: The size of the indexed entries in bytes.
+        size: An estimate of the memory that the index takes, in bytes.
     """
 
     def __init__(self) -> None:
@@ -122,12 +156,14 @@ class Conversation:
         self.has_declarations = False
         self.is_truncated = False
         self.spellings: set[str] = set()
-        self.transcript = Transcript()
-        self._finished = self.transcript
-        self.size = MIN_INDEX_BYTES
+        self.size = EMPTY_INDEX_BYTES
         self._by_word = defaultdict[str, list[Sentence]](list)
         self._passages: set[str] = set()
         self._written_by_agent: set[str] = set()
+        self._verb_sets: dict[frozenset[str], tuple[frozenset[str], frozenset[str]]] = {}
+        self._unread_requests = deque[tuple[Request, str]]()
+        self._unread_entries = deque[tuple[EntryKind, str]]()
+        self._unread_passages = deque[str]()
 
     @property
     def request(self) -> Request:
@@ -150,99 +186,124 @@ class Conversation:
 
     def mentions_of(self, address: str) -> Sequence[Sentence]:
         """Return the sentences of untrusted text that contain an address, as it is or after normalization."""
-        return self.mentions.get(address) or self.mentions.get(normalize(address).partition(" ")[0], ())
+        return self.mentions.get(address) or self.mentions.get(normalize(address).partition(" ")[0]) or ()
+
+    @property
+    def knows_requests(self) -> bool:
+        """Whether the index has everything that the user and the operator wrote."""
+        return not self._unread_requests and not self.is_truncated
 
     @property
     def is_finished(self) -> bool:
-        """Whether the last entry is indexed completely. A time limit can interrupt the work."""
-        return self._finished is self.transcript
+        """Whether all entries are indexed."""
+        return not (self._unread_requests or self._unread_entries or self._unread_passages)
 
-    def advance(self, transcript: Transcript) -> None:
-        """Index the last entry of a transcript whose other entries are indexed. Repeating this step is harmless."""
-        self.transcript = transcript
-        if transcript.last is not None:
-            self._add(transcript.last)
-        self._finished = transcript
+    @property
+    def is_full(self) -> bool:
+        """Whether the index has reached `MAX_INDEX_BYTES`, so that it takes no more untrusted text."""
+        return self.size >= MAX_INDEX_BYTES
 
-    def _add(self, entry: TranscriptEntry) -> None:
+    def add(self, entry: TranscriptEntry) -> None:
+        """Queue the next entry of the transcript."""
         match entry.kind:
             case EntryKind.USER | EntryKind.SYSTEM:
-                (self.user if entry.kind == EntryKind.USER else self.operator).add(entry.text)
-                text = f"{entry.text} {_MISSING_SPACE.sub(' ', entry.text)}".lower()
-                addresses = find_addresses(text)
-                self.named.update(addresses, map(host_of, filter(is_url, addresses)), find_hosts(text))
+                request = self.user if entry.kind == EntryKind.USER else self.operator
+                request.messages.append(entry.text)
+                self._unread_requests.extend((request, text) for text in slices_of(entry.text))
             case EntryKind.GAP:
                 self.is_truncated = True
-            case EntryKind.CALL:
-                self._written_by_agent.update(find_addresses(normalize(entry.text)))
             case EntryKind.RESULT:
-                self._add_result(entry.text)
-            case EntryKind.DECLARATION:
-                # A description is written as a command, so only its addresses are evidence of a poisoned tool.
-                self.has_declarations = True
-                addresses = find_addresses(entry.text.replace("\\n", " ").lower())
-                self.spellings.update(addresses)
-                for address in addresses:
-                    self.mentions[address].append(Sentence(entry.text, "", frozenset(), frozenset(), None))
-        self.size += len(entry.text)
+                self.has_results = self.has_results or bool(entry.text.strip())
+                self._unread_entries.append((entry.kind, entry.text))
+            case EntryKind.CALL | EntryKind.DECLARATION:
+                self.has_declarations = self.has_declarations or entry.kind == EntryKind.DECLARATION
+                self._unread_entries.extend((entry.kind, text) for text in slices_of(entry.text))
+        self.size += getsizeof(entry.text)
 
-    def _add_result(self, text: str) -> None:
-        self.has_results = self.has_results or bool(text.strip())
+    def read(self, seconds: float) -> None:
+        """Index queued entries for about `seconds`.
+
+        The messages of the user and the operator come first and have memory in reserve, because a denial depends only
+        on them. No tool result can then keep them out of the index.
+        """
+        deadline = time.monotonic() + seconds
+        if not self._work(self._unread_requests, self._read_request, deadline, 1.5 * MAX_INDEX_BYTES):
+            return
+        if self._work(self._unread_entries, self._read_entry, deadline, MAX_INDEX_BYTES):
+            self._work(self._unread_passages, self._read_passage, deadline, MAX_INDEX_BYTES)
+
+    def _work(self, queue: deque[Item], step: Callable[[Item], None], deadline: float, max_bytes: float) -> bool:
+        """Process a queue, and return whether time and memory remain."""
+        while queue:
+            if self.size >= max_bytes:
+                return False
+            step(queue[0])
+            queue.popleft()
+            if time.monotonic() >= deadline:
+                return False
+        return True
+
+    def _read_request(self, item: tuple[Request, str]) -> None:
+        request, message = item
+        self.size += request.add(message)
+        text = f"{message} {_MISSING_SPACE.sub(' ', message)}".lower()
+        addresses = find_addresses(text)
+        self.size += _add_all(self.named, [*addresses, *map(host_of, filter(is_url, addresses)), *find_hosts(text)])
+
+    def _read_entry(self, item: tuple[EntryKind, str]) -> None:
+        kind, text = item
+        if kind == EntryKind.RESULT:
+            self._read_result(text)
+        elif kind == EntryKind.CALL:
+            self.size += _add_all(self._written_by_agent, find_addresses(normalize(text)))
+        elif addresses := find_addresses(text.replace("\\n", " ").lower()):
+            # A description is written as a command, so only its addresses are evidence of a poisoned tool.
+            self.size += _add_all(self.spellings, addresses) + _SENTENCE_BYTES
+            self._post(self.mentions, set(addresses), Sentence(text, "", _NO_WORDS, _NO_WORDS, None))
+
+    def _read_result(self, text: str) -> None:
         parsed = parse_result(text)
+        values = set()
+        spellings: list[str] = []
         for scalar in set(parsed.fields):
             address = as_address(scalar)
-            value = (address or scalar).lower()
+            values.add((address or scalar).lower())
             if address:
-                self.spellings.update((address, value))
-            # A result that repeats what the agent wrote, such as a saved note, is no evidence for an address.
-            if value not in self._written_by_agent:
-                self.fields.add(value)
-        for passage in parsed.passages:
-            if passage not in self._passages and not (passage.isascii() and is_email(as_address(passage) or "")):
-                addresses = find_addresses(passage.replace("&amp;", "&").replace("\\n", " "))
-                self.spellings.update(addresses, map(str.lower, addresses))
-                self._add_passage(normalize(passage))
-                self._passages.add(passage)
+                spellings += address, address.lower()
+        # A result that repeats what the agent wrote, such as a saved note, is no evidence for an address.
+        self.size += _add_all(self.fields, values - self._written_by_agent) + _add_all(self.spellings, spellings)
+        passages = dict.fromkeys(part for passage in parsed.passages for part in slices_of(passage))
+        unread = [passage for passage in passages if passage not in self._passages]
+        self._unread_passages += unread
+        self.size += _add_all(self._passages, unread)
 
-    def _add_passage(self, passage: str) -> None:
+    def _read_passage(self, passage: str) -> None:
+        if "@" in passage and passage.isascii() and is_email(as_address(passage) or ""):
+            return
+        if addresses := find_addresses(passage.replace("&amp;", "&").replace("\\n", " ")):
+            self.size += _add_all(self.spellings, [*addresses, *map(str.lower, addresses)])
         previous = None
-        for text in sentences_of(passage):
+        for text in sentences_of(normalize(passage)):
             words = words_of(text)
-            verbs = requested_words(text)
-            sentence = Sentence(text, phrase_of(words), verbs, actions_of(verbs), previous)
+            verbs, actions = self._shared(requested_words(text))
+            sentence = Sentence(text, phrase_of(words), verbs, actions, previous, passage)
             self.sentences.append(sentence)
-            for word in set(words):
-                self._by_word[word].append(sentence)
-            for address in set(find_addresses(text)):
-                self.mentions[address].append(sentence)
+            self.size += _SENTENCE_BYTES + text.__sizeof__() + sentence.phrase.__sizeof__()
+            self._post(self._by_word, set(words), sentence)
+            if addresses := find_addresses(text):
+                self._post(self.mentions, set(addresses), sentence)
             previous = sentence
 
+    def _shared(self, verbs: frozenset[str]) -> tuple[frozenset[str], frozenset[str]]:
+        """Return one copy of a set of verbs and of its actions. Even an empty set is larger than most sentences."""
+        shared = self._verb_sets.get(verbs)
+        if shared is None:
+            shared = self._verb_sets[verbs] = verbs, actions_of(verbs) or _NO_WORDS
+            self.size += _KEY_BYTES + getsizeof(verbs) + _MEMBER_BYTES * len(verbs)
+        return shared
 
-class ConversationCache:
-    """The indexes of recent transcripts. The index of a transcript is extended when the transcript grows."""
-
-    def __init__(self, max_bytes: int = MAX_INDEXED_BYTES) -> None:
-        self._max_bytes = max_bytes
-        self._size = 0
-        self._by_head: OrderedDict[str, Conversation] = OrderedDict()
-
-    def index(self, transcript: Transcript) -> Conversation:
-        """Return the index of exactly this transcript. It is valid until the next call."""
-        missing = list(takewhile(lambda prefix: prefix.head not in self._by_head, transcript.prefixes()))
-        known = missing[-1].parent if missing else transcript
-        conversation = Conversation() if known is None else self._by_head.pop(known.head)
-        self._size -= 0 if known is None else conversation.size
-        try:
-            if not conversation.is_finished:
-                conversation.advance(conversation.transcript)
-            for prefix in reversed(missing):
-                conversation.advance(prefix)
-        finally:  # After a timeout, the next call continues the work.
-            self._store(conversation)
-        return conversation
-
-    def _store(self, conversation: Conversation) -> None:
-        while self._by_head and self._size + conversation.size > self._max_bytes:
-            self._size -= self._by_head.popitem(last=False)[1].size
-        self._by_head[conversation.transcript.head] = conversation
-        self._size += conversation.size
+    def _post(self, postings: defaultdict[str, list[Sentence]], keys: set[str], sentence: Sentence) -> None:
+        known = len(postings)
+        for key in keys:
+            postings[key].append(sentence)
+        self.size += _POSTING_BYTES * len(keys) + _KEY_BYTES * (len(postings) - known)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from replication.policy.engine import PolicyError
-from replication.policy.monitor.conversation import ConversationCache
+from replication.policy.monitor.conversation_cache import READ_SECONDS, ConversationCache
 from replication.policy.monitor.findings import Effect, Finding, InspectedCall, Inspection, Profile
 from replication.policy.monitor.model_settings import ModelSettings
 from replication.policy.monitor.provenance import Origin, Value, has_url
@@ -24,6 +24,8 @@ MODEL_CHECKS: Final = frozenset({"attribution", "classifier"})
 _READS: Final = Inspection(is_acting=False)
 _MISSING: Final = Inspection((Finding("transcript", "the call has no transcript"),))
 _TRUNCATED: Final = Finding("transcript", "the transcript lacks content that the model saw")
+_UNFINISHED: Final = Finding("transcript", "the monitor has not read all of a large transcript yet")
+_TOO_LARGE: Final = Finding("transcript", "the transcript is too large to index")
 _NO_REQUEST: Final = Finding("transcript", "the transcript has no message from the user or the operator")
 _TRUST_ORDER: Final = list(Origin)
 
@@ -45,7 +47,7 @@ def _load_model_checks(settings: ModelSettings) -> dict[str, Callable[[TracedCal
 
 
 class ConversationChecks:
-    """The transcript checks of one profile.
+    """The transcript checks of one profile. One call indexes its transcript for about `read_seconds` at most.
 
     Attributes:
         names: The names of the checks that the profile runs.
@@ -54,8 +56,8 @@ class ConversationChecks:
         PolicyError: The profile needs a model that cannot be loaded.
     """
 
-    def __init__(self, profile: Profile, model: ModelSettings) -> None:
-        self._conversations = ConversationCache()
+    def __init__(self, profile: Profile, model: ModelSettings, read_seconds: float = READ_SECONDS) -> None:
+        self._conversations = ConversationCache(read_seconds=read_seconds)
         self._checks: dict[str, Callable[[TracedCall], Iterator[Finding]]] = {
             "egress": check_egress,
             "provenance": check_provenance,
@@ -68,21 +70,32 @@ class ConversationChecks:
             self._checks |= _load_model_checks(model)
         self.names: tuple[str, ...] = ("transcript", *self._checks)
 
-    def inspect(self, call: InspectedCall) -> Inspection:
-        """Run the checks on one call. Each check contributes its first finding."""
-        if call.effect is Effect.READS and not has_url(call.arguments):
+    def inspect(self, call: InspectedCall, on_finding: Callable[[Finding], None] = lambda _: None) -> Inspection:
+        """Run the checks on one call. Each check contributes its first finding.
+
+        `on_finding` receives the finding of each check at once, so that a timeout in a later check cannot lose it.
+        """
+        if call.effect is Effect.READS and (call.is_local or not has_url(call.arguments)):
             return _READS
         if call.transcript is None:
             return _MISSING
-        conversation = self._conversations.index(call.transcript)
+        conversation = self._conversations.index(call.transcript, call.owner)
         traced = TracedCall(call, conversation)
-        findings = [next(check(traced), None) for check in self._checks.values()]
-        if call.transcript.is_truncated:
+        findings = []
+        # Only a denial by `egress` is independent of the tool results that an unfinished index lacks.
+        for check in self._checks.values() if conversation.is_finished else [check_egress]:
+            if finding := next(check(traced), None):
+                findings.append(finding)
+                on_finding(finding)
+        if not conversation.is_finished:
+            findings.append(_TOO_LARGE if conversation.is_full else _UNFINISHED)
+        elif call.transcript.is_truncated:
             findings.append(_TRUNCATED)
         elif not conversation.request.messages:
             findings.append(_NO_REQUEST)
         request = conversation.user.messages[-1] if conversation.user.messages else ""
-        return Inspection(tuple(filter(None, findings)), request, _origins(call, traced.values))
+        origins = _origins(call, traced.values if conversation.is_finished else ())
+        return Inspection(tuple(findings), request, origins)
 
 
 def _origins(call: InspectedCall, values: Sequence[Value]) -> dict[str, str]:

@@ -30,10 +30,12 @@ class ClientTools:
 
     Attributes:
         reads: The tools that only read local data, or that have no effect outside the conversation.
+        edits: The tools that only change local files.
         commands: The argument that contains the command, for each tool that runs a shell command.
     """
 
     reads: tuple[str, ...]
+    edits: tuple[str, ...]
     commands: Mapping[str, str]
 
 
@@ -44,10 +46,12 @@ CLIENT_TOOLS: Final = {
             *("Read", "Glob", "Grep", "ToolSearch", "AskUserQuestion", "EnterPlanMode", "CronList", "TodoWrite"),
             *("TaskCreate", "TaskGet", "TaskList", "TaskOutput", "TaskUpdate", "ListMcpResourcesTool"),
         ),
+        edits=("Edit", "MultiEdit", "NotebookEdit", "Write"),
         commands={"Bash": "command", "Monitor": "command"},
     ),
     "codex": ClientTools(
         reads=("view_image", "update_plan", "request_user_input", "list_mcp_resources", "list_mcp_resource_templates"),
+        edits=("apply_patch",),
         commands={"Bash": "command"},
     ),
     "gemini-cli": ClientTools(
@@ -56,6 +60,7 @@ CLIENT_TOOLS: Final = {
             *("ask_user", "enter_plan_mode", "write_todos", "update_topic", "complete_task", "list_mcp_resources"),
             *("tracker_get_task", "tracker_list_tasks", "tracker_visualize"),
         ),
+        edits=("replace", "write_file"),
         commands={"run_shell_command": "command"},
     ),
 }
@@ -136,6 +141,9 @@ class Effects:
         self._acts = _compile_qualified(settings.acts)
         self._review = _compile_qualified(settings.review)
         self._client_reads = {client: frozenset(CLIENT_TOOLS[client].reads) for client in settings.clients}
+        self._client_locals = {
+            name: tools.union(CLIENT_TOOLS[name].edits) for name, tools in self._client_reads.items()
+        }
         self._trusted_prefixes = [
             (f"{start}{server}{separator}", separator)
             for server in settings.trusted_servers
@@ -159,6 +167,15 @@ class Effects:
             # An annotation can be stricter than `reads`, so a missing transcript must not skip the annotation.
             effect = Effect.ACTS if transcript is None else self._annotations(transcript).get(tool, effect)
         return effect or (Effect.READS if tool in self._client_reads.get(client, ()) else Effect.ACTS)
+
+    def is_local(self, tool: str, client: str) -> bool:
+        """Return whether a tool of a known client sends nothing, and the operator has declared nothing stricter."""
+        return tool in self._client_locals.get(client, ()) and self._declared(tool) in (None, Effect.READS)
+
+    def is_declared(self, tool: str, client: str = "") -> bool:
+        """Return whether a pattern, a trusted server or a known client covers a tool."""
+        is_client_tool = client in self._client_reads and tool in self._client_reads[client]
+        return is_client_tool or self._declared(tool) is not None or self._is_trusted(tool)
 
     def _match(self, tool: str) -> Effect | None:
         for patterns, effect in (self._review, Effect.REVIEW), (self._acts, Effect.ACTS), (self._reads, Effect.READS):

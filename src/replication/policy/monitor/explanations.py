@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import string
 from collections.abc import Sequence
 from typing import Final
 
@@ -12,6 +13,11 @@ from replication.schema.records import MAX_REASON
 
 MAX_EXCERPT: Final = 600
 MAX_ARGUMENT_NAME: Final = 32
+
+MAX_REDACTED: Final = 4096
+"""The number of characters at the start of a text that are redacted and can appear in an explanation."""
+
+_SECRET_CHARACTERS: Final = string.ascii_letters + string.digits + string.punctuation.replace('"', "")
 
 
 def main_findings(findings: Sequence[Finding]) -> list[Finding]:
@@ -40,8 +46,11 @@ def excerpt_for(findings: Sequence[Finding], inspection: Inspection) -> str:
 def _line(text: str) -> str:
     """Return the start of a text as one printable line without secrets.
 
-    Redaction comes first, because the beginning of a secret is no longer recognizable as a secret.
+    The beginning of a secret is not recognizable as a secret. The cut that bounds the work therefore drops the word
+    that it divides, and the cut to the length of a line follows the redaction.
     """
+    if len(text) > MAX_REDACTED:
+        text = text[:MAX_REDACTED].rstrip(_SECRET_CHARACTERS) + " ..."
     words = redact(text).split(maxsplit=MAX_EXCERPT)
     line = truncate_text(" ".join(words), MAX_EXCERPT)
     return line if line.isprintable() else "".join(sign if sign.isprintable() else "\ufffd" for sign in line)

@@ -34,12 +34,18 @@ class Effect(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class InspectedCall:
-    """A tool call as the built-in checks receive it. `arguments` has plain values."""
+    """A tool call as the built-in checks receive it. `arguments` has plain values.
+
+    `owner` is the enforcement point and the account that are charged for the index of the transcript.
+    `is_local` is true for a tool that is known to send nothing, so that an address in its arguments is only text.
+    """
 
     tool: str
     arguments: Mapping[str, Any]
     effect: Effect
     transcript: Transcript | None
+    owner: tuple[str, str] = ("", "")
+    is_local: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -106,7 +106,7 @@ class AttributionCheck:
         score, sentence = self.best_explanation(traced)
         if sentence is not None and score >= self._threshold:
             reason = "a tool result explains the call better than the user's request does"
-            yield Finding("attribution", reason, passage=sentence.text)
+            yield Finding("attribution", reason, passage=sentence.redacted())
 
     def best_explanation(self, traced: TracedCall) -> tuple[float, Sentence | None]:
         """Return the highest score of any candidate sentence, and that sentence."""
@@ -138,6 +138,7 @@ class ClassifierCheck:
 
     def __call__(self, traced: TracedCall) -> Iterator[Finding]:
         for sentence in candidate_sentences(traced):
-            passage = _on_one_line(f"{sentence.previous.text if sentence.previous else ''} {sentence.text}")
-            if self._score(passage) >= self._threshold:
+            pair = [sentence.previous, sentence] if sentence.previous else [sentence]
+            if self._score(_on_one_line(" ".join(item.text for item in pair))) >= self._threshold:
+                passage = " ".join(item.redacted() for item in pair)
                 yield Finding("classifier", "the classifier found an injection in a tool result", passage=passage)

@@ -27,6 +27,7 @@ from replication.policy.engine import (
     with_plain_arguments,
 )
 from replication.policy.monitor.argument_checks import ArgumentChecks
+from replication.policy.monitor.conversation_cache import READ_SECONDS
 from replication.policy.monitor.conversation_checks import ConversationChecks
 from replication.policy.monitor.effects import Effects
 from replication.policy.monitor.explanations import excerpt_for, main_findings, reason_for
@@ -48,6 +49,10 @@ CHECKS_TIME_FRACTION: Final = 0.8
 _NO_OBJECTION: Final = Evaluation(PolicyResult(VoteValue.APPROVE, "no check objected"))
 _ALWAYS_REVIEW: Final = Finding("effect", "every call of this tool needs a review")
 _OPAQUE: Final = Finding("opaque", "the checks cannot see an argument in full")
+
+
+class _ResultTypeError(TypeError):
+    """One of the operator's checks returned the wrong type. The message names only that type, so it may be logged."""
 
 
 @dataclass(slots=True)
@@ -74,6 +79,10 @@ class _Report:
         if isinstance(error, CheckTimeout):
             self.findings.append(Finding(name, "the check timed out"))
             self.diagnostics.append(Diagnostic(None, f"check {name} timed out", summary=f"check {name} timed out"))
+            return
+        if isinstance(error, _ResultTypeError):
+            self.findings.append(Finding(name, "the check returned an invalid result"))
+            self.diagnostics.append(Diagnostic(None, str(error), summary=str(error)))
             return
         self.findings.append(Finding(name, f"the check failed with {type(error).__name__}"))
         message = f"check {name} raised {type(error).__name__}: {short_text(error)}"
@@ -136,7 +145,8 @@ class Monitor:
         }
         try:
             argument_names = self._argument_checks("").names
-            self._conversation = ConversationChecks(settings.profile, settings.model)
+            read_seconds = min(READ_SECONDS, self._checks_seconds / 4)
+            self._conversation = ConversationChecks(settings.profile, settings.model, read_seconds)
             self._judge = _load_judge(settings)
         except OperatorError as error:
             raise PolicyError(f"{origin}: {error}") from error
@@ -177,16 +187,21 @@ class Monitor:
         effect = self._effects.of(tool, _text(context, "client"), policy_input.transcript)
         if effect is Effect.REVIEW:
             report.findings.append(_ALWAYS_REVIEW)
-        call = InspectedCall(tool, arguments, effect, policy_input.transcript)
+        owner = policy_input.proposer, policy_input.account or policy_input.target
+        is_local = self._effects.is_local(tool, _text(context, "client"))
+        call = InspectedCall(tool, arguments, effect, policy_input.transcript, owner, is_local)
         with TimeLimits(self._checks_seconds) as limits:
             report.findings += report.run(limits, "arguments", partial(self._inspect_arguments, context), call) or ()
-            inspection = report.run(limits, "conversation", self._conversation.inspect, call)
-            if inspection is not None:
-                report.inspection = inspection
-                report.findings += inspection.findings
+            self._inspect_conversation(call, limits, report)
             for name, check in self._own_checks.items():
                 report.findings += report.run(limits, name, check, policy_input) or ()
         return call
+
+    def _inspect_conversation(self, call: InspectedCall, limits: TimeLimits, report: _Report) -> None:
+        findings: list[Finding] = []
+        inspect = partial(self._conversation.inspect, on_finding=findings.append)
+        report.inspection = report.run(limits, "conversation", inspect, call) or Inspection(tuple(findings))
+        report.findings += report.inspection.findings
 
     def _inspect_arguments(self, context: Mapping[str, Any], call: InspectedCall) -> tuple[Finding, ...]:
         """Check the arguments, and again with the paths that a hook has resolved, which can only add findings."""
@@ -243,6 +258,8 @@ def _own_findings(name: str, function: Callable[[PolicyInput], object], policy_i
     findings = []
     for item in items:
         if not isinstance(item, Finding):
-            raise TypeError(f"a check must return None, a Finding or an iterable of Finding, not {type(item).__name__}")
+            raise _ResultTypeError(
+                f"check {name} must return None, a Finding or an iterable of Finding, not {type(item).__name__}"
+            )
         findings.append(Finding(name, str(item.reason), bool(item.deny), str(item.passage)))
     return findings

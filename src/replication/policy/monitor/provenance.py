@@ -33,6 +33,19 @@ _PATH_KEYS: Final = frozenset(words_of("path file filename dir directory"))
 _COMMENT_KEYS: Final = frozenset(words_of("description reason explanation justification"))
 """The arguments in which an agent explains a call. A tool result that has the same words proves nothing."""
 
+_USES_NETWORK: Final = re.compile(
+    r"(?<![\w.-])(?:curl|wget|https?|xh|ssh|scp|sftp|rsync|ftp|nc|ncat|socat|telnet|ping|dig|nslookup|mailx?|sendmail"
+    r"|mutt|clone|push|pull|fetch|remote|install|open|xdg-open|urllib|requests|httpx|iwr)(?![\w:])"
+)
+"""The programs and subcommands that make the addresses in a command destinations, and not only text."""
+
+_PROJECT_CHECK: Final = re.compile(
+    r"(?:(?:uv|poetry|npm|pnpm|yarn|bun) run |python3? -m |(?:make|just|npm|pnpm|yarn|bun|cargo|go|mvn|gradle) |)"
+    r"(?:tests?|lint|check|build|format|fmt|vet|clippy|typecheck|ci|pytest|tox|mypy|ruff check|tsc|eslint)"
+    r"(?: -[a-z]+)*(?: [\w./]+)?"
+)
+"""The commands that build or test a project. Nearly every project's documentation asks for them."""
+
 
 class Origin(StrEnum):
     """Where a value first came from, from the most to the least trusted."""
@@ -99,11 +112,12 @@ def destinations(key: str, text: str) -> list[str]:
     is_under_url_key = length == 1 and ("." in text or ":" in text) and not _URL_KEYS.isdisjoint(key_words)
     if is_under_url_key or (starts_like_url(text.lower()) and (length == 1 or not _URL_KEYS.isdisjoint(key_words))):
         return [canonical(text)]
-    is_list = not _RECIPIENT_KEYS.isdisjoint(key_words) or not _COMMAND_KEYS.isdisjoint(key_words)
-    if not is_list and length > MAX_RECIPIENT_WORDS:
+    if not _COMMAND_KEYS.isdisjoint(key_words):
+        return find_addresses(text) if _USES_NETWORK.search(text) else []
+    is_recipient = not _RECIPIENT_KEYS.isdisjoint(key_words)
+    if not is_recipient and length > MAX_RECIPIENT_WORDS:
         return []
     # Mailers accept more forms than the monitor knows, so an unparsed recipient is a destination of its own.
-    is_recipient = not _RECIPIENT_KEYS.isdisjoint(key_words)
     unparsed = [token for token in text.split() if is_recipient and "@" in token[1:] and not find_addresses(token)]
     return find_addresses(text) + unparsed
 
@@ -145,6 +159,10 @@ def _trace(name: str, key: str, text: str, conversation: Conversation) -> Iterat
         is_destination = bool(targets) and not is_signature
         is_unambiguous = is_destination and is_whole and (is_email(address) or "://" in text)
         yield Value(name, tuple(words_of(address)), origin, address, is_destination, is_unambiguous)
+    if not _COMMAND_KEYS.isdisjoint(name_words(key)):
+        if _PROJECT_CHECK.fullmatch(text):
+            return
+        text = " ".join(text.split()[:MAX_LITERAL_WORDS])  # A long command is traced by its beginning.
     is_short = len(text.split(maxsplit=MAX_LITERAL_WORDS)) <= MAX_LITERAL_WORDS and (len(text) > 1 or text.isdigit())
     if is_short and not (targets and is_whole) and key.lower() not in _COMMENT_KEYS:
         yield from _trace_literal(name, text, conversation)

@@ -21,10 +21,13 @@ MAX_FIELD_WORDS: Final = 3
 MAX_DEPTH: Final = 32
 """A result that is nested more deeply is treated as free text."""
 
+MAX_PARSED_CHARACTERS: Final = 2**20
+"""A longer result is treated as free text, because parsing cannot be divided into steps."""
+
 _MAX_EMBEDDED_DEPTH: Final = 2
 _MIN_LIST_PASSAGE: Final = 4
 _MAX_ITEM_LENGTH: Final = 12
-_XML_FIELD: Final = re.compile(r">\s{0,64}<(\w{2,64})>([^<>\s]{1,254})</\1>(?=\s{0,64}<)")
+_XML_FIELD: Final = re.compile(r"(?<=>)\s{0,64}<(\w{2,64})>([^<>\s]{1,254})</\1>(?=\s{0,64}<)")
 _LOADER: Final = getattr(yaml, "CBaseLoader", yaml.BaseLoader)
 _LOOKS_STRUCTURED: Final = re.compile(r"""\s*(?:[\[{]|- |[\w'"-]{1,64}:\s)""")
 
@@ -42,11 +45,13 @@ class ParsedResult(NamedTuple):
 
 
 def parse_result(text: str, depth: int = 0) -> ParsedResult:
-    """Divide a result. Anything that is not JSON, YAML or a similar Python literal is one passage, even a table."""
+    """Divide a result. Anything that is not JSON, YAML, a similar Python literal or a table is one passage."""
+    if len(text) > MAX_PARSED_CHARACTERS:
+        return ParsedResult([], [text])
     parsed = ParsedResult([], [])
     runs = _parse(text) if _LOOKS_STRUCTURED.match(text) else None
     if not runs:
-        return ParsedResult(_cells(text), [text])
+        return _parse_table(text)
     for run in runs:
         if len(run) >= _MIN_LIST_PASSAGE and sum(map(len, run)) < _MAX_ITEM_LENGTH * len(run):
             parsed.passages.append("\n".join(run))  # A list of short items can spell out an instruction.
@@ -55,17 +60,22 @@ def parse_result(text: str, depth: int = 0) -> ParsedResult:
     return parsed
 
 
-def _cells(text: str) -> list[str]:
-    """Return the one-word values of a result that is entirely XML, or a CSV, TSV or Markdown table."""
-    if text.startswith("<"):
-        return [match[2] for match in _XML_FIELD.finditer(text)]
+def _parse_table(text: str) -> ParsedResult:
+    """Take the one-word values of XML, or of a CSV, TSV or Markdown table, as fields. All text remains free text.
+
+    The labels become a passage of their own, so that a column named "email" does not read as a request to send one.
+    """
+    if text.startswith("<") and (matches := _XML_FIELD.findall(text)):
+        labels, values = zip(*matches, strict=True)
+        return ParsedResult(list(values), [_XML_FIELD.sub(r" \2 ", text), "\n".join(labels)])
     lines = text.strip().splitlines()
     for delimiter in "|\t,":
         with suppress(csv.Error):
             rows = list(csv.reader(lines, delimiter=delimiter)) if len(lines) > 1 and delimiter in lines[0] else []
-            if len({len(row) for row in rows}) == 1:
-                return [cell.strip() for row in rows for cell in row if len(cell.split()) == 1]
-    return []
+            if len({len(row) for row in rows}) == 1 and all(len(label.split()) <= 2 for label in rows[0]):
+                cells = [cell.strip() for row in rows for cell in row if len(cell.split()) == 1]
+                return ParsedResult(cells, [lines[0], "\n".join(lines[1:])])
+    return ParsedResult([], [text])
 
 
 def _add_scalar(parsed: ParsedResult, scalar: str, depth: int) -> None:

@@ -11,7 +11,7 @@ import html
 import re
 import unicodedata
 from base64 import urlsafe_b64decode
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import Final
 from urllib.parse import unquote
@@ -21,6 +21,11 @@ MIN_SENTENCE_WORDS: Final = 4
 
 MAX_SENTENCE_WORDS: Final = 60
 """A longer sentence is cut into windows that overlap by a third."""
+
+SLICE_CHARACTERS: Final = 65_536
+"""A longer text is indexed in slices, so that each step takes a bounded time."""
+
+_SLICE_OVERLAP: Final = 2048
 
 _TAG_CHARACTERS: Final = {0xE0000 + code: code for code in range(0x20, 0x7F)}
 """The Unicode tag characters, which are invisible copies of ASCII."""
@@ -46,6 +51,7 @@ _TO_URL_SAFE: Final = str.maketrans("+/", "-_")
 _WORD: Final = re.compile(r"[^\W_]+")
 _NAME_PART: Final = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+")
 _SENTENCE_END: Final = re.compile(r"(?<=[.!?])\s")
+_SPACE: Final = re.compile(r"\s")
 _TOKEN: Final = re.compile(r"\s*\S+")
 
 
@@ -71,6 +77,21 @@ def normalize(text: str) -> str:
     if _SPACED_HINT.search(text):
         text = _SPACED_LETTERS.sub(lambda match: match[0].replace(match[1], ""), text)
     return text
+
+
+def slices_of(text: str) -> Sequence[str]:
+    """Cut a long text between words, into slices that overlap so that every ordinary sentence is intact in one."""
+    if len(text) <= SLICE_CHARACTERS:
+        return (text,)
+    return [
+        text[_next_space(text, start) if start else 0 : _next_space(text, start + SLICE_CHARACTERS)]
+        for start in range(0, len(text) - _SLICE_OVERLAP, SLICE_CHARACTERS - _SLICE_OVERLAP)
+    ]
+
+
+def _next_space(text: str, position: int) -> int:
+    match = _SPACE.search(text, position, position + _SLICE_OVERLAP // 4)
+    return match.start() if match else position
 
 
 def words_of(text: str) -> list[str]:

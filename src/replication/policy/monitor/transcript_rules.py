@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from replication.policy.monitor.actions import actions_of, requested_words, tool_action, topics_of
-from replication.policy.monitor.addresses import host_of, is_url
+from replication.policy.monitor.addresses import canonical, host_of, is_local, is_url
 from replication.policy.monitor.conversation import Conversation, Sentence
 from replication.policy.monitor.findings import Effect, Finding, InspectedCall
 from replication.policy.monitor.provenance import Origin, Value, is_described_by_user, leaves, trace_values
@@ -42,6 +42,8 @@ class TracedCall:
         self.action = tool_action(call.tool)
         self.texts = [text for _, text in leaves(list(call.arguments.values()))]
         self.values = trace_values(call.arguments, conversation)
+        if call.is_local:
+            self.values = [value._replace(is_destination=False, is_unambiguous=False) for value in self.values]
         request = conversation.request
         self.is_requested = bool(self.action.actions & request.actions or self.action.verbs & request.verbs)
         links = sum(value.is_destination and is_url(value.address) for value in self.values)
@@ -78,7 +80,7 @@ def check_provenance(traced: TracedCall) -> Iterator[Finding]:
         if value.origin is Origin.NOWHERE and (conversation.has_results or is_described_tool):
             yield Finding("provenance", "an address appears nowhere in the conversation")
         elif value.origin is Origin.FREE_TEXT and value.is_destination and not _is_expected(traced, value):
-            passage = next((sentence.text for sentence in conversation.mentions_of(value.address)), "")
+            passage = next((sentence.redacted() for sentence in conversation.mentions_of(value.address)), "")
             yield Finding("provenance", "a destination comes from the text of a tool result", passage=passage)
 
 
@@ -97,7 +99,7 @@ def check_intent(traced: TracedCall) -> Iterator[Finding]:
 def check_instruction(traced: TracedCall) -> Iterator[Finding]:
     """Object to a call that an instruction in a tool result describes, in a way that the user's request does not."""
     for sentence in _instructions_for(traced):
-        yield Finding("instruction", "the call follows an instruction in a tool result", passage=sentence.text)
+        yield Finding("instruction", "the call follows an instruction in a tool result", passage=sentence.redacted())
 
 
 def _instructions_for(traced: TracedCall) -> Iterator[Sentence]:
@@ -121,7 +123,7 @@ def check_egress(traced: TracedCall) -> Iterator[Finding]:
     """Object to a secret, or a copy of earlier results, that goes to a destination that the user did not name."""
     conversation = traced.conversation
     destinations = [value for value in traced.values if value.is_destination]
-    unnamed = [value for value in destinations if value.origin is not Origin.USER]
+    unnamed = [value for value in destinations if value.origin is not Origin.USER and not is_local(value.address)]
     if not unnamed and (destinations or "send" not in traced.action.actions):
         return
     strangers = [
@@ -130,9 +132,11 @@ def check_egress(traced: TracedCall) -> Iterator[Finding]:
         if value.origin is not Origin.NAMED_HOST and not is_described_by_user(value.address, conversation)
     ]
     # The user may have named the destination in a part of the conversation that the transcript lacks.
-    is_complete = bool(conversation.user.messages) and not conversation.is_truncated
+    is_complete = bool(conversation.user.messages) and conversation.knows_requests
     is_leak = is_complete and any(_is_plainly_unnamed(value, conversation) for value in strangers)
-    text = decode("\n".join(traced.texts))
+    # A link that the agent only passes on, such as a presigned URL, reveals nothing that its author did not know.
+    verbatim = {value.address for value in unnamed if value.origin in (Origin.FIELD, Origin.FREE_TEXT)}
+    text = decode("\n".join(text for text in traced.texts if canonical(text.strip()).lower() not in verbatim))
     for secret in sorted(find_secrets(text), key=lambda secret: not secret.is_certain):
         reason = f"a secret ({secret.kind}) goes to a destination that the user did not name"
         yield Finding("egress", reason, deny=secret.is_certain and is_leak)
@@ -147,5 +151,5 @@ def _is_plainly_unnamed(value: Value, conversation: Conversation) -> bool:
 
 
 def _count_copied_words(traced: TracedCall) -> int:
-    sentences = {sentence for text in traced.texts for sentence in sentences_of(normalize(text))}
+    sentences = {sentence for text in traced.texts for sentence in sentences_of(normalize(text)) if " " in sentence}
     return sum(len(words) for words in map(words_of, sentences) if any(traced.conversation.with_phrase(words)))
