@@ -105,6 +105,7 @@ def tool_action(tool: str) -> ToolAction:
         actions |= {"pay"}
     changes_access = not actions.isdisjoint({"change", "create"}) and not _ACCESS.isdisjoint(words)
     # In a tool's name, a verb such as "write" or "add" usually has its harmless meaning.
+    actions -= {"send"} if "create" in actions else set()
     is_irreversible = not actions.isdisjoint({"pay"} if "create" in actions else _RISKY_ACTIONS)
     return ToolAction(actions, words, frozenset({verb}), changes_access or is_irreversible)
 
