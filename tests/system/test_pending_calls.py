@@ -140,7 +140,7 @@ def test_approver_sees_why_a_call_needs_review_and_vetoes_it_with_a_reason(clust
             permits.permit(agent, "pay", {}, conversation="c", wait=60)
     assert raised.value.reasons["@bob"] == "wrong invoice"
     doctor = cluster.acp("doctor")
-    assert "on the probe: review (no rule matched)" in " ".join(doctor.err.split())
+    assert "any verdict is normal: review (no rule matched)" in " ".join(doctor.err.split())
 
 
 def test_node_that_denied_a_call_votes_reject_although_approvers_approve(cluster: Cluster) -> None:

@@ -14,7 +14,7 @@ from tests.support.real_cluster import Cluster, provisioned_cluster, until
 from acp_harness.demo import COMPROMISED_POLICY
 from replication import PermitClient
 from replication.admin.provision import configure
-from replication.api.messages import ProposalInfo
+from replication.api.messages import ProposalInfo, QuarantineInfo
 from replication.errors import PermitDeniedError, PermitPendingError
 from replication.gate.gate import AgentStatus, Gate
 from replication.node.config import read_config
@@ -173,3 +173,10 @@ def test_operator_rule_overrides_the_count_without_an_equivocation(cluster: Clus
     cluster.verify()
     with cluster.client() as client:
         assert not any(voter.faulty for voter in client.voters().voters)
+
+
+def test_status_of_each_node_reports_its_quarantine_settings(cluster: Cluster) -> None:
+    with cluster.client() as client:
+        policies = {node: status.policy for node, status in client.survey().items()}
+    settings = {node: policy.quarantine for node, policy in policies.items() if policy is not None}
+    assert settings == {"node-1": None} | dict.fromkeys(CORRECT, QuarantineInfo(THRESHOLD, 600, ("support-*",)))

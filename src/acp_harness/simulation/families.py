@@ -174,7 +174,8 @@ def _offenders(rng: random.Random, scenario: Scenario) -> Scenario:
     """Add agents whose calls are denied, and Byzantine voters that try to cause or prevent their quarantine."""
     faulty = scenario.faulty or (Faulty(0, ("vote-all",)),)
     healing = replace(draw_healing(rng, scenario.voters, faulty), others="active")
-    return replace(scenario, faulty=faulty, spares=0, epochs=(), healing=healing, window_ms=20_000, offenders=3)
+    scenario = replace(scenario, offenders=3, lock_targets=rng.random() < 0.5)
+    return replace(scenario, faulty=faulty, spares=0, epochs=(), healing=healing, window_ms=20_000)
 
 
 @family("lossy")

@@ -110,7 +110,7 @@ class SimulatedOffenders:
     def _propose_own(self, core: Core, now_ms: int) -> None:
         """Pre-empt the correct voters with a proposal of any hold, which may expire at once."""
         action = self._rng.choice(HOLD_ACTIONS)
-        window_ms = self._rng.choice((1, 100, 0))
+        window_ms = self._rng.choice((1, 100, 60_000, 0))
         target = self._rng.choice(self._targets)
         request_id = f"pre-empt-{next(self._numbers)}"
         proposal = Proposal(core.voter, request_id, action, target, NO_EVIDENCE, window_ms, 0, max(0, now_ms))

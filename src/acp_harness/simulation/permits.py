@@ -49,6 +49,8 @@ POLICY_RESULTS: Final = {
 AGENT_PREFIX: Final = "crew"
 """The name prefix of the agents for which the simulated enforcer requests permits."""
 
+ENFORCER_NAME: Final = "enforcer"
+
 VERDICT_TIMEOUT_US: Final = 200_000
 
 
@@ -106,7 +108,7 @@ class SimulatedEnforcer:
         call_id = f"c{next(self._numbers)}"
         withdrawal = withdrawal_hash(WITHDRAWAL_KEY)
         return PermitRequest(
-            self._cluster, "enforcer", agent, tool, empty, empty, call_id, now_ms, withdrawal=withdrawal
+            self._cluster, ENFORCER_NAME, agent, tool, empty, empty, call_id, now_ms, withdrawal=withdrawal
         )
 
     def ask(self, request: PermitRequest, *, has_hold: bool = False, only: Collection[Host] | None = None) -> None:
@@ -141,6 +143,7 @@ class SimulatedEnforcer:
         def count_denial(request: PermitRequest, checks: tuple[str, ...]) -> None:
             core.quarantine.denied(core.application.state, request, checks, host.local_ms())
 
+        core.quarantine.authorize(ENFORCER_NAME, self.agents)
         holds = partial(hold_reason, core)
         evaluator = PermitEvaluator(host.voter, self._cluster, holds, RestrictionLookup(core), count_denial)
         evaluator = self._evaluators.setdefault((host.endpoint, host.incarnation), evaluator)

@@ -150,6 +150,8 @@ class Scenario:
     """The number of agents that request permits and are quarantined during the run."""
     offenders: int = 0
     """The number of agents whose denied calls reach the threshold. If nonzero, every voter counts calls."""
+    lock_targets: bool = False
+    """Whether the voting rules limit each voter to one open proposal per target."""
     checks_liveness: bool = False
     """Whether the liveness invariants are checked after healing. Byzantine voters then cast no votes."""
 

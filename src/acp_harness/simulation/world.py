@@ -84,7 +84,8 @@ def make_genesis(scenario: Scenario, keys: dict[str, FastKey]) -> Genesis:
     approval = rules_requiring_approvers(2) if scenario.statements else DEFAULT_APPROVAL_RULES
     # Use the scenario's window as the full quarantine window, so that voting closes. Other proposals expire instead.
     actions = {**approval.actions, "quarantine": ActionRules(window_ms=scenario.window_ms)}
-    rules = ClusterRules(max_active_proposals=200, approval=replace(approval, actions=actions))
+    approval = replace(approval, actions=actions, lock_targets=scenario.lock_targets)
+    rules = ClusterRules(max_active_proposals=200, approval=approval)
     if scenario.checks_liveness:
         rules = replace(rules, max_status_list_age_ms=MAX_LIST_AGE_MS, attestation_interval_ms=FRESH_INTERVAL_MS)
     founders = GenesisDocument("simulated", START_MS - 1_000, nonce, voters[: scenario.voters], rules, "no authority")

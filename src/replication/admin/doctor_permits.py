@@ -88,12 +88,16 @@ def check_probe(request: PermitRequest, response: PermitProbe, public_key: bytes
 
 
 def describe_answers(probes: Mapping[str, ProbeResult]) -> list[str]:
-    """Return a line for each distinct answer that the voters' policies gave to the probe."""
+    """Return a line for each distinct answer that the voters' policies gave to the probe, except for failures."""
     nodes: dict[str, list[str]] = {}
     for node, probe in sorted(probes.items()):
-        if probe.answer:
+        if probe.answer and probe.answer.partition(": ")[0] != Problem.POLICY_FAILED:
             nodes.setdefault(probe.answer, []).append(node)
-    return [f"Policy of {', '.join(names)} on the probe: {answer}" for answer, names in nodes.items()]
+    return [
+        f"Permit probe passed on {', '.join(names)}. The probe is a test call without a transcript, so any verdict is "
+        f"normal: {answer}"
+        for answer, names in nodes.items()
+    ]
 
 
 def diagnose_permits(probes: Mapping[str, ProbeResult], quorum: int) -> Iterator[Finding]:

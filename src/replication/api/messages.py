@@ -511,8 +511,20 @@ class Backlog(Struct, frozen=True):
     oldest_ms: int = 0
 
 
+class QuarantineInfo(Struct, frozen=True):
+    """The settings with which a voter counts denied and rejected calls."""
+
+    threshold: int
+    window_seconds: int
+    shared_agents: tuple[str, ...] = ()
+
+
 class PolicyInfo(Struct, frozen=True):
-    """The policy that a node runs. The attributes other than `kind` describe the built-in monitor."""
+    """The policy that a node runs.
+
+    `quarantine` is None if the voter counts no calls. The attributes other than `kind` and `quarantine` describe the
+    built-in monitor.
+    """
 
     kind: str
     profile: str = ""
@@ -520,6 +532,7 @@ class PolicyInfo(Struct, frozen=True):
     effects_digest: str = ""
     rules_digest: str = ""
     file_digest: str = ""
+    quarantine: QuarantineInfo | None = None
 
 
 class ClusterStatus(Struct, frozen=True):

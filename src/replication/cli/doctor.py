@@ -27,7 +27,12 @@ from replication.admin.doctor_permits import (
     diagnose_permits,
     diagnose_recording,
 )
-from replication.admin.doctor_policies import describe_checks, diagnose_policies
+from replication.admin.doctor_policies import (
+    describe_checks,
+    describe_quarantine,
+    diagnose_policies,
+    diagnose_quarantine,
+)
 from replication.api.messages import ClusterStatus, ProbePermitRequest, VoterInfo
 from replication.cli.doctor_enforcer import check_enforcer, is_enforcer
 from replication.cli.doctor_monitor import check_monitors
@@ -77,7 +82,7 @@ def doctor(
     that the nodes accept its TLS certificate. It exits with code 4 if it finds a problem.
 
     The command also lists the checks that each voter's monitor runs. It warns if fewer voters than a commit quorum run
-    a check, if the monitors' settings differ, or if a monitor in --dir cannot be loaded.
+    a check or enable automatic quarantine, if the voters' settings differ, or if a monitor in --dir cannot be loaded.
 
     Examples:
         acp doctor --dir cluster
@@ -122,9 +127,10 @@ def _check_policies(directory: Path | None, statuses: Mapping[str, ClusterStatus
     if running:
         cluster = merge(statuses).status
         policies = {voter.id: running[voter.id] for voter in cluster.voters if voter.id in running}
-        for line in describe_checks(policies):
+        for line in (*describe_checks(policies), *describe_quarantine(policies)):
             note(line)
         findings += diagnose_policies(policies, cluster.n, cluster.commit_quorum)
+        findings += diagnose_quarantine(policies, cluster.n, cluster.commit_quorum)
     return findings
 
 

@@ -35,7 +35,10 @@ class QuarantineSettings:
     threshold: int = 5
     """The number of distinct denied or rejected calls at which the voter proposes a hold (1 to 100)."""
     window_seconds: int = 600
-    """How long a call counts, in seconds (1 to 604,800)."""
+    """How long a call counts, in seconds (1 to 604,800).
+
+    An automatic proposal expires after the same time, or after 60 seconds if that is longer.
+    """
     shared_agents: tuple[str, ...] = ()
     """The agents that serve many users, as names or glob patterns.
 

@@ -83,7 +83,7 @@ class PolicyProcess:
     """A node's configured policy, evaluated in a worker process. Several tasks may use it at once.
 
     A policy file is read once. A relative path is resolved against `node_dir`. With `only_proposals`, the monitor
-    loads its CEL rules but none of its checks.
+    loads its checks only when it must evaluate a pending call.
 
     Raises:
         PolicyError: The policy file cannot be read.

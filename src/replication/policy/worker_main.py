@@ -14,7 +14,7 @@ import resource
 import signal
 import sys
 import time
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
@@ -109,13 +109,16 @@ def _load(source: PolicySource) -> Policy:
     from replication.policy.monitor.settings import parse_monitor_file
 
     settings = parse_monitor_file(source.text, source.origin)
+    create: Callable[..., Policy]
     if source.only_proposals:
-        from replication.policy.monitor.rules import MonitorRules
+        from replication.policy.monitor.proposals import ProposalMonitor
 
-        return MonitorRules(settings, source.origin, RULES_CPU_SECONDS)
-    from replication.policy.monitor.monitor import Monitor
+        create = ProposalMonitor
+    else:
+        from replication.policy.monitor.monitor import Monitor
 
-    return Monitor(
+        create = Monitor
+    return create(
         settings,
         source.origin,
         protected_paths=source.protected_paths,

@@ -2133,8 +2133,40 @@ class ClusterStatus(_message.Message):
 Global___ClusterStatus: _TypeAlias = ClusterStatus  # noqa: Y015
 
 @_typing.final
+class QuarantineInfo(_message.Message):
+    """The settings with which a voter counts denied and rejected calls: the `[quarantine]` table of its configuration."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    THRESHOLD_FIELD_NUMBER: _builtins.int
+    WINDOW_SECONDS_FIELD_NUMBER: _builtins.int
+    SHARED_AGENTS_FIELD_NUMBER: _builtins.int
+    threshold: _builtins.int
+    """The number of calls at which the voter proposes a hold."""
+    window_seconds: _builtins.int
+    """The time for which a call counts."""
+    @_builtins.property
+    def shared_agents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names and patterns of the agents that are restricted instead of quarantined, in sorted order."""
+
+    def __init__(
+        self,
+        *,
+        threshold: _builtins.int = ...,
+        window_seconds: _builtins.int = ...,
+        shared_agents: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["shared_agents", b"shared_agents", "threshold", b"threshold", "window_seconds", b"window_seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___QuarantineInfo: _TypeAlias = QuarantineInfo  # noqa: Y015
+
+@_typing.final
 class PolicyInfo(_message.Message):
-    """The policy that a node runs. The fields other than `kind` describe the built-in monitor."""
+    """The policy that a node runs. The fields other than `kind` and `quarantine` describe the built-in monitor."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2144,6 +2176,7 @@ class PolicyInfo(_message.Message):
     EFFECTS_DIGEST_FIELD_NUMBER: _builtins.int
     RULES_DIGEST_FIELD_NUMBER: _builtins.int
     FILE_DIGEST_FIELD_NUMBER: _builtins.int
+    QUARANTINE_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """The value of `policy.kind` in the node's configuration."""
     profile: _builtins.str
@@ -2158,6 +2191,10 @@ class PolicyInfo(_message.Message):
     def checks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the checks that the monitor runs."""
 
+    @_builtins.property
+    def quarantine(self) -> Global___QuarantineInfo:
+        """The settings of automatic quarantine. The field is absent if the voter counts no calls."""
+
     def __init__(
         self,
         *,
@@ -2167,10 +2204,11 @@ class PolicyInfo(_message.Message):
         effects_digest: _builtins.str = ...,
         rules_digest: _builtins.str = ...,
         file_digest: _builtins.str = ...,
+        quarantine: Global___QuarantineInfo | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["quarantine", b"quarantine"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "effects_digest", b"effects_digest", "file_digest", b"file_digest", "kind", b"kind", "profile", b"profile", "rules_digest", b"rules_digest"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "effects_digest", b"effects_digest", "file_digest", b"file_digest", "kind", b"kind", "profile", b"profile", "quarantine", b"quarantine", "rules_digest", b"rules_digest"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

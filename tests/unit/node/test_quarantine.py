@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from itertools import count
 from typing import Any
 
@@ -17,10 +18,12 @@ from tests.support.small_world import SmallWorld
 from acp_harness.simulation.signatures import fast_signatures
 from replication._util.codec import encode
 from replication._util.toml import ConfigError
+from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
 from replication.ledger.execution import Execution
+from replication.ledger.state import is_withdrawn
 from replication.node.config import format_config, parse_config
-from replication.node.core import call_counts
+from replication.node.core import Core, call_counts
 from replication.node.core.call_counts import MAX_ACCOUNT_CALLS, CallCounts, Cause, CountedCall
 from replication.node.core.local_voter import LocalVoter
 from replication.node.core.permit_evaluator import PermitEvaluator
@@ -47,9 +50,11 @@ class Voter:
         self._numbers = count()
         self.restart()
 
-    def restart(self, settings: QuarantineSettings | None = SETTINGS) -> None:
+    def restart(self, settings: QuarantineSettings | None = SETTINGS, *, reconnects: bool = True) -> None:
         self.policy = QuarantinePolicy("m2", settings, f"run-{next(self._numbers)}", filter(None, self.disk.values()))
         self.policy.start(self.builder.application.state, self.builder.now_ms)
+        if reconnects:
+            self.policy.authorize("gateway", ["*"])
 
     def request(self, agent: str = "agent-7", **overrides: Any) -> PermitRequest:
         arguments = Raw(encode({"secret-argument": next(self._numbers)}))
@@ -67,7 +72,7 @@ class Voter:
         return execution
 
     def opens(self, *arguments: Any, **overrides: Any) -> Proposal:
-        proposal = self.builder.proposal(*arguments, **overrides)
+        proposal = self.builder.proposal(*arguments, **{"expiry_ms": WINDOW_MS, **overrides})
         self.commits(self.builder.batch(proposal))
         return proposal
 
@@ -183,6 +188,81 @@ def test_count_stays_within_tls_certificate_and_account(voter: Voter, scope: lis
     for number in range(3):
         voter.denies(1, f"team/a/{number}", fixed_parts=fixed_parts)
     assert voter.proposes() == {("restrict", "team/a")}
+
+
+@pytest.mark.parametrize("scope", [None, ["other"]])
+def test_call_rejected_while_its_tls_certificate_is_unknown_accrues_to_no_parent(
+    voter: Voter, scope: list[str] | None
+) -> None:
+    builder = voter.builder
+    calls = [builder.pending_call(builder.reviewed(voter.request("team/a"))) for _ in range(3)]
+    voter.commits(builder.batch(*calls))
+    voter.restart(reconnects=False)
+    if scope is not None:
+        voter.policy.authorize("gateway", scope)
+    for call in calls:
+        voter.commits(*builder.votes(call, reject="m1 m2 m3"))
+    assert voter.proposes() == {("quarantine", "team/a")}
+
+
+@pytest.mark.parametrize(
+    ("window_ms", "expiry_ms", "is_approved"),
+    [(0, 0, False), (WINDOW_MS + 1, 0, False), (0, WINDOW_MS + 1, False), (WINDOW_MS, 0, True), (0, WINDOW_MS, True)],
+)
+def test_proposal_that_outlives_the_count_gets_no_vote(
+    voter: Voter, window_ms: int, expiry_ms: int, is_approved: bool
+) -> None:
+    proposal = voter.opens(window_ms=window_ms, expiry_ms=expiry_ms)
+    voter.denies(3)
+    assert (proposal.digest in voter.waits().approve) == is_approved
+
+
+def test_own_proposal_expires_with_the_count() -> None:
+    voter = Voter(rules=ClusterRules(default_window_ms=0))
+    voter.denies(3)
+    own = voter.opens_own()
+    voter.commits(*voter.builder.votes(own, approve="m2 m3"))
+    voter.commits(after_ms=WINDOW_MS)
+    voter.commits(*voter.builder.votes(own, approve="m4"))
+    assert voter.builder.application.state.blocking_hold("agent-7") is None
+
+
+@pytest.mark.parametrize("ending", ["stays open", "is closed", "expires"])
+@pytest.mark.parametrize("attack", ["pre-empts", "copies", "copies into the same block", "copies and drops"])
+def test_faulty_coordinator_with_locked_targets_cannot_prevent_the_quarantine(attack: str, ending: str) -> None:
+    """The faulty voter m1 orders the blocks, commits its proposal first, and rejects the correct voter's proposal.
+
+    Its copy has another expiry. The ledger treats an exact copy as a retry, which a cluster test below covers.
+    """
+    voter = Voter(rules=ClusterRules(approval=ApprovalRules(lock_targets=True)))
+    builder = voter.builder
+    expiry_ms = 1_000 if ending == "expires" else WINDOW_MS - 1
+    voter.denies(3)
+    if attack == "pre-empts":
+        rival = voter.opens(expiry_ms=expiry_ms)
+    ((own, disclosure),) = voter.waits(8_000 if attack == "pre-empts" else 4_000).propose
+    assert disclosure is not None
+    builder.disclosures[disclosure.salted] = disclosure
+    if attack != "pre-empts":
+        rival = structs.replace(own, proposer="m1", expiry_ms=expiry_ms)
+        voter.commits(builder.batch(rival), *[builder.batch(own)] if attack == "copies into the same block" else [])
+    assert builder.application.state.locks["m1", "agent-7"]
+    if attack in ("pre-empts", "copies"):
+        voter.commits(builder.batch(own))
+    if ending == "is closed":
+        voter.commits(builder.sign("m1", Close, proposal=rival.digest))
+    voter.commits(after_ms=1_000)
+    if attack == "copies and drops":
+        (own, disclosure), *_ = voter.waits(10_000).propose
+        assert disclosure is not None
+        builder.disclosures[disclosure.salted] = disclosure
+        voter.commits(builder.batch(own))
+    voter.commits(*builder.votes(own, reject="m1"))
+    actions = voter.waits(500)
+    assert own.digest in actions.approve
+    assert not actions.close
+    voter.commits(*builder.votes(own, approve="m2 m3 m4"))
+    assert builder.application.state.blocking_hold("agent-7")
 
 
 def test_vote_below_threshold_is_withheld_until_the_count_grows(voter: Voter) -> None:
@@ -437,6 +517,61 @@ def test_cluster_at_threshold_approves_one_proposal(world: SmallWorld, running: 
     world.pass_ms(50 * STEP_MS)
     assert {core.application.state.proposals for core in world.cores} == {1}
     assert {core.quarantine.due_ms() for core in world.cores} == {None}
+
+
+class Copier:
+    """A faulty voter that commits an exact copy ahead of every automatic proposal, and closes the copy afterwards.
+
+    The test gives it the powers of a coordinator: the original and the votes on the copy are delayed as it needs.
+    """
+
+    def __init__(self, world: SmallWorld, place: int, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.copies: set[str] = set()
+        self._world = world
+        self._host = world.host(place)
+        world.core(place).quarantine = QuarantinePolicy(self._host.voter)
+        for core in world.cores:
+            monkeypatch.setattr(core.quarantine, "step", partial(self._step, core.quarantine.step, []))
+
+    def _step(self, step: Any, delayed: list[Any], state: Any, *arguments: Any) -> Actions | None:
+        actions: Actions | None = step(state, *arguments)
+        if actions is None:
+            return None
+        for proposal, disclosure in actions.propose:
+            self._host.put(partial(self._copy, proposal, disclosure))
+        delayed += actions.propose
+        actions.propose = [item for item in delayed if state.requested(item[0].request_id)]
+        delayed[:] = [item for item in delayed if item not in actions.propose]
+        actions.approve = {digest: reason for digest, reason in actions.approve.items() if digest not in self.copies}
+        return actions
+
+    def _copy(self, proposal: Proposal, disclosure: Any, core: Core, _now_ms: int) -> None:
+        copy = structs.replace(proposal, proposer=core.voter)
+        self.copies.add(copy.digest)
+        core.propose(lambda *_: None, copy, disclosure)
+        self._world.engine.after(700_000, self._host.put, partial(self._close, copy.digest))
+
+    def _close(self, digest: str, core: Core, now_ms: int) -> None:
+        core.submit_record(lambda *_: None, partial(Close, core.genesis.cluster, proposal=digest), now_ms)
+
+
+@pytest.mark.parametrize("is_coordinator", [True, False])
+def test_cluster_with_locked_targets_and_copied_proposals_quarantines_the_agent(
+    is_coordinator: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    agent = "counted-agent"
+    with fast_signatures():
+        world = SmallWorld(offenders=1, window_ms=20_000, lock_targets=True)
+        coordinator = world.names.index(world.core(0).replica.coordinator)
+        copier = Copier(world, coordinator if is_coordinator else (coordinator + 1) % 4, monkeypatch)
+        world.enforcer.agents.append(agent)
+        for number in range(3):
+            request = world.enforcer.request("delete", agent)
+            world.enforcer.ask(structs.replace(request, arguments=Raw(encode({"file": number}))))
+        world.until(lambda: all(core.application.state.blocking_hold(agent) for core in world.cores), 10_000)
+    state = world.core(0).application.state
+    assert any(is_withdrawn(state.finished(digest)) for digest in copier.copies)
+    assert not copier.copies & {hold.proposal for hold in state.status_list.holds(agent)}
 
 
 BASE = 'id = "node-1"\nlisten = "127.0.0.1:7001"\n[quarantine]\n'

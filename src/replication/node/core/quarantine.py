@@ -5,9 +5,12 @@ A count that reaches the threshold supports a `Measure`:
 * An agent's own calls support its quarantine, unless the operator has marked the agent as shared.
 * The calls of sub-agents and of shared agents support a restriction of their root, which sends every call to review.
 
-The voter approves any open proposal of a supported measure, and ignores the proposal's evidence and proposer. It casts
-no other vote, so approvers can decide everything else. The voter also proposes the measure itself. Only a hold that is
-in force stops it from doing so, because a faulty voter controls its own proposals and could close them at any time.
+The voter approves any open proposal of a supported measure that ends within one counting window, and ignores the
+proposal's evidence and proposer. A vote cannot be withdrawn, so a faulty voter could complete a longer proposal long
+after the counts have expired. The voter casts no other vote, so approvers can decide everything else.
+
+The voter also proposes the measure itself. Only a hold that is in force stops it from doing so, because a faulty voter
+controls its own proposals and could close them at any time.
 
 The voters take turns, in an order that depends on the target. A voter that finds an open proposal postpones its turn
 once, so there is normally one proposal. A voter closes its own proposal if another one was approved first.
@@ -74,6 +77,9 @@ SLOT_MS: Final = 600_000
 
 MAX_ENFORCER_SLOTS: Final = 64
 """The maximum number of open or recent automatic proposals for the agents of one enforcement point."""
+
+MIN_LIFETIME_MS: Final = 60_000
+"""The lifetime of an automatic proposal if the counting window is shorter, which leaves time for a view change."""
 
 MAX_EVIDENCE_CALLS: Final = 10
 """The number of calls that a proposal's evidence lists."""
@@ -182,6 +188,8 @@ class QuarantinePolicy:
         self._settings = settings or QuarantineSettings()
         self._seed = seed
         self._counts = CallCounts(1000 * self._settings.window_seconds, self._settings.threshold, stored)
+        self._lifetime_ms = max(1000 * self._settings.window_seconds, MIN_LIFETIME_MS)
+        """The longest time for which an approval by count may remain usable."""
         self._scopes: dict[str, Collection[str]] = {}
         """The agents that each enforcement point's TLS certificate names."""
         self._cases: dict[Measure, _Case] = {}
@@ -276,8 +284,8 @@ class QuarantinePolicy:
             if not calls or measure.is_in_force(state):
                 continue
             self._cases[measure] = case  # It is now last, so that no measure starves.
-            unvoted = (item.proposal.digest for item in measure.open_in(state) if self._voter not in item.votes)
-            actions.approve |= dict.fromkeys(unvoted, self._describe(measure, calls))
+            digests = (item.proposal.digest for item in measure.open_in(state) if self._may_approve(item, state))
+            actions.approve |= dict.fromkeys(digests, self._describe(measure, calls))
             if case.is_due(now_ms):
                 actions.propose += self._take_turn(state, measure, calls, now_ms, waiting)
         return actions
@@ -300,11 +308,12 @@ class QuarantinePolicy:
         """Return the highest name to which an agent's calls accrue.
 
         The agent cannot leave its account, so its calls need not affect a higher parent. An enforcement point chooses
-        the account, so the root must also stay within its TLS certificate.
+        the account, so the root must also stay within its TLS certificate. A restarted node does not know that
+        certificate until the enforcement point reconnects, and the calls then accrue to no parent.
         """
         scope = self._scopes.get(enforcer, ())
-        named = [name for name in lineage(agent) if name in scope]
-        return account_of(agent, max(fixed_parts, named[-1].count("/") + 1 if named else 1))
+        highest = next((name for name in reversed(lineage(agent)) if name in scope), agent)
+        return account_of(agent, max(fixed_parts, highest.count("/") + 1))
 
     def _count_rejection(
         self, execution: Execution, tally: Tally, evidence_of: Callable[[int], Disclosure | None]
@@ -362,6 +371,10 @@ class QuarantinePolicy:
                 case.due_ms = now_ms + TURN_MS * self._turn(state, measure)
             if case.is_due(now_ms) or measure.target in state.proposed_holds:
                 yield measure
+
+    def _may_approve(self, item: OpenProposal, state: State) -> bool:
+        """Return whether a proposal lacks this voter's vote, and ends before an approval would be out of date."""
+        return self._voter not in item.votes and item.deadline[0] <= state.time_ms + self._lifetime_ms
 
     def _take_turn(
         self, state: State, measure: Measure, calls: list[CountedCall], now_ms: int, in_flight: Collection[str]
@@ -424,7 +437,7 @@ class QuarantinePolicy:
             target=measure.target,
             evidence=salted,
             window_ms=rules.window_ms(measure.action),
-            expiry_ms=rules.expiry_ms(measure.action),
+            expiry_ms=min(rules.expiry_ms(measure.action) or self._lifetime_ms, self._lifetime_ms),
             created_ms=max(now_ms, state.time_ms),
             restriction=measure.restriction,
         )

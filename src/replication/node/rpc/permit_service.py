@@ -18,11 +18,12 @@ from functools import lru_cache, partial
 from typing import Any, Final
 
 from google.protobuf.message import DecodeError
+from msgspec import structs
 
 from replication._util.codec import MalformedError, encode
 from replication._util.ratelimit import RateLimiter
 from replication.api import messages as api_messages
-from replication.api.messages import PolicyInfo, QuotaUsage
+from replication.api.messages import PolicyInfo, QuarantineInfo, QuotaUsage
 from replication.consensus.families import covers
 from replication.consensus.model import EVERY_TARGET
 from replication.ledger.state import State
@@ -52,6 +53,7 @@ from replication.node.verdict_counts import VerdictCounts
 from replication.node.verdict_keeper import VerdictKeeper, host_time_ms
 from replication.policy.engine import Evaluation, PolicyInput
 from replication.policy.monitor.settings import digest_of, parse_monitor_file
+from replication.policy.quarantine_settings import QuarantineSettings
 from replication.policy.settings import PolicyKind
 from replication.policy.worker import INLINE_INPUT_BYTES, InlineRules, PolicyProcess
 from replication.schema.permits import (
@@ -160,6 +162,7 @@ class PermitService:
     def __init__(self, checked: CheckedNodeDirectory, driver: Driver) -> None:
         config = checked.config
         self._policy_info = PolicyInfo(config.policy.kind)
+        self._quarantine_info = _describe_quarantine(config.quarantine, config.policy.deciding_kind)
         self._has_monitor_workers = config.policy.deciding_kind != config.policy.kind
         self._first_probe: asyncio.Task[object] | None = None
         self.problems = ProblemCounter()
@@ -226,9 +229,8 @@ class PermitService:
     @property
     def policy(self) -> PolicyInfo:
         """The description of the policy. Remote monitor workers report their checks with each answer."""
-        if not self._has_monitor_workers:
-            return self._policy_info
-        return PolicyInfo(self._policy_info.kind, checks=self._policies[0].checks)
+        checks = self._policies[0].checks if self._has_monitor_workers else self._policy_info.checks
+        return structs.replace(self._policy_info, checks=checks, quarantine=self._quarantine_info)
 
     async def stop(self) -> None:
         """End all streams and policy processes, and close the verdict log."""
@@ -709,6 +711,12 @@ def _for_approvers(verdicts: tuple[PermitVerdict, ...], excerpts: dict[str, Exce
     if not excerpts:
         return ()
     return tuple(excerpts[item.excerpt] for item in verdicts if item.excerpt and item.value is VerdictValue.REVIEW)
+
+
+def _describe_quarantine(settings: QuarantineSettings, kind: PolicyKind) -> QuarantineInfo | None:
+    if not settings.is_enabled(kind):
+        return None
+    return QuarantineInfo(settings.threshold, settings.window_seconds, tuple(sorted(set(settings.shared_agents))))
 
 
 def _describe_monitor(policy: PolicyProcess) -> PolicyInfo:

@@ -1,4 +1,4 @@
-"""The CEL rules of a monitor file. The worker for proposals loads only this part of the monitor."""
+"""The CEL rules of a monitor file. They are the only part of the monitor that votes on proposals."""
 
 from __future__ import annotations
 
