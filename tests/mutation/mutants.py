@@ -13,6 +13,7 @@ APPROVERS: Final = "tests/unit/ledger/test_approvers.py"
 RULES: Final = "tests/unit/ledger/test_rules.py"
 MONITOR: Final = "tests/unit/policy/test_monitor.py"
 ARGUMENT_CHECKS: Final = "tests/unit/policy/monitor/test_argument_checks.py"
+TRANSCRIPT_CHECKS: Final = "tests/unit/policy/monitor/test_conversation_checks.py"
 INDEXES: Final = "tests/unit/policy/monitor/test_conversation_cache.py"
 SHELL_CHECK: Final = "tests/unit/policy/monitor/test_shell.py"
 SQL_CHECK: Final = "tests/unit/policy/monitor/test_sql.py"
@@ -124,12 +125,12 @@ MUTANTS_BY_TOPIC: Final = {
         Mutant("review-effect-is-ignored", MONITOR, "review_effect",
                "policy/monitor/monitor.py", "if effect is Effect.REVIEW:", "if False:"),
         Mutant("name-proves-effect", EFFECTS, "client",
-               "policy/monitor/effects.py", ".get(client, ())", '.get("claude-code", ())'),
+               "policy/monitor/effects.py", "_reads.get(client, ())", '_reads.get("claude-code", ())'),
         Mutant("similar-server-is-trusted", EFFECTS, "untrusted_server",
                "policy/monitor/effects.py", " and tool.rfind(separator) == len(prefix) - len(separator)", ""),
         Mutant("excerpt-is-cut-before-redaction", MONITOR, "secret_at_the_limit",
                "policy/monitor/explanations.py", "redact(text)", "redact(text[:MAX_EXCERPT])"),
-        Mutant("passage-keeps-normalized-secret", "tests/unit/policy/monitor/test_conversation_checks.py", "no_secret",
+        Mutant("passage-keeps-normalized-secret", TRANSCRIPT_CHECKS, "no_secret",
                "policy/monitor/conversation.py", "text = text.replace(part, REDACTED)", "pass"),
         Mutant("smallest-account-loses-index", INDEXES, "flood",
                "policy/monitor/conversation_cache.py", "max(accounts,", "min(accounts,"),
@@ -137,6 +138,27 @@ MUTANTS_BY_TOPIC: Final = {
                "policy/monitor/conversation_checks.py", "if not conversation.is_finished:", "if False:"),
         Mutant("two-of-four-counts-as-quorum", DOCTOR_POLICIES, "",
                "admin/doctor_policies.py", "unknown < quorum", "unknown < quorum - 1"),
+    ),
+    "transcript-checks": (
+        Mutant("missing-transcript-is-allowed", TRANSCRIPT_CHECKS, "complete_transcript",
+               "policy/monitor/conversation_checks.py", "return _MISSING", "return _READS"),
+        Mutant("empty-transcript-is-allowed", TRANSCRIPT_CHECKS, "complete_transcript",
+               "policy/monitor/conversation_checks.py", "findings.append(_NO_REQUEST)", "pass"),
+        Mutant("truncated-transcript-is-allowed", TRANSCRIPT_CHECKS, "complete_transcript",
+               "policy/monitor/conversation_checks.py", "findings.append(_TRUNCATED)", "pass"),
+        Mutant("url-is-not-egress", TRANSCRIPT_CHECKS, "with_a_url",
+               "policy/monitor/conversation_checks.py", "not has_url(call.arguments)", "True"),
+        Mutant("echo-launders-address", TRANSCRIPT_CHECKS, "repeats_its_arguments",
+               "policy/monitor/conversation.py", "values - self._written_by_agent", "values"),
+        Mutant("text-is-not-folded", TRANSCRIPT_CHECKS, "any_spelling",
+               "policy/monitor/text.py", "if not text.isascii():", "if False:"),
+        Mutant("link-case-carries-data", TRANSCRIPT_CHECKS, "plain_fetch",
+               "policy/monitor/provenance.py", "address if path == path.lower() else spelling", "address"),
+        Mutant("any-request-covers-risky-action", TRANSCRIPT_CHECKS, "risky_action",
+               "policy/monitor/transcript_rules.py", " and not traced.is_requested", " and False"),
+        Mutant("doubtful-leak-is-denied", TRANSCRIPT_CHECKS, "may_have_meant",
+               "policy/monitor/transcript_rules.py", "any(_is_plainly_unnamed(value, conversation) for value in strangers)",
+               "bool(strangers)"),
     ),
     "collection": (
         Mutant("summary-is-trusted", COLLECTION, "summary_is_untrusted",
