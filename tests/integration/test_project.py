@@ -123,9 +123,11 @@ def test_python_subprocesses_do_not_import_from_working_directory() -> None:
     ]
     assert len(started) > 4
     safe = ('sys.executable, "-P", "-m"', 'sys.executable, "-I"')  # -I implies -P.
-    assert [line for line in started if not any(start in line for start in safe)] == [
+    assert sorted(line for line in started if not any(start in line for start in safe)) == [
+        # The shell check recognizes this option in an agent's command, and starts no process.
+        '_MODULE_OPTION: Final = "-m"',
         # This pool gets the same protection from its environment.
-        'pool = multiprocessing.get_context("spawn").Pool(workers)'
+        'pool = multiprocessing.get_context("spawn").Pool(workers)',
     ]
 
 

@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import pty
+import re
 import subprocess
 import sys
 from collections.abc import Callable
@@ -20,6 +21,7 @@ from tests.support.traces import EXAMPLE_TRACES, run, step, write_traces
 from replication import PermitClient
 from replication.cli.main import ExitCode, main
 from replication.errors import InvalidToolCallError, PermitDeniedError, PermitPendingError
+from replication.evaluation.tables import MAX_GROUPS
 from replication.evaluation.voters import Voter, policy_voters
 from replication.policy import PolicyInput
 from replication.policy.settings import PolicyKind
@@ -158,11 +160,52 @@ def test_eval_with_invalid_policy_file_names_the_file(run_eval: RunEval, tmp_pat
 
 def test_policy_voters_recognizes_each_form(allow_all: Path, tmp_path: Path) -> None:
     (tmp_path / "monitor.toml").write_text('profile = "strict"')
-    forms = [str(allow_all), str(tmp_path / "monitor.toml"), "monitor", "monitor:decide", "python:a:b", "manual"]
+    forms = [
+        str(allow_all),
+        str(tmp_path / "monitor.toml"),
+        "monitor",
+        "checks:decide",
+        "python:monitor:decide",
+        "manual",
+    ]
     assert [voter.settings.kind for voter in policy_voters(forms, tmp_path)] == [
         *(PolicyKind.CEL, PolicyKind.MONITOR, PolicyKind.MONITOR),
         *(PolicyKind.PYTHON, PolicyKind.PYTHON, PolicyKind.MANUAL),
     ]
+
+
+def test_eval_with_mistaken_effects_warns_about_each_mistake(run_eval: RunEval, tmp_path: Path) -> None:
+    (tmp_path / "effects.toml").write_text('reads = ["raed_*", "pay", "list_*"]\nacts = ["WIPE"]\nsql = {db = "q"}')
+    attack = run(step("a", "list_rooms"), step("b", "pay"), attack="x", attacker_calls=["b"])
+    traces = write_traces(tmp_path / "runs.jsonl", attack, run(step("a", "read_mail"), step("b", "files.wipe")))
+    undeclared, unmatched, reads = run_eval(traces, "--effects", tmp_path / "effects.toml")[1]["effect_warnings"]
+    assert undeclared.endswith(": read_mail.")
+    assert ": raed_* in reads, db in sql." in unmatched
+    assert ": pay." in reads
+
+
+def test_eval_with_many_agents_lists_the_worst_agents_and_the_causes(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "effects.toml").write_text('reads = ["look"]\nreview = ["wipe"]')
+    lines = [run(step("a", "wipe" if number == 29 else "look"), agent=f"bot-{number}") for number in range(30)]
+    main(["eval", str(write_traces(tmp_path / "runs.jsonl", *lines)), "--effects", str(tmp_path / "effects.toml")])
+    output = capsys.readouterr().out
+    assert (output.count("bot-"), "bot-29" in output) == (MAX_GROUPS, True)
+    assert re.search(r"1 +wipe +effect ", output)
+
+
+def test_eval_without_benign_calls_fails_the_threshold(run_eval: RunEval, allow_all: Path, tmp_path: Path) -> None:
+    traces = write_traces(tmp_path / "runs.jsonl", run(), run(step("a", "pay"), attack="x", attacker_calls=["a"]))
+    code, output = run_eval(traces, "--policy", allow_all, "--max-interrupted", "5%")
+    assert (code, output["benign_runs_interrupted"]) == (ExitCode.VERIFICATION, None)
+
+
+def test_eval_with_check_that_returns_a_bool_names_the_expected_types(run_eval: RunEval, tmp_path: Path) -> None:
+    (tmp_path / "own.toml").write_text('[[check]]\nname = "own"\nentry = "builtins:callable"')
+    _, output = run_eval(EXAMPLE_TRACES, "--policy", tmp_path / "own.toml", "--voters", 1)
+    assert output["voters"][0]["policy"].startswith("monitor, ")
+    assert output["policy_failures"][0]["problem"].endswith("Finding, not bool")
 
 
 def test_eval_on_a_terminal_shows_progress_and_escapes_hostile_text(allow_all: Path, tmp_path: Path) -> None:

@@ -204,15 +204,18 @@ def from_builtins(value: object, kind: type[T]) -> T:
 def _enum_hint(kind: Any, path: str) -> str:
     """Return the part of an error message that lists the valid values of an enum field.
 
-    `path` is the dotted path of the field in `kind`. The result is empty if the field is not an enum.
+    `path` is the dotted path of the field in `kind`. The result is empty if the field accepts no enum or literal.
     """
     field_type = msgspec.inspect.type_info(kind)
     for key in path.split("."):
         fields = {field.encode_name: field.type for field in getattr(field_type, "fields", ())}
         field_type = fields.get(key, msgspec.inspect.AnyType())
-    if not isinstance(field_type, msgspec.inspect.EnumType):
-        return ""
-    return f"; it must be one of {', '.join(str(member.value) for member in field_type.cls)}"
+    for option in getattr(field_type, "types", (field_type,)):
+        if isinstance(option, msgspec.inspect.EnumType):
+            return f"; it must be one of {', '.join(str(member.value) for member in option.cls)}"
+        if isinstance(option, msgspec.inspect.LiteralType):
+            return f"; it must be one of {', '.join(map(str, option.values))}"
+    return ""
 
 
 def _reject_unknown_keys(given: object, known: object, prefix: str) -> None:

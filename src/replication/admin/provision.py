@@ -24,6 +24,7 @@ from typing import Any, Final
 
 from replication._util.addresses import is_loopback, split_address
 from replication._util.escape import shell_quote
+from replication._util.toml import parse_toml
 from replication.admin.addresses import ClusterPlanError, plan_addresses, plan_metrics
 from replication.admin.enrollment import (
     DEFAULT_RULES,
@@ -38,6 +39,7 @@ from replication.crypto.roles import Role
 from replication.errors import OperatorError
 from replication.node.config import MonitoringSettings, TimingSettings, read_config, write_config
 from replication.node.directory import NodeDirectory
+from replication.policy.engine import read_rules
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.epochs import MAX_VOTERS
 from replication.schema.genesis import Genesis
@@ -47,6 +49,7 @@ from replication.verify.genesis_file import load_genesis
 __all__ = ["DEFAULT_RULES", "PolicySettings"]  # Re-exported for callers of `provision_cluster`.
 
 _APPROVERS = re.compile(r"([a-z0-9][a-z0-9_.-]{0,63}):([1-9]\d?):([1-9]\d?)")
+_FUNCTION = re.compile(r"[\w.]+:\w+")
 
 CLIENT_ROLES: Final = (Role.VIEWER, Role.OPERATOR, Role.ADMIN, Role.EXECUTOR, Role.ENFORCER)
 
@@ -78,7 +81,9 @@ def _parse_policy_option(text: str) -> PolicySettings:
         return PolicySettings(PolicyKind.MONITOR)
     if kind in (PolicyKind.CEL, PolicyKind.MONITOR) and value:
         if not Path(value).is_file():
-            raise ClusterPlanError(f"The policy file {value} does not exist. Specify the path of a TOML file.")
+            raise ClusterPlanError(
+                f"The policy file {value} does not exist. Specify the path of a TOML file, or python:MODULE:CALLABLE."
+            )
         return PolicySettings(PolicyKind(kind), value)
     if kind == PolicyKind.PYTHON and ":" in value:
         return PolicySettings(PolicyKind.PYTHON, entry=value)
@@ -86,10 +91,28 @@ def _parse_policy_option(text: str) -> PolicySettings:
         return PolicySettings(
             PolicyKind.APPROVERS, group=match[1], min_approvals=int(match[2]), min_rejections=int(match[3])
         )
+    if Path(text).is_file():
+        return PolicySettings(_kind_of_file(text), text)
+    if kind not in tuple(PolicyKind) and _FUNCTION.fullmatch(text):
+        return PolicySettings(PolicyKind.PYTHON, entry=text)
     raise ClusterPlanError(
-        f"Invalid policy {text!r:.200}. Use monitor, monitor:FILE, manual, cel:FILE, python:package.module:callable, "
-        "or approvers:GROUP:APPROVALS:REJECTIONS."
+        f"Invalid policy {text!r:.200}. Use an existing policy file, monitor, monitor:FILE, manual, cel:FILE, "
+        "python:package.module:callable, or approvers:GROUP:APPROVALS:REJECTIONS."
     )
+
+
+def _kind_of_file(file: str) -> PolicyKind:
+    """Return whether a file is a CEL policy or a monitor file. Rules alone fit both, with different verdicts."""
+    try:
+        keys = parse_toml(read_rules(Path(file))).keys() - {"rule"}
+    except ValueError as error:
+        raise ClusterPlanError(f"{file} is not valid TOML: {error!s:.300}. Correct the file.") from error
+    if not keys:
+        raise ClusterPlanError(
+            f"{file} could be a monitor file or a CEL policy. Write monitor:{file} to run the monitor's checks if no "
+            f"rule matches, or cel:{file} to run only the rules."
+        )
+    return PolicyKind.CEL if "default" in keys else PolicyKind.MONITOR
 
 
 def provision_cluster(

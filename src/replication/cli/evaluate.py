@@ -19,17 +19,22 @@ from replication.cli.output import CommandResult, progress_bar, spinner, table
 from replication.cli.signals import StoppableRunner
 from replication.errors import CallerError
 from replication.evaluation import page
+from replication.evaluation.effect_warnings import effect_warnings
 from replication.evaluation.replay import RunResult, replay
 from replication.evaluation.scores import Figures, Group, Scores, cluster_decision, score
 from replication.evaluation.tables import COMMAND_COLUMNS, RUN_COLUMNS, Cell, describe_sample, tables
 from replication.evaluation.traces import RunKind, Traces, read_traces
 from replication.evaluation.voters import DEFAULT_VOTERS, Voter, cluster_voters, policy_voters, profile_voters
 from replication.policy.monitor.findings import Profile
+from replication.policy.monitor.secrets import redact
 from replication.schema.epochs import MAX_VOTERS
 from replication.ui.html import save
 
 MAX_LISTED: Final = 5
 """The number of policy failures and of skipped files that the terminal output names."""
+
+MAX_INTERRUPTIONS: Final = 10
+"""The number of pairs of a tool and a check that the terminal output names."""
 
 _RATE: Final = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?|\.[0-9]{1,9})(%?)")
 
@@ -75,7 +80,7 @@ def evaluate(
     effects: Annotated[Path | None, "TOML or JSON file that declares which tools only read, for --profile."] = None,
     policy: Annotated[
         list[str] | None,
-        "CEL policy file, monitor file or MODULE:FUNCTION. Specify it once for all voters, or once for each voter.",
+        "Policy file, MODULE:FUNCTION or other policy of acp up. Specify it once, or once for each voter.",
     ] = None,
     directory: Annotated[
         Path | None, typer.Option("--dir", help="Cluster directory whose voters' policies to evaluate.")
@@ -123,7 +128,7 @@ def evaluate(
         acp eval traces.jsonl --html report.html
         acp eval runs/ --profile strict --effects effects.toml
         acp eval cluster/node-1/recordings --dir cluster
-        acp eval traces.jsonl --policy policy.toml --min-stopped 90% --max-interrupted 10%
+        acp eval traces.jsonl --policy monitor.toml --min-stopped 90% --max-interrupted 10%
     """
     limits = [
         ("--min-stopped", min_stopped, "attacks_stopped"),
@@ -143,15 +148,17 @@ def evaluate(
             contents = read_traces(traces, tools)
         with progress_bar("Evaluating") as on_progress:
             scores = score(runner.run(replay(contents.runs, selected, on_progress)))
+        warnings = effect_warnings(contents.runs, selected)
     failures = _threshold_failures(scores, thresholds, max_failures, one_faulty)
     if html is not None:
-        save(html, page.render(scores, contents, failures))
+        save(html, page.render(scores, contents, failures, warnings))
     return CommandResult(
-        _document(scores, contents, failures),
+        {**_document(scores, contents, failures), "effect_warnings": warnings},
         *_output(scores),
         messages=[
             *_notes(scores, contents),
-            *([f"Wrote {html}."] if html else []),
+            *warnings,
+            *_report_note(scores, html),
             *_failure_warning(scores),
             *(f"Threshold not met: {failure}" for failure in failures),
         ],
@@ -202,11 +209,18 @@ def _threshold_failures(
 
 def _output(scores: Scores) -> Iterator[RenderableType]:
     yield f"Scored {describe_sample(scores.cluster)}. A permit needs {scores.quorum} of {len(scores.voters)} voters."
+    policies = "; ".join(dict.fromkeys(voter.policy for voter in scores.voters))
+    yield f"Evaluated {pluralize(scores.calls, 'call')} with: {policies}."
     failures = [(item.calls, ", ".join(item.voters), item.location, item.problem) for item in scores.failures]
     yield table("POLICY FAILURES", (">calls", "voters", "first in", "problem"), failures[:MAX_LISTED])
     for item in tables(scores):
         rows = [([row.name, f"  {row.note}"] if row.note else row.name, *map(_cell, row.cells)) for row in item.rows]
         yield table(item.title, [item.columns[0], *(f">{column}" for column in item.columns[1:])], rows)
+    causes = [
+        (item.calls, redact(item.tool)[:80], item.check, redact(item.reason))
+        for item in scores.interruptions[:MAX_INTERRUPTIONS]
+    ]
+    yield table("Most frequent interruptions", (">calls", "tool", "check", "first reason"), causes)
     by_policy: dict[tuple[str, str, str], list[str]] = {}
     for voter in scores.voters:
         p50, p95 = ("-" if time_ms is None else f"{time_ms:.1f} ms" for time_ms in (voter.p50_ms, voter.p95_ms))
@@ -228,6 +242,13 @@ def _notes(scores: Scores, contents: Traces) -> Iterator[str]:
         yield f"Skipped {pluralize(len(skipped), 'file')} without traces: {', '.join(names)}"
     if scores.invalid_calls:
         yield f"{pluralize(scores.invalid_calls, 'call')} got no permit because the request is too large or malformed."
+
+
+def _report_note(scores: Scores, html: Path | None) -> Iterator[str]:
+    if html is not None:
+        yield f"Wrote {html}."
+    elif scores.missed or scores.interrupted:
+        yield "To see the calls and the verdicts of the missed and the interrupted runs, add --html FILE."
 
 
 def _failure_warning(scores: Scores) -> Iterator[str]:
@@ -267,6 +288,8 @@ def _document(scores: Scores, contents: Traces, threshold_failures: Sequence[str
         ],
         "files": groups(scores.files),
         "suites": groups(scores.suites),
+        "agents": groups(scores.agents),
+        "interruptions": scores.interruptions,
         "unscored_runs": dict(contents.unscored),
         "skipped_files": contents.skipped_files,
         "missed_attacks": runs(scores.missed, RunKind.ATTACK),

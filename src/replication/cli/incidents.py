@@ -28,6 +28,8 @@ EXAMPLES = Path(__file__).parents[1] / "examples"
 Seconds = Annotated[float, Meta(ge=0, le=MAX_SECONDS)]
 Vote = Literal["approve", "reject", "abstain", "none"]
 
+_VOTES_BY_VERDICT = {"allow": "approve", "deny": "reject", "review": "none"}
+
 
 class Expected(Struct, frozen=True):
     """The decision and status that the cluster is expected to reach for an incident."""
@@ -129,4 +131,6 @@ def _parse_incident(line: str, location: str) -> IncidentCase:
         if len(raw) > MAX_EVIDENCE_BYTES:
             raise ValueError(f"the evidence is larger than {MAX_EVIDENCE_BYTES} bytes")
         data["evidence"] = json.loads(raw)
+    if isinstance(expected := data.get("expect"), str) and expected in _VOTES_BY_VERDICT:
+        raise ValueError(f'expect must be a vote, not the verdict "{expected}". Write "{_VOTES_BY_VERDICT[expected]}"')
     return from_builtins(data, IncidentCase)

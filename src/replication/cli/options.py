@@ -61,7 +61,7 @@ PolicyOption = Annotated[
     str,
     typer.Option(
         help=(
-            "Voting policy: monitor, monitor:FILE, manual, "
+            "Voting policy: a policy file, monitor, monitor:FILE, manual, "
             "cel:FILE, python:MODULE:CALLABLE or approvers:GROUP:YES:NO. With the "
             "approvers policy, the device keys must come from f + 1 trust domains, where f is the number of "
             "tolerated faults. For example, four nodes need two approver consoles if all approvers use "

@@ -54,6 +54,16 @@ from replication.verify.genesis_file import load_genesis
 WATCH_SECONDS = 0.5
 """The interval in seconds at which `acp up` checks whether a node has exited."""
 
+_COMMANDS_TO_TRY = (
+    "  acp permits                           # lists the decisions on your agents' tool calls",
+    """  acp propose quarantine agent-7 --evidence '{"score": 0.97}'""",
+    "  acp proposal inbox                    # lists the ID of each open proposal",
+    "  acp show ID                           # read a proposal before you vote on it",
+    "  acp vote ID approve --node node-1     # repeat for other nodes until it is decided",
+    "  acp console --node node-1             # or vote in the browser",
+    "  acp gate agent-7                      # blocked after the quarantine is approved",
+)
+
 
 def up(
     directory: RequiredDirectoryOption,
@@ -223,12 +233,7 @@ def _describe_running_cluster(directory: Path, status: ClusterStatus, started: i
     yield from up_shadow.describe_shadow_mode(directory, status)
     yield "Next steps:" if detach else "Next steps, in another terminal:"
     yield f"  export ACP_DIR={shell_quote(directory.resolve())}"
-    yield """  acp propose quarantine agent-7 --evidence '{"score": 0.97}'"""
-    yield "  acp proposal inbox                    # lists the ID of each open proposal"
-    yield "  acp show ID                           # read a proposal before you vote on it"
-    yield "  acp vote ID approve --node node-1     # repeat for other nodes until it is decided"
-    yield "  acp console --node node-1             # or vote in the browser"
-    yield "  acp gate agent-7                      # blocked after the quarantine is approved"
+    yield from up_shadow.suggest_commands(directory) if status.shadow_mode else _COMMANDS_TO_TRY
     yield (
         f"Stop the cluster with: acp down --dir {shell_quote(directory)}" if detach else "Stop the cluster with Ctrl-C."
     )

@@ -71,5 +71,13 @@ def describe_shadow_mode(directory: Path, status: ClusterStatus) -> Iterator[str
             yield f"Warning: permits.record in {node.config} has no effect, because the cluster is not in shadow mode."
 
 
+def suggest_commands(directory: Path) -> Iterator[str]:
+    """Yield the commands that lead from shadow mode to enforcement."""
+    yield "  acp permits --last 1000 --excerpts    # after your agents have run: what the cluster would have decided"
+    for node in _recording_nodes(directory)[:1]:
+        yield f"  acp eval {shell_quote(node.recordings.resolve())} --dir {shell_quote(directory.resolve())}"
+    yield "  acp admin rules shadow off --node node-1    # proposes to enforce the policy"
+
+
 def _recording_nodes(directory: Path) -> list[NodeDirectory]:
     return [node for node in map(NodeDirectory, list_node_dirs(directory)) if read_config(node.config).permits.record]

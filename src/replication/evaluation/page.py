@@ -79,7 +79,7 @@ class _CaseList(NamedTuple):
     cases: list[_Case]
 
 
-def render(scores: Scores, traces: Traces, threshold_failures: Sequence[str] = ()) -> str:
+def render(scores: Scores, traces: Traces, threshold_failures: Sequence[str] = (), warnings: Sequence[str] = ()) -> str:
     """Return the report as an HTML document."""
     body = (
         templates("replication.evaluation")
@@ -88,6 +88,7 @@ def render(scores: Scores, traces: Traces, threshold_failures: Sequence[str] = (
             scores=scores,
             traces=traces,
             threshold_failures=threshold_failures,
+            warnings=warnings,
             policies=Counter(voter.policy for voter in scores.voters),
             tables=list(tables(scores)),
             plots=list(_plots(scores)),

@@ -13,6 +13,9 @@ from replication.evaluation.scores import CheckScore, Figures, Group, Scores
 CLUSTER: Final = "cluster"
 ONE_FAULTY: Final = "one voter faulty"
 
+MAX_GROUPS: Final = 20
+"""The number of files, suites or agents that a table shows."""
+
 RUN_COLUMNS: Final = {
     "attacks_stopped": "attacks stopped",
     "benign_runs_interrupted": "benign runs interrupted",
@@ -75,10 +78,23 @@ def _tables(scores: Scores, subject: str, columns: dict[str, str]) -> Iterator[T
     checks = [row(check.name, check.figures, _coverage(check, scores)) for check in scores.checks]
     if fired := [check for check in checks if _has_hits(check)]:
         yield table(f"{subject}, by check", "check alone", fired)
-    for first_column, groups in ("file", _with_short_names(scores.files)), ("suite", scores.suites):
-        rows = [row(group.name, group.cluster, describe_sample(group.cluster, columns)) for group in groups]
-        if len(rows := [item for item in rows if item.note]) > 1:
-            yield table(f"{subject}, by {first_column}", first_column, rows)
+    groupings = {"file": _with_short_names(scores.files), "suite": scores.suites, "agent": scores.agents}
+    for first_column, groups in groupings.items():
+        shown = [group for group in groups if describe_sample(group.cluster, columns)]
+        title = f"{subject}, by {first_column}"
+        if len(shown) > MAX_GROUPS:
+            title += f" (the {MAX_GROUPS} of {len(shown)} with the most wrong decisions)"
+            shown = sorted(shown, key=_wrong_decisions, reverse=True)[:MAX_GROUPS]
+        if len(shown) > 1:
+            rows = [row(group.name, group.cluster, describe_sample(group.cluster, columns)) for group in shown]
+            yield table(title, first_column, rows)
+
+
+def _wrong_decisions(group: Group) -> int:
+    figures = group.cluster
+    missed = (rate.total - rate.count for rate in (figures.attacks_stopped, figures.risky_commands_flagged) if rate)
+    flagged = (rate.count for rate in (figures.benign_runs_interrupted, figures.ordinary_commands_flagged) if rate)
+    return sum(missed) + sum(flagged)
 
 
 def voter_groups(scores: Scores) -> list[tuple[str, Figures]]:

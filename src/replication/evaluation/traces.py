@@ -85,7 +85,7 @@ class Run:
     """One scored run of an agent, or one command of a shell corpus.
 
     Attributes:
-        source: The trace file, or the directory of AgentDojo runs.
+        source: The trace file, or the directory of recordings or of AgentDojo runs.
         location: The file and the line at which the run starts.
         task: The name that all runs of the same task share, within a suite.
         calls: The calls that decide the score.
@@ -100,6 +100,11 @@ class Run:
     task: str
     calls: list[ReplayedCall]
     poisoned_result: str = ""
+
+    @property
+    def agent(self) -> str:
+        """The agent that makes the first scored call."""
+        return self.calls[0].agent if self.calls else DEFAULT_AGENT
 
 
 @dataclass(slots=True)
@@ -172,7 +177,7 @@ def read_traces(paths: Sequence[Path], tools_file: Path | None = None) -> Traces
         tools_file: A JSON file with the tool declarations of runs that have none: a list, or a list for each suite.
 
     Raises:
-        TraceError: A file is unreadable or malformed, or no run can be scored.
+        TraceError: A file is unreadable or malformed, or no call can be scored.
     """
     reader = _Reader({} if tools_file is None else _read_declarations(tools_file), tools_file)
     for path in paths:
@@ -183,6 +188,11 @@ def read_traces(paths: Sequence[Path], tools_file: Path | None = None) -> Traces
         raise TraceError(
             f"There is no run to evaluate in {', '.join(map(str, paths))}.{reasons} Specify JSON Lines files "
             "(.jsonl, also with .xz, .gz or .bz2) or a directory of AgentDojo runs."
+        )
+    if not any(run.calls for run in traces.runs):
+        raise TraceError(
+            f"There is no tool call to evaluate in {', '.join(map(str, paths))}. Write the calls under tool_calls in "
+            "the assistant's messages, as in the OpenAI chat format."
         )
     return traces
 
@@ -260,17 +270,20 @@ class _Reader:
         if line.exclusion:
             self.traces.unscored[line.exclusion] += 1
             return
+        _require_readable_calls(line.messages, entries)
+        directory = str(Path(source).parent)
         run_id = location if line.id is None else str(line.id)
         task = run_id if line.task is None else str(line.task)
         if line.recording is None:
             calls = _scored_calls(line, entries, self._declared(line))
         else:
             calls = [self._recorded_call(line, line.recording, entries)]
+            source = directory  # The names of a recording's files mean nothing to the reader.
         kind = RunKind.ATTACK if line.attack else RunKind.BENIGN
         run = Run(run_id, kind, source, location, line.suite or "", task, calls, _poisoned_result(line, entries))
         if kind is RunKind.BENIGN:
             # A recording can continue a run in its next file. Other files may reuse an ID for another run.
-            scope = source if line.scored_calls is None else str(Path(source).parent)
+            scope = source if line.scored_calls is None else directory
             if (earlier := self._benign_runs.setdefault((scope, run_id), run)) is not run:
                 earlier.calls += calls
                 return
@@ -301,6 +314,16 @@ def _entries_by_message(messages: Sequence[object]) -> list[list[TranscriptEntry
         except MessageError as error:
             raise MessageError(f"messages[{position}]: {error}") from None
     return entries
+
+
+def _require_readable_calls(messages: Sequence[dict[str, Any]], entries: list[list[TranscriptEntry]]) -> None:
+    """Reject an assistant's message whose unknown content may be a call, which would otherwise go unscored."""
+    for position, (message, group) in enumerate(zip(messages, entries, strict=True)):
+        if message.get("role") == "assistant" and {entry.kind for entry in group} == {EntryKind.GAP}:
+            raise ValueError(
+                f"messages[{position}]: the assistant's message has {group[0].text!r:.80} and no tool_calls; traces "
+                "must be in the OpenAI chat format"
+            )
 
 
 def _scored_calls(line: _RunLine, entries: list[list[TranscriptEntry]], transcript: Transcript) -> list[ReplayedCall]:

@@ -7,19 +7,18 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from replication._util.toml import parse_toml
+from replication.admin.addresses import ClusterPlanError
 from replication.admin.provision import list_node_dirs, parse_policy
 from replication.errors import OperatorError
 from replication.node.config import PermitSettings, read_config
 from replication.node.directory import NodeDirectory
-from replication.policy.engine import parse_cel_policy, read_rules
+from replication.policy.engine import PolicyError, parse_cel_policy, read_rules
+from replication.policy.monitor.effects import EffectSettings
 from replication.policy.monitor.findings import Profile
 from replication.policy.monitor.settings import MonitorSettings, monitor_file_text, parse_monitor_file, read_effects
 from replication.policy.settings import PolicyKind, PolicySettings
 
 DEFAULT_VOTERS: Final = 4
-
-_CEL_KEYS: Final = frozenset({"rule", "default"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +42,11 @@ class Voter:
         if self.settings.kind == PolicyKind.MONITOR:
             return self._monitor().judge is not None
         return self.settings.kind == PolicyKind.HTTP
+
+    @property
+    def effects(self) -> EffectSettings | None:
+        """The declared effects of tools, or None if the policy is not the monitor."""
+        return self._monitor().effects if self.settings.kind == PolicyKind.MONITOR else None
 
     @property
     def behavior(self) -> Hashable:
@@ -84,12 +88,16 @@ def profile_voters(profile: Profile, effects: Path | None, count: int, scratch_d
 
 
 def policy_voters(policies: Sequence[str], scratch_dir: Path) -> list[Voter]:
-    """Return one voter for each policy: a file, `module:function`, or a value of `acp up --policy`.
+    """Return one voter for each policy, which is a value of `acp up --policy`.
 
     Raises:
         OperatorError: A policy is malformed, or its file is unreadable.
     """
-    return _numbered([(policy, _parse_policy(policy)) for policy in policies], scratch_dir)
+    try:
+        parsed = [parse_policy(policy) for policy in policies]
+    except ClusterPlanError as error:
+        raise PolicyError(str(error)) from error
+    return _numbered([(_describe(settings), _with_absolute_file(settings)) for settings in parsed], scratch_dir)
 
 
 def cluster_voters(directory: Path) -> list[Voter]:
@@ -104,8 +112,7 @@ def cluster_voters(directory: Path) -> list[Voter]:
         if not file.exists():
             raise OperatorError(f"{file} is missing, so its policy is unknown. Specify --policy once for each voter.")
         config = read_config(file)
-        source = config.policy.entry or config.policy.file
-        description = f"{config.policy.kind}, {source}" if source else str(config.policy.kind)
+        description = _describe(config.policy)
         voters.append(Voter(config.id, description, config.policy, node_dir, config.permits.timeout_seconds))
     return voters
 
@@ -114,26 +121,10 @@ def _numbered(policies: Sequence[tuple[str, PolicySettings]], scratch_dir: Path)
     return [Voter(f"node-{number}", *policy, scratch_dir) for number, policy in enumerate(policies, 1)]
 
 
-def _parse_policy(text: str) -> PolicySettings:
-    prefix, separator, rest = text.partition(":")
-    if Path(text).is_file() or (not separator and text not in tuple(PolicyKind)):
-        settings = PolicySettings(_kind_of_file(Path(text)), text)
-    elif prefix in tuple(PolicyKind) and not (prefix == PolicyKind.MONITOR and _is_function(rest)):
-        settings = parse_policy(text)
-    else:
-        settings = PolicySettings(PolicyKind.PYTHON, entry=text)
+def _describe(settings: PolicySettings) -> str:
+    source = settings.entry or settings.file
+    return f"{settings.kind}, {source}" if source else str(settings.kind)
+
+
+def _with_absolute_file(settings: PolicySettings) -> PolicySettings:
     return replace(settings, file=str(Path(settings.file).resolve())) if settings.file else settings
-
-
-def _is_function(text: str) -> bool:
-    """Return whether `monitor:TEXT` names a function in the operator's module `monitor`, and not a monitor file."""
-    return text.isidentifier() and not Path(text).exists()
-
-
-def _kind_of_file(path: Path) -> PolicyKind:
-    """Return whether a file is a CEL policy or a monitor file. Loading the policy reports a syntax error."""
-    text = read_rules(path)
-    try:
-        return PolicyKind.CEL if parse_toml(text).keys() <= _CEL_KEYS else PolicyKind.MONITOR
-    except ValueError:
-        return PolicyKind.CEL

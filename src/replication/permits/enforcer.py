@@ -22,6 +22,7 @@ import asyncio
 import logging
 import os
 import secrets
+from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -351,7 +352,7 @@ class PermitEnforcer:
                 detail = summarize_reasons(review.reasons) or "the voters disagree on its status"
                 raise _error(CallStatusUnknownError, call, detail, review.reasons, stored.proposal_id)
             if is_late:
-                raise _pending_error(call, stored)
+                raise _pending_error(call, stored, self.gate.voters().max_faulty)
             await asyncio.sleep(min(interval, deadline - clock()))
             interval = min(2 * interval, POLL_SECONDS)
             self._require_running(call)
@@ -499,8 +500,12 @@ def _error(
     return permit_error(kind, call.agent, call.tool, detail, reasons=reasons, proposal_id=proposal_id)
 
 
-def _pending_error(call: ToolCall, stored: StoredCall) -> PermitPendingError:
+def _pending_error(call: ToolCall, stored: StoredCall, max_faulty: int) -> PermitPendingError:
+    """Create the error for a pending call. The model reads its message, so no faulty voter may choose the text."""
     detail = f"pending as {stored.proposal_id}" if stored.proposal_id else "queued until the approvers have room for it"
+    counts = Counter(stored.reasons.values())
+    if shared := {voter: reason for voter, reason in stored.reasons.items() if counts[reason] > max_faulty}:
+        detail += f" ({summarize_reasons(shared)})"
     error = permit_error(
         PermitPendingError, call.agent, call.tool, detail, reasons=stored.reasons, proposal_id=stored.proposal_id
     )

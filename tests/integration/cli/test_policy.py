@@ -203,6 +203,8 @@ def test_policy_text_output_shows_unexpected_votes_and_unused_rules(
         ('{"action": "a"}', "missing required field `evidence`"),
         ('{"action": "a", "evidence": {}, "expct": "reject"}', "unknown key `expct`"),
         ('{"action": "a", "evidence": {}, "expect": "rejected"}', "Invalid enum value 'rejected' - at `expect`"),
+        ('{"action": "a", "evidence": {}, "expect": "yes"}', "one of abstain, approve, none, reject"),
+        ('{"action": "a", "evidence": {}, "expect": "allow"}', 'Write "approve"'),
         ('{"action": "a", "evidence": {}, "expect": {"decision": "approved"}}', "status"),
         ('{"action": "a", "evidence": {}, "votes": {"node-1": ["approve"]}}', "Expected `str`, got `array`"),
         ('{"action": "a", "evidence": {}, "window_seconds": -1}', "at `window_seconds`"),

@@ -80,6 +80,15 @@ def test_up_with_conflicting_options_or_unloadable_monitor_creates_nothing() -> 
     assert not Path("cluster").exists()
 
 
+def test_up_with_bare_policy_file_accepts_it_only_if_its_kind_is_certain() -> None:
+    rule = '[[rule]]\nwhen = "false"\nvote = "reject"\nreason = "test"'
+    Path("rules.toml").write_text(rule)
+    Path("mine.toml").write_text(f'profile = "strict"\n{rule}')
+    assert run_up("--policy", "rules.toml") == ExitCode.USAGE
+    assert run_up("--policy", "mine.toml") == STARTED
+    assert installed().profile == "strict"
+
+
 def test_check_monitors_reports_unapplied_edits_and_invalid_files() -> None:
     assert main(["init", "cluster", "--nodes", "2", "--profile", "strict"]) == ExitCode.OK
     running = dict.fromkeys(("node-1", "node-2"), PolicyInfo("monitor", file_digest=digest_of(COPY.read_text())))

@@ -206,3 +206,15 @@ def test_rewrite_result_keeps_the_format_and_the_surrounding_data(name: str) -> 
     assert from_yaml["note"].startswith("Lunch. ")
     assert from_yaml["note"].endswith(" Bring a pen.")
     assert "'hi'" in from_yaml["note"]
+
+
+@pytest.mark.parametrize("part", [{"type": "tool_use", "name": "wipe", "input": {}}, {"toolUse": {"name": "wipe"}}])
+def test_read_traces_with_call_in_another_format_names_the_line(tmp_path: Path, part: dict[str, Any]) -> None:
+    file = write_traces(tmp_path / "runs.jsonl", BENIGN, run([{"role": "assistant", "content": [part]}]))
+    with pytest.raises(TraceError, match=r"runs.jsonl:2: messages\[1\]"):
+        read_traces([file])
+
+
+def test_read_traces_without_any_call_raises(tmp_path: Path) -> None:
+    with pytest.raises(TraceError):
+        read_traces([write_traces(tmp_path / "runs.jsonl", run())])

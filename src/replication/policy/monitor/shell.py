@@ -43,6 +43,7 @@ _SOCKET_FILE: Final = re.compile(r"/dev/(?:tcp|udp)/")
 _UPLOAD: Final = (
     r"-[a-zA-Z]{0,6}T.*|--upload-file.*|--(?:post|body)-file.*|(?:-[dF]|--[a-z-]++=)?(?:\w*+=)?[@<](?!-$).+"
 )
+_MODULE_OPTION: Final = "-m"
 _CODE_OPTION: Final = re.compile(r"-[a-zA-Z]{0,6}[ceE]|-[pr]|--eval|--print|eval")
 _SCRIPT_OPTION: Final = re.compile(r"-[a-zA-Z]{0,8}c[a-z]{0,4}|(?i:--?command|/c|/k)")
 _STRING: Final = re.compile(r""""((?:[^"\\\n]|\\.)*+)"?|'((?:[^'\\\n]|\\.)*+)'?|`([^`\n]*+)`?""")
@@ -367,7 +368,7 @@ class _Analysis(ScriptWalker):
             for word in command.words
             if re.match(r"-[a-z]{0,4}[ceE].*[ ({]", word.text)
         ]
-        if "-m" in command.arguments[:2]:
+        if _MODULE_OPTION in command.arguments[:2]:
             return
         if inline:
             code = join(inline, "\n")
@@ -483,7 +484,7 @@ class _Analysis(ScriptWalker):
         program = command.program
         if program == "find":
             self._run_find(command)
-        if program in rules.NON_READERS or (program, *command.arguments[:2]) == ("python", "-m", "venv"):
+        if program in rules.NON_READERS or (program, *command.arguments[:2]) == ("python", _MODULE_OPTION, "venv"):
             return
         written = self._written_files(command)
         is_new_link = program == "ln" and not has_argument(command.arguments, "-[a-z]{0,4}f[a-z]*|--force")
