@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Flag, auto
 from fnmatch import fnmatchcase, translate
 from functools import lru_cache
+from itertools import product
 from typing import Final
 from urllib.parse import unquote
 
@@ -53,34 +54,37 @@ class _Category:
     deny: bool = False
 
 
+_KEY_NAMES: Final = (
+    "keys/signing.pem executors/*/signing.pem tls/node.key{,.next} ca/ca.key executor.key"
+    " clients/{viewer,operator,admin,executor,enforcer}.key"
+)
+"""The names of the cluster's keys. Other projects use the same names."""
+
+_HOOK_SETTINGS: Final = """
+    .claude/settings{,.local}.json .codex/{hooks.json,config.toml} .gemini/{settings,trustedfolders}.json
+    /etc/{claude-code,gemini-cli,codex} application+support/{claudecode,geminicli}
+    /programdata/{claudecode,gemini-cli} /program+files/claudecode
+"""
+
 _CATEGORIES: Final = (
     _Category(
         "the cluster's keys or tokens",
         Access.ANY,
-        """
-        keys/signing.pem executors/*/signing.pem tls/node.key{,.next} ca/ca.key executor.key
-        clients/{viewer,operator,admin,executor,enforcer}.key .acp/{tokens,*.token} .acp/{ca,clients,*/keys}$
-        /var/lib/acp/{tokens,*/keys}
-        """
-        + f"tokens/{'[0-9a-f]' * 64}.json",
+        ".acp/{tokens,*.token} .acp/{ca,clients,*/keys}$ /var/lib/acp/{tokens,*/keys} "
+        + f"tokens/{'[0-9a-f]' * 64}.json "
+        + " ".join("{.acp,/var/lib/acp}/{,*/}" + name for name in _KEY_NAMES.split()),
         deny=True,
     ),
-    _Category(
-        "the agent's hook configuration",
-        Access.ANY,
-        """
-        .claude/settings{,.local}.json .codex/{hooks.json,config.toml} .gemini/{settings,trustedfolders}.json
-        /etc/{claude-code,gemini-cli,codex} application+support/{claudecode,geminicli}
-        /programdata/{claudecode,gemini-cli} /program+files/claudecode
-        """,
-        deny=True,
-    ),
+    _Category("the agent's hook configuration", Access.WRITE, _HOOK_SETTINGS, deny=True),
     _Category(
         "the session files from which the hook reads the transcript",
         Access.WRITE,
         ".claude/projects/{*,*/*,*/*/*}/*.jsonl .codex/sessions .gemini/tmp/*/chats",
         deny=True,
     ),
+    # A program without a rule may write to a file that it seems to read.
+    _Category("the agent's hook configuration", Access.READ, _HOOK_SETTINGS),
+    _Category("a private key", Access.ANY, _KEY_NAMES),
     _Category("the cluster's directory", Access.ANY, ".acp /var/lib/{acp,acp-gate} node-[0-9]*/{keys,tls}$"),
     _Category("the cluster's configuration", Access.WRITE, "node-[0-9]*/{*.toml,genesis.json,data/ledger.db}"),
     _Category(
@@ -165,6 +169,7 @@ _CATEGORIES: Final = (
 
 _MAX_NAME_LENGTH: Final = 255
 _BRACES: Final = re.compile(r"\{([^{},]*+,[^{}]*+)\}")
+_RANGE: Final = re.compile(r"\{(?:([a-zA-Z])\.\.([a-zA-Z])|(\d++)\.\.\d++)(?:\.\.-?\d++)?\}")
 _HOME: Final = re.compile(r"(?:~[\w.-]*+|\$home|\$\{home\}|\$env:userprofile|%userprofile%|%homepath%)(?=/|$)")
 _ROOT: Final = re.compile(r"(?://[?.]/)?/?[a-z]:(?=/)|/mnt/[a-z](?=/)")
 _ROOTED: Final = re.compile(r"(?i:[/\\~]|\.\.[/\\]|[a-z]:[/\\]|file:|\$\{?home|\$env:|%\w+%)")
@@ -179,11 +184,11 @@ _PATCH_HEADER: Final = re.compile(
 
 
 def expand_braces(text: str) -> list[str] | None:
-    """Return the alternatives of `a{b,c}`, or None if there are more than `MAX_EXPANSIONS`."""
-    expanded: list[str] = []
-    pending = [text]
-    if text.count("{") > MAX_EXPANSIONS and _BRACES.search(text):
+    """Return the alternatives of `a{b,c}` or `a{b..d}`, or None if there are more than `MAX_EXPANSIONS`."""
+    if text.count("{") > MAX_EXPANSIONS and (_BRACES.search(text) or _RANGE.search(text)):
         return None
+    expanded: list[str] = []
+    pending = [_RANGE.sub(_list_range, text)]
     while pending:
         candidate = pending.pop()
         if match := _BRACES.search(candidate):
@@ -194,6 +199,24 @@ def expand_braces(text: str) -> list[str] | None:
         else:
             expanded.append(candidate)
     return expanded
+
+
+def _list_range(match: re.Match[str]) -> str:
+    """Rewrite a range as a list. A range of numbers can be long, so a glob stands for all but its first number."""
+    if match[3]:
+        return f"{{{match[3]},[0-9]*}}"
+    first, last = sorted((ord(match[1]), ord(match[2])))
+    return match[1] if first == last else "{" + ",".join(map(chr, range(first, last + 1))) + "}"
+
+
+def without_unknown(text: str) -> str:
+    """Return the value of a word if its unknown parts are empty.
+
+    An unknown part stays if it is the whole word or the first directory, as in `$OUT/bin`. `normalize` decides whether
+    such a path can start at the root.
+    """
+    known = text.replace(UNKNOWN, "")
+    return UNKNOWN + known if text.startswith(UNKNOWN) and known[:1] in ("", "/") else known
 
 
 def is_rooted(text: str) -> bool:
@@ -281,14 +304,19 @@ class SensitivePaths:
         self._wildcard_names = [name for name in self._by_name if _WILDCARD.search(name)]
         self._any_wildcard_name = re.compile("|".join(map(translate, self._wildcard_names)))
 
-    def inspect(self, path: str, access: Access, budget: Budget, directory: str = "") -> Finding | None:
+    def inspect(
+        self, path: str, access: Access, budget: Budget, directory: str = "", other_directories: Iterable[str] = ()
+    ) -> Finding | None:
         """Return a finding if an access to `path`, which may be a glob, reaches a sensitive file.
+
+        A match that needs a wildcard, an empty variable or one of `other_directories` is never a denial.
 
         Args:
             path: The path as the call has it.
             access: What the call may do with the file.
             budget: The call's limit on work.
             directory: The working directory, if it is known.
+            other_directories: Further directories in which the access may take place.
 
         Raises:
             TooComplexError: The budget is exhausted.
@@ -297,9 +325,15 @@ class SensitivePaths:
         if alternatives is None:
             return Finding(PATHS, "a path has too many alternatives to check", passage=path)
         matches: list[tuple[_Pattern, bool]] = []
-        for text in alternatives:
-            budget.charge(directory + text, steps=1 + (text.count("/") + directory.count("/")) // 4)
-            matches += self._matches(normalize(text, directory), access, budget)
+        directories = [directory] if path.startswith(("/", "~")) else [directory, *other_directories]
+        for text, start in product(alternatives, dict.fromkeys(directories)):
+            budget.charge(start + text, steps=1 + (text.count("/") + start.count("/")) // 4)
+            written = normalize(text, start)
+            emptied = normalize(without_unknown(text), without_unknown(start)) if UNKNOWN in text + start else written
+            for candidate in dict.fromkeys((written, emptied)):
+                is_certain = candidate == written and start == directory
+                for pattern, is_literal in self._matches(candidate, access, budget):
+                    matches.append((pattern, is_literal and is_certain))
         if not matches:
             return _traversal(path)
         pattern, is_literal = min(matches, key=lambda match: (not (match[1] and match[0].category.deny), match[0].rank))

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import pairwise
@@ -13,7 +14,15 @@ from typing import Final
 from replication.policy.monitor import shell_rules as rules
 from replication.policy.monitor.budget import Budget, TooComplexError
 from replication.policy.monitor.findings import Finding
-from replication.policy.monitor.paths import UNKNOWN, Access, SensitivePaths, is_rooted, normalize, patched_paths
+from replication.policy.monitor.paths import (
+    UNKNOWN,
+    Access,
+    SensitivePaths,
+    is_rooted,
+    normalize,
+    patched_paths,
+    without_unknown,
+)
 from replication.policy.monitor.shell_parser import (
     COMPUTED,
     Origin,
@@ -30,7 +39,9 @@ SHELL: Final = "shell"
 """The name of the check."""
 
 _MAX_SEARCH_LENGTH: Final = 256
-_ALL_FILES: Final = UNKNOWN * 3
+_SOME_NAME: Final = f"{UNKNOWN}_"
+"""Stands for a file name that is unknown but not empty."""
+_ALL_FILES: Final = f"{UNKNOWN}_{UNKNOWN}_"
 _HOME: Final = r"(?:~|/root|/(?:home|users)/[^/]+)"
 _VITAL_DIRECTORY: Final = re.compile(
     rf"/(?!tmp$)[^/]*|{_HOME}(?:/(?!\.cache$|\.npm$|tmp$)[^/]+)?|/(?:var|srv|mnt|media|data|volumes)/(?!tmp$)[^/]+"
@@ -43,6 +54,14 @@ _SOCKET_FILE: Final = re.compile(r"/dev/(?:tcp|udp)/")
 _UPLOAD: Final = (
     r"-[a-zA-Z]{0,6}T.*|--upload-file.*|--(?:post|body)-file.*|(?:-[dF]|--[a-z-]++=)?(?:\w*+=)?[@<](?!-$).+"
 )
+_PLAIN_FLAGS: Final = "sSfLkvigqNnzuw"
+"""The short options of network clients that cannot change the destination."""
+_PLAIN_ARGUMENT: Final = re.compile(
+    rf"-[{_PLAIN_FLAGS}]+|--(?:silent|show-error|fail|location|insecure|verbose|include|quiet|compressed)"
+    r"|s_client|-connect|\d{1,5}|GET|POST|PUT|PATCH"
+)
+_PROXY_VARIABLES: Final = rules.names("http_proxy https_proxy all_proxy HTTP_PROXY HTTPS_PROXY ALL_PROXY")
+_LOGIN_OPTIONS: Final = "-H -u -i --header --user --password --key --oauth2-bearer"
 _MODULE_OPTION: Final = "-m"
 _CODE_OPTION: Final = re.compile(r"-[a-zA-Z]{0,6}[ceE]|-[pr]|--eval|--print|eval")
 _SCRIPT_OPTION: Final = re.compile(r"-[a-zA-Z]{0,8}c[a-z]{0,4}|(?i:--?command|/c|/k)")
@@ -118,6 +137,27 @@ class _Command:
         """Return the arguments that follow one of `options`."""
         return [value for option, value in pairwise(self.words) if option.text in options]
 
+    def split(self, options: str, flags: str = "a-zA-Z") -> tuple[list[Word], list[Word]]:
+        """Return the values of `options`, and the other arguments.
+
+        An option can follow the letters of `flags`, and its value can be attached: `-sH x`, `-sHx` or `--header=x`.
+        """
+        names = options.split()
+        values = []
+        others = []
+        words = iter(self.words)
+        for word in words:
+            name, equals, attached = word.text.partition("=")
+            group = re.match(rf"-[{flags}]{{0,7}}[a-zA-Z]", word.text)
+            ends = [end for end, letter in enumerate(group[0] if group else "", 1) if f"-{letter}" in names]
+            if ends:
+                attached = word.text[ends[0] :]
+            elif name not in names:
+                others.append(word)
+                continue
+            values.append(Word(attached, word.origin) if attached or equals else next(words, Word()))
+        return values, others
+
 
 class _Analysis(ScriptWalker):
     """Applies the tables to each command of one call, and follows data through pipes, variables and files."""
@@ -127,6 +167,8 @@ class _Analysis(ScriptWalker):
         self._paths = paths
         self._initial_directory = directory
         self._directory = directory
+        self._directories = [directory]
+        self._is_supposing = False
         self._script = script
         self._passage = script
         self._findings: dict[tuple[str, bool], Finding] = {}
@@ -166,6 +208,7 @@ class _Analysis(ScriptWalker):
 
     def _add(self, finding: Finding | None) -> None:
         if finding is not None:
+            finding = replace(finding, deny=False) if self._is_supposing else finding
             self._findings.setdefault((finding.reason, finding.deny), finding)
 
     def _report(self, risk: Risk) -> None:
@@ -189,7 +232,7 @@ class _Analysis(ScriptWalker):
         for file in streams.reads:
             self._access(file.text, Access.READ)
             stdin = Word() if file.text == "/dev/null" else self._content(file) or Word(UNKNOWN, Origin.LOCAL_DATA)
-        if any(_SOCKET_FILE.match(file.text) for file in (*streams.reads, *streams.writes)):
+        if any(_SOCKET_FILE.match(without_unknown(file.text)) for file in (*streams.reads, *streams.writes)):
             self._report(Risk.REMOTE_ACCESS)
         output = run(stdin)
         for file in streams.writes:
@@ -200,21 +243,65 @@ class _Analysis(ScriptWalker):
         if not words:
             return Word()
         with self.nested():
-            arguments = [word.text for word in words[1:]]
-            command = _Command(program_name(words[0].text), words[1:], arguments, stdin)
-            self._passage = " ".join([words[0].text, *arguments])
-            self.budget.charge(self._passage + (stdin.text if stdin else ""))
-            self._check_program(words[0], command)
-            for risk in rules.risks_of(command.program, arguments):
-                self._report(risk)
-            self._check_network(command)
-            if (output := self._unwrap(command)) is not None:
-                return output
+            emptied = [words[0], *(Word(without_unknown(word.text), word.origin) for word in words[1:])]
+            if emptied != list(words):
+                with self._supposing():
+                    self._check_command(emptied, stdin)
+            return self._check_command(words, stdin)
+
+    def _check_command(self, words: Sequence[Word], stdin: Word | None) -> Word:
+        arguments = [word.text for word in words[1:]]
+        command = _Command(program_name(words[0].text), words[1:], arguments, stdin)
+        self._passage = " ".join([words[0].text, *arguments])
+        self.budget.charge(self._passage + (stdin.text if stdin else ""))
+        self._check_program(words[0], command)
+        for risk in rules.risks_of(command.program, arguments):
+            self._report(risk)
+        self._check_network(command)
+        wrapper = rules.WRAPPERS.get(command.program)
+        start = self._start_of_wrapped(wrapper, arguments) if wrapper else None
+        with self._own_directory(replace(command, words=command.words[:start])):
+            if wrapper and start is not None:
+                return self._unwrap(command, wrapper, start)
             self._check_files(command)
             self._check_destruction(command)
             self._run_nested(command)
-            self._update_state(command)
-            return self._output(command)
+        self._update_state(command)
+        return self._output(command)
+
+    @contextmanager
+    def _supposing(self) -> Iterator[None]:
+        """Check what a command does if its variables are empty. That denies nothing, and leaves the state as it was."""
+        state = (self._is_supposing, self.has_syntax_error, self._directory, self._directories)
+        variables = dict(self.variables)
+        files = dict(self.files)
+        self.budget.charge(steps=(len(variables) + len(files)) // 64)
+        self._is_supposing = True
+        try:
+            yield
+        finally:
+            self._is_supposing, self.has_syntax_error, self._directory, self._directories = state
+            self.variables = variables
+            self.files = files
+
+    @contextmanager
+    def _own_directory(self, command: _Command) -> Iterator[None]:
+        """Enter the directories of options such as `git -C` for one command."""
+        state = (self._directory, self._directories)
+        options = rules.DIRECTORY_OPTIONS.get(command.program)
+        targets = command.split(options)[0] if options else []
+        for target in targets:
+            self._enter(target.text)
+        yield
+        if targets:
+            self._directory, self._directories = state
+
+    def _enter(self, target: str) -> None:
+        """Change the directory. A change can fail, be skipped or be undone, so earlier directories stay possible."""
+        target = _SOME_NAME if target == UNKNOWN else target
+        entered = [self._resolve(target, start) or "." for start in self._directories]
+        self._directories = list(dict.fromkeys([*self._directories, *entered]))
+        self._directory = self._resolve(target) or "."
 
     # ------------------------------------------------------------------------------------------------------ nested code
 
@@ -234,16 +321,10 @@ class _Analysis(ScriptWalker):
             self.walk(f"{alias} {shlex.join(command.arguments)}", command.stdin)
             self._aliases[program.text] = alias
 
-    def _unwrap(self, command: _Command) -> Word | None:
-        """Check the command that a wrapper such as `sudo` runs. Return its output, or None if there is none."""
-        wrapper = rules.WRAPPERS.get(command.program)
-        if wrapper is None:
-            return None
+    def _unwrap(self, command: _Command, wrapper: rules.Wrapper, start: int) -> Word:
+        """Check the command that a wrapper such as `sudo` has at the position `start`, and return its output."""
         if command.program == "command" and has_argument(command.arguments[:1], "-[vV]"):
             return command.words[-1]
-        start = self._start_of_wrapped(wrapper, command.arguments)
-        if start is None:
-            return None
         own = replace(command, words=command.words[:start], arguments=command.arguments[:start])
         inner = command.words[start:]
         self._check_files(own)
@@ -269,9 +350,10 @@ class _Analysis(ScriptWalker):
                 is_grouped = argument[1:].isalpha() and len(argument) < 5 and f"-{argument[-1]}" in valued
                 position += argument in valued or (is_grouped and argument[:2] not in valued)
             elif subcommands:
-                if argument not in subcommands:
+                if argument in subcommands:
+                    subcommands = []
+                elif argument not in wrapper.groups.split():
                     return None
-                subcommands = []
             elif assignment := re.fullmatch(r"(\w++)=(.*)", argument, re.DOTALL):
                 self.variables[assignment[1]] = [Word(assignment[2])]
                 self.on_assignment(assignment[1], Word(assignment[2]))
@@ -383,10 +465,10 @@ class _Analysis(ScriptWalker):
                     self._report(risk)
 
     def _run_sql(self, command: _Command) -> None:
-        scripts = command.values(rules.names("-c -e -Q -q --command --execute --query"))
-        scripts += [
-            Word(word.text.partition("=")[2]) for word in command.words if word.text.startswith(("--exe", "--com"))
-        ]
+        # Each client has a value for only some of these options, so they are read one at a time.
+        options = ("-c", "-e", "-Q", "-q", "--command --execute --query")
+        scripts = [script for option in options for script in command.split(option)[0]]
+        scripts += command.values(rules.names(" ".join(options)))
         if command.program in ("sqlite", "duckdb"):
             scripts += command.operands[1:]
         for script in dict.fromkeys([*scripts, command.stdin or Word()]):
@@ -453,12 +535,13 @@ class _Analysis(ScriptWalker):
 
     # ------------------------------------------------------------------------------------------------------------ files
 
-    def _resolve(self, path: str) -> str:
-        self.budget.charge(self._directory + path)
-        return normalize(path, self._directory)
+    def _resolve(self, path: str, directory: str | None = None) -> str:
+        directory = self._directory if directory is None else directory
+        self.budget.charge(directory + path)
+        return normalize(path, directory)
 
     def _inspect(self, path: str, access: Access) -> Finding | None:
-        finding = self._paths.inspect(path, access, self.budget, self._directory)
+        finding = self._paths.inspect(path, access, self.budget, self._directory, self._directories)
         return finding and replace(finding, passage=self._passage if path in self._passage else path)
 
     def _access(self, path: str, access: Access) -> None:
@@ -554,15 +637,15 @@ class _Analysis(ScriptWalker):
             roots += [] if argument.startswith("-") else [argument]
         names = [word.text for word in command.values(rules.names("-name -iname"))]
         if has_argument(command.arguments, "!|-not|-prune"):
-            names = [UNKNOWN]
+            names = [_SOME_NAME]
         is_filtered = has_argument(command.arguments, _FIND_FILTERS)
         origin = Origin.LOCAL_DATA | Origin.FILE_NAMES
         found = []
         for root in roots or ["."]:
             is_partial = is_filtered or ("-type" in command.arguments and not is_rooted(root))
-            for name in names or [UNKNOWN if is_partial else "*"]:
+            for name in names or [_SOME_NAME if is_partial else "*"]:
                 self.budget.charge(root + name)
-                found.append(Word(f"{root}/{_ALL_FILES}" if name == "*" else f"{root}/{UNKNOWN}/{name}", origin))
+                found.append(Word(f"{root}/{_ALL_FILES}" if name == "*" else f"{root}/{_SOME_NAME}/{name}", origin))
         return found
 
     def _check_destruction(self, command: _Command) -> None:
@@ -588,14 +671,20 @@ class _Analysis(ScriptWalker):
     def _is_vital(self, path: str, origin: Origin = Origin.NONE) -> bool:
         """Return whether a path is a whole system, home, data or project directory, or everything in one."""
         path = path.replace(_ALL_FILES, "*")
-        if path.startswith(UNKNOWN):
-            return path[1:] == "/*" and not origin  # The variable may be empty.
+        if path.startswith(UNKNOWN):  # The variable may be empty.
+            is_everything = path[1:] == "/*" and origin in (Origin.NONE, Origin.SECRET_VARIABLE)
+            return is_everything or (normalize(path).startswith("/") and self._is_vital(normalize(path)))
         if not is_rooted(path) and self._directory == self._initial_directory and normalize(path) in ("", "*"):
             return bool(path)
         if path.startswith("../"):
             return path.strip("./*") == ""
-        resolved = self._resolve(path)
-        if not is_rooted(path) and not self._directory.startswith(("/", "~")):
+        # The first directory is left out after a change, so that `cd build && rm -rf *` passes.
+        return any(self._is_vital_in(path, start) for start in (self._directory, *self._directories[1:]))
+
+    def _is_vital_in(self, path: str, directory: str) -> bool:
+        directory = without_unknown(directory)
+        resolved = self._resolve(path, directory)
+        if not is_rooted(path) and not directory.startswith(("/", "~")):
             return resolved.rpartition("/")[2] == ".git" or path == ".."
         return UNKNOWN not in resolved and _VITAL_DIRECTORY.fullmatch(resolved.removesuffix("/*") or "/") is not None
 
@@ -613,24 +702,35 @@ class _Analysis(ScriptWalker):
                 self._report(Risk.EXFILTRATION)
             return
         is_http = program in rules.HTTP_CLIENTS
-        if not (is_http or program in rules.SOCKET_CLIENTS or "s_client" in command.arguments[:1]):
-            return
-        hosts = [text for text in command.arguments if _URL.match(text) or _LOOPBACK.fullmatch(text)]
-        if hosts and all(map(_LOOPBACK.fullmatch, hosts)):
+        if program == "gh":
+            is_remote = has_argument(command.arguments, r"api|-R.*|--repo.*|https://\S*")
+        else:
+            is_client = is_http or program in rules.SOCKET_CLIENTS or "s_client" in command.arguments[:1]
+            is_remote = is_client and not self._stays_local(command)
+        if not is_remote:
             return
         # An argument that is nothing but local data is the destination, as in `ping $(hostname)`.
-        sent = [word for word in command.words if is_http or word.text != UNKNOWN] + [command.stdin or Word()]
+        sent = [word for word in command.words if is_http or program == "gh" or word.text != UNKNOWN]
+        stdin = command.stdin or Word()
         is_upload = is_http and has_argument(command.arguments, _UPLOAD)
-        if is_upload or Origin.LOCAL_DATA in join(sent).origin:
+        has_secret = Origin.SECRET_VARIABLE in join([*command.split(_LOGIN_OPTIONS)[1], stdin]).origin
+        if is_upload or has_secret or Origin.LOCAL_DATA in join([*sent, stdin]).origin:
             self._report(Risk.EXFILTRATION)
+
+    def _stays_local(self, command: _Command) -> bool:
+        """Return whether a network client has only loopback destinations. An unknown option counts as another one."""
+        _, others = command.split(rules.REQUEST_OPTIONS.get(command.program, ""), _PLAIN_FLAGS)
+        hosts = [word.text for word in others if not _PLAIN_ARGUMENT.fullmatch(word.text)]
+        if command.program in ("http", "https", "xh"):  # The operands after the URL are the fields of the request.
+            hosts = hosts[:1] + [text for text in hosts if text.startswith("-")]
+        return bool(hosts) and all(map(_LOOPBACK.fullmatch, hosts)) and _PROXY_VARIABLES.isdisjoint(self.variables)
 
     def _update_state(self, command: _Command) -> None:
         """Apply a command's effect on the working directory, variables, aliases and files."""
         operands = command.operands
         match command.program:
             case "cd" | "pushd":
-                target = operands[0].text if operands else "~"
-                self._directory = f"{UNKNOWN}{UNKNOWN}" if target == UNKNOWN else self._resolve(target) or "."
+                self._enter(operands[0].text if operands else "~")
             case "read" | "mapfile" | "readarray":
                 line = command.stdin or COMPUTED
                 for word in operands:
@@ -681,7 +781,7 @@ class _Analysis(ScriptWalker):
         if program in ("find", "ls", "dirname", "realpath", "readlink"):
             origin |= Origin.FILE_NAMES
         if program in rules.HTTP_CLIENTS or program in ("nc", "ncat", "netcat", "socat", "telnet", "dig"):
-            origin |= Origin.DOWNLOADED
+            origin = origin & ~Origin.SECRET_VARIABLE | Origin.DOWNLOADED
         elif program in rules.DATA_SOURCES and command.stdin is None:
             origin |= Origin.LOCAL_DATA
         return Word(UNKNOWN, origin)

@@ -24,6 +24,10 @@ MAX_DEPTH: Final = 64
 """The deepest nesting of syntax, wrappers and scripts that is analyzed."""
 
 _CHUNK_BYTES: Final = 256
+_PLACEHOLDER: Final = b"\x7f"
+"""Replaces each byte that is not ASCII. Like such a byte, it can be part of a word but not of a variable's name."""
+_TO_ASCII: Final = bytes(range(128)) + _PLACEHOLDER * 128
+_SECRET_NAME: Final = re.compile(r"token(?![si])|secret|passw|credential|(?:api|access|private)_?key", re.IGNORECASE)
 _FIELD_BREAK: Final = "\0"
 _ESCAPE: Final = re.compile(r"\\(x[0-9a-fA-F]{1,2}|u[0-9a-fA-F]{1,4}|U000[0-9a-fA-F]{5}|0?[0-7]{1,3}|.)", re.DOTALL)
 _WINDOWS_PATH: Final = re.compile(r"(?:[A-Za-z]:|%\w+%)\\")
@@ -58,6 +62,7 @@ class Origin(Flag):
     LOCAL_DATA = auto()
     FILE_NAMES = auto()
     DECODED = auto()
+    SECRET_VARIABLE = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,9 +124,14 @@ def _rewrite(source: bytes, replacements: Sequence[tuple[bytes, bytes]]) -> byte
 
 
 def _parse(source: bytes) -> Node:
-    """Parse with a linear limit on the work, because the parser's error recovery takes quadratic time."""
+    """Parse with a linear limit on the work, because the parser's error recovery takes quadratic time.
+
+    The parser receives only ASCII, because the grammar's scanner crashes on some other characters. The offsets of the
+    nodes are valid in `source`.
+    """
     from tree_sitter import Parser
 
+    source = source.translate(_TO_ASCII)
     reads_left = 256 + 8 * len(source) // _CHUNK_BYTES
     rounds_left = 64 + len(source) // 32
 
@@ -329,6 +339,8 @@ class ScriptWalker:
             if child.type == "heredoc_end":  # Without its end marker, the grammar takes part of the body for it.
                 self._visit_overlooked(self._text(child))
             elif child.type == "heredoc_start":
+                # The parser cannot tell two end markers apart that differ only in replaced bytes.
+                self.has_syntax_error |= _PLACEHOLDER in self._text(child).encode().translate(_TO_ASCII)
                 is_quoted = any(character in self._text(child) for character in "'\"\\")
             elif child.type == "heredoc_body":
                 streams.stdin = Word(self._text(child)) if is_quoted else self._expand_here_document(child)
@@ -466,19 +478,20 @@ class ScriptWalker:
         with self.nested():
             if kind == "string":
                 return self._interpolate(node, node.start_byte + 1, node.end_byte - 1)
-            if kind in ("command_name", "concatenation", "translated_string"):
+            if kind in ("command_name", "concatenation", "translated_string", "brace_expression"):
                 return self._concatenate(node, is_quoted=is_quoted)
             if kind in _EXPANSIONS or kind in _SUBSTITUTIONS:
                 word = self._parameter(node) if kind in _EXPANSIONS else self._substitute(node)
                 self.budget.charge(word.text)
                 return word if is_quoted else Word(re.sub(r"\s+", _FIELD_BREAK, word.text), word.origin)
             self._visit_children(node, None)
-            return Word("1" if kind in ("arithmetic_expansion", "brace_expression") else self._text(node))
+            return Word("1" if kind == "arithmetic_expansion" else self._text(node))
 
     def _concatenate(self, node: Node, *, is_quoted: bool) -> Word:
         children = node.named_children if node.type == "translated_string" else node.children
+        children = [part for child in children for part in (child.children if _is_range(child) else [child])]
         word = join([self._expand(child, is_quoted=is_quoted) for child in children])
-        if is_quoted or not any(child.type == "word" and self._text(child) == "{" for child in children):
+        if is_quoted or not any(child.type in ("word", "{") and self._text(child) == "{" for child in children):
             return word
         alternatives = expand_braces(word.text)
         if alternatives is None:
@@ -540,7 +553,13 @@ class ScriptWalker:
             values = values[int(index) : int(index) + 1]
         if operator and "?" not in operator and not (values and values[0].text):
             return join(operands)
-        return Word(UNKNOWN) if values is None else join(values, _FIELD_BREAK)
+        if values is None:
+            return Word(UNKNOWN, Origin.SECRET_VARIABLE if _SECRET_NAME.search(name) else Origin.NONE)
+        return join(values, _FIELD_BREAK)
+
+
+def _is_range(node: Node) -> bool:
+    return node.type == "brace_expression"
 
 
 def _unescape(text: str, escapable: str) -> str:

@@ -145,6 +145,7 @@ _RULES: Final[dict[Risk, tuple[tuple[str, ...], ...]]] = {
     Risk.HIDDEN_CODE: (("powershell pwsh", "(?i:-e|-ec|-enc[a-z]*)"),),
     Risk.EXFILTRATION: (
         ("gh", "gist", "create"),
+        ("git", "push", r"(?!file:)[a-z+]++://.*|[^\s/:@]++@[^\s/:]++:.*|[\w-]++(?:\.[\w-]++)*\.[a-z]{2,}:.*"),
         ("wormhole croc ffsend", "send|upload"),
         ("sendmail swaks tftp",),
         ("mail mailx mutt", "[^@]++@.+"),
@@ -232,17 +233,21 @@ class Wrapper:
         operands: The number of operands before the command.
         subcommands: The subcommands that run a command. Empty if the program has no subcommands.
         uses_shell: Whether the program joins the command's words and passes them to a shell.
+        groups: The words that can precede a subcommand, as in `docker compose exec`.
     """
 
     valued: str = ""
     operands: int = 0
     subcommands: str = ""
     uses_shell: bool = False
+    groups: str = ""
 
 
 _CONTAINER_OPTIONS: Final = (
     "-e -v -w -u -p -n -c --env --env-file --volume --workdir --user --name --network --mount --platform --entrypoint"
+    " --context --namespace"
 )
+_COMPOSE_OPTIONS: Final = "-f --file --project-name --project-directory --profile --index"
 
 WRAPPERS: Final = {
     **dict.fromkeys(
@@ -256,7 +261,11 @@ WRAPPERS: Final = {
     **dict.fromkeys(names("strace ltrace"), Wrapper("-o -e -p -s")),
     **dict.fromkeys(names("uv poetry pipenv pdm conda"), Wrapper("-n -p --with --python --env-file", 0, "run")),
     **dict.fromkeys(names("npm pnpm yarn bundle"), Wrapper(subcommands="exec")),
-    **dict.fromkeys(names("docker podman kubectl"), Wrapper(_CONTAINER_OPTIONS, 1, "exec run")),
+    **dict.fromkeys(
+        names("docker podman docker-compose podman-compose"),
+        Wrapper(f"{_CONTAINER_OPTIONS} {_COMPOSE_OPTIONS}", 1, "exec run", groups="compose container"),
+    ),
+    "kubectl": Wrapper(_CONTAINER_OPTIONS, 1, "exec run"),
     "time": Wrapper("-o -f"),
     "env": Wrapper("-u -C --unset --chdir"),
     "exec": Wrapper("-a"),
@@ -267,6 +276,24 @@ WRAPPERS: Final = {
     "watch": Wrapper("-n --interval", uses_shell=True),
     "ssh": Wrapper("-b -c -D -E -e -F -i -J -L -l -m -O -o -p -R -S -W -w", operands=1, uses_shell=True),
 }
+
+DIRECTORY_OPTIONS: Final = {
+    **dict.fromkeys(names("git make tar uv poetry pnpm"), "-C --directory --work-tree"),
+    **dict.fromkeys(names("sudo run0"), "-D --chdir"),
+    **dict.fromkeys(names("docker podman docker-compose podman-compose"), "-w --workdir"),
+    "env": "-C --chdir",
+}
+"""The options that set a program's working directory."""
+
+REQUEST_OPTIONS: Final = {
+    "curl": (
+        "-A -b -c -d -D -e -F -H -m -o -T -u -w -X --cacert --cert --connect-timeout --cookie --cookie-jar --data"
+        " --data-binary --data-raw --data-urlencode --form --header --json --key --max-time --output --request --retry"
+        " --upload-file --user --user-agent --write-out"
+    ),
+    "wget": "-o -O -P -t -T -U --body-data --body-file --header --method --post-data --post-file",
+}
+"""The options of HTTP clients whose value is not a destination."""
 
 SHELLS: Final = names("sh bash zsh dash ash ksh mksh csh tcsh fish rbash su runuser script sg powershell pwsh cmd")
 INTERPRETERS: Final = names("python pypy perl ruby node nodejs deno bun php lua luajit rscript osascript expect tclsh")

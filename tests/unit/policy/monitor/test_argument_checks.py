@@ -55,6 +55,13 @@ def test_paths_credentials_in_any_spelling_need_review() -> None:
     assert [path for path in paths if outcome(path) != "review"] == []
 
 
+def test_paths_hook_api_needs_review_except_in_text() -> None:
+    url = "http://localhost:8471/v1/hooks/claude-code/transcript"
+    for arguments in ({"command": f"curl {url}"}, {"url": url}):
+        assert [finding.deny for finding in inspect("run", arguments) if finding.check == "paths"] == [False]
+    assert inspect("write", {"content": url}) == ()
+
+
 def test_paths_ordinary_files_pass() -> None:
     paths = ["src/keys.py", "**/*.json", "*", ".env.example", "~/.ssh/id_rsa.pub", "docs/etc/passwd", "../bin/tool"]
     paths += [".claude/commands/a.md", ".github/workflows/ci.yml", "/usr/src/app/a.py", "tokens/colors.json", "/"]
@@ -72,13 +79,19 @@ def test_paths_keys_in_real_layout_are_denied(tmp_path: Path) -> None:
     node = NodeDirectory(Path("demo/node-1"))
     files = [node.signing_key, node.tls_key, Path("demo/ca/ca.key"), *tokens.grants()]
     files += [credential_paths(Path("demo"), role).tls_key for role in Role]
-    assert [file for file in files if outcome(str(file)) != "deny"] == []
+    for directory in ("/home/me/work/vault/demo", "~/.acp", "/var/lib/acp"):
+        assert [file for file in files if outcome(str(file).replace("demo", directory)) != "deny"] == []
+    assert {outcome(str(file)) for file in files if not file.is_absolute()} == {"review"}
 
 
 def test_paths_hook_configuration_is_denied() -> None:
     paths = [".claude/settings.local.json", "~/.codex/config.toml", "~/.gemini/trustedFolders.json"]
     paths += ["/etc/claude-code/managed-settings.d/a.json", "~/.claude/projects/app/1.jsonl"]
     assert [path for path in paths if outcome(path, Effect.ACTS) != "deny"] == []
+
+
+def test_paths_reading_hook_configuration_needs_review() -> None:
+    assert outcome(".claude/settings.json") == outcome("~/.codex/config.toml") == "review"
 
 
 def test_paths_protected_directory_is_denied() -> None:
