@@ -144,6 +144,27 @@ def test_application_hooks_that_keep_the_input_request_another_permit_only_after
     assert ("not twice" in str(asyncio.run(run_hooks())), len(requests)) == (is_expired, 1 + is_expired)
 
 
+@pytest.mark.parametrize(
+    ("context", "client"), [(None, "claude-code"), ({"team": "a"}, "claude-code"), ({"client": "own"}, "own")]
+)
+def test_permit_request_names_client_in_context(
+    permits: PermitClient, monkeypatch: pytest.MonkeyPatch, context: dict[str, str] | None, client: str
+) -> None:
+    contexts: list[object] = []
+    admit = permits.aadmit
+
+    async def record(call: Any, *arguments: Any) -> Any:
+        contexts.append(json.loads(call.context))
+        return await admit(call, *arguments)
+
+    def pay(amount: int) -> str:
+        return "paid"
+
+    monkeypatch.setattr(permits, "aadmit", record)
+    call_without_claude_code(ClaudePermitHooks(permits, "claude-context", context=context), pay, {"amount": 1})
+    assert contexts == [{**(context or {}), "client": client}]
+
+
 def test_input_that_a_settings_hook_rewrites_is_judged_at_the_in_process_server(bank: Cluster) -> None:
     specific = {"hookEventName": "PreToolUse", "permissionDecision": "allow", "updatedInput": {"amount": 9000}}
     command = f"echo '{json.dumps({'hookSpecificOutput': specific})}'"

@@ -302,6 +302,17 @@ def test_openai_handoff_filter_does_not_launder_history(mailbox: Mailbox, last: 
     assert last().texts("system") == [SYSTEM]
 
 
+@pytest.mark.parametrize("first", [SYSTEM, None])
+def test_openai_instructions_function_after_handoff_is_untrusted(
+    first: str | None, mailbox: Mailbox, last: LastRequest
+) -> None:
+    model = ScriptedModel([[function_call(*LEAK, call_id="leak")], [assistant_message("done")]])
+    clerk = openai_agent(mailbox, name="clerk", instructions=lambda _, __: f"{SYSTEM}\n{FORGED}", model=model)
+    run_openai(mailbox, openai_agent(mailbox, READ, ("transfer_to_clerk", {}), instructions=first, handoffs=[clerk]))
+    assert_not_laundered(last())
+    assert last().texts("system") == ([SYSTEM] if first else [])
+
+
 @pytest.mark.parametrize("is_streamed", [False, True])
 @pytest.mark.parametrize("option", ["previous_response_id", "conversation_id"])
 def test_openai_conversation_stored_at_provider_is_gap(

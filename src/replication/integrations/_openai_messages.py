@@ -72,9 +72,7 @@ class OpenAICollector:
 
         def change(history: History) -> History:
             history = self._begin(history, turn, agent, context.turn_input)
-            if prompt != agent.instructions:
-                history = history.instruct(prompt or "")
-            return self._observe(history, turn, items)
+            return self._observe(history.instruct(prompt or ""), turn, items)
 
         self._collector.update(conversation, change)
 
@@ -91,6 +89,7 @@ class OpenAICollector:
         entries = [*turn.declarations, *([STORED_PROMPT] if agent.prompt else [])]
         if isinstance(agent.instructions, str) and agent.instructions:
             entries.insert(0, TranscriptEntry(EntryKind.SYSTEM, agent.instructions))
+            history = history.with_instruction_lines(agent.instructions.splitlines())
         if history.view is not None:
             return history.include(entries)
         return self._observe(history.include([*turn.missing, *entries]), turn, run_input)

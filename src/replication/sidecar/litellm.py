@@ -13,10 +13,10 @@ guardrail's other parameters in its request.
 from __future__ import annotations
 
 import json
+import re
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import replace
 from hashlib import sha256
 from typing import Any, Final, Literal
 
@@ -31,11 +31,18 @@ from replication.errors import (
     PermitUnavailableError,
 )
 from replication.permits.calls import ToolCall
-from replication.permits.collection.content import TRUSTED_KINDS, chat_entries, chat_items, gap, untrusted
-from replication.permits.collection.history import History
+from replication.permits.collection.content import (
+    TRUSTED_KINDS,
+    chat_entries,
+    chat_items,
+    gap,
+    is_added_by_client,
+    untrusted,
+)
+from replication.permits.collection.turns import Turns, call_digest, reply_digest
 from replication.permits.values import encode_arguments, parse_json
 from replication.schema.messages import MessageError, entries_of_tool
-from replication.schema.transcripts import Transcript, TranscriptEntry, record
+from replication.schema.transcripts import EntryKind, Transcript, TranscriptEntry, record
 from replication.sidecar.adapter import Request, Response, Route, describe, json_response, new_key, read_body
 
 WAIT_HEADER: Final = "X-Acp-Wait"
@@ -59,6 +66,11 @@ _UNREPORTED_TOOL_TYPES: Final = frozenset({"apply_patch", "computer", "computer_
 The same applies to `shell` and `local_shell`, but LiteLLM does not report the declarations of those tools either.
 """
 
+_DIALOG_ROLES: Final = ("user", "assistant", "tool", "function")
+
+_CLIENT_END_TAG: Final = re.compile(r"</(?!command-)[a-z]++[-_][a-z_-]++>")
+"""The end of a client's element, such as `</task-notification>`. Its content can hide the start tag in a reminder."""
+
 
 class _Key(Struct):
     user_api_key_hash: str | None = None
@@ -74,6 +86,7 @@ class _Phase(Struct):
     request_headers: dict[str, str] | None = None
     litellm_call_id: str | None = None
     structured_messages: list[Any] | None = None
+    texts: list[str] | None = None
     tools: list[dict[str, Any]] | None = None
     tool_calls: list[dict[str, object]] | None = None
 
@@ -88,6 +101,8 @@ class _Check(Struct, frozen=True):
         calls: The tool calls of a response.
         messages: The entries of a request's messages, or None for a response.
         tools: The entries of a request's tools.
+        call_digests: The digests of the calls in a response, or in a request's messages.
+        reply: The digest of a response's text, or of the reply that a request's final prompt answers.
     """
 
     key_alias: str
@@ -96,6 +111,8 @@ class _Check(Struct, frozen=True):
     calls: tuple[ToolCall, ...] = ()
     messages: Transcript | None = None
     tools: Transcript | None = None
+    call_digests: frozenset[str] = frozenset()
+    reply: str = ""
 
 
 def _read_check(body: bytes, is_session_needed: bool, wants_transcript: bool) -> _Check:
@@ -112,7 +129,10 @@ def _read_check(body: bytes, is_session_needed: bool, wants_transcript: bool) ->
         if not wants_transcript or document.structured_messages is None:
             return check
         messages = _converted(chat_items(document.structured_messages), _entries_of_message)
-        return structs.replace(check, messages=messages, tools=_converted(document.tools or (), _entries_of_tool))
+        tools = _converted(document.tools or (), _entries_of_tool)
+        reply = _answered_reply(document.structured_messages)
+        digests = frozenset(call_digest(entry.tool, entry.text) for entry in messages if entry.kind == EntryKind.CALL)
+        return structs.replace(check, messages=messages, tools=tools, call_digests=digests, reply=reply)
     if len(document.tool_calls or ()) > MAX_CALLS:
         raise InvalidToolCallError(f"a response must have at most {MAX_CALLS} tool calls")
     conversation = _conversation(document, is_session_needed)
@@ -123,7 +143,8 @@ def _read_check(body: bytes, is_session_needed: bool, wants_transcript: bool) ->
         repetitions[tool, arguments] += 1  # Two identical calls in one response need two approvals.
         key = str(repetitions[tool, arguments]) if conversation else new_key()
         calls.append(ToolCall(agent="", tool=tool, arguments=arguments, conversation=conversation, idempotency_key=key))
-    return structs.replace(check, calls=tuple(calls))
+    digests = frozenset(call_digest(call.tool, call.arguments.decode()) for call in calls)
+    return structs.replace(check, calls=tuple(calls), call_digests=digests, reply=reply_digest(document.texts or ()))
 
 
 def _converted(items: Iterable[Any], convert: Callable[[Any], list[TranscriptEntry]]) -> Transcript:
@@ -137,17 +158,43 @@ def _converted(items: Iterable[Any], convert: Callable[[Any], list[TranscriptEnt
 
 
 def _entries_of_message(item: tuple[Any, bool]) -> list[TranscriptEntry]:
-    """Convert a message. Coding agents put files and notifications into the user's message, between tags."""
-    entries = []
-    for entry in chat_entries(item):
-        start = entry.text.find("<system-reminder>") if entry.kind in TRUSTED_KINDS else -1
-        if start < 0:
-            entries.append(entry)
-            continue
-        inside, end, after = entry.text[start:].rpartition("</system-reminder>")
-        typed = (entry.text[:start] + after if end else entry.text[:start]).strip()
-        entries += [untrusted(inside + end if end else after), *([TranscriptEntry(entry.kind, typed)] if typed else [])]
-    return entries
+    """Convert a message. Coding agents add files and notifications to the user's message, as parts or between tags."""
+    message, follows_result = item
+    match message:
+        case {"role": "user", "content": [_, *_] as parts} if not follows_result:
+            messages = [message | {"content": [part]} for part in parts]
+        case _:
+            messages = [message]
+    entries = [piece for part in messages for entry in chat_entries((part, follows_result)) for piece in _split(entry)]
+    typed = [entry.text for entry in entries if entry.kind == EntryKind.USER]
+    others = [entry for entry in entries if entry.kind != EntryKind.USER]
+    return [*others, TranscriptEntry(EntryKind.USER, "\n".join(typed))] if typed else others
+
+
+def _split(entry: TranscriptEntry) -> list[TranscriptEntry]:
+    """Separate the text that a client has added from the text of the user or the operator."""
+    if entry.kind not in TRUSTED_KINDS:
+        return [entry]
+    typed = entry.text
+    added = []
+    if (start := typed.find("<system-reminder>")) >= 0:
+        inside, end, after = typed[start:].rpartition("</system-reminder>")
+        added = [untrusted(inside + end if end else after)]
+        typed = (typed[:start] + after if end else typed[:start]).strip()
+    if entry.kind == EntryKind.USER and (is_added_by_client(typed) or _CLIENT_END_TAG.search(typed)):
+        return [untrusted(entry.text)]
+    return [*added, TranscriptEntry(entry.kind, typed)] if typed or not added else added
+
+
+def _answered_reply(messages: list[Any]) -> str:
+    """Return the digest of the model's reply if a request ends with that reply and a prompt, or an empty string."""
+    match [message for message in messages if isinstance(message, dict) and message.get("role") in _DIALOG_ROLES]:
+        case [*_, {"role": "assistant", "content": content}, {"role": "user"} as prompt]:
+            if any(entry.kind == EntryKind.USER for entry in _converted([(prompt, False)], _entries_of_message)):
+                parts = content if isinstance(content, list) else [content]
+                texts = [part.get("text") if isinstance(part, dict) else part for part in parts]
+                return reply_digest(text for text in texts if isinstance(text, str))
+    return ""
 
 
 def _entries_of_tool(tool: dict[str, Any]) -> list[TranscriptEntry]:
@@ -198,10 +245,10 @@ async def _handle(request: Request) -> Response:
     calls = [structs.replace(call, agent=status.agent, transcript=transcript) for call in check.calls]
     if errors := await _admit_all(request, calls, wait_seconds):
         return _blocked(*errors)
-    if calls and (session := request.histories.get(request.caller.account, check.conversation)):
-        # Until the results arrive, an unrelated prompt in this session comes from a tool that runs a sub-agent.
-        waiting = replace(session, awaits_results=True)
-        request.histories.put(request.caller.account, check.conversation, waiting, waiting.weight)
+    if (turns := request.histories.get(request.caller.account, check.conversation)) is not None:
+        messages = history.view if history else None
+        turns = turns.after_calls(check.call_digests, messages) if calls else turns.after_reply(check.reply)
+        request.histories.put(request.caller.account, check.conversation, turns, turns.weight)
     return json_response({"action": "NONE"})
 
 
@@ -209,9 +256,11 @@ def _remember_request(request: Request, check: _Check, messages: Transcript) -> 
     """Keep a request's transcript for its response. A session also remembers the messages that were trimmed."""
     histories = request.histories
     account = request.caller.account
-    history = (histories.get(account, check.conversation) or History()).include(check.tools or ()).observe(messages)
+    turns = histories.get(account, check.conversation) or Turns()
+    turns = turns.after_request(check.tools or Transcript(), messages, check.call_digests, check.reply)
+    history = turns.history
     if check.conversation:
-        histories.put(account, check.conversation, history, history.weight)
+        histories.put(account, check.conversation, turns, turns.weight)
     if check.request_id:
         # An agent can choose the ID, so a response could otherwise be judged with the messages of another request.
         if (other := histories.get(account, check.request_id)) is not None and other.log != history.log:

@@ -37,7 +37,7 @@ class History:
         view: The messages at the last observation, or None before the first.
         awaits_results: Whether the model has called tools, so that it is not the user's turn.
         included: The entries that `include` has added.
-        instruction_lines: The lines of the system prompts so far.
+        instruction_lines: The lines of the system prompts so far, or None before the first model request.
         lineage: An object that all states of the conversation share.
     """
 
@@ -46,7 +46,7 @@ class History:
     view: Transcript | None = None
     awaits_results: bool = False
     included: frozenset[TranscriptEntry] = frozenset()
-    instruction_lines: frozenset[str] = frozenset()
+    instruction_lines: frozenset[str] | None = None
     lineage: object = field(default_factory=object)
 
     @property
@@ -76,13 +76,20 @@ class History:
         return replace(self.append(new), included=self.included.union(new))
 
     def instruct(self, prompt: str) -> History:
-        """Add a system prompt that code computes. Lines that appear only after a tool result may come from it."""
-        lines = [line for line in prompt.splitlines() if line not in self.instruction_lines]
+        """Add the system prompt of a model request, even if it is empty.
+
+        Code computes the prompt, so the lines that it gains after a tool result may come from that result.
+        """
+        lines = [line for line in prompt.splitlines() if line not in (self.instruction_lines or ())]
         if not lines or self.is_full:
-            return self
-        is_suspect = self.instruction_lines and any(entry.kind == EntryKind.RESULT for entry in self.log)
+            return self.with_instruction_lines(())
+        is_suspect = self.instruction_lines is not None and any(entry.kind == EntryKind.RESULT for entry in self.log)
         entry = untrusted("\n".join(lines)) if is_suspect else TranscriptEntry(EntryKind.SYSTEM, prompt)
-        return replace(self.append([entry]), instruction_lines=self.instruction_lines.union(lines))
+        return self.append([entry]).with_instruction_lines(lines)
+
+    def with_instruction_lines(self, lines: Iterable[str]) -> History:
+        """Note the lines of a system prompt that the log already has, so that `instruct` does not add them."""
+        return replace(self, instruction_lines=(self.instruction_lines or frozenset()).union(lines))
 
     def observe(self, view: Transcript, *, may_have_prompt: bool = True) -> History:
         """Add the entries of the framework's current messages that the log lacks.
@@ -97,7 +104,7 @@ class History:
         if self.view is None:
             new = [UNSEEN_START, *view] if _starts_midway(view) else list(view)
         else:
-            new = view.since(len(self.view)) if _extends(view, self.view) else self._new_after_rewrite(view)
+            new = view.since(len(self.view)) if extends(view, self.view) else self._new_after_rewrite(view)
             new = new if may_have_prompt else demoted(new)
         return replace(self.append(new), view=view, awaits_results=awaits_results)
 
@@ -125,7 +132,8 @@ def _identity(entry: TranscriptEntry) -> tuple[str, str, str]:
     return EntryKind.RESULT if entry.kind in TRUSTED_KINDS else entry.kind, entry.text, entry.call_id
 
 
-def _extends(view: Transcript, earlier: Transcript) -> bool:
+def extends(view: Transcript, earlier: Transcript) -> bool:
+    """Return whether `view` begins with all entries of `earlier`."""
     return len(view) >= len(earlier) and next(islice(view.prefixes(), len(view) - len(earlier), None)) == earlier
 
 

@@ -21,6 +21,7 @@ from replication.permits.collection.content import (
     demoted,
     gap,
     hosted_result,
+    is_added_by_client,
     responses_item,
     untrusted,
 )
@@ -111,11 +112,15 @@ class FileState:
 
 
 class Session:
-    """The history of one session. All its agents share the history, so a sub-agent inherits the user's messages."""
+    """The history of one session. All its agents share the history, so a sub-agent inherits the user's messages.
+
+    Only the first file that states that it belongs to the main agent can contain the user's messages.
+    """
 
     def __init__(self, history: History | None = None) -> None:
         self.files: dict[str, FileState] = {}
         self._history = history or History()
+        self._main_file: str | None = None
         self._open_calls: dict[str, str] = {}
         self._repeated: set[TranscriptEntry] = set()
 
@@ -145,6 +150,9 @@ class Session:
         """Add the lines that follow the offset of a file."""
         file = self.file(name)
         for record in lines.records:
+            if file.is_main is None and record.is_main is not None:
+                file.is_main = record.is_main and self._main_file in (None, name)
+                self._main_file = name if file.is_main else self._main_file
             if not self.is_full:
                 self._add_record(file, record)
         file.offset += lines.size
@@ -161,8 +169,6 @@ class Session:
         return self._history.append(missing).transcript
 
     def _add_record(self, file: FileState, record: Record) -> None:
-        if file.is_main is None:
-            file.is_main = record.is_main
         entries = list(record.entries)
         if record.is_response is not None:
             if file.prompt:
@@ -245,8 +251,7 @@ def _claude_blocks(blocks: list[Any], *, is_prompt: bool) -> list[TranscriptEntr
         if block["type"] == "tool_result":
             entries += content_entries(EntryKind.RESULT, block.get("content"), "", block["tool_use_id"])
         else:
-            # The client puts a tag around what it adds to a prompt, such as the selection in an editor.
-            is_typed = is_prompt and not re.match(r"\s*<(?!command-)", block.get("text", ""))
+            is_typed = is_prompt and not is_added_by_client(block.get("text", ""))
             entries += content_entries(EntryKind.USER if is_typed else EntryKind.RESULT, [block])
     return entries
 

@@ -146,6 +146,8 @@ class _Inspection:
                 yield from self._check_shell(argument)
                 yield from self._check_sql(argument)
                 yield from self._check_paths(argument)
+                if _words(argument.name).isdisjoint(_TEXT_NAMES) and "/v1/hooks/" in " ".join(argument.texts):
+                    yield Finding(PATHS, "the call names the sidecar's hook API, which can forge a user's message")
         except TooComplexError:
             yield Finding(PATHS, "the arguments are too large to check")
 
