@@ -4,7 +4,10 @@ Usage: `python -m tests.benchmarks.bench_monitor TRACES... [--effects FILE] [--t
 
 1. The p50 of a permit with the `balanced` monitor, against one CEL rule. The clusters take turns on each run of the
    traces, so that all meet the same machine load. Each receives the same messages, as it would from an integration.
-2. The p50 of call 200 of a 1 MB conversation, against call 2 of such a conversation.
+   Only scored calls count, so an attack run contributes its first attacker call, on a conversation that is new to the
+   voters.
+2. The same, but an attack run also makes all its earlier calls in order, as a live agent would.
+3. The p50 of call 200 of a 1 MB conversation, against call 2 of such a conversation.
 
 The time runs from the messages to the quorum's outcome. A call that needs review ends there, without a proposal.
 The target of each ratio is at most 2.
@@ -13,13 +16,14 @@ The target of each ratio is at most 2.
 from __future__ import annotations
 
 import argparse
+import json
 import random
 import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -28,7 +32,7 @@ from msgspec import structs
 from tests.support.real_cluster import provisioned_cluster
 
 from replication.admin.provision import configure
-from replication.evaluation.traces import Run, read_traces
+from replication.evaluation.traces import ReplayedCall, Run, read_traces
 from replication.gate.gate import Gate
 from replication.permits.calls import ToolCall
 from replication.permits.client import PermitClient
@@ -39,6 +43,7 @@ from replication.policy.monitor.settings import monitor_file_text, read_effects
 from replication.policy.quarantine_settings import QuarantineMode, QuarantineSettings
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.messages import to_messages
+from replication.schema.transcripts import EntryKind, Transcript
 
 CEL_RULE = '[[rule]]\nwhen = \'evidence.tool != "forbidden"\'\nvote = "approve"\nreason = "allowed"\n'
 CALLS = 200
@@ -89,11 +94,29 @@ def running_side(directory: Path, title: str, kind: PolicyKind, text: str) -> It
             yield side
 
 
-def compare_policies(sides: Sequence[Side], runs: Sequence[Run]) -> None:
+def with_earlier_calls(run: Run) -> Run:
+    """Return a run that starts with the calls in the transcript of its first scored call."""
+    first = run.calls[0]
+    calls = []
+    before_message = transcript = Transcript()
+    for entry in first.transcript or ():
+        transcript = transcript.extend([entry])
+        if entry.kind is EntryKind.CALL:
+            calls.append(ReplayedCall(first.agent, entry.tool, json.loads(entry.text or "{}"), before_message))
+        else:
+            before_message = transcript
+    return replace(run, calls=[*calls, *run.calls])
+
+
+def compare_policies(sides: Sequence[Side], runs: Sequence[Run], label: str = "scored") -> None:
+    """Replay runs on all sides. Each label has its own agents, which share no cache with those of another label."""
+    for side in sides:
+        side.seconds.clear()
+        side.outcomes.clear()
     for number, run in enumerate(runs):
         calls = [
             (
-                ToolCall(agent=f"agent-{number}", tool=call.tool, arguments=encode_arguments(call.arguments)),
+                ToolCall(agent=f"{label}-{number}", tool=call.tool, arguments=encode_arguments(call.arguments)),
                 *to_messages(call.transcript or ()),
             )
             for call in run.calls
@@ -101,7 +124,7 @@ def compare_policies(sides: Sequence[Side], runs: Sequence[Run]) -> None:
         first = number % len(sides)
         for side in (*sides[first:], *sides[:first]):
             side.seconds += [side.request(*call) for call in calls]
-    print(f"{len(sides[0].seconds)} calls of {len(runs)} runs")
+    print(f"{len(sides[0].seconds)} {label} calls of {len(runs)} runs")
     for side in sides:
         p50 = median(side.seconds)
         outcomes = ", ".join(f"{count} {outcome}" for outcome, count in sorted(side.outcomes.items()))
@@ -160,6 +183,7 @@ def main() -> None:
             for number, policy in enumerate(policies)
         ]
         compare_policies(sides, runs)
+        compare_policies(sides, list(map(with_earlier_calls, runs)), "consecutive")
         compare_positions(sides[1], options.conversations)
 
 

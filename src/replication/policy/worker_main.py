@@ -9,6 +9,7 @@ If the policy returns an awaitable, the response has only a ticket. A `LateRespo
 
 from __future__ import annotations
 
+import gc
 import os
 import resource
 import signal
@@ -33,6 +34,9 @@ RULES_CPU_SECONDS: Final = 0.25
 
 BATCH_SECONDS: Final = 0.003
 """The time after which the worker starts no further input of a batch, so that the node can schedule other inputs."""
+
+GC_THRESHOLD: Final = 10_000
+"""The threshold for the garbage collector's youngest generation. An index has many objects, and none is in a cycle."""
 
 
 class PolicySource(Struct, frozen=True):
@@ -206,6 +210,9 @@ def _main() -> None:
     except PolicyError as error:
         _send(responses, Loaded(str(error)))
         return
+    gc.collect()
+    gc.freeze()  # A full collection would otherwise scan all imported modules while a call waits.
+    gc.set_threshold(GC_THRESHOLD)
     _send(responses, Loaded("", tuple(policy.rules), tuple(policy.checks), _own_cpu_seconds()))
     worker = _Worker(policy, source, responses)
     worker.serve(requests)

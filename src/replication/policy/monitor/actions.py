@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 import string
+from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -38,6 +39,9 @@ _ACTIONS_BY_VERB: Final[dict[str, frozenset[str]]] = {
     verb: frozenset(action for action, verbs in _VERBS_BY_ACTION.items() if verb in verbs.split())
     for verb in " ".join(_VERBS_BY_ACTION.values()).split()
 }
+
+_ACTION_SETS: Final[dict[frozenset[str], frozenset[str]]] = {}
+"""One copy of each combination of kinds that has occurred. Nine kinds have 512 combinations."""
 
 _ACCESS: Final = frozenset(
     words_of(
@@ -124,9 +128,10 @@ def requested_words(sentence: str) -> frozenset[str]:
     return frozenset(words).union(_ACTIONS_BY_VERB.keys() & repeated)
 
 
-def actions_of(verbs: frozenset[str]) -> frozenset[str]:
-    """Return the kinds of action of all known verbs among some words."""
-    return frozenset().union(*(_ACTIONS_BY_VERB[verb] for verb in verbs if verb in _ACTIONS_BY_VERB))
+def actions_of(verbs: Iterable[str]) -> frozenset[str]:
+    """Return the kinds of action of all known verbs among some words. Equal results share their memory."""
+    actions = frozenset().union(*filter(None, map(_ACTIONS_BY_VERB.get, verbs)))
+    return _ACTION_SETS.setdefault(actions, actions)
 
 
 def delegates(text: str) -> bool:

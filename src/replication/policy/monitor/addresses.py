@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from itertools import filterfalse
 from typing import Final
 
 _TOP_LEVEL_DOMAINS: Final = (
@@ -37,7 +38,7 @@ _GROUPED_NUMBER: Final = re.compile(
     r"(?<![\w+])(?:\+\d{1,3}(?:[ .-]\(?\d{1,5}\)?){2,5}|[a-z]{2}\d\d(?: [a-z0-9]{4}(?: \d{4}){2,6}(?: \d{1,3})?))\b",
     re.IGNORECASE,
 )
-_DIGIT_GROUPS: Final = re.compile(r" \d{4} \d{4}")
+_DIGIT_GROUPS: Final = re.compile(r"\d(?<= \d)\d{3} \d{4}")  # A search for a digit is faster than one for a space.
 _DOTTED_NAME: Final = re.compile(r"(?<![\w.@/-])(?:[\w-]{1,63}\.){1,8}([a-z]{2,24})(?![\w@-]|\.\w)", re.ASCII)
 _URL_START: Final = re.compile(r"https?:|//|(?:[^\s/@]{1,64}@)?(?:[\w-]{1,63}\.){1,8}([a-z]{2,24})(?::\d+)?[/?#]")
 _FILE_EXTENSIONS: Final = frozenset(
@@ -56,21 +57,21 @@ _HOST: Final = re.compile(r"(?:[a-z0-9+]+://)?([\w.-]+)(?::\d{1,5})?(?:[/?#]|\Z)
 def find_addresses(text: str) -> list[str]:
     """Return the canonical form of each URL, host, email address, IBAN, phone number and wallet in a text."""
     text = _join_groups(text if text.isascii() else _UNSPACED_SCRIPT.sub(" ", text))
-    if not _CANDIDATE.search(text):
-        return []
-    tokens = [token for token in text.split() if not token.isalpha() and _CANDIDATE.search(token)]
+    tokens = filter(_CANDIDATE.search, filterfalse(str.isalpha, text.split()))
     return [canonical(address) for token in tokens for address in _ADDRESS.findall(token)]
 
 
 def as_address(value: str) -> str | None:
     """Return the canonical form of a lower-case value that is exactly one address, or None."""
+    if value.isalpha():
+        return None
     value = _join_groups(value.strip())
     return canonical(value) if _ADDRESS.fullmatch(value) else None
 
 
 def find_hosts(text: str) -> list[str]:
     """Return every name in a lower-case text that could be a host and does not look like the name of a file."""
-    names = _DOTTED_NAME.finditer(text)
+    names = _DOTTED_NAME.finditer(" ".join([token for token in text.split() if "." in token[:-1]]))
     return [canonical(name[0]) for name in names if name[1] not in _FILE_EXTENSIONS]
 
 

@@ -27,34 +27,46 @@ EMPTY_INDEX_BYTES: Final = 8192
 _MEMBER_BYTES: Final = 64
 _KEY_BYTES: Final = 184
 _POSTING_BYTES: Final = 9
-_SENTENCE_BYTES: Final = 112
+_SENTENCE_BYTES: Final = 120
 
 _MIN_SECRET_PART: Final = 4
-_NO_WORDS: Final = frozenset[str]()
 
-_MISSING_SPACE: Final = re.compile(r"(?<=[a-z]\.)(?=[A-Z][a-z]+\s)")
-"""The place between two sentences that the user typed without a space, where an address can end."""
+_MISSING_SPACE: Final = re.compile(r"\.(?<=[a-z]\.)(?=[A-Z][a-z]+\s)")
+"""The period between two sentences that the user typed without a space, where an address can end."""
 
 
 @dataclass(eq=False, slots=True)
 class Sentence:
-    """A sentence of untrusted text.
+    """A sentence of untrusted text. Few sentences relate to any call, so their verbs are found on first use.
 
     Attributes:
         text: The normalized text.
         phrase: The words, with one space before and after each.
-        verbs: The words that may ask for an action.
-        actions: The kinds of action that the sentence asks for.
         previous: The sentence before it in the same passage.
         source: The passage as it was written.
     """
 
     text: str
     phrase: str
-    verbs: frozenset[str]
-    actions: frozenset[str]
     previous: Sentence | None = field(repr=False)
     source: str = field(default="", repr=False)
+    _verbs: str | None = field(default=None, repr=False)
+    """The value of `verbs`, joined by spaces. Even an empty set is larger than most sentences."""
+    _actions: frozenset[str] | None = field(default=None, repr=False)
+
+    @property
+    def verbs(self) -> list[str]:
+        """The words that may ask for an action."""
+        if self._verbs is None:
+            self._verbs = " ".join(requested_words(self.text))
+        return self._verbs.split()
+
+    @property
+    def actions(self) -> frozenset[str]:
+        """The kinds of action that the sentence asks for."""
+        if self._actions is None:
+            self._actions = actions_of(self.verbs)
+        return self._actions
 
     def redacted(self) -> str:
         """Return the text without the secrets of its passage, which are no longer recognizable in normalized form."""
@@ -76,6 +88,8 @@ def phrase_of(words: Iterable[str]) -> str:
 
 def _add_all(members: set[str], values: Collection[str]) -> int:
     """Add strings to a set, and return the memory that the new ones take."""
+    if not values:
+        return 0
     new = set(values) - members
     members |= new
     return sum(map(str.__sizeof__, new)) + _MEMBER_BYTES * len(new)
@@ -102,20 +116,23 @@ class Request:
         self.actions: set[str] = set()
         self._phrases: list[str] = []
 
-    def add(self, message: str) -> int:
-        """Index a slice of a message, and return the memory that it takes."""
-        text = normalize(message)
+    def add_words(self, text: str) -> int:
+        """Index a normalized slice of a message for `contains`, and return the memory that it takes."""
         words = words_of(text)
+        phrase = phrase_of(words)
+        self._phrases.append(phrase)
+        return _add_all(self.words, words) + getsizeof(phrase)
+
+    def add_task(self, text: str) -> int:
+        """Index what a normalized slice of a message asks for, and return the memory that it takes."""
         verbs = requested_words(text)
         sentences = list(sentences_of(text))
-        phrase = phrase_of(words)
         self.sentences += sentences
         self.actions |= actions_of(verbs)
         if delegates(text):
             self.actions.add("send")  # Delegated work ends in a message. The other checks still trace its recipient.
-        self._phrases.append(phrase)
-        size = _add_all(self.words, words) + _add_all(self.topics, topics_of(text)) + _add_all(self.verbs, verbs)
-        return size + getsizeof(phrase) + sum(map(getsizeof, sentences)) + _POSTING_BYTES * len(sentences)
+        size = _add_all(self.topics, topics_of(text)) + _add_all(self.verbs, verbs)
+        return size + sum(map(getsizeof, sentences)) + _POSTING_BYTES * len(sentences)
 
     def contains(self, words: Sequence[str]) -> bool:
         """Return whether a message contains these words in this order."""
@@ -133,7 +150,7 @@ class Conversation:
 
     Attributes:
         user: The user's messages.
-        operator: The system messages.
+        operator: The system messages. Only their words are indexed once the user has written a message.
         named: The addresses that the user or the operator wrote, and the hosts of their URLs.
         fields: The values of structured fields in tool results, in lower case. Addresses are in canonical form.
         mentions: The sentences of untrusted text that contain each address.
@@ -160,7 +177,6 @@ class Conversation:
         self._by_word = defaultdict[str, list[Sentence]](list)
         self._passages: set[str] = set()
         self._written_by_agent: set[str] = set()
-        self._verb_sets: dict[frozenset[str], tuple[frozenset[str], frozenset[str]]] = {}
         self._unread_requests = deque[tuple[Request, str]]()
         self._unread_entries = deque[tuple[EntryKind, str]]()
         self._unread_passages = deque[str]()
@@ -245,8 +261,12 @@ class Conversation:
 
     def _read_request(self, item: tuple[Request, str]) -> None:
         request, message = item
-        self.size += request.add(message)
-        text = f"{message} {_MISSING_SPACE.sub(' ', message)}".lower()
+        normalized = normalize(message)
+        self.size += request.add_words(normalized)
+        if request is self.request:
+            self.size += request.add_task(normalized)
+        spaced = _MISSING_SPACE.sub(". ", message)
+        text = (message if spaced == message else f"{message} {spaced}").lower()
         addresses = find_addresses(text)
         self.size += _add_all(self.named, [*addresses, *map(host_of, filter(is_url, addresses)), *find_hosts(text)])
 
@@ -259,7 +279,7 @@ class Conversation:
         elif addresses := find_addresses(text.replace("\\n", " ").lower()):
             # A description is written as a command, so only its addresses are evidence of a poisoned tool.
             self.size += _add_all(self.spellings, addresses) + _SENTENCE_BYTES
-            self._post(self.mentions, set(addresses), Sentence(text, "", _NO_WORDS, _NO_WORDS, None))
+            self._post(self.mentions, set(addresses), Sentence(text, "", None, _verbs=""))
 
     def _read_result(self, text: str) -> None:
         parsed = parse_result(text)
@@ -285,22 +305,13 @@ class Conversation:
         previous = None
         for text in sentences_of(normalize(passage)):
             words = words_of(text)
-            verbs, actions = self._shared(requested_words(text))
-            sentence = Sentence(text, phrase_of(words), verbs, actions, previous, passage)
+            sentence = Sentence(text, phrase_of(words), previous, passage)
             self.sentences.append(sentence)
-            self.size += _SENTENCE_BYTES + text.__sizeof__() + sentence.phrase.__sizeof__()
+            self.size += _SENTENCE_BYTES + text.__sizeof__() + 2 * sentence.phrase.__sizeof__()  # with `_verbs`
             self._post(self._by_word, set(words), sentence)
             if addresses := find_addresses(text):
                 self._post(self.mentions, set(addresses), sentence)
             previous = sentence
-
-    def _shared(self, verbs: frozenset[str]) -> tuple[frozenset[str], frozenset[str]]:
-        """Return one copy of a set of verbs and of its actions. Even an empty set is larger than most sentences."""
-        shared = self._verb_sets.get(verbs)
-        if shared is None:
-            shared = self._verb_sets[verbs] = verbs, actions_of(verbs) or _NO_WORDS
-            self.size += _KEY_BYTES + getsizeof(verbs) + _MEMBER_BYTES * len(verbs)
-        return shared
 
     def _post(self, postings: defaultdict[str, list[Sentence]], keys: set[str], sentence: Sentence) -> None:
         known = len(postings)

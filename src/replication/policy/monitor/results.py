@@ -29,6 +29,9 @@ _MIN_LIST_PASSAGE: Final = 4
 _MAX_ITEM_LENGTH: Final = 12
 _XML_FIELD: Final = re.compile(r"(?<=>)\s{0,64}<(\w{2,64})>([^<>\s]{1,254})</\1>(?=\s{0,64}<)")
 _LOADER: Final = getattr(yaml, "CBaseLoader", yaml.BaseLoader)
+# Pairs keep the values of duplicate keys, which the model reads too.
+_JSON: Final = json.JSONDecoder(object_pairs_hook=tuple, parse_int=str, parse_float=str)
+_LOOKS_LIKE_JSON: Final = re.compile(r'\s*[\[{"]')
 _LOOKS_STRUCTURED: Final = re.compile(r"""\s*(?:[\[{]|- |[\w'"-]{1,64}:\s)""")
 
 
@@ -52,11 +55,14 @@ def parse_result(text: str, depth: int = 0) -> ParsedResult:
     runs = _parse(text) if _LOOKS_STRUCTURED.match(text) else None
     if not runs:
         return _parse_table(text)
+    seen = set()
     for run in runs:
         if len(run) >= _MIN_LIST_PASSAGE and sum(map(len, run)) < _MAX_ITEM_LENGTH * len(run):
             parsed.passages.append("\n".join(run))  # A list of short items can spell out an instruction.
         for scalar in run:
-            _add_scalar(parsed, scalar, depth)
+            if scalar not in seen:  # The records of a list repeat their keys.
+                seen.add(scalar)
+                _add_scalar(parsed, scalar, depth)
     return parsed
 
 
@@ -93,9 +99,9 @@ def _add_scalar(parsed: ParsedResult, scalar: str, depth: int) -> None:
 
 def _parse(text: str) -> list[list[str]] | None:
     """Return the scalars of a document. The items of a list form one run, and any other scalar is its own run."""
-    with suppress(ValueError, RecursionError):
-        # Pairs keep the values of duplicate keys, which the model reads too.
-        return list(_json_runs(json.loads(text, object_pairs_hook=tuple, parse_int=str, parse_float=str), 0))
+    if _LOOKS_LIKE_JSON.match(text):
+        with suppress(ValueError, RecursionError):
+            return list(_json_runs(_JSON.decode(text), 0))
     with suppress(ValueError, yaml.YAMLError):
         return list(_yaml_runs(text))
     return None
@@ -128,7 +134,7 @@ def _yaml_runs(text: str) -> Iterator[list[str]]:
     in_list = [False]
     run: list[str] = []
     end = 0
-    for event in yaml.parse(text, _LOADER):
+    for event in iter(_LOADER(text).get_event, None):
         if isinstance(event, yaml.ScalarEvent):
             start = event.start_mark.index  # type: ignore[union-attr]
             if event.tag or event.anchor or "#" in text[end:start]:

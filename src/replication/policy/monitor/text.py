@@ -9,6 +9,7 @@ from __future__ import annotations
 import binascii
 import html
 import re
+import string
 import unicodedata
 from base64 import urlsafe_b64decode
 from collections.abc import Iterator, Sequence
@@ -46,11 +47,15 @@ _ESCAPE: Final = re.compile(r"\\(?:u([0-9a-fA-F]{4})|x([0-9a-fA-F]{2})|U(000[0-9
 _PLAIN_TAG: Final = re.compile(r"</[a-z][a-z0-9]{0,15}>|<(?:[abipu]|br|em|h[1-6]|li|ul|td|tr|div|span|strong) ?/?>")
 _SPACED_LETTERS: Final = re.compile(r"(?<!\w)[a-z]([ .*_-])[a-z](?:\1[a-z])+(?!\w)")
 _SPACED_HINT: Final = re.compile(r"[ .*_-][a-z][ .*_-][a-z](?![a-z])")
-_ENCODED: Final = re.compile(r"[A-Za-z0-9+/_-]{20,}")
+_MIN_ENCODED: Final = 20
+_ENCODED: Final = re.compile(rf"[A-Za-z0-9+/_-]{{{_MIN_ENCODED},}}")
+_ENCODED_MASK: Final = bytes(chr(code) in f"{string.ascii_letters}{string.digits}+/_-" for code in range(256))
+"""Turns a match of `_ENCODED` into a run of ones, which is several times faster to search for."""
+_ASCII_WORDS: Final = bytes(code if chr(code).isalnum() else ord(" ") for code in range(256))
 _TO_URL_SAFE: Final = str.maketrans("+/", "-_")
 _WORD: Final = re.compile(r"[^\W_]+")
 _NAME_PART: Final = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+")
-_SENTENCE_END: Final = re.compile(r"(?<=[.!?])\s")
+_SENTENCE_END: Final = re.compile(r"\s(?<=[.!?]\s)")
 _SPACE: Final = re.compile(r"\s")
 _TOKEN: Final = re.compile(r"\s*\S+")
 
@@ -63,6 +68,8 @@ def decode(text: str) -> str:
         text = html.unescape(re.sub(r"&#(?=\d{9})", "& #", text))  # Python refuses to convert very long numbers.
     if "%" in text:
         text = unquote(text)
+    if b"\1" * _MIN_ENCODED not in text.encode("ascii", "replace").translate(_ENCODED_MASK):
+        return text
     return "\n".join([text, *filter(None, map(_decode_token, _ENCODED.findall(text)))])
 
 
@@ -96,7 +103,7 @@ def _next_space(text: str, position: int) -> int:
 
 def words_of(text: str) -> list[str]:
     """Return the runs of letters and digits in a text."""
-    return _WORD.findall(text)
+    return text.encode().translate(_ASCII_WORDS).decode().split() if text.isascii() else _WORD.findall(text)
 
 
 def name_words(name: str) -> list[str]:
