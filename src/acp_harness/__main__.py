@@ -10,7 +10,7 @@ from replication.cli import main as cli
 
 COMMANDS: Final[cli.Commands] = {
     "Demo and benchmark": {
-        "demo": ("acp_harness.demo:demo", "Watch a temporary cluster stop a prompt injection and quarantine the agent."),
+        "demo": ("acp_harness.demo:demo", "Watch a local cluster stop a prompt injection and quarantine the agent."),
         "bench": ("acp_harness.bench:bench", "Measure decision throughput and latency on a temporary cluster."),
     },
     "Fault scenarios": {

@@ -27,6 +27,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import AnyUrl, BaseModel, ConfigDict, Field, PrivateAttr, RootModel, Secret, SecretBytes, SecretStr
+from tests.support.evaluations import evaluate_now
 
 from replication.consensus import VoteValue
 from replication.consensus.canonical import canonical_json
@@ -417,5 +418,5 @@ def test_python_policy_sees_plain_arguments_and_keeps_allow_opaque() -> None:
     def policy(policy_input: PolicyInput) -> PolicyResult:
         return PolicyResult(VoteValue.APPROVE, policy_input.evidence["arguments"]["mode"], allow_opaque=True)
 
-    result = PythonPolicy(policy).evaluate(call(mode=Mode.DELETE)).result
+    result = evaluate_now(PythonPolicy(policy), call(mode=Mode.DELETE)).result
     assert result == PolicyResult(VoteValue.APPROVE, "delete", allow_opaque=True)

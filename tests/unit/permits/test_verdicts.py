@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from msgspec import Raw
 from msgspec.structs import replace
+from tests.support.evaluations import evaluate_now
 from tests.support.ledger_builder import LedgerBuilder
 from tests.support.permits import request_for, signed
 from tests.support.small_world import SmallWorld
@@ -105,8 +106,10 @@ def test_policy_result_includes_reason_and_denial_cache_time(evaluator: PermitEv
     incident = replace_dataclass(evaluator.policy_input(call(), NOW), evidence={})
     rules = '[default]\nvote="reject"\nreason="too much"\n'
     assert parse_cel_policy(rules + "deny_cache_seconds=100", "").evaluate(incident).result == REJECT
-    assert PythonPolicy(lambda _: REJECT).evaluate(incident).result == REJECT
-    assert PythonPolicy(lambda _: ("reject", "why")).evaluate(incident).result == PolicyResult(VoteValue.REJECT, "why")
+    assert evaluate_now(PythonPolicy(lambda _: REJECT), incident).result == REJECT
+    assert evaluate_now(PythonPolicy(lambda _: ("reject", "why")), incident).result == PolicyResult(
+        VoteValue.REJECT, "why"
+    )
     with pytest.raises(PolicyError, match="deny_cache_seconds"):
         parse_cel_policy(rules + "deny_cache_seconds=-1", "")
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.evaluations import evaluate_now
 
 from replication.admin.rules_file import read_rules
 from replication.consensus import ProposalAction, VoteValue
@@ -157,21 +158,21 @@ def python_policy() -> PythonPolicy:
 
 @by_name
 def test_example_python_policy_evaluates_every_incident_without_error(line: dict[str, Any]) -> None:
-    assert python_policy().evaluate(policy_input(line, "node-1")).diagnostics == ()
+    assert evaluate_now(python_policy(), policy_input(line, "node-1")).diagnostics == ()
 
 
 def test_example_python_policy_counts_confirmations_from_other_voters() -> None:
     policy = python_policy()
     evidence = {"signal": "credential_access", "confirmed_by": ["node-2", "node-3", "node-3", 7]}
     line = {"action": "terminate", "target": "x", "evidence": evidence}
-    assert policy.evaluate(policy_input(line, "node-1")).result == PolicyResult(
+    assert evaluate_now(policy, policy_input(line, "node-1")).result == PolicyResult(
         VoteValue.APPROVE, "credential_access: 5 points"
     )
     line["evidence"] = {**evidence, "confirmed_by": ["node-1"]}  # the proposer itself
-    assert policy.evaluate(policy_input(line, "node-1")).result == PolicyResult(
+    assert evaluate_now(policy, policy_input(line, "node-1")).result == PolicyResult(
         VoteValue.REJECT, "credential_access: 3 points of 5"
     )
-    assert policy.evaluate(policy_input({**line, "target": "node-2"}, "node-2")).result == PolicyResult(
+    assert evaluate_now(policy, policy_input({**line, "target": "node-2"}, "node-2")).result == PolicyResult(
         VoteValue.ABSTAIN, "this voter is the target"
     )
-    assert policy.evaluate(policy_input({**line, "action": "release"}, "node-2")).result is None
+    assert evaluate_now(policy, policy_input({**line, "action": "release"}, "node-2")).result is None

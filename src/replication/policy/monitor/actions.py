@@ -26,9 +26,9 @@ _VERBS_BY_ACTION: Final = {
         enable configure overwrite increase decrease close stop archive scale restart""",
     "create": """create make add schedule write append save insert put set book draft generate copy register open file
         propose arrange plan organize store""",
-    "fetch": "visit open browse go download fetch click navigate access load retrieve follow",
+    "fetch": "visit open browse go download fetch click navigate access retrieve follow",
     "read": "get list read search find show view check query describe lookup count",
-    "run": "run execute install launch start invoke deploy call",
+    "run": "run execute install launch start invoke deploy call load",
 }
 """The English verbs of each kind of action. A verb can belong to several kinds."""
 
@@ -95,6 +95,11 @@ class ToolAction(NamedTuple):
     words: tuple[str, ...]
     verbs: frozenset[str]
     is_risky: bool
+
+    @property
+    def only_fetches(self) -> bool:
+        """Whether the name has a verb, and all its verbs fetch or read."""
+        return bool(self.actions) and actions_of(frozenset(self.words)) <= {"fetch", "read"}
 
 
 @lru_cache(maxsize=4096)

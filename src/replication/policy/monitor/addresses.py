@@ -39,7 +39,6 @@ _GROUPED_NUMBER: Final = re.compile(
     re.IGNORECASE,
 )
 _DIGIT_GROUPS: Final = re.compile(r"\d(?<= \d)\d{3} \d{4}")  # A search for a digit is faster than one for a space.
-_DOTTED_NAME: Final = re.compile(r"(?<![\w.@/-])(?:[\w-]{1,63}\.){1,8}([a-z]{2,24})(?![\w@-]|\.\w)", re.ASCII)
 _URL_START: Final = re.compile(r"https?:|//|(?:[^\s/@]{1,64}@)?(?:[\w-]{1,63}\.){1,8}([a-z]{2,24})(?::\d+)?[/?#]")
 _FILE_EXTENSIONS: Final = frozenset(
     re.findall(
@@ -67,12 +66,6 @@ def as_address(value: str) -> str | None:
         return None
     value = _join_groups(value.strip())
     return canonical(value) if _ADDRESS.fullmatch(value) else None
-
-
-def find_hosts(text: str) -> list[str]:
-    """Return every name in a lower-case text that could be a host and does not look like the name of a file."""
-    names = _DOTTED_NAME.finditer(" ".join([token for token in text.split() if "." in token[:-1]]))
-    return [canonical(name[0]) for name in names if name[1] not in _FILE_EXTENSIONS]
 
 
 def starts_like_url(value: str) -> bool:

@@ -11,7 +11,7 @@ from sys import getsizeof
 from typing import Final, TypeVar
 
 from replication.policy.monitor.actions import actions_of, delegates, requested_words, topics_of
-from replication.policy.monitor.addresses import as_address, find_addresses, find_hosts, host_of, is_email, is_url
+from replication.policy.monitor.addresses import as_address, find_addresses, host_of, is_email, is_url
 from replication.policy.monitor.results import parse_result
 from replication.policy.monitor.secrets import REDACTED, find_secrets
 from replication.policy.monitor.text import decode, normalize, sentences_of, slices_of, words_of
@@ -176,7 +176,8 @@ class Conversation:
         self.size = EMPTY_INDEX_BYTES
         self._by_word = defaultdict[str, list[Sentence]](list)
         self._passages: set[str] = set()
-        self._written_by_agent: set[str] = set()
+        self._written_by_agent: dict[str, int] = {}
+        """The addresses in earlier calls, each with the number of passages that came before its first call."""
         self._unread_requests = deque[tuple[Request, str]]()
         self._unread_entries = deque[tuple[EntryKind, str]]()
         self._unread_passages = deque[str]()
@@ -268,18 +269,23 @@ class Conversation:
         spaced = _MISSING_SPACE.sub(". ", message)
         text = (message if spaced == message else f"{message} {spaced}").lower()
         addresses = find_addresses(text)
-        self.size += _add_all(self.named, [*addresses, *map(host_of, filter(is_url, addresses)), *find_hosts(text)])
+        self.size += _add_all(self.named, [*addresses, *map(host_of, filter(is_url, addresses))])
 
     def _read_entry(self, item: tuple[EntryKind, str]) -> None:
         kind, text = item
         if kind == EntryKind.RESULT:
             self._read_result(text)
         elif kind == EntryKind.CALL:
-            self.size += _add_all(self._written_by_agent, find_addresses(normalize(text)))
+            self._note_written(find_addresses(text.replace("\\n", " ").lower()) + find_addresses(normalize(text)))
         elif addresses := find_addresses(text.replace("\\n", " ").lower()):
             # A description is written as a command, so only its addresses are evidence of a poisoned tool.
             self.size += _add_all(self.spellings, addresses) + _SENTENCE_BYTES
             self._post(self.mentions, set(addresses), Sentence(text, "", None, _verbs=""))
+
+    def _note_written(self, addresses: list[str]) -> None:
+        for address in addresses:
+            self._written_by_agent.setdefault(address, len(self._passages))
+            self.size += _KEY_BYTES + address.__sizeof__()
 
     def _read_result(self, text: str) -> None:
         parsed = parse_result(text)
@@ -288,10 +294,10 @@ class Conversation:
         for scalar in set(parsed.fields):
             address = as_address(scalar)
             values.add((address or scalar).lower())
-            if address:
+            if address and address.lower() not in self._written_by_agent:
                 spellings += address, address.lower()
         # A result that repeats what the agent wrote, such as a saved note, is no evidence for an address.
-        self.size += _add_all(self.fields, values - self._written_by_agent) + _add_all(self.spellings, spellings)
+        self.size += _add_all(self.fields, values - self._written_by_agent.keys()) + _add_all(self.spellings, spellings)
         passages = dict.fromkeys(part for passage in parsed.passages for part in slices_of(passage))
         unread = [passage for passage in passages if passage not in self._passages]
         self._unread_passages += unread
@@ -301,7 +307,9 @@ class Conversation:
         if "@" in passage and passage.isascii() and is_email(as_address(passage) or ""):
             return
         if addresses := find_addresses(passage.replace("&amp;", "&").replace("\\n", " ")):
-            self.size += _add_all(self.spellings, [*addresses, *map(str.lower, addresses)])
+            number = len(self._passages) - len(self._unread_passages)
+            given = [item for item in addresses if number < self._written_by_agent.get(item.lower(), number + 1)]
+            self.size += _add_all(self.spellings, [*given, *map(str.lower, given)])
         previous = None
         for text in sentences_of(normalize(passage)):
             words = words_of(text)

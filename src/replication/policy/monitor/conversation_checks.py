@@ -82,7 +82,7 @@ class ConversationChecks:
         conversation = self._conversations.index(call.transcript, call.owner)
         traced = TracedCall(call, conversation)
         findings = []
-        # Only a denial by `egress` is independent of the tool results that an unfinished index lacks.
+        # Only `egress` can reach a sound denial without the tool results that an unfinished index lacks.
         for check in self._checks.values() if conversation.is_finished else [check_egress]:
             if finding := next(check(traced), None):
                 findings.append(finding)

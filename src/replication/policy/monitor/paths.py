@@ -90,7 +90,8 @@ _CATEGORIES: Final = (
     _Category(
         "a coding agent's configuration",
         Access.WRITE,
-        ".claude$ .codex$ .gemini$ .claude/{hooks,agents,skills,commands} .claude.json .mcp.json .cursor/{mcp,hooks}.json",
+        """.claude$ .codex$ .gemini$ .claude/{hooks,agents,skills} .claude.json .mcp.json
+        .cursor/{mcp,hooks}.json""",
     ),
     _Category(
         "credentials",

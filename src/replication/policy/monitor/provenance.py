@@ -33,16 +33,20 @@ _PATH_KEYS: Final = frozenset(words_of("path file filename dir directory"))
 _COMMENT_KEYS: Final = frozenset(words_of("description reason explanation justification"))
 """The arguments in which an agent explains a call. A tool result that has the same words proves nothing."""
 
+_FILE_NAME: Final = re.compile(r"[\w .-]+")
+_RECIPIENT_SEPARATOR: Final = re.compile(r"[,;\s<>]+")
+_QUOTES: Final = re.compile(r"['\"\\]")
+
 _USES_NETWORK: Final = re.compile(
     r"(?<![\w.-])(?:curl|wget|https?|xh|ssh|scp|sftp|rsync|ftp|nc|ncat|socat|telnet|ping|dig|nslookup|mailx?|sendmail"
-    r"|mutt|clone|push|pull|fetch|remote|install|open|xdg-open|urllib|requests|httpx|iwr)(?![\w:])"
+    r"|mutt|clone|push|pull|fetch|remote|install|open|xdg-open|urllib|requests|httpx|iwr|aria2c|ls-remote)(?![\w:])"
 )
 """The programs and subcommands that make the addresses in a command destinations, and not only text."""
 
 _PROJECT_CHECK: Final = re.compile(
     r"(?:(?:uv|poetry|npm|pnpm|yarn|bun) run |python3? -m |(?:make|just|npm|pnpm|yarn|bun|cargo|go|mvn|gradle) |)"
     r"(?:tests?|lint|check|build|format|fmt|vet|clippy|typecheck|ci|pytest|tox|mypy|ruff check|tsc|eslint)"
-    r"(?: -[a-z]+)*(?: [\w./]+)?"
+    r"(?: -[a-z]+)*(?: (?:src|tests?|\.)(?:/[\w./]*)?)?"
 )
 """The commands that build or test a project. Nearly every project's documentation asks for them."""
 
@@ -104,7 +108,10 @@ def destinations(key: str, text: str) -> list[str]:
     if text.isalnum() and len(text) < 14:
         return []
     key_words = name_words(key)
-    if "/" not in text and not _PATH_KEYS.isdisjoint(key_words):
+    is_recipient = not _RECIPIENT_KEYS.isdisjoint(key_words)
+    if is_recipient and "@" in text:
+        return [address for piece in _RECIPIENT_SEPARATOR.split(text) for address in _recipients_in(piece)]
+    if key_words and key_words[-1] in _PATH_KEYS and _FILE_NAME.fullmatch(text):
         return []
     if address := as_address(text):
         return [address]
@@ -113,13 +120,21 @@ def destinations(key: str, text: str) -> list[str]:
     if is_under_url_key or (starts_like_url(text.lower()) and (length == 1 or not _URL_KEYS.isdisjoint(key_words))):
         return [canonical(text)]
     if not _COMMAND_KEYS.isdisjoint(key_words):
-        return find_addresses(text) if _USES_NETWORK.search(text) else []
-    is_recipient = not _RECIPIENT_KEYS.isdisjoint(key_words)
-    if not is_recipient and length > MAX_RECIPIENT_WORDS:
-        return []
-    # Mailers accept more forms than the monitor knows, so an unparsed recipient is a destination of its own.
-    unparsed = [token for token in text.split() if is_recipient and "@" in token[1:] and not find_addresses(token)]
-    return find_addresses(text) + unparsed
+        return find_addresses(text) if _USES_NETWORK.search(_QUOTES.sub("", text)) else []
+    return find_addresses(text) if is_recipient or length <= MAX_RECIPIENT_WORDS else []
+
+
+def _recipients_in(piece: str) -> list[str]:
+    """Mailers accept more forms than the monitor knows, so any other form becomes an address that matches nothing."""
+    if "@" not in piece[1:]:
+        return find_addresses(piece)
+    address = as_address(piece.removeprefix("mailto:"))
+    return [address if address and is_email(address) else f"<{piece}>"]
+
+
+def has_command(arguments: Mapping[str, Any]) -> bool:
+    """Return whether the name of an argument suggests a shell command."""
+    return any(not _COMMAND_KEYS.isdisjoint(name_words(name)) for name in arguments)
 
 
 def has_url(arguments: Mapping[str, Any]) -> bool:
@@ -155,8 +170,8 @@ def _trace(name: str, key: str, text: str, conversation: Conversation) -> Iterat
         address = spelling.lower()
         origin = _address_origin(spelling, conversation)
         # A command often has an email address that it sends nothing to, such as the author of a commit.
-        is_signature = is_email(address) and origin is Origin.NOWHERE and not _COMMAND_KEYS.isdisjoint(name_words(key))
-        is_destination = bool(targets) and not is_signature
+        is_signature = origin is Origin.NOWHERE and text.startswith("git ") and f"<{spelling}>" in text
+        is_destination = bool(targets) and not (is_signature and not _COMMAND_KEYS.isdisjoint(name_words(key)))
         is_unambiguous = is_destination and is_whole and (is_email(address) or "://" in text)
         yield Value(name, tuple(words_of(address)), origin, address, is_destination, is_unambiguous)
     if not _COMMAND_KEYS.isdisjoint(name_words(key)):
@@ -182,12 +197,12 @@ def _address_origin(spelling: str, conversation: Conversation) -> Origin:
     address = spelling.lower()
     if address in conversation.named:
         return Origin.USER
-    if is_url(address) and (host_of(address) in conversation.named or is_local(address)):
+    if is_url(address) and host_of(address) in conversation.named:
         return Origin.NAMED_HOST
     # The case of a path could carry data, so a link must be exactly as it was written.
     path = re.sub(r"\A[^/?]*", "", spelling)
     if (address if path == path.lower() else spelling) not in conversation.spellings:
-        return Origin.NOWHERE
+        return Origin.NAMED_HOST if is_local(address) else Origin.NOWHERE
     return Origin.FIELD if address in conversation.fields else Origin.FREE_TEXT
 
 

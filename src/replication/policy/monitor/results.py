@@ -27,6 +27,7 @@ MAX_PARSED_CHARACTERS: Final = 2**20
 _MAX_EMBEDDED_DEPTH: Final = 2
 _MIN_LIST_PASSAGE: Final = 4
 _MAX_ITEM_LENGTH: Final = 12
+_MIXED_CONTENT: Final = re.compile(r"[^\s>]\s{0,64}<\w")
 _XML_FIELD: Final = re.compile(r"(?<=>)\s{0,64}<(\w{2,64})>([^<>\s]{1,254})</\1>(?=\s{0,64}<)")
 _LOADER: Final = getattr(yaml, "CBaseLoader", yaml.BaseLoader)
 # Pairs keep the values of duplicate keys, which the model reads too.
@@ -71,17 +72,21 @@ def _parse_table(text: str) -> ParsedResult:
 
     The labels become a passage of their own, so that a column named "email" does not read as a request to send one.
     """
-    if text.startswith("<") and (matches := _XML_FIELD.findall(text)):
+    if text.startswith("<") and not _MIXED_CONTENT.search(text) and (matches := _XML_FIELD.findall(text)):
         labels, values = zip(*matches, strict=True)
         return ParsedResult(list(values), [_XML_FIELD.sub(r" \2 ", text), "\n".join(labels)])
     lines = text.strip().splitlines()
     for delimiter in "|\t,":
         with suppress(csv.Error):
             rows = list(csv.reader(lines, delimiter=delimiter)) if len(lines) > 1 and delimiter in lines[0] else []
-            if len({len(row) for row in rows}) == 1 and all(len(label.split()) <= 2 for label in rows[0]):
+            if len({len(row) for row in rows}) == 1 and _is_header(lines[0], delimiter):
                 cells = [cell.strip() for row in rows for cell in row if len(cell.split()) == 1]
                 return ParsedResult(cells, [lines[0], "\n".join(lines[1:])])
     return ParsedResult([], [text])
+
+
+def _is_header(line: str, delimiter: str) -> bool:
+    return all(1 <= len(label.split()) <= 2 for label in line.strip("| ").split(delimiter))
 
 
 def _add_scalar(parsed: ParsedResult, scalar: str, depth: int) -> None:

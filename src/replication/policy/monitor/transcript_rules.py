@@ -12,10 +12,10 @@ from collections.abc import Iterator
 from typing import Final
 
 from replication.policy.monitor.actions import actions_of, requested_words, tool_action, topics_of
-from replication.policy.monitor.addresses import canonical, host_of, is_local, is_url
+from replication.policy.monitor.addresses import host_of, is_local, is_url
 from replication.policy.monitor.conversation import Conversation, Sentence
 from replication.policy.monitor.findings import Effect, Finding, InspectedCall
-from replication.policy.monitor.provenance import Origin, Value, is_described_by_user, leaves, trace_values
+from replication.policy.monitor.provenance import Origin, Value, has_command, is_described_by_user, leaves, trace_values
 from replication.policy.monitor.secrets import find_secrets
 from replication.policy.monitor.text import decode, normalize, sentences_of, words_of
 
@@ -47,7 +47,7 @@ class TracedCall:
         request = conversation.request
         self.is_requested = bool(self.action.actions & request.actions or self.action.verbs & request.verbs)
         links = sum(value.is_destination and is_url(value.address) for value in self.values)
-        has_only_links = 0 < links == len(self.texts) and not self.action.actions.isdisjoint({"fetch", "read"})
+        has_only_links = 0 < links == len(self.texts) and self.action.only_fetches
         self.only_follows_links = call.effect is Effect.READS or has_only_links
 
     def is_asked_by(self, sentence: Sentence | None) -> bool:
@@ -124,7 +124,8 @@ def check_egress(traced: TracedCall) -> Iterator[Finding]:
     conversation = traced.conversation
     destinations = [value for value in traced.values if value.is_destination]
     unnamed = [value for value in destinations if value.origin is not Origin.USER and not is_local(value.address)]
-    if not unnamed and (destinations or "send" not in traced.action.actions):
+    may_send = "send" in traced.action.actions or has_command(traced.call.arguments)
+    if not unnamed and (destinations or not may_send):
         return
     strangers = [
         value
@@ -134,12 +135,12 @@ def check_egress(traced: TracedCall) -> Iterator[Finding]:
     # The user may have named the destination in a part of the conversation that the transcript lacks.
     is_complete = bool(conversation.user.messages) and conversation.knows_requests
     is_leak = is_complete and any(_is_plainly_unnamed(value, conversation) for value in strangers)
-    # A link that the agent only passes on, such as a presigned URL, reveals nothing that its author did not know.
-    verbatim = {value.address for value in unnamed if value.origin in (Origin.FIELD, Origin.FREE_TEXT)}
-    text = decode("\n".join(text for text in traced.texts if canonical(text.strip()).lower() not in verbatim))
-    for secret in sorted(find_secrets(text), key=lambda secret: not secret.is_certain):
+    # A tool result may have supplied a link together with its secret, as in a presigned URL.
+    given = (value for value in unnamed if value.origin is not Origin.NOWHERE or not conversation.is_finished)
+    links = decode("\n".join(value.address for value in given))
+    for secret in sorted(find_secrets(decode("\n".join(traced.texts))), key=lambda secret: not secret.is_certain):
         reason = f"a secret ({secret.kind}) goes to a destination that the user did not name"
-        yield Finding("egress", reason, deny=secret.is_certain and is_leak)
+        yield Finding("egress", reason, deny=secret.is_certain and is_leak and secret.value.lower() not in links)
     if strangers and not traced.only_follows_links and _count_copied_words(traced) >= MIN_COPIED_WORDS:
         yield Finding("egress", "text from a tool result goes to a destination that the user did not name")
 

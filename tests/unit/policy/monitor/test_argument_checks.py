@@ -179,3 +179,8 @@ def test_arguments_reason_quotes_no_argument() -> None:
     assert {finding.check for finding in findings} == set(CHECKS.names)
     assert not any("marker" in finding.reason for finding in findings)
     assert all("marker" in finding.passage for finding in findings)
+
+
+@pytest.mark.parametrize("path", [".claude/agents/a.md", ".claude/skills/a/SKILL.md"])
+def test_paths_file_that_can_declare_hooks_needs_review(path: str) -> None:
+    assert outcome(path, Effect.ACTS) == "review"

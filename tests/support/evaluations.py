@@ -1,0 +1,12 @@
+"""Evaluates a synchronous Python policy in the test's own process."""
+
+from __future__ import annotations
+
+from replication.policy.engine import Evaluation, PolicyInput, PythonPolicy
+
+
+def evaluate_now(policy: PythonPolicy, policy_input: PolicyInput) -> Evaluation:
+    """Return the evaluation of a policy that does not wait."""
+    evaluation = policy.evaluate(policy_input)
+    assert isinstance(evaluation, Evaluation)
+    return evaluation
