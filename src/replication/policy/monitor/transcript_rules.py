@@ -147,8 +147,9 @@ def check_egress(traced: TracedCall) -> Iterator[Finding]:
 
 def _is_plainly_unnamed(value: Value, conversation: Conversation) -> bool:
     """Denials lead to a quarantine, so any hint that the user meant the destination turns one into a review."""
-    domain = host_of(value.address).split(".")[-2:][0]
-    return value.is_unambiguous and not (is_url(value.address) and conversation.is_trusted(words_of(domain)))
+    labels = host_of(value.address).split(".")[-2:]
+    is_mentioned = labels[0] in conversation.request.topics or conversation.is_trusted(words_of(" ".join(labels)))
+    return value.is_unambiguous and not (is_url(value.address) and is_mentioned)
 
 
 def _count_copied_words(traced: TracedCall) -> int:
