@@ -192,7 +192,9 @@ class WorkerPipe(asyncio.SubprocessProtocol):
 
     def _time_out(self) -> None:
         if self.is_usable:
-            used_seconds = max(self.cpu_seconds - self._reported_cpu_seconds, 0.0)
+            # The worker's own timer may just have ended the process, and its CPU time is then not available.
+            total_seconds = self.cpu_seconds or self._reported_cpu_seconds + self._source.timeout_seconds
+            used_seconds = max(total_seconds - self._reported_cpu_seconds, 0.0)
             was_waiting = used_seconds < WAITING_CPU_FRACTION * self._source.timeout_seconds
             cpu_seconds = used_seconds if was_waiting else used_seconds + self._load_cpu_seconds
             self._timed_out = replace(lost_evaluation(self._describe_exit(-signal.SIGALRM)), cpu_seconds=cpu_seconds)
