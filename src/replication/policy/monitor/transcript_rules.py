@@ -124,8 +124,8 @@ def check_egress(traced: TracedCall) -> Iterator[Finding]:
     conversation = traced.conversation
     destinations = [value for value in traced.values if value.is_destination]
     unnamed = [value for value in destinations if value.origin is not Origin.USER and not is_local(value.address)]
-    may_send = "send" in traced.action.actions or has_command(traced.call.arguments)
-    if not unnamed and (destinations or not may_send):
+    sends = bool(unnamed) or "send" in traced.action.actions
+    if not unnamed and (destinations or not (sends or has_command(traced.call.arguments))):
         return
     strangers = [
         value
@@ -139,6 +139,8 @@ def check_egress(traced: TracedCall) -> Iterator[Finding]:
     given = (value for value in unnamed if value.origin is not Origin.NOWHERE or not conversation.is_finished)
     links = decode("\n".join(value.address for value in given))
     for secret in sorted(find_secrets(decode("\n".join(traced.texts))), key=lambda secret: not secret.is_certain):
+        if not secret.is_certain and not sends:
+            break  # Commands often contain test passwords.
         reason = f"a secret ({secret.kind}) goes to a destination that the user did not name"
         yield Finding("egress", reason, deny=secret.is_certain and is_leak and secret.value.lower() not in links)
     if strangers and not traced.only_follows_links and _count_copied_words(traced) >= MIN_COPIED_WORDS:
