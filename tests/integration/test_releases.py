@@ -40,7 +40,7 @@ def test_current_code_opens_sample_node_directory_of_each_release(node_dir: Path
         (tmp_path / file.stem).write_bytes(lzma.decompress(file.read_bytes()))
     VerdictLog(tmp_path / "verdicts.db").close()
     page, _ = search(tmp_path / "verdicts.db", VerdictQuery(9, MAX_INTEGER, 0, MAX_INTEGER, "*", "pay"))
-    assert [answer.agent for _, answers in page for answer, *_ in answers] == ["agent-9"]
+    assert [answer.agent for _, answers, _ in page for answer, _ in answers] == ["agent-9"]
     with closing(Store.open(tmp_path / "ledger.db", genesis)) as store:
         state = store.state
         votes = store.hard_state_with_prefix("vote ").values()
