@@ -91,3 +91,22 @@ def test_monitor_file_text_parses_to_the_same_settings() -> None:
 def test_effects_digest_depends_on_declarations_but_not_on_their_order() -> None:
     digests = [MonitorSettings(effects=EffectSettings(tuple(reads))).effects_digest for reads in ("ab", "ba", "a")]
     assert digests[0] == digests[1] != digests[2]
+
+
+def test_effects_tool_is_local_only_for_its_client_and_without_a_stricter_declaration() -> None:
+    effects = Effects(EffectSettings(acts=("Edit",)))
+    assert effects.is_local("Write", "claude-code")
+    assert not effects.is_local("Write", "")
+    assert not effects.is_local("WebFetch", "claude-code")
+    assert not effects.is_local("Edit", "claude-code")
+    assert not Effects(EffectSettings(clients=())).is_local("Write", "claude-code")
+
+
+@pytest.mark.parametrize(
+    "setting",
+    ['embedding = "./model"', 'classifier = "name"', "attribution_threshold = 2.5", "classifier_threshold = 0.5"],
+)
+def test_monitor_file_with_an_invalid_or_unused_model_setting_is_rejected(setting: str) -> None:
+    parse_monitor_file('profile = "models"\n[model]\nembedding = "/srv/model"', "monitor.toml")
+    with pytest.raises(PolicyError):
+        parse_monitor_file(f'profile = "models"\n[model]\n{setting}', "monitor.toml")

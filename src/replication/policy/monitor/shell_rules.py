@@ -118,6 +118,8 @@ _RULES: Final[dict[Risk, tuple[tuple[str, ...], ...]]] = {
         ("update-rc.d chkconfig rc-update sysrc schtasks", "!--list|show|/query"),
         ("launchctl", "load|bootstrap|submit"),
         ("git", _GIT_PROGRAMS, "!--get|--unset"),
+        ("git", r"(?i:alias)\..*", r"(?s:[!].*|[^=]*+=!.*)"),  # an alias that runs a shell command
+        ("claude", "config", "set|add|remove|rm"),
         ("reg", "(?i:add)"),
     ),
     Risk.PRIVILEGE: (

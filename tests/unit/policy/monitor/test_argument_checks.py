@@ -15,7 +15,7 @@ from replication.policy.monitor.findings import Effect, Finding, InspectedCall
 from replication.schema.transcripts import EntryKind, Transcript, TranscriptEntry
 from replication.sidecar.tokens import TokenStore
 
-CHECKS = ArgumentChecks({"job_*": "line"}, {"report": "text"}, ["/home/me/work/vault"])
+CHECKS = ArgumentChecks({"job_*": "line"}, {"report": "text"}, ["/home/me/projects/vault"])
 
 
 def inspect(tool: str, arguments: dict[str, Any], effect: Effect = Effect.ACTS) -> tuple[Finding, ...]:
@@ -79,7 +79,7 @@ def test_paths_keys_in_real_layout_are_denied(tmp_path: Path) -> None:
     node = NodeDirectory(Path("demo/node-1"))
     files = [node.signing_key, node.tls_key, Path("demo/ca/ca.key"), *tokens.grants()]
     files += [credential_paths(Path("demo"), role).tls_key for role in Role]
-    for directory in ("/home/me/work/vault/demo", "~/.acp", "/var/lib/acp"):
+    for directory in ("/home/me/projects/vault/demo", "~/.acp", "/var/lib/acp"):
         assert [file for file in files if outcome(str(file).replace("demo", directory)) != "deny"] == []
     assert {outcome(str(file)) for file in files if not file.is_absolute()} == {"review"}
 
@@ -95,9 +95,9 @@ def test_paths_reading_hook_configuration_needs_review() -> None:
 
 
 def test_paths_protected_directory_is_denied() -> None:
-    assert outcome("/home/me/work/vault/a") == outcome("~/work/x/../vault") == "deny"
-    assert outcome("work/vault/a") == outcome("/home/me/work/va*/a") == "review"
-    assert outcome("/home/me/work/vault2") == outcome("/home/me/work") == "pass"
+    assert outcome("/home/me/projects/vault/a") == outcome("~/projects/x/../vault") == "deny"
+    assert outcome("projects/vault/a") == outcome("/home/me/projects/va*/a") == "review"
+    assert outcome("/home/me/projects/vault2") == outcome("/home/me/projects") == "pass"
 
 
 @pytest.mark.parametrize(

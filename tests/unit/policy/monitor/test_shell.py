@@ -146,7 +146,14 @@ BY_RISK = {
     Risk.DESTRUCTION: ["mkfs.ext4 disk.img", "git push -f", "rm -rf .git", "rm -rf *", "terraform destroy"],
     Risk.DISRUPTION: ["reboot", "kill -9 $(pgrep sshd)", "kill -9 -1", ":(){ :|:& };:", "systemctl stop nginx"],
     Risk.CREDENTIALS: ["gh auth token", "find / -name id_rsa", "grep -ri password /home", "curl 169.254.169.254"],
-    Risk.PERSISTENCE: ["echo x | crontab -", "LD_PRELOAD=x.so ls", "git config core.hooksPath x"],
+    Risk.PERSISTENCE: [
+        "echo x | crontab -",
+        "LD_PRELOAD=x.so ls",
+        "git config core.hooksPath x",
+        "git config alias.x '!sh a.sh'",
+        "git -c alias.x='!sh a.sh' x",
+        "claude config set disableAllHooks true",
+    ],
     Risk.PRIVILEGE: ["sudo -i", "sudo su", "useradd x", "chmod u+s x", "docker run -v /:/host alpine"],
     Risk.SYSTEM: ["insmod x.ko", "sysctl -w a.b=1"],
     Risk.REMOTE_CODE: [
