@@ -23,6 +23,9 @@ AGENT_FORM: Final = (
 )
 """The description of a valid agent name, for error messages."""
 
+END_OF_NAMES: Final = "\x7f"
+"""A character that sorts after every character of a name."""
+
 # Proxies and file systems rewrite `a//b`, `a/./b` and `a/../b`, which would move an agent into another family.
 # `crew-7/*` looks like a pattern, but a decision about it would match no agent.
 _RESERVED_PARTS: Final = frozenset({"", ".", "..", EVERY_TARGET})
@@ -74,6 +77,16 @@ def covers(family: str, name: str) -> bool:
     For example, `crew-7` covers itself and `crew-7/2`, but not `crew-70`.
     """
     return family in lineage(name)
+
+
+def tree_key(name: str) -> str:
+    """Return the sort key that puts each agent directly before its sub-agents: `a`, `a/b`, `a-b`."""
+    return name.replace("/", "\x01")
+
+
+def end_of_family(name: str) -> str:
+    """Return a text whose `tree_key` follows those of `name` and its sub-agents, and precedes all later names."""
+    return f"{name}/{END_OF_NAMES}"
 
 
 def descendant(parent: str, *labels: str) -> str:

@@ -51,11 +51,12 @@ class AgentStatus(StrEnum):
     """The agent is blocked because its name is invalid, or the status list is missing, invalid or too old."""
 
 
-_STATUS_BY_ACTION: Final = {
+STATUS_BY_ACTION: Final = {
     "restrict": AgentStatus.RESTRICTED,
     "quarantine": AgentStatus.QUARANTINED,
     "terminate": AgentStatus.TERMINATED,
 }
+"""The status of an agent, by the action of the strictest hold on the agent or on a parent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -295,7 +296,7 @@ class Gate:
         holds = strictest_first(hold for target in lineage(name) for hold in self._holds(contents, target))
         if not holds:
             return GateResult(name, AgentStatus.ACTIVE, "no hold applies to the agent")
-        status = _STATUS_BY_ACTION[holds[0].action]
+        status = STATUS_BY_ACTION[holds[0].action]
         restrictions = tuple(hold.restriction for hold in holds if hold.restriction is not None)
         return GateResult(name, status, _describe_holds(name, holds), holds, restrictions)
 

@@ -1,0 +1,168 @@
+"""The handlers for the calls that list agents and their holds.
+
+The responses about holds depend only on the audit log, so that a client can compare those of different voters.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from replication._util.limits import DEFAULT_PAGE_SIZE, parse_proposal_id
+from replication.api import messages
+from replication.api.messages import MAX_REASON_LENGTH, HeldAgent, HoldDetail
+from replication.consensus.families import AGENT_FORM, covers, is_family, lineage, tree_key
+from replication.consensus.holds import HOLD_ACTIONS
+from replication.consensus.model import EVERY_TARGET
+from replication.ledger.state import HoldSummary, State
+from replication.node.core.quarantine import REQUEST_PREFIX
+from replication.node.driver import Driver, NoQuorumError
+from replication.node.metrics import not_ready_reason
+from replication.node.quotas import READ_BATCH_SIZE
+from replication.node.rpc.caller import Caller
+from replication.node.rpc.status import RpcReason, field_error
+from replication.node.verdict_keeper import VerdictKeeper
+from replication.schema.records import evidence_text
+
+if TYPE_CHECKING:
+    from replication.storage.database import Store
+
+MAX_LISTED_HOLDS: Final = 4
+"""The number of holds that a list describes for one agent. An agent can have hundreds of restrictions."""
+
+MAX_LISTED_CALLS: Final = 20
+"""The number of pending calls that are described for one agent."""
+
+REASON_KEYS: Final = ("reason", "summary")
+"""The keys of a proposal's evidence that explain a hold. Automatic proposals have a `summary`."""
+
+
+class AgentService:
+    """The gRPC handlers for the agents that one node knows of."""
+
+    def __init__(self, driver: Driver, log: VerdictKeeper, status: Callable[[], messages.ClusterStatus]) -> None:
+        self._driver = driver
+        self._log = log
+        self._status = status
+
+    async def list_held_agents(self, request: messages.ListHeldAgentsRequest, _caller: Caller) -> messages.HeldAgents:
+        """Return a page of the agents that have one kind of hold, or the holds on the agents that the request names."""
+        _require_one_selection(request.names, request.action or request.prefix or request.after or request.page_size)
+        self._require_current()
+        size = _page_size(request.page_size)
+        names = request.names or await self._driver.read(lambda store: _held_names(store, request, size + 1))
+        listed = request.names or names[:size]
+        return messages.HeldAgents(await self._describe(listed, MAX_LISTED_HOLDS), len(names) > len(listed))
+
+    async def get_agent(self, request: messages.GetAgentRequest, _caller: Caller) -> messages.AgentRecord:
+        """Return all holds on an agent and on its parents, and the pending calls of the agent and its sub-agents."""
+        if not is_family(request.name):
+            problem = f"must be {EVERY_TARGET}, or an agent name that has {AGENT_FORM}"
+            raise field_error("name", problem, RpcReason.INVALID_TARGET)
+        self._require_current()
+        calls = await self._driver.read(lambda store: _pending_calls(store.state, request.name))
+        held = await self._describe(lineage(request.name), None)
+        holds = tuple(hold for agent in held for hold in agent.holds)
+        return messages.AgentRecord(holds, tuple(calls[:MAX_LISTED_CALLS]), len(calls))
+
+    async def list_seen_agents(self, request: messages.ListSeenAgentsRequest, _caller: Caller) -> messages.SeenAgents:
+        """Return a page of the agents on whose calls this voter has signed verdicts, or those that the request names."""
+        _require_one_selection(request.names, request.prefixes or request.after or request.page_size)
+        size = _page_size(request.page_size)
+        rows = self._log.read_agents(
+            lambda table: (
+                table.find(request.names)
+                if request.names
+                else table.page(request.prefixes or ("",), request.after, size + 1)
+            )
+        )
+        listed = rows if request.names else rows[:size]
+        return messages.SeenAgents(tuple(messages.SeenAgent(*row) for row in listed), len(rows) > len(listed))
+
+    def _require_current(self) -> None:
+        if problem := not_ready_reason(self._status()):
+            raise NoQuorumError(f"This node's list of holds may be out of date: {problem}. Use another node.")
+
+    async def _describe(self, names: Sequence[str], limit: int | None) -> tuple[HeldAgent, ...]:
+        """Return those of the agents that have holds, each with up to `limit` holds, in several short reads."""
+        summaries: dict[str, list[HoldSummary]] = {}
+        for start in range(0, len(names), READ_BATCH_SIZE):
+            summaries |= await self._driver.read(partial(_summaries, names=names[start : start + READ_BATCH_SIZE]))
+        listed = [hold for holds in summaries.values() for hold in holds[:limit]]
+        details: dict[str, list[HoldDetail]] = {}
+        for start in range(0, len(listed), READ_BATCH_SIZE):
+            for hold in await self._driver.read(partial(_details, holds=listed[start : start + READ_BATCH_SIZE])):
+                details.setdefault(hold.target, []).append(hold)
+        return tuple(
+            HeldAgent(name, tuple(holds), len(summaries[name]) - len(holds)) for name, holds in details.items()
+        )
+
+
+def _page_size(requested: int) -> int:
+    return min(requested or DEFAULT_PAGE_SIZE, DEFAULT_PAGE_SIZE)
+
+
+def _require_one_selection(names: Sequence[str], other_selection: object) -> None:
+    if names and other_selection:
+        raise field_error("names", "cannot be combined with other fields", RpcReason.INVALID_TARGET)
+
+
+def _held_names(store: Store, request: messages.ListHeldAgentsRequest, limit: int) -> Sequence[str]:
+    if request.action is not None:
+        return store.held_targets(request.action, request.prefix, request.after, limit)
+    after = tree_key(request.after)
+    proposed = (name for name in store.state.proposed_holds if name.startswith(request.prefix))
+    return sorted((name for name in proposed if tree_key(name) > after), key=tree_key)[:limit]
+
+
+def _summaries(store: Store, names: Sequence[str]) -> dict[str, list[HoldSummary]]:
+    """Return the holds on each agent: those in force first, so that proposals cannot displace them, strictest first."""
+    return {
+        name: sorted(store.state.holds_on(name), key=lambda hold: (hold.pending, HOLD_ACTIONS.index(hold.action)))
+        for name in names
+    }
+
+
+def _details(store: Store, holds: Sequence[HoldSummary]) -> list[HoldDetail]:
+    return [_detail(store, hold) for hold in holds]
+
+
+def _detail(store: Store, hold: HoldSummary) -> HoldDetail:
+    number = parse_proposal_id(hold.proposal_id)
+    (row,) = store.rows(number - 1, 1)
+    proposal = store.proposal_of(row.entry)
+    evidence = evidence_text(proposal.evidence, store.disclosures.get(number))
+    return HoldDetail(
+        proposal_id=hold.proposal_id,
+        action=hold.action,  # type: ignore[arg-type]  # The action of a hold is one of `HOLD_ACTIONS`.
+        target=hold.target,
+        pending=hold.pending,
+        restriction=hold.restriction,
+        proposer=hold.proposer,
+        since_ms=store.entry(row.entry if hold.pending or row.tally is None else row.tally).time_ms,
+        requested_by=proposal.requested_by,
+        is_automatic=proposal.request_id.startswith(REQUEST_PREFIX) and not proposal.requested_by,
+        reason="" if evidence is None else _reason(evidence)[:MAX_REASON_LENGTH],
+        is_evidence_missing=evidence is None,
+    )
+
+
+def _reason(evidence: bytes) -> str:
+    """Return the explanation in a proposal's evidence, or else the evidence itself."""
+    try:
+        fields = msgspec.json.decode(evidence, type=dict[str, object])
+    except (ValueError, RecursionError):  # One proposal must not make the whole list fail.
+        return ""
+    reasons = (fields.get(key) for key in REASON_KEYS)
+    return next((text for text in reasons if text and isinstance(text, str)), evidence.decode() if fields else "")
+
+
+def _pending_calls(state: State, family: str) -> list[messages.PendingCallInfo]:
+    return [
+        messages.PendingCallInfo(item.id, item.proposal.target, item.proposal.call.tool, item.proposed_ms)
+        for item in sorted(state.open.values(), key=lambda item: item.number)
+        if item.proposal.call is not None and covers(family, item.proposal.target)
+    ]

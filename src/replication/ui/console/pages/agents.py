@@ -1,0 +1,163 @@
+"""The list of agents, and the page of one agent with the forms that propose a hold or a release."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from replication._util.codec import digest_of
+from replication._util.limits import MAX_TEXT
+from replication.activity.agents import STATUSES, AgentFilter, AgentPage, branch_of, get_agent, list_agents
+from replication.activity.calls import CallFilter, CallPage, list_calls
+from replication.client import new_request_id
+from replication.consensus.families import AGENT_FORM, encode_name, is_family, lineage
+from replication.consensus.holds import RELEASE
+from replication.consensus.model import EVERY_TARGET
+from replication.errors import ConflictError, InvalidArgumentError, ReplicationError, UsageError
+from replication.gate.gate import AgentStatus
+from replication.ui.console.context import Console
+from replication.ui.html import moment
+from replication.ui.text import agents as agent_text
+from replication.ui.text.holds import hold_label
+
+PAGE_SIZE: Final = 50
+RECENT_CALLS: Final = 10
+
+CALLS_SECONDS: Final = 3.0
+"""The time limit for reading recent calls, which must not keep an operator from stopping an agent."""
+
+ACTIONS: Final = ("quarantine", "restrict", RELEASE)
+"""The actions that the forms propose."""
+
+STATUS_STYLES: Final = {
+    AgentStatus.TERMINATED: "bad",
+    AgentStatus.QUARANTINED: "bad",
+    AgentStatus.RESTRICTED: "odd",
+    AgentStatus.ACTIVE: "good",
+}
+
+
+def routes(console: Console) -> list[Route]:
+    """Return the routes of the two pages."""
+    console.templates.globals.update(
+        agent_text=agent_text, branch_of=branch_of, hold_label=hold_label, moment=moment, STATUS_STYLES=STATUS_STYLES
+    )
+    return [
+        Route("/agents", partial(_show_list, console)),
+        Route("/agent", partial(_show_agent, console)),
+        Route("/agent", partial(_propose, console), methods=["POST"]),
+    ]
+
+
+async def _show_list(console: Console, request: Request) -> Response:
+    search = request.query_params.get("name", "").strip()
+    wanted = request.query_params.get("status", "")
+    if wanted and wanted not in STATUSES:
+        raise HTTPException(400, f"Unknown status {wanted!r:.80}. Use {', '.join(STATUSES)}.")
+    agent_filter = AgentFilter(encode_name(search), AgentStatus(wanted) if wanted else None)
+    page = await _page(console, request, agent_filter)
+    return console.render(
+        request,
+        "agents.html",
+        page=page,
+        cursor=request.query_params.get("cursor", ""),
+        search=search,
+        agent_filter=agent_filter,
+        statuses=STATUSES,
+    )
+
+
+async def _page(console: Console, request: Request, agent_filter: AgentFilter) -> AgentPage:
+    cursor = request.query_params.get("cursor", "")
+    try:
+        return await list_agents(console.client, agent_filter, cursor=cursor, limit=PAGE_SIZE, is_folded=True)
+    except UsageError as error:
+        raise HTTPException(400, str(error)) from error
+
+
+def _name(request: Request) -> str:
+    name = encode_name(request.query_params.get("name", "").strip())
+    if not is_family(name):
+        raise HTTPException(400, f"{name!r:.100} is not a valid agent name. Enter * or a name with {AGENT_FORM}.")
+    return name
+
+
+async def _show_agent(
+    console: Console, request: Request, form: Mapping[str, str] | None = None, problem: str = ""
+) -> Response:
+    """Render the page of an agent. After a rejected `form`, it has the entered values and the `problem`."""
+    name = _name(request)
+    details = await get_agent(console.client, name)
+    agent_filter = AgentFilter.below(name)
+    page, calls = await asyncio.gather(_page(console, request, agent_filter), _recent_calls(console, name))
+    return console.render(
+        request,
+        "agent.html",
+        status_code=400 if problem else 200,
+        details=details,
+        page=page,
+        cursor=request.query_params.get("cursor", ""),
+        calls=calls,
+        agent_filter=agent_filter,
+        parents=lineage(name)[1:-1][::-1],
+        form=form or {},
+        problem=problem,
+        nonce=new_request_id(),
+        max_reason=MAX_TEXT,
+    )
+
+
+async def _recent_calls(console: Console, name: str) -> CallPage | None:
+    call_filter = CallFilter(agent="" if name == EVERY_TARGET else name)
+    with suppress(ReplicationError, TimeoutError):
+        async with asyncio.timeout(CALLS_SECONDS):
+            return await list_calls(console.client, call_filter, limit=RECENT_CALLS)
+    return None
+
+
+async def _propose(console: Console, request: Request) -> Response:
+    form = await console.read_form(request)
+    name = _name(request)
+    try:
+        action, evidence, options = _read_proposal(form)
+        # The same form leads to the same proposal, however often it is submitted.
+        request_id = f"console-{digest_of((form['nonce'], action, name, evidence, options))[:32]}"
+        user = console.require_user(request)
+        proposal = await console.propose(user, action, name, evidence, request_id=request_id, **options)
+    except (UsageError, InvalidArgumentError, ConflictError) as error:
+        return await _show_agent(console, request, form, str(error))
+    return console.redirect(f"/proposals/{proposal.id}")
+
+
+def _read_proposal(form: Mapping[str, str]) -> tuple[str, dict[str, str], dict[str, Any]]:
+    """Return the action, the evidence and the other options of the proposal that a form asks for.
+
+    Raises:
+        HTTPException: The form lacks a hidden field.
+        UsageError: The reason is missing or too long.
+    """
+    action = form.get("action", "")
+    # Without `seen`, the client would end every current hold, including those that the form did not show.
+    lacks_seen = action == RELEASE and not re.fullmatch(r"[1-9][0-9]{0,14}", form.get("seen", ""))
+    if action not in ACTIONS or lacks_seen or not form.get("nonce"):
+        raise HTTPException(400, "The submitted form is incomplete. Go back, reload the page, and try again.")
+    reason = " ".join(form.get("reason", "").split())
+    if not 0 < len(reason) <= MAX_TEXT:
+        raise UsageError(f"The reason has {len(reason)} characters. Enter a reason of 1 to {MAX_TEXT} characters.")
+    options: dict[str, Any] = {"seen": int(form["seen"])} if action == RELEASE else {}
+    options |= {effect: patterns for effect in ("deny", "review") if (patterns := _patterns(form.get(effect, "")))}
+    return action, {"reason": reason}, options
+
+
+def _patterns(text: str) -> list[str]:
+    """Split a list of tool patterns at commas and white space, so that `a b` is not one pattern that matches nothing."""
+    return list(dict.fromkeys(text.replace(",", " ").split()))

@@ -1,0 +1,84 @@
+"""The descriptions of agents and of their holds that `acp agents` and the console share."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from replication._util.escape import Escaped, concat, shell_quote
+from replication.activity.agents import Agent
+from replication.activity.calls import Call
+from replication.api.messages import MAX_REASON_LENGTH, HoldDetail
+from replication.consensus.families import lineage
+from replication.consensus.model import EVERY_TARGET
+from replication.ui.text.calls import ELLIPSIS, render_agent, render_value
+from replication.ui.text.quoting import quote
+from replication.ui.text.status import on_behalf
+
+NO_AGENTS: Final = "No agent has requested a permit yet, and there are no holds."
+NO_MATCH: Final = "No agent matches the filters."
+NO_MATCH_SO_FAR: Final = "No agent on this page matches the filters. The search continues on the next page."
+NEVER_SEEN: Final = "The voters have no record of a call by this agent. You can still place a hold on the name."
+
+
+def agent_label(name: str) -> Escaped:
+    """Render the name of an agent, or of `*`."""
+    return Escaped("* (every agent)") if name == EVERY_TARGET else render_agent(name)
+
+
+def inheritance(agent: Agent) -> Escaped:
+    """Name the parent from which an agent inherits its status, or return an empty string."""
+    return concat("inherited from ", agent_label(agent.inherited_from)) if agent.inherited_from else Escaped()
+
+
+def hold_reason(hold: HoldDetail) -> Escaped:
+    """Render the reason for a hold. The proposer's text is quoted, and evidence without a reason is shown as it is."""
+    if not hold.reason:
+        return Escaped("The evidence is no longer available." if hold.is_evidence_missing else "No reason was given.")
+    with suppress(ValueError):
+        return render_value(msgspec.json.decode(hold.reason, type=dict[str, object]))
+    return Escaped(quote(hold.reason) + ELLIPSIS * (len(hold.reason) == MAX_REASON_LENGTH))
+
+
+def hold_proposer(hold: HoldDetail) -> str:
+    """Name the voter that proposed a hold, and on whose behalf."""
+    return f"{hold.proposer} (automatic)" if hold.is_automatic else on_behalf(hold.proposer, hold.requested_by)
+
+
+def other_holds(agent: Agent) -> int:
+    """Count the holds that a list does not describe: it shows the strictest hold in force and the pending holds."""
+    return len(agent.holds[1:]) + agent.omitted_holds
+
+
+def call_outcome(call: Call) -> str:
+    """Describe the outcome of a call, and whether it was in shadow mode or rests on at most f voters."""
+    return call.outcome.value + " (shadow mode)" * call.is_shadow + " (unconfirmed)" * (not call.is_confirmed)
+
+
+def with_depths(agents: Sequence[Agent]) -> list[tuple[Agent, int]]:
+    """Pair each agent with the number of its parents that the list shows directly above it."""
+    rows = []
+    parents: list[str] = []
+    for agent in agents:
+        parents = [name for name in parents if name in lineage(agent.name)[:-1]]
+        rows.append((agent, len(parents)))
+        parents.append(agent.name)
+    return rows
+
+
+def release_commands(agent: Agent, flags: str = "") -> list[str]:
+    """Return the commands that together make an agent active. Each ends only holds that are not newer than these."""
+    newest: dict[str, int] = {}
+    for hold in agent.holds:
+        newest[hold.target] = max(hold.number, newest.get(hold.target, 0))
+    return [command("propose release", target, f" --seen {seen}{flags}") for target, seen in newest.items()]
+
+
+def command(words: str, name: str, options: str = "") -> str:
+    """Return an `acp` command line that ends its arguments with an agent's name, which may resemble an option."""
+    if name.startswith("-"):
+        return f"acp {words}{options} -- {shell_quote(name)}"
+    return f"acp {words} {shell_quote(name)}{options}"
