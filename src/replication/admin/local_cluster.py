@@ -31,6 +31,7 @@ Without -P, Python would search the working directory first and could import mod
 
 _POLL_SECONDS: Final = 0.05
 _LOG_LINES: Final = 8
+_PR_SET_PDEATHSIG: Final = 1
 
 
 def running_pid(node_dir: Path) -> int | None:
@@ -124,10 +125,18 @@ class LocalCluster:
     """A group of nodes that run as child processes, one per node directory.
 
     When used as a context manager, it stops the nodes on exit.
+
+    Attributes:
+        node_dirs: The directories of the nodes and of the sidecar.
+        children: The processes that `start` has started.
+        is_attached: Whether the kernel kills the processes when the thread that started them ends.
+        sidecar_options: Additional options for `acp sidecar`.
     """
 
     node_dirs: Sequence[Path]
     children: dict[Path, subprocess.Popen[bytes]] = field(default_factory=dict)
+    is_attached: bool = False
+    sidecar_options: Sequence[str] = ()
 
     def __enter__(self) -> LocalCluster:
         return self
@@ -139,7 +148,10 @@ class LocalCluster:
         """Start every node that is not already running, and return the directories of the started nodes."""
         started = [node_dir for node_dir in self.node_dirs if running_pid(node_dir) is None]
         for node_dir in started:
-            self.children[node_dir] = spawn_sidecar(node_dir) if is_gate(node_dir) else spawn_node(node_dir)
+            if is_gate(node_dir):
+                self.children[node_dir] = spawn_sidecar(node_dir, self.sidecar_options, is_attached=self.is_attached)
+            else:
+                self.children[node_dir] = spawn_node(node_dir, is_attached=self.is_attached)
         return started
 
     def pids(self) -> dict[Path, int]:
@@ -187,7 +199,11 @@ def log_tail(node_dir: Path, lines: int = _LOG_LINES) -> str:
 
 
 def spawn_node(
-    node_dir: Path, command: Sequence[str] | None = None, environment: Mapping[str, str] | None = None
+    node_dir: Path,
+    command: Sequence[str] | None = None,
+    environment: Mapping[str, str] | None = None,
+    *,
+    is_attached: bool = False,
 ) -> subprocess.Popen[bytes]:
     """Start a node as a child process, and append its output to node.log in the node directory.
 
@@ -196,6 +212,7 @@ def spawn_node(
         command: A command to run instead of `acp node run`. It must have the node directory as an argument, or the
             process is not recognized as the node.
         environment: The environment of the process. By default, it is inherited.
+        is_attached: Whether the kernel kills the process when the calling thread ends, even by SIGKILL.
     """
     default_command = (*ACP, "node", "run", "--node-dir", str(node_dir.resolve()))
     try:
@@ -209,11 +226,27 @@ def spawn_node(
                 stderr=log,
                 start_new_session=True,
                 env=environment,
+                preexec_fn=_attach_to_this_process() if is_attached else None,
             )
     except OSError as error:
         raise OperatorError(
             f"Cannot start {node_dir.name}: {error.strerror}. Check that {node_dir} exists and is writable."
         ) from error
+
+
+def _attach_to_this_process() -> Callable[[], None]:
+    """Return the function with which a forked child asks the kernel to kill it when this process ends."""
+    import ctypes
+
+    prctl = ctypes.CDLL(None).prctl
+    parent = os.getpid()
+
+    def attach() -> None:
+        prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+        if os.getppid() != parent:  # The parent ended before the request.
+            os._exit(1)
+
+    return attach
 
 
 def is_executor(node_dir: Path) -> bool:
@@ -229,10 +262,11 @@ def is_gate(node_dir: Path) -> bool:
     return node_dir.name == "gate" and not NodeDirectory(node_dir).config.exists()
 
 
-def spawn_sidecar(gate: Path) -> subprocess.Popen[bytes]:
+def spawn_sidecar(gate: Path, options: Sequence[str] = (), *, is_attached: bool = False) -> subprocess.Popen[bytes]:
     """Start the sidecar that keeps the status list in the gate directory of a local cluster up to date."""
     directory = gate.resolve()
     directory.mkdir(exist_ok=True)
-    child = spawn_node(gate, (*ACP, "sidecar", "--dir", str(directory.parent), "--gate-dir", str(directory)))
+    command = (*ACP, "sidecar", "--dir", str(directory.parent), "--gate-dir", str(directory), *options)
+    child = spawn_node(gate, command, is_attached=is_attached)
     NodeDirectory(gate).pid.write_text(str(child.pid), encoding="ascii")
     return child

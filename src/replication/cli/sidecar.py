@@ -78,7 +78,7 @@ def sidecar(
         acp sidecar --dir cluster --listen unix:agent-7.sock --agent agent-7
         acp sidecar --follow https://status.example.com/acp --gate-dir /var/lib/acp-gate --genesis genesis.json
     """
-    listeners = _listeners(listen, agent or [], forward_auth)
+    listeners = parse_listeners(listen, agent or [], forward_auth)
     if gate_only and not listeners:
         raise CallerError("--gate-only has no effect without an address. Specify --listen or --forward-auth.")
     gate = open_gate(gate_dir, genesis, directory)
@@ -108,7 +108,8 @@ def sidecar(
         until_stopped(work())
 
 
-def _listeners(listen: str | None, agents: list[str], forward_auth: str | None) -> list[ListenerSettings]:
+def parse_listeners(listen: str | None, agents: list[str], forward_auth: str | None) -> list[ListenerSettings]:
+    """Return the listeners that --listen, --agent and --forward-auth describe, or raise `CallerError`."""
     listeners = []
     names = []
     for text in agents:

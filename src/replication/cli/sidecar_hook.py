@@ -63,7 +63,7 @@ def hook(
     summary = "Installed the hook in" if installation.changed else "The hook is already installed in"
     next_step = f"Restart the coding agent. Its tools now run only while the sidecar listens on {sidecar}."
     messages = [f"{summary} {installation.file}.", *installation.notes, next_step]
-    if not _is_listening(address):
+    if not is_listening(address):
         messages.append(
             f"Warning: nothing listens on {address} yet, so the hook blocks every tool call. Check the address, or "
             f"start the sidecar with: acp sidecar --listen {shell_quote(address)} --agent NAME"
@@ -71,7 +71,8 @@ def hook(
     return CommandResult(installation, messages=messages)
 
 
-def _is_listening(address: str) -> bool:
+def is_listening(address: str) -> bool:
+    """Return whether a process accepts connections at `unix:PATH` or `HOST:PORT`."""
     try:
         if address.startswith(UNIX):
             with socket.socket(socket.AF_UNIX) as probe:

@@ -1,4 +1,4 @@
-"""Graceful handling of Ctrl-C and SIGTERM.
+"""Graceful handling of Ctrl-C, SIGTERM and SIGHUP.
 
 By default, Python raises `KeyboardInterrupt` at an arbitrary point. Inside a gRPC callback, the exception is swallowed
 or aborts the process. While nodes are starting or stopping, it leaves some of them running.
@@ -8,14 +8,32 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
+from contextlib import contextmanager
 from typing import Any, Self, TypeVar
 
 T = TypeVar("T")
 
 
+def _stop_signals() -> list[signal.Signals]:
+    """Return the signals that stop a command. Under nohup, SIGHUP stays ignored."""
+    survives_hangup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
+    return [signal.SIGINT, signal.SIGTERM, *(() if survives_hangup else (signal.SIGHUP,))]
+
+
+@contextmanager
+def interruptible() -> Iterator[None]:
+    """Raise `KeyboardInterrupt` on every stop signal, so that blocking code can remove the files that it has begun."""
+    previous = {number: signal.signal(number, signal.default_int_handler) for number in _stop_signals()}
+    try:
+        yield
+    finally:
+        for number, handler in previous.items():
+            signal.signal(number, handler)
+
+
 class StoppableRunner:
-    """An asyncio runner that cancels its current coroutine on SIGINT or SIGTERM.
+    """An asyncio runner that cancels its current coroutine on SIGINT, SIGTERM or SIGHUP.
 
     After a signal, the current and every later call to `run` raise `KeyboardInterrupt`. Code between two calls is never
     interrupted.
@@ -27,7 +45,7 @@ class StoppableRunner:
         self._is_stopped = False
 
     def __enter__(self) -> Self:
-        for number in (signal.SIGINT, signal.SIGTERM):
+        for number in _stop_signals():
             self._runner.get_loop().add_signal_handler(number, self._stop)
         return self
 
@@ -59,6 +77,18 @@ class StoppableRunner:
 
 
 def until_stopped(work: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine until it completes or the process receives SIGINT or SIGTERM."""
+    """Run a coroutine until it completes or the process receives SIGINT, SIGTERM or SIGHUP."""
     with StoppableRunner() as runner:
         return runner.run(work)
+
+
+async def until_first_ends(*coroutines: Coroutine[Any, Any, None]) -> None:
+    """Run coroutines until one returns or raises, and then cancel the others and wait for them."""
+    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
+    try:
+        ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        ended.pop().result()
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)

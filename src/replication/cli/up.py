@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Coroutine, Iterable, Iterator
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 from replication._util.addresses import split_address
 from replication._util.escape import shell_quote
@@ -14,20 +14,8 @@ from replication._util.plural import pluralize
 from replication.admin.ca import is_ca_dir
 from replication.admin.enrollment import renew_expiring
 from replication.admin.local_cluster import LocalCluster, is_gate, running_pid, stop_pids
-from replication.admin.monitor_file import (
-    MonitorOptions,
-    cluster_monitor_file,
-    monitor_copy,
-    outdated_nodes,
-    with_monitor_file,
-)
-from replication.admin.node_policy import (
-    has_policy,
-    install_policy,
-    require_same_approvers,
-    validate_policy,
-    with_approvers_of,
-)
+from replication.admin.monitor_file import MonitorOptions, cluster_monitor_file, monitor_copy, with_monitor_file
+from replication.admin.node_policy import PolicyChange, apply_cluster_policy, require_same_approvers, validate_policy
 from replication.admin.provision import list_node_dirs, list_process_dirs, parse_policy, provision_cluster
 from replication.api.messages import ClusterStatus
 from replication.cli import up_shadow
@@ -40,7 +28,7 @@ from replication.cli.options import (
     RulesOption,
 )
 from replication.cli.output import CommandResult, note
-from replication.cli.signals import StoppableRunner
+from replication.cli.signals import StoppableRunner, interruptible, until_first_ends
 from replication.client import ClientConfig, wait_until_ready
 from replication.errors import CallerError, OperatorError
 from replication.gate.gate import AgentStatus, Gate
@@ -85,11 +73,11 @@ def up(
     down` if you used --detach.
 
     The default policy is the built-in monitor, which compares each tool call with the conversation that led to it. The
-    command writes its settings to monitor.toml in the directory. To change them, edit that file, and stop and start
-    the cluster.
+    command writes its settings to monitor.toml in the directory. To change them, or the file that you passed to
+    --policy, edit the file and run `acp policy reload`.
 
-    Each node runs its own copy of the policy file. To apply any other edited or different policy, stop the cluster and
-    start it with --policy. The other options for a new cluster must match an existing cluster.
+    On an existing cluster, the command also activates an edited policy file, --policy, --profile and --effects. The
+    other options for a new cluster must match the existing cluster.
 
     Examples:
         acp up --dir cluster
@@ -100,26 +88,16 @@ def up(
     """
     up_shadow.require_shadow_for_recording(shadow, record)
     monitor = MonitorOptions.read(profile, effects)
-    if (directory / "genesis.json").exists():
-        _require_same_cluster(directory, nodes, rules, base_port)
-        _update_policy(directory, policy, approvers, monitor)
-    else:
-        with with_monitor_file(directory, parse_policy(policy or "monitor", approvers), monitor) as chosen:
-            _create(directory, nodes, chosen, up_shadow.initial_rules(rules, shadow), base_port)
+    prepare_cluster(directory, policy, approvers, monitor, rules, nodes=nodes, base_port=base_port, shadow=shadow)
     if record:
         up_shadow.start_recording(directory)
-    node_dirs = list_process_dirs(directory)
-    _renew_certificates(directory)
-    cluster = LocalCluster(node_dirs)
+    cluster = LocalCluster(list_process_dirs(directory), is_attached=not detach)
     with StoppableRunner() as runner:
         try:
             started = cluster.start()
-            status = runner.run(
-                wait_until_ready(ClientConfig.from_directory(directory), cluster.require_alive, timeout)
-            ).status
+            status = runner.run(wait_for_cluster(directory, cluster, timeout))
             if shadow:
                 up_shadow.require_shadow_mode(directory, status)
-            runner.run(_wait_for_gate(directory, cluster, timeout))
         except BaseException:
             cluster.stop(note)
             raise
@@ -129,7 +107,41 @@ def up(
         nodes_started = sum(not is_gate(node_dir) for node_dir in started)
         yield CommandResult(document, messages=_describe_running_cluster(directory, status, nodes_started, detach))
         if not detach:
-            _keep_running(cluster, runner)
+            keep_running(cluster, runner)
+
+
+def prepare_cluster(
+    directory: Path,
+    policy: str,
+    approvers: str,
+    monitor: MonitorOptions,
+    rules: Path | None,
+    *,
+    name: str = "agent-consensus",
+    nodes: int | None = None,
+    base_port: int | None = None,
+    shadow: bool = False,
+) -> None:
+    """Create the cluster that the options of `acp up` describe, or apply the options to the existing cluster."""
+    with interruptible():
+        if (directory / "genesis.json").exists():
+            _require_same_cluster(directory, nodes, rules, base_port)
+            _update_policy(directory, policy, approvers, monitor)
+        else:
+            requested = parse_policy(policy or "monitor", approvers)
+            with with_monitor_file(directory, requested, monitor) as chosen:
+                _create(directory, name, nodes, chosen, up_shadow.initial_rules(rules, shadow), base_port)
+            if requested.kind == PolicyKind.MONITOR:
+                file = requested.file or cluster_monitor_file(directory)
+                note(f"The voters run the built-in monitor. To configure it, edit {file} and run: acp policy reload")
+    _renew_certificates(directory)
+
+
+async def wait_for_cluster(directory: Path, cluster: LocalCluster, seconds: float) -> ClusterStatus:
+    """Wait until the nodes are ready and the sidecar has a valid status list, and return the cluster's status."""
+    survey = await wait_until_ready(ClientConfig.from_directory(directory), cluster.require_alive, seconds)
+    await _wait_for_gate(directory, cluster, seconds)
+    return survey.status
 
 
 async def _wait_for_gate(directory: Path, cluster: LocalCluster, seconds: float) -> None:
@@ -143,15 +155,13 @@ async def _wait_for_gate(directory: Path, cluster: LocalCluster, seconds: float)
 
 
 def _create(
-    directory: Path, nodes: int | None, policy: PolicySettings, rules: ClusterRules, base_port: int | None
+    directory: Path, name: str, nodes: int | None, policy: PolicySettings, rules: ClusterRules, base_port: int | None
 ) -> None:
     if policy.kind == PolicyKind.MONITOR and policy.file is not None:
         _prepare_monitors([Path(policy.file)])  # A monitor that cannot be loaded leaves no cluster behind.
     count = 4 if nodes is None else nodes
-    provision_cluster(directory, nodes=count, policy=policy, rules=rules, base_port=base_port)
+    provision_cluster(directory, name=name, nodes=count, policy=policy, rules=rules, base_port=base_port)
     note(f"Created a new cluster in {directory}.")
-    if policy.kind == PolicyKind.MONITOR:
-        note(f"The voters run the built-in monitor. To configure it, edit {cluster_monitor_file(directory)}.")
 
 
 def _prepare_monitors(files: Iterable[Path]) -> None:
@@ -186,32 +196,20 @@ def _require_same_cluster(directory: Path, nodes: int | None, rules: Path | None
 
 
 def _update_policy(directory: Path, policy: str, approvers: str, monitor: MonitorOptions) -> None:
-    """Install the requested policy, or the edits of the cluster's monitor file, on the nodes that lack them."""
+    """Install the requested policy, or the edits of the cluster's policy file, on the nodes that lack them."""
     node_dirs = list_node_dirs(directory)
-    requested = parse_policy(policy or "monitor", approvers)
     if policy or approvers:
+        requested = parse_policy(policy or "monitor", approvers)
         for node_dir in node_dirs:
             require_same_approvers(node_dir, requested)
-    if candidates := node_dirs if policy or monitor else outdated_nodes(directory):
-        with with_monitor_file(directory, requested, monitor) as chosen:
-            _install_policy(directory, candidates, chosen, policy or str(cluster_monitor_file(directory)))
+    results = apply_cluster_policy(directory, node_dirs, PolicyChange(policy, "", monitor), only_changes=True)
+    if installed := [result for result in results if result.error is None]:
+        name = installed[0].source or policy
+        note(f"Installed the policy {name} on {', '.join(result.node for result in installed)}.")
+    for result in results:
+        if result.error is not None:
+            raise result.error
     _prepare_monitors(filter(None, (monitor_copy(node_dir) for node_dir in node_dirs if running_pid(node_dir) is None)))
-
-
-def _install_policy(directory: Path, node_dirs: Sequence[Path], policy: PolicySettings, name: str) -> None:
-    policies = {node_dir: with_approvers_of(node_dir, policy) for node_dir in node_dirs}
-    outdated = [node_dir for node_dir in node_dirs if not has_policy(node_dir, policies[node_dir])]
-    if not outdated:
-        return
-    validate_policy(policy)
-    if any(running_pid(node_dir) is not None for node_dir in list_node_dirs(directory)):
-        raise CallerError(
-            f"The cluster in {directory} is running with a different policy than the requested one ({name}). Stop it "
-            f"with acp down --dir {shell_quote(directory)}, and then repeat this command."
-        )
-    for node_dir in outdated:
-        install_policy(node_dir, policies[node_dir])
-    note(f"Installed the policy {name} on {', '.join(node_dir.name for node_dir in outdated)}.")
 
 
 def _renew_certificates(directory: Path) -> None:
@@ -239,18 +237,24 @@ def _describe_running_cluster(directory: Path, status: ClusterStatus, started: i
     )
 
 
-def _keep_running(cluster: LocalCluster, runner: StoppableRunner) -> None:
-    """Wait for a signal or for the last node to exit. Nodes that exit are reported but not restarted."""
-    reported: set[Path] = set()
+def keep_running(cluster: LocalCluster, runner: StoppableRunner, *services: Coroutine[Any, Any, None]) -> None:
+    """Run `services` until a signal arrives, a service fails or the last node exits. Then stop the cluster."""
     try:
-        while not all(map(is_gate, cluster.pids())):
-            for node_dir, code in cluster.ended().items():
-                if node_dir not in reported:
-                    reported.add(node_dir)
-                    note(f"{node_dir.name} exited with code {code}. See {node_dir / 'node.log'}.")
-            runner.run(asyncio.sleep(WATCH_SECONDS))
+        runner.run(until_first_ends(_watch(cluster), *services))
     except KeyboardInterrupt:
         note("Stopping …")
     finally:
         cluster.stop(note)
     note("All nodes have stopped.")
+
+
+async def _watch(cluster: LocalCluster) -> None:
+    """Return when the last node has exited. Processes that exit are reported but not restarted."""
+    reported: set[Path] = set()
+    while not all(map(is_gate, cluster.pids())):
+        for node_dir, code in cluster.ended().items():
+            if node_dir not in reported:
+                reported.add(node_dir)
+                name = "The sidecar" if is_gate(node_dir) else node_dir.name
+                note(f"{name} exited with code {code}. See {node_dir / 'node.log'}.")
+        await asyncio.sleep(WATCH_SECONDS)

@@ -1,0 +1,218 @@
+"""The `acp dev` command, which runs a development cluster with a sidecar and the console."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from replication._util.addresses import UNIX
+from replication._util.escape import shell_quote
+from replication._util.plural import pluralize
+from replication.admin.dev_directory import CLUSTER_NAME, DEFAULT_DIRECTORY, claim, exclude_from_git
+from replication.admin.local_cluster import LocalCluster
+from replication.admin.monitor_file import MonitorOptions
+from replication.admin.provision import list_process_dirs
+from replication.api.messages import ClusterStatus
+from replication.cli import sign_in, up_shadow
+from replication.cli.options import (
+    ApproversOption,
+    ConnectionOptions,
+    EffectsOption,
+    JsonOption,
+    PolicyOption,
+    ProfileOption,
+    RulesOption,
+    parse_agent_name,
+)
+from replication.cli.output import CommandResult, note, print_results, show
+from replication.cli.sidecar import parse_listeners
+from replication.cli.sidecar_hook import is_listening
+from replication.cli.signals import StoppableRunner, until_first_ends
+from replication.cli.up import keep_running, prepare_cluster, wait_for_cluster
+from replication.client import ClientConfig
+from replication.errors import CallerError, OperatorError
+
+SOCKET_FILE: Final = "agent.sock"
+"""The sidecar's socket in the cluster directory."""
+
+REDIRECT_FILE: Final = "sign-in.html"
+"""The page in the cluster directory through which --open passes the link to the browser."""
+
+MAX_SOCKET_PATH_BYTES: Final = 107
+
+WARNING: Final = (
+    "DEVELOPMENT MODE: One click votes for every voter. This mode cannot contain an agent that runs as the same user, "
+    "because that agent can read the keys and approve its own calls."
+)
+
+
+def dev(
+    directory: Annotated[
+        Path, typer.Option("--dir", envvar="ACP_DIR", help="Cluster directory, which is kept between runs.")
+    ] = DEFAULT_DIRECTORY,
+    policy: PolicyOption = "",
+    profile: ProfileOption = None,
+    effects: EffectsOption = None,
+    approvers: ApproversOption = "",
+    rules: RulesOption = None,
+    port: Annotated[
+        int, typer.Option(help="Port of the console, or 0 for a free port.", metavar="PORT", min=0, max=65535)
+    ] = 0,
+    open_browser: Annotated[bool, typer.Option("--open", help="Open the console in the default browser.")] = False,
+    agent: Annotated[
+        str,
+        typer.Option(
+            help=f"Name of every caller at the sidecar's socket, DIR/{SOCKET_FILE}.",
+            metavar="NAME",
+            callback=parse_agent_name,
+        ),
+    ] = "agent",
+    listen: Annotated[
+        str | None, "Additional address of the sidecar, for callers with a token: HOST:PORT or unix:PATH.", "ADDRESS"
+    ] = None,
+    timeout: Annotated[float, "Time in seconds to wait for the cluster to become ready."] = 60.0,
+    as_json: JsonOption = False,
+) -> None:
+    """Run a development cluster with a sidecar and the web console.
+
+    The command starts four voters with the built-in monitor, and prints a link that signs you in to the console. There,
+    one click votes for all voters. Press Enter for a new link, and Ctrl-C to stop everything.
+
+    The cluster is kept in its directory, which Git ignores. Delete the directory to start over. With --json, the
+    command prints one line for each link.
+
+    Use this command only for development. It cannot contain an agent that runs as the same user.
+
+    Examples:
+        acp dev
+        acp dev --open --profile strict
+        acp dev --policy cel:policy.toml --port 8080 --listen 127.0.0.1:8090
+    """
+    _require_linux()
+    if open_browser:
+        sign_in.require_browser()
+    sidecar = _sidecar_address(directory)
+    parse_listeners(listen, [f"{agent}={sidecar}"], None)
+    monitor = MonitorOptions.read(profile, effects)
+    with claim(directory):
+        try:
+            prepare_cluster(directory, policy, approvers, monitor, rules, name=CLUSTER_NAME)
+        finally:
+            exclude_from_git(directory)
+        options = [f"--agent={agent}={sidecar}", *([] if listen is None else [f"--listen={listen}"])]
+        cluster = LocalCluster(list_process_dirs(directory), is_attached=True, sidecar_options=options)
+        with StoppableRunner() as runner, cluster:
+            cluster.start()
+            status = runner.run(wait_for_cluster(directory, cluster, timeout))
+            runner.run(_wait_for_sidecar(sidecar, cluster, timeout))
+            document = {
+                "cluster_id": status.cluster_id,
+                "directory": directory.resolve(),
+                "sidecar": sidecar,
+                "agent": agent,
+                "started": {process_dir.name: pid for process_dir, pid in cluster.pids().items()},
+                "shadow_mode": status.shadow_mode,
+            }
+            introduction = [*_describe(directory, status), *_next_steps(directory, sidecar)]
+
+            def announce(link: str, is_first: bool) -> None:
+                if as_json:
+                    line = CommandResult(document | {"url": link.rpartition("/enter")[0], "link": link})
+                    print_results(iter([line]), as_json=True)
+                    note(*[WARNING] * is_first)
+                else:
+                    _print_link(link, introduction if is_first else [])
+                if open_browser:
+                    sign_in.open_in_browser(link, directory / REDIRECT_FILE)
+
+            keep_running(cluster, runner, _serve_console(directory, port, announce))
+
+
+async def _serve_console(directory: Path, port: int, announce: Callable[[str, bool], None]) -> None:
+    """Serve the console. Pass `announce` the first sign-in link, and a new link whenever the user presses Enter."""
+    from replication.ui.console.server import OPERATOR, serve_local
+    from replication.ui.console.sessions import SessionStore
+
+    first_link = asyncio.get_running_loop().create_future()
+
+    async def issue_links(links: SessionStore) -> None:
+        announce(await first_link, True)
+        prefix = first_link.result().rpartition("=")[0]
+        while True:
+            await sign_in.wait_for_enter()
+            announce(f"{prefix}={links.invite(OPERATOR)}", False)
+
+    config = ClientConfig.from_directory(directory)
+    with tempfile.TemporaryDirectory(prefix="acp-console-") as scratch:
+        links = SessionStore(Path(scratch))
+        voters = list(config.sockets)
+        try:
+            await until_first_ends(
+                serve_local(config, voters, port=port, is_development=True, links=links, ready=first_link.set_result),
+                issue_links(links),
+            )
+        finally:
+            (directory / REDIRECT_FILE).unlink(missing_ok=True)
+
+
+def _require_linux() -> None:
+    if not sys.platform.startswith("linux"):
+        raise OperatorError(
+            f"acp dev needs Linux, but this system is {sys.platform}. Run it in WSL 2, or on a Linux host or virtual "
+            "machine over SSH. The command then shows how to open the console in your browser."
+        )
+
+
+def _sidecar_address(directory: Path) -> str:
+    """Return the address of the sidecar's socket. The path is relative only if the absolute path is too long."""
+    absolute = directory.resolve() / SOCKET_FILE
+    for path in (absolute, os.path.relpath(absolute)):
+        if len(os.fsencode(path)) <= MAX_SOCKET_PATH_BYTES:
+            return f"{UNIX}{path}"
+    raise CallerError(
+        f"The socket path {absolute} is longer than {MAX_SOCKET_PATH_BYTES} bytes. Specify a shorter --dir."
+    )
+
+
+async def _wait_for_sidecar(address: str, cluster: LocalCluster, seconds: float) -> None:
+    """Wait for the sidecar's socket. A status list from the previous run does not show that the sidecar is ready."""
+    deadline = asyncio.get_running_loop().time() + seconds
+    while not is_listening(address):
+        cluster.require_alive()
+        if asyncio.get_running_loop().time() > deadline:
+            raise OperatorError(f"The sidecar did not listen on {address} within {seconds:g} s. Raise --timeout.")
+        await asyncio.sleep(0.05)
+
+
+def _describe(directory: Path, status: ClusterStatus) -> Iterator[str]:
+    yield f"{pluralize(status.n, 'voter')}, the sidecar and the console are running in {directory}."
+    yield from up_shadow.describe_shadow_mode(directory, status)
+    yield from ("", WARNING, "")
+
+
+def _next_steps(directory: Path, sidecar: str) -> Iterator[str]:
+    yield "Next steps, in another terminal:"
+    selected = ConnectionOptions().with_defaults().directory
+    if "ACP_DIR" in os.environ or selected is None or selected.resolve() != directory.resolve():
+        yield f"  First, select this cluster:  export ACP_DIR={shell_quote(directory.resolve())}"
+    yield f"  Protect a Python agent:      PermitClient.from_directory({str(directory)!r})"
+    yield (
+        f"  Protect Claude Code:         acp sidecar hook claude-code --sidecar {shell_quote(sidecar)} --install "
+        "--scope project"
+    )
+    yield "  See what the agents do:      acp agents, acp permits --follow"
+    yield ""
+
+
+def _print_link(link: str, introduction: Sequence[str]) -> None:
+    note(*introduction, *sign_in.forwarding_advice(link))
+    note("Sign in to the console:" if introduction else "The previous link or session has ended. Sign in again:")
+    show(f"  {link}")
+    note("The link works once. Press Enter for a new link, or Ctrl-C to stop.")

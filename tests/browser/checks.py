@@ -1,0 +1,83 @@
+"""The checks that every page of the console must pass: accessibility, layout, errors and keyboard navigation."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, Literal
+from urllib.parse import urlsplit
+
+from playwright.sync_api import ConsoleMessage, Page, ViewportSize
+
+DESKTOP: Final = ViewportSize(width=1280, height=800)
+PHONE: Final = ViewportSize(width=390, height=700)
+SCHEMES: Final[tuple[Literal["light", "dark"], ...]] = ("light", "dark")
+
+KEYBOARD_SCRIPT: Final = Path(__file__).with_name("keyboard.js").read_text(encoding="utf-8")
+AXE_VIOLATIONS: Final = """async () => {
+  const options = { preload: false, resultTypes: ["violations"], rules: { "target-size": { enabled: true } } };
+  const { violations } = await axe.run(document, options);
+  return violations
+    .filter(({ impact }) => impact === "serious" || impact === "critical")
+    .flatMap(({ id, nodes }) => nodes.slice(0, 3).map((node) => `axe ${id} at ${node.target}: ${node.failureSummary}`));
+}"""
+OVERFLOW: Final = "document.documentElement.scrollWidth - document.documentElement.clientWidth"
+STOP_POLLING: Final = "() => { window.fetch = () => new Promise(() => {}); }"
+
+
+class PageErrors:
+    """The errors of a page: exceptions, dialogs, console messages such as CSP violations, and foreign requests."""
+
+    def __init__(self, page: Page) -> None:
+        self._page = page
+        self._errors: list[str] = []
+        page.on("pageerror", lambda error: self._errors.append(f"exception: {error}"))
+        page.on("console", self._on_message)
+        page.on("request", lambda request: None if request.is_navigation_request() else self._on_request(request.url))
+        page.on("dialog", lambda dialog: (self._errors.append(f"dialog: {dialog.message}"), dialog.dismiss())[1])
+
+    def _on_message(self, message: ConsoleMessage) -> None:
+        # Chromium logs the status of an error page, which tests check themselves.
+        is_own_status = message.text.startswith("Failed to load resource") and message.location["url"] == self._page.url
+        if message.type in ("error", "warning") and not is_own_status:
+            self._errors.append(f"console: {message.text} ({message.location['url']})")
+
+    def _on_request(self, url: str) -> None:
+        if urlsplit(url).netloc != urlsplit(self._page.url).netloc:
+            self._errors.append(f"request to another origin: {url}")
+
+    def take(self) -> list[str]:
+        """Return the errors so far, and forget them."""
+        errors = self._errors
+        self._errors = []
+        return errors
+
+
+def page_problems(page: Page, axe_source: str) -> list[str]:
+    """Check the loaded page at both widths and in both color schemes. The page no longer refreshes afterwards."""
+    page.evaluate(STOP_POLLING)
+    page.evaluate(f"() => {{ {axe_source} }}")
+    original = page.viewport_size or DESKTOP
+    problems = []
+    for size in (DESKTOP, PHONE):
+        page.set_viewport_size(size)
+        for scheme in SCHEMES:
+            page.emulate_media(color_scheme=scheme)
+            problems += [f"{size['width']} px, {scheme}: {problem}" for problem in _view_problems(page)]
+    page.set_viewport_size(original)
+    page.emulate_media(color_scheme="light")
+    return problems
+
+
+def _view_problems(page: Page) -> Iterator[str]:
+    page.evaluate("() => { document.activeElement.blur(); scrollTo(0, 0); }")
+    yield from page.evaluate(AXE_VIOLATIONS)
+    if (overflow := page.evaluate(OVERFLOW)) > 0:
+        yield f"overflow: the page is {overflow} px wider than the window"
+    walk = page.evaluate_handle(KEYBOARD_SCRIPT)
+    count = walk.evaluate("walk => walk.remaining()")
+    # Tab also stops at scrolling regions, at the parts of a date, and outside the page.
+    for presses in (count, 5, count + 20):
+        for _ in range(presses if walk.evaluate("walk => walk.remaining()") else 0):
+            page.keyboard.press("Tab")
+    yield from walk.evaluate("walk => walk.finish()")

@@ -1,0 +1,43 @@
+"""Signing in to the console of `acp dev`."""
+
+from __future__ import annotations
+
+import webbrowser
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import expect
+from tests.browser.conftest import OpenPage
+from tests.browser.office import Office
+from tests.support.dev_cluster import until
+
+from replication.cli.sign_in import open_in_browser
+
+pytestmark = pytest.mark.cluster
+
+
+def test_redirect_file_opened_in_browser_signs_in(
+    dev: Office, open_page: OpenPage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    opened: list[str] = []
+
+    def launch(url: str) -> bool:
+        opened.append(url)
+        return True
+
+    monkeypatch.setattr(webbrowser, "open", launch)
+    open_in_browser(dev.new_link(), tmp_path / "sign-in.html")
+    page = open_page(signed_in=False)
+    page.goto(until(lambda: opened)[0], wait_until="commit")
+    page.wait_for_url(f"{dev.url}/")
+    expect(page.get_by_text("billing-bot").first).to_be_visible()
+
+
+def test_sign_in_form_before_it_is_submitted_passes_page_checks(
+    dev: Office, open_page: OpenPage, check_page: Callable[..., None]
+) -> None:
+    page = open_page(signed_in=False)
+    page.route("**/*.js", lambda route: route.fulfill(body="", content_type="text/javascript"))
+    page.goto(f"{dev.url}/enter?link=unused")
+    check_page(page)
