@@ -7,7 +7,7 @@
 #   ACP_INBOX            Directory in which invitation.json and NAME.bundle.json appear. Default: /exchange.
 #   ACP_OUTBOX           Directory that receives the join request. No other node may write to it. Optional.
 #   ACP_POLICY           Voting policy. Default: manual.
-#   ACP_VOTE_ALLOWLIST   Names of the clients that may cast this node's vote, separated by spaces. Default: none.
+#   ACP_PINNED_KEYS      Client keys that may cast this node's vote, as NAME=DIGEST separated by spaces. Default: none.
 #   ACP_METRICS          HOST:PORT for metrics and health checks over plain HTTP. Default: disabled.
 #
 # With the argument "enroll", the script enrolls the node and exits.
@@ -32,10 +32,10 @@ if [ ! -f "$node_dir/config.toml" ]; then
         mv "$ACP_OUTBOX/$NAME.join.json.part" "$ACP_OUTBOX/$NAME.join.json"
     fi
     wait_for "$inbox/$NAME.bundle.json"
-    names=
-    for name in ${ACP_VOTE_ALLOWLIST:-}; do names="$names --vote-allowlist $name"; done
-    # shellcheck disable=SC2086 # Client names contain no spaces.
-    acp admin enroll install "$node_dir" "$inbox/$NAME.bundle.json" --policy "${ACP_POLICY:-manual}" $names \
+    pins=
+    for pin in ${ACP_PINNED_KEYS:-}; do pins="$pins --pin $pin"; done
+    # shellcheck disable=SC2086 # Pins contain no spaces.
+    acp admin enroll install "$node_dir" "$inbox/$NAME.bundle.json" --policy "${ACP_POLICY:-manual}" $pins \
         ${ACP_METRICS:+--metrics "$ACP_METRICS"}
 fi
 [ "${1:-run}" = enroll ] || exec acp node run --node-dir "$node_dir"

@@ -67,7 +67,7 @@ spec:
           securityContext: *hardened
           resources: *resources
           volumeMounts: *mounts
-          # The kubelet does not support mutual TLS, so the probes run in the container with the node's TLS certificate.
+          # The kubelet does not support mutual TLS, so the probes run in the container and use the node's local socket.
           startupProbe:
             exec: {command: [acp, node, health]}
             periodSeconds: 5

@@ -233,9 +233,13 @@ def test_operator_guides_create_users_and_directories_for_systemd_units() -> Non
         assert {*re.findall(r"^User=(.*)", text, re.M), *re.findall(r"/etc/acp|/var/backups/acp", text)} <= {*created}
 
 
-def test_notifier_unit_cannot_read_voter_signing_key() -> None:
-    text = (DEPLOY / "systemd" / "acp-notify@.service").read_text(encoding="utf-8")
-    assert "InaccessiblePaths=-/var/lib/acp/%i/data -/var/lib/acp/%i/keys\n" in text
+@pytest.mark.parametrize("name", ["acp-notify@.service", "acp-publish@.service"])
+def test_auxiliary_unit_cannot_reach_signing_key_or_local_socket_or_edit_pins(name: str) -> None:
+    text = (DEPLOY / "systemd" / name).read_text(encoding="utf-8")
+    assert "\nTemporaryFileSystem=/var/lib/acp:ro\n" in text
+    assert not re.search(r"^(ReadWritePaths|BindPaths)=", text, re.M)
+    visible = " ".join(re.findall(r"^BindReadOnlyPaths=(.*)", text, re.M)).replace("/var/lib/acp/%i/", "").split()
+    assert set(visible) <= {"config.toml", "genesis.json", "tls", "notify.toml"}
 
 
 def test_notifier_pod_can_reach_nodes_but_mounts_no_node_volume(manifests: dict[str, dict[str, Any]]) -> None:

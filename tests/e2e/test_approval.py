@@ -11,9 +11,7 @@ from tests.support.real_cluster import wait_for_proposal
 
 from replication.admin.enrollment import DEFAULT_RULES
 from replication.admin.rules_file import read_rules
-from replication.errors import PermissionDeniedError, RemoteError
-from replication.node.config import read_config, write_config
-from replication.node.directory import NodeDirectory
+from replication.errors import RemoteError
 
 pytestmark = pytest.mark.cluster
 
@@ -77,15 +75,3 @@ def test_propose_beyond_per_caller_limit_fails_only_for_that_caller(make_cluster
             thief.propose("restrict", "agent-3", deny=["shell"], node="node-1")
         assert full.value.reason == "TOO_MANY_PROPOSALS"
         other.propose("restrict", "agent-7", deny=["shell"], node="node-1")
-
-
-def test_caller_outside_vote_allowlist_cannot_close_proposal(make_cluster: MakeCluster) -> None:
-    """Otherwise, one stolen TLS certificate could withdraw every proposal."""
-    cluster = make_cluster(start=False)
-    config = NodeDirectory(cluster.node_dir("node-1")).config
-    write_config(config, replace(read_config(config), vote_allowlist=()))
-    cluster.start()
-    with cluster.client("operator") as thief:
-        proposal = thief.propose("quarantine", "agent-7", node="node-1")
-        with pytest.raises(PermissionDeniedError, match="is not authorized to cast the vote of node-1"):
-            thief.close_proposal(proposal.id)

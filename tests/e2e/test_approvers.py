@@ -41,7 +41,7 @@ def test_approvers_decide_proposal_with_device_keys(make_cluster: MakeCluster, t
         for node in cluster.ids[:3]:
             wait_for_proposal(client, second, node)
             votes = [client.vote(name, "approve", node=node).vote_of(node) for name in ("prop-0001", second.id)]
-            assert [vote and vote.requested_by for vote in votes] == ["admin", "admin"]
+            assert [vote and vote.requested_by for vote in votes] == ["local-operator", "local-operator"]
         proposal = client.propose("terminate", "agent-8", {"score": 1})
         cluster.settle()
         acp("admin approvers key anna --label spare --output-dir ~")

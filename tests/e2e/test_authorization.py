@@ -6,8 +6,6 @@ written by hand so that it checks `node.rpc.interceptor` independently.
 
 from __future__ import annotations
 
-from dataclasses import replace
-from functools import partial
 from typing import Any
 
 import grpc
@@ -16,25 +14,21 @@ from google.protobuf import descriptor_pool
 from google.protobuf.descriptor import MethodDescriptor
 from grpc_health.v1 import health_pb2  # type: ignore[import-untyped]  # noqa: F401  # registers its calls
 from grpc_reflection.v1alpha import reflection_pb2  # type: ignore[import-untyped]  # ships no types
-from tests.e2e.conftest import MakeCluster
 from tests.support.certificates import issue
-from tests.support.real_cluster import Cluster, error_details, run_acp, wait_for_proposal
+from tests.support.real_cluster import Cluster, error_details
 
-from replication.cli.main import ExitCode
-from replication.client import Client, ClientConfig
-from replication.crypto.pki import create_ca
+from replication.admin.pins import pin
+from replication.crypto.pki import create_ca, key_digest
 from replication.crypto.roles import Role
-from replication.errors import RemoteError
-from replication.node.config import read_config, write_config
 from replication.v1 import api_pb2, peer_pb2  # noqa: F401  # they register their calls
 
 pytestmark = pytest.mark.cluster
 
 READ_ROLES = frozenset({"viewer", "operator", "executor", "admin", "node"})
 CALLS = {
-    "replication.v1.VotingService/Propose": {"operator", "admin", "node"},  # A node can act only for itself.
-    "replication.v1.VotingService/CastVote": {"operator", "admin", "node"},
-    "replication.v1.VotingService/CloseProposal": {"operator", "admin", "node"},
+    "replication.v1.VotingService/Propose": {"operator", "admin"},
+    "replication.v1.VotingService/CastVote": {"operator", "admin"},
+    "replication.v1.VotingService/CloseProposal": {"operator", "admin"},
     "replication.v1.VotingService/RecordExecution": {"operator", "admin"},
     "replication.v1.VotingService/ReportExecution": {"executor", "admin"},
     "replication.v1.VotingService/SubmitStatement": READ_ROLES,
@@ -42,6 +36,9 @@ CALLS = {
     "replication.v1.VotingService/GetProposal": READ_ROLES,
     "replication.v1.VotingService/ListProposals": READ_ROLES,
     "replication.v1.VotingService/ListHolds": READ_ROLES,
+    "replication.v1.VotingService/ListHeldAgents": READ_ROLES,
+    "replication.v1.VotingService/GetAgent": READ_ROLES,
+    "replication.v1.PermitService/ListSeenAgents": READ_ROLES,
     "replication.v1.VotingService/Watch": READ_ROLES,
     "replication.v1.VotingService/GetHistory": READ_ROLES,
     "replication.v1.VotingService/GetAgreement": READ_ROLES,
@@ -57,10 +54,14 @@ CALLS = {
     "replication.v1.ClusterService/GetStatus": READ_ROLES,
     "replication.v1.ClusterService/ListVoters": READ_ROLES,
     "replication.v1.ClusterService/SetLogLevel": {"admin"},
+    "replication.v1.ClusterService/ReloadPolicy": {"operator", "admin"},
     "replication.v1.PermitService/RequestPermits": {"enforcer"},
     "replication.v1.PermitService/RequestApproval": {"enforcer"},
     "replication.v1.PermitService/WithdrawApproval": {"enforcer"},
     "replication.v1.PermitService/ListVerdicts": READ_ROLES,
+    "replication.v1.PermitService/FindCalls": READ_ROLES,
+    "replication.v1.PermitService/CountVerdicts": READ_ROLES,
+    "replication.v1.PermitService/ProveVerdicts": READ_ROLES,
     "replication.v1.PermitService/ProbePermit": READ_ROLES,
     "replication.v1.PeerService/Exchange": {"node"},
     "replication.v1.PeerService/FetchBlocks": {"node"},
@@ -109,15 +110,17 @@ def test_every_rpc_allows_only_the_listed_roles(manual_cluster: Cluster) -> None
         methods = served_methods(channel)
     assert methods.keys() == CALLS.keys()
     for role in Role:
-        with manual_cluster.channel(manual_cluster.issue(role, "tester")) as channel:
+        pair = manual_cluster.issue(role, "tester")
+        pin(manual_cluster.node_dir("node-1"), role.value, key_digest(pair[0]))  # A pin adds nothing to a role.
+        with manual_cluster.channel(pair) as channel:
             for path, method in methods.items():
                 result = outcome(channel, path, method)
                 if role in CALLS[path]:
                     assert result[0] not in ("PERMISSION_DENIED", "UNAUTHENTICATED", "UNAVAILABLE", "INTERNAL"), path
                 else:
                     assert result == ("PERMISSION_DENIED", "ROLE_NOT_ALLOWED"), path
-    for pair in (None, issue(*create_ca("stranger"), manual_cluster.genesis.cluster, Role.ADMIN, "tester")):
-        with manual_cluster.channel(pair) as channel:
+    for stranger in (None, issue(*create_ca("stranger"), manual_cluster.genesis.cluster, Role.ADMIN, "tester")):
+        with manual_cluster.channel(stranger) as channel:
             for path, method in methods.items():
                 assert outcome(channel, path, method)[0] == "UNAVAILABLE", "the TLS handshake must fail"
     manual_cluster.settle()
@@ -125,48 +128,3 @@ def test_every_rpc_allows_only_the_listed_roles(manual_cluster: Cluster) -> None
         for node in manual_cluster.ids:
             event_types = {entry.event_type for entry in client.audit_entries(0, 500, node=node).items}
             assert event_types <= {"genesis", "coordinator"}, "an empty request changed the audit log"
-
-
-def test_vote_allowlist_admits_only_listed_callers_and_the_node_itself(make_cluster: MakeCluster) -> None:
-    """node-1 allows one caller and node-2 allows none. A caller with the node directory can always vote."""
-    cluster = make_cluster(start=False)
-    for node, names in (("node-1", ("alice",)), ("node-2", ())):
-        file = cluster.node_dir(node) / "config.toml"
-        write_config(file, replace(read_config(file), vote_allowlist=names))
-    cluster.start()
-    admin = ClientConfig.from_directory(cluster.directory)
-
-    def config_with(pair: tuple[bytes, bytes]) -> ClientConfig:
-        return replace(admin, certificate=pair[0], private_key=pair[1])
-
-    alice = config_with(cluster.issue(Role.OPERATOR, "alice"))
-    thief = config_with(cluster.issue(Role.NODE, "node-2"))  # This differs from the node's own TLS certificate.
-    with Client(admin) as client:
-        proposal = client.propose("quarantine", "agent-7", node="node-3")
-        for node in ("node-1", "node-2"):
-            wait_for_proposal(client, proposal, node)
-        with Client(alice) as as_alice, Client(thief) as as_thief:
-            for caller, node, reason in (
-                (client, "node-1", "VOTE_NOT_ALLOWED"),
-                (client, "node-2", "VOTE_NOT_ALLOWED"),
-                (as_alice, "node-2", "VOTE_NOT_ALLOWED"),
-                (as_thief, "node-2", "ROLE_NOT_ALLOWED"),
-            ):
-                with pytest.raises(RemoteError) as error:
-                    caller.vote(proposal.id, "approve", node=node)
-                assert error.value.reason == reason
-                assert ("acp vote --node-dir" in str(error.value)) is (reason == "VOTE_NOT_ALLOWED")
-            for request in (
-                partial(as_thief.propose, "release", "agent-7", node="node-1"),
-                partial(as_thief.close_proposal, proposal.id),
-            ):
-                with pytest.raises(RemoteError) as error:
-                    request()
-                assert error.value.reason == "ROLE_NOT_ALLOWED"
-            as_alice.vote(proposal.id, "approve", node="node-1")
-        client.vote(proposal.id, "approve", node="node-3")  # node-3 has no allowlist.
-        node_dir = ("--node-dir", str(cluster.node_dir("node-2")))
-        result = run_acp("vote", proposal.id, "approve", *node_dir)
-        assert (result.code, "node-2 voted approve" in result.err) == (ExitCode.OK, True), result.err
-        assert run_acp("propose", "release", "agent-8", *node_dir, "--json").json["proposer_id"] == "node-2"
-        assert client.get_proposal(proposal.id, node="node-2").approved

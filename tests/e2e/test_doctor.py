@@ -58,7 +58,7 @@ def test_doctor_detects_divergence_on_lagging_node(make_cluster: MakeCluster) ->
     scratch = cluster.directory.parent
     data_dirs = {node: cluster.node_dir(node) / "data" for node in cluster.ids}
     for node, data in data_dirs.items():
-        shutil.copytree(data, scratch / f"new-{node}")
+        shutil.copytree(data, scratch / f"new-{node}", ignore=shutil.ignore_patterns("*.sock"))
     cluster.start()
     cluster.decide("first-run")
     cluster.settle()

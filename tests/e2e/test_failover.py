@@ -278,7 +278,7 @@ def test_node_with_rolled_back_disk_rejoins_without_equivocating(cluster: Cluste
     data = cluster.node_dir(victim) / "data"
     backup = cluster.node_dir(victim) / "backup"
     assert cluster.stop(victim) == ExitCode.OK
-    shutil.copytree(data, backup)
+    shutil.copytree(data, backup, ignore=shutil.ignore_patterns("*.sock"))
     cluster.start_node(victim)
     until(lambda: not cluster.settle().signing_disabled_reason)
     other = next(node for node in cluster.ids if node not in (victim, cluster.coordinator()))

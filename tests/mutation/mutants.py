@@ -39,6 +39,8 @@ QUARANTINE: Final = "tests/unit/node/test_quarantine.py"
 CALL_VOTES: Final = "tests/unit/node/test_call_votes.py"
 APPROVAL_SERVICE: Final = "tests/unit/node/test_approval_service.py"
 PERMIT_CLUSTER: Final = "tests/system/test_permits.py"
+POLICY_RELOAD: Final = "tests/system/test_policy_reload.py"
+POLICY_FILES: Final = "tests/integration/cli/test_up_monitor.py"
 LIFE_CYCLE: Final = "tests/system/test_life_cycle.py"
 FRESHNESS: Final = "tests/unit/ordering/test_freshness.py"
 STATUS_LIST: Final = "tests/unit/ledger/test_status_list.py"
@@ -52,6 +54,7 @@ SIDECAR: Final = "tests/integration/sidecar/test_listeners.py"
 SIDECAR_ISOLATION: Final = "tests/integration/sidecar/test_isolation.py"
 EXECUTOR: Final = "tests/unit/executor/test_executor.py"
 
+VOTE_AUTHORITY: Final = "tests/system/test_vote_authority.py"
 SHADOW: Final = "tests/unit/permits/test_shadow_mode.py"
 EXCERPTS: Final = "tests/unit/ledger/test_excerpts.py"
 TRANSCRIPTS: Final = "tests/unit/permits/test_transcripts.py"
@@ -61,6 +64,20 @@ TRANSCRIPT_CLUSTER: Final = "tests/system/test_transcripts.py"
 REMOTE_POLICIES: Final = "tests/system/test_remote_policies.py"
 
 MUTANTS_BY_TOPIC: Final = {
+    "authority": (
+        Mutant("any-key-matches-a-pin", VOTE_AUTHORITY, "certificate_alone",
+               "node/pinned_keys.py", "if digest == caller.key_digest:", "if name == caller.identity.name:"),
+        Mutant("interceptor-ignores-pins", "tests/integration/node/test_interceptor.py", "without_pinned_key",
+               "node/rpc/interceptor.py", "if method in RESTRICTED_METHODS:", "if False:"),
+        Mutant("certificate-takes-local-name", "tests/integration/node/test_interceptor.py", "name_of_the_local",
+               "node/rpc/interceptor.py", "if name == LOCAL_OPERATOR:", "if False:"),
+        Mutant("broken-config-keeps-pins", VOTE_AUTHORITY, "unreadable_config",
+               "node/pinned_keys.py", "            self._keys = {}\n", ""),
+        Mutant("socket-directory-stays-open", VOTE_AUTHORITY, "killed_node",
+               "node/rpc/local_listener.py", "socket.parent.chmod(0o700)", "pass"),
+        Mutant("client-forges-automatic-proposal", VOTE_AUTHORITY, "automatic_proposals",
+               "node/rpc/client_service.py", "if request.request_id.startswith(REQUEST_PREFIX):", "if False:"),
+    ),
     "remote": (
         Mutant("unpinned-key-accepted", REMOTE_POLICIES, "unpinned_key",
                "policy/remote/connection.py", "if pin not in pins:", "if False:"),
@@ -575,6 +592,16 @@ MUTANTS_BY_TOPIC: Final = {
                "node/core/permit_evaluator.py",
                "if known := self._held(request, restricted) or self._remembered(request, now_ms):",
                "if known := None:"),
+        Mutant("reload-forgets-votes", CALL_VOTES, "",
+               "node/core/local_voter.py", "self._known.items() if tracked.vote is None]", "self._known.items()]"),
+        Mutant("reload-drops-running-evaluations", POLICY_RELOAD, "",
+               "node/policy_reload.py", "await self._permits.finish_old_requests()", "pass"),
+        Mutant("restarted-worker-imports-edited-modules", POLICY_RELOAD, "",
+               "policy/modules.py", "if name not in self._modules:", "if True:"),
+        Mutant("reload-overwrites-edited-copy", POLICY_FILES, "",
+               "admin/node_policy.py", "if not overwrite and (edited", "if False and (edited"),
+        Mutant("rejected-policy-stays-installed", POLICY_RELOAD, "",
+               "admin/node_policy.py", "                backup.restore()", "                pass"),
         Mutant("cached-denial-ignored", VERDICTS, "",
                "node/core/denials.py", "and now_ms < denial.until_ms else", "and False else"),
         Mutant("denial-flood-displaces-denials", PERMIT_QUOTAS, "",

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any, Final
 
 import grpc
 from tests.support.certificates import issue
 
-from replication.crypto.pki import create_ca
+from replication.crypto.pki import create_ca, key_digest
 from replication.crypto.roles import Role, server_name
 from replication.node.counters import RpcMetrics
-from replication.node.directory import TlsFiles
+from replication.node.directory import NodeDirectory, TlsFiles
+from replication.node.pinned_keys import PinnedKeys
 from replication.node.rpc.interceptor import AuthInterceptor
 
 CLUSTER: Final = bytes(range(32)).hex()
@@ -29,6 +31,17 @@ def trust_files(ca_certificates: bytes, *revoked: bytes) -> TlsFiles:
     return TlsFiles(b"", b"", ca_certificates, frozenset(revoked))
 
 
+class MemoryPins(PinnedKeys):
+    """The pins of node-1, which a test sets in `keys` instead of config.toml."""
+
+    def __init__(self) -> None:
+        super().__init__("node-1", NodeDirectory(Path("node-1")))
+        self.keys: dict[str, str] = {}
+
+    def current(self) -> Mapping[str, str]:
+        return self.keys
+
+
 class AuthServer:
     """A gRPC server with the identity of node-1. A test can replace `trusted` while the server runs."""
 
@@ -36,7 +49,8 @@ class AuthServer:
         self.ca = create_ca("test")
         self.trusted = trust_files(self.ca[0])
         self.metrics = RpcMetrics()
-        self.interceptor = AuthInterceptor(CLUSTER, lambda: self.trusted, self.metrics)
+        self.pins = MemoryPins()
+        self.interceptor = AuthInterceptor(CLUSTER, lambda: self.trusted, self.metrics, self.pins)
         self.port = 0
 
     @asynccontextmanager
@@ -53,8 +67,19 @@ class AuthServer:
         finally:
             await server.stop(None)
 
-    def channel(self, role: Role, name: str = "me", cluster: str = CLUSTER, port: int = 0, **options: Any) -> Any:
-        """Open a separate connection with a new client certificate."""
+    def channel(
+        self,
+        role: Role,
+        name: str = "me",
+        cluster: str = CLUSTER,
+        port: int = 0,
+        *,
+        is_pinned: bool = True,
+        **options: Any,
+    ) -> Any:
+        """Open a separate connection with a new client certificate, whose key the node pins by default."""
         certificate, key = issue(*self.ca, cluster, role, name, **options)
+        if is_pinned:
+            self.pins.keys[f"key-{len(self.pins.keys)}"] = key_digest(certificate)
         credentials = grpc.ssl_channel_credentials(self.ca[0], key, certificate)
         return grpc.aio.secure_channel(f"127.0.0.1:{port or self.port}", credentials, options=CHANNEL_OPTIONS)

@@ -98,7 +98,7 @@ class Cluster:
 
     @staticmethod
     def _start(nodes: LocalCluster) -> None:
-        def start(node_dir: Path, command: Sequence[str] = ()) -> Any:
+        def start(node_dir: Path, command: Sequence[str] = (), **_options: bool) -> Any:
             run_node = ("node", "run", "--node-dir", str(node_dir.resolve()))
             return acp_processes.start(*command[len(local_cluster.ACP) :] or run_node, log=node_dir / "node.log")
 

@@ -24,6 +24,7 @@ from replication.admin.local_cluster import ACP, with_log
 from replication.admin.provision import provision_cluster
 from replication.api.messages import ClusterStatus
 from replication.client import AsyncClient, ClientConfig, Endpoint, merge, wait_until_ready
+from replication.crypto.pki import key_digest
 from replication.errors import OperatorError, RemoteError, ResponseError
 from replication.node.config import read_config, write_config
 from replication.policy.settings import PolicyKind, PolicySettings
@@ -102,7 +103,7 @@ class ClusterUnderTest:
         """The client configuration of the workload, which connects through the proxies if there are any."""
         config = ClientConfig.from_directory(self.directory, "operator")
         proxied = tuple(Endpoint(address, voter) for voter, address in self.links.peers_of(CLIENTS).items())
-        return replace(config, endpoints=proxied or config.endpoints)
+        return replace(config, endpoints=proxied or config.endpoints, sockets={})
 
     @property
     def status_timeout_seconds(self) -> float:
@@ -218,9 +219,10 @@ async def running(
 def _configure(node_dir: Path, settings: ClusterSettings, peers: Mapping[str, str]) -> None:
     config = read_config(node_dir / "config.toml")
     timing = replace(config.timing, **settings.timing)
-    # The workload casts the manual votes of all nodes with one client identity.
+    # The workload casts the manual votes of all nodes with one key, over the network that the faults affect.
+    pinned_keys = {"operator": key_digest(ClientConfig.from_directory(node_dir.parent, "operator").certificate)}
     write_config(
-        node_dir / "config.toml", replace(config, timing=timing, peers=peers or config.peers, vote_allowlist=None)
+        node_dir / "config.toml", replace(config, timing=timing, peers=peers or config.peers, pinned_keys=pinned_keys)
     )
 
 

@@ -308,7 +308,7 @@ class Twin(Fault):
         if not node.pause(self.fault_id):
             raise InjectionError(f"{node.voter} is not running, so its twin cannot be created")
         node_dir = self.cluster.directory / self.fault_id.replace(" ", "-") / node.voter
-        await asyncio.to_thread(shutil.copytree, node.node_dir.path, node_dir)
+        await asyncio.to_thread(shutil.copytree, node.node_dir.path, node_dir, ignore=shutil.ignore_patterns("*.sock"))
         node.release(self.fault_id)
         (node_dir / "node.log").unlink(missing_ok=True)
         config = read_config(node_dir / "config.toml")

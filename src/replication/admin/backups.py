@@ -8,8 +8,7 @@ A backup is a single file with three parts:
 * Every committed block and its commit certificate, one line each. This part is optional, because the other nodes have
   the same blocks.
 
-If the node is running, the blocks are fetched over gRPC with the node's own TLS certificate, so that only the node ever
-opens its database.
+If the node is running, the blocks are fetched through its local socket, so that only the node ever opens its database.
 
 **A backup never contains the signing state.** A stale signing state would let the voter contradict statements that it
 signed after the backup. A restored node therefore behaves like a node that lost its disk: it replicates under a new

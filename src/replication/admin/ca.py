@@ -27,6 +27,7 @@ from typing import Final, TypeVar
 from replication._util.escape import shell_quote
 from replication._util.files import read_file, read_private, write_file, write_private
 from replication.admin.enrollment_files import EnrollmentError
+from replication.api.methods import OPERATORS
 from replication.consensus.model import EVERY_TARGET
 from replication.crypto.pki import (
     LEAF_DAYS,
@@ -94,6 +95,12 @@ def credential_paths(node_dir: Path, role: Role) -> CredentialPaths:
     return CredentialPaths(
         node_dir / "signing.pem", node_dir / "clients" / f"{role.value}.key", node_dir / "ca" / "ca.crt"
     )
+
+
+def key_to_keep(directory: Path, role: Role, *, rotate_key: bool) -> bytes | None:
+    """Return the TLS key that a renewal keeps because nodes may pin it, or None if the renewal needs a new key."""
+    file = credential_paths(directory, role).tls_key
+    return read_private(file) if role in OPERATORS and not rotate_key and file.exists() else None
 
 
 def is_ca_dir(directory: Path) -> bool:
@@ -166,18 +173,23 @@ class CertificateAuthority:
             os.fsync(stream.fileno())
         return certificate
 
-    def issue(self, identity: Identity, days: float = LEAF_DAYS, signing_key: bytes = b"") -> tuple[bytes, bytes]:
-        """Generate a TLS key and a certificate for it, and return (certificate, private key) in PEM format."""
-        request, key = create_csr(f"{identity.role.value} {identity.name}")
+    def issue(
+        self, identity: Identity, days: float = LEAF_DAYS, signing_key: bytes = b"", tls_key: bytes | None = None
+    ) -> tuple[bytes, bytes]:
+        """Issue a TLS certificate for `tls_key` or a new key, and return (certificate, private key) in PEM format."""
+        request, key = create_csr(f"{identity.role.value} {identity.name}", tls_key)
         return self.certify(request, identity, days, signing_key), key
 
-    def issue_clients(self, genesis: Genesis, roles: Sequence[Role], days: float = LEAF_DAYS) -> None:
-        """Write a new TLS key and certificate for each role to the clients/ subdirectory of the CA directory."""
+    def issue_clients(
+        self, genesis: Genesis, roles: Sequence[Role], days: float = LEAF_DAYS, *, rotate_key: bool = False
+    ) -> None:
+        """Write a new TLS certificate and its key for each role to the clients/ subdirectory of the CA directory."""
         clients = self.directory / "clients"
         clients.mkdir(mode=0o700, exist_ok=True)
         for role in roles:
             agents = (EVERY_TARGET,) if role is Role.ENFORCER else ()
-            certificate, key = self.issue(Identity(genesis.cluster, role, role.value, agents), days)
+            kept_key = key_to_keep(self.directory, role, rotate_key=rotate_key)
+            certificate, key = self.issue(Identity(genesis.cluster, role, role.value, agents), days, tls_key=kept_key)
             (clients / f"{role.value}.crt").write_bytes(certificate)
             write_private(clients / f"{role.value}.key", key)
 
@@ -279,8 +291,10 @@ def fingerprints(ca_bundle: bytes) -> list[str]:
     return [fingerprint(certificate_to_pem(ca)).hex() for ca in load_ca_bundle(ca_bundle)]
 
 
-def renew_clients(directory: Path, days: float) -> list[str]:
-    """Reissue the client certificates in the CA directory with new keys, and return their names.
+def renew_clients(directory: Path, days: float, *, rotate_key: bool = False) -> list[str]:
+    """Reissue the client certificates in the CA directory, and return their names.
+
+    The operator and the administrator keep their keys unless `rotate_key` is set. Other roles get new keys.
 
     Raises:
         OperatorError: The directory has no cluster or is not writable.
@@ -290,7 +304,7 @@ def renew_clients(directory: Path, days: float) -> list[str]:
     role_names = {role.value for role in Role}
     names = [file.stem for file in _certificates(directory, Role.ADMIN) if file.stem in role_names]
     with wrap_write_errors(directory):
-        ca.issue_clients(genesis, [Role(name) for name in names], days)
+        ca.issue_clients(genesis, [Role(name) for name in names], days, rotate_key=rotate_key)
     return names
 
 

@@ -14,7 +14,6 @@ from functools import partial
 from itertools import combinations
 from typing import Final
 
-from replication._util.addresses import is_loopback
 from replication._util.plural import pluralize
 from replication.api.messages import ApproverInfo, ClusterStatus, Membership, Summary, VoterState
 from replication.client.status import ClusterOverview, merge
@@ -200,30 +199,35 @@ def _check_progress(observed: Observations) -> Iterator[Finding]:
 
 
 def _check_vote_concentration(observed: Observations, cluster: ClusterStatus) -> Iterator[Finding]:
-    """Warn if stealing f or fewer client TLS certificates would let an attacker cast the votes of a quorum.
+    """Warn if one key is pinned at more than f voters, or if f keys can cast the votes of a quorum.
 
-    The `approvers` policy is not checked, because it always requires f + 1 approvers. The search is a greedy set cover:
-    it has no false positives, but it may miss a combination if f is greater than 1.
+    The `approvers` policy is not checked, because it always requires f + 1 approvers. The search for f keys is a greedy
+    set cover: it has no false positives, but it may miss a combination.
     """
-    if all(is_loopback(voter.address.rpartition(":")[0].strip("[]")) for voter in cluster.voters):
-        return  # Access to the single host already controls every vote.
+    if not cluster.f:
+        return  # The cluster tolerates no fault with any pins.
     nodes: defaultdict[str, set[str]] = defaultdict(set)
-    for node, status in observed.statuses.items():
-        for name in status.vote_allowlist:
-            nodes[name].add(node)
-    controlled = nodes.pop("*", set())
-    names = list[str]()
-    while nodes and len(names) < cluster.f and len(controlled) < cluster.tally_quorum:
-        names.append(max(sorted(nodes), key=lambda name: len(nodes[name] - controlled)))
-        controlled.update(nodes.pop(names[-1]))
-    if cluster.f and len(controlled) >= cluster.tally_quorum:
+    names: dict[str, str] = {}
+    for node, status in sorted(observed.statuses.items()):
+        for pin in status.pinned_keys if cluster.voter(node) else ():
+            nodes[pin.key_digest].add(node)
+            names.setdefault(pin.key_digest, f"{pin.name} ({pin.key_digest[:12]})")
+    advice = f"Pin each key at no more than {pluralize(cluster.f, 'voter')}, and remove other pins with acp node unpin."
+    widespread = [key for key in sorted(nodes) if len(nodes[key]) > cluster.f]
+    for key in widespread:
+        voters = ", ".join(sorted(nodes[key]))
+        yield _warning("cluster", f"the key of {names[key]} can cast more than f votes: {voters}", advice)
+    controlled = set[str]()
+    holders = list[str]()
+    while nodes and len(holders) < cluster.f and len(controlled) < cluster.tally_quorum:
+        key = max(sorted(nodes), key=lambda key: len(nodes[key] - controlled))
+        holders.append(names[key])
+        controlled.update(nodes.pop(key))
+    if not widespread and len(controlled) >= cluster.tally_quorum:
         yield _warning(
             "cluster",
-            f"{' with '.join(names) or 'any operator'} can cast the votes of a quorum: {', '.join(sorted(controlled))}",
-            (
-                f"A quorum should require at least {cluster.f + 1} different operators. Shorten vote_allowlist in "
-                "each config.toml, or use the approvers policy."
-            ),
+            f"the keys of {' and '.join(holders)} can cast the votes of a quorum: {', '.join(sorted(controlled))}",
+            f"A quorum should require at least {cluster.f + 1} different keys. Remove pins with acp node unpin.",
         )
 
 

@@ -33,7 +33,7 @@ import re
 import secrets
 import shutil
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
@@ -42,12 +42,12 @@ from replication._util.addresses import is_loopback, split_address
 from replication._util.codec import encode_pretty
 from replication._util.escape import shell_quote
 from replication._util.files import read_private, write_file, write_private
-from replication._util.plural import pluralize
 from replication.admin.addresses import wildcard
 from replication.admin.ca import (
     CertificateAuthority,
     credential_paths,
     first_expiry,
+    key_to_keep,
     load_ca,
     parse_file,
     read_enrollment_file,
@@ -65,7 +65,6 @@ from replication.admin.enrollment_files import (
     parse_invitation,
     parse_request,
 )
-from replication.consensus.approval import APPROVER
 from replication.crypto.keys import SigningKey
 from replication.crypto.pki import (
     LEAF_DAYS,
@@ -75,12 +74,14 @@ from replication.crypto.pki import (
     fingerprint,
     identity_from_certificate,
     issuing_ca,
+    key_digest,
     require_key_pair,
 )
 from replication.crypto.roles import CertificateForeignError, Identity, Role
 from replication.errors import prefix_errors
 from replication.node.config import MonitoringSettings, NodeConfig, read_config, write_config
 from replication.node.directory import NodeDirectory
+from replication.policy.approvers import ApproverPolicy
 from replication.policy.engine import parse_cel_policy, read_rules
 from replication.policy.monitor.rules import validate_monitor_file
 from replication.policy.settings import PolicyKind, PolicySettings
@@ -105,11 +106,13 @@ class EnrollmentResult:
         identity: The identity in the installed TLS certificate.
         is_voter: Whether the genesis file lists this node as a voter.
         renewed: Whether the certificate replaced an earlier certificate.
+        key_digest: The digest of the certificate's key, by which a node can pin the key.
     """
 
     identity: Identity
     is_voter: bool
     renewed: bool
+    key_digest: str
 
 
 def require_empty(directory: Path) -> None:
@@ -177,10 +180,11 @@ def request(node_dir: Path, invitation_file: Path, role: Role, name: str, addres
         return _save_request(node_dir, role, name, request_bytes, tls_key)
 
 
-def renew(node_dir: Path) -> Path:
-    """Generate a new TLS key for an enrolled node or client, and return the path of its renewal request.
+def renew(node_dir: Path, *, rotate_key: bool = False) -> Path:
+    """Create a renewal request for an enrolled node or client, and return its path.
 
-    The old key and certificate stay in use until `install` replaces both.
+    The request has a new TLS key, except that an operator or administrator keeps its key unless `rotate_key` is set,
+    because nodes may pin that key. The old key and certificate stay in use until `install` replaces both.
 
     Raises:
         OperatorError: The directory has not completed enrollment.
@@ -192,8 +196,9 @@ def renew(node_dir: Path) -> Path:
         if join_request.role in SIGNING_ROLES
         else None
     )
+    kept_key = key_to_keep(node_dir, join_request.role, rotate_key=rotate_key)
     request_bytes, tls_key = make_request(
-        Invitation.to(genesis), join_request.role, join_request.name, join_request.address, key
+        Invitation.to(genesis), join_request.role, join_request.name, join_request.address, key, kept_key
     )
     with wrap_write_errors(node_dir):
         return _save_request(node_dir, join_request.role, join_request.name, request_bytes, tls_key)
@@ -366,7 +371,9 @@ def _read_expected_request(file: Path, role: Role, invitation: Invitation) -> Jo
     return join_request
 
 
-def renew_locally(directory: Path, node_dir: Path, *, days: float = LEAF_DAYS) -> EnrollmentResult:
+def renew_locally(
+    directory: Path, node_dir: Path, *, days: float = LEAF_DAYS, rotate_key: bool = False
+) -> EnrollmentResult:
     """Request, sign and install a renewed TLS certificate in one step, using a CA directory on the same host.
 
     No operator reviews the request. The new certificate therefore grants exactly what the current certificate grants,
@@ -388,8 +395,9 @@ def renew_locally(directory: Path, node_dir: Path, *, days: float = LEAF_DAYS) -
                 f"{join_request.role.value} {join_request.name}. Review the request and sign it with acp "
                 "admin enroll sign."
             )
+    request_file = renew(node_dir, rotate_key=rotate_key)
     return install(
-        node_dir, sign(directory, renew(node_dir), join_request.role, days=days, new_key=True, agents=current.agents)[1]
+        node_dir, sign(directory, request_file, join_request.role, days=days, new_key=True, agents=current.agents)[1]
     )
 
 
@@ -408,23 +416,23 @@ def renew_expiring(directory: Path, node_dirs: Sequence[Path], within_days: floa
 def install(
     node_dir: Path,
     file: Path,
-    policy: PolicySettings = MANUAL_POLICY,
+    policy: PolicySettings | None = None,
     *,
     metrics: str | None = None,
-    vote_allowlist: Sequence[str] | None = None,
+    pinned_keys: Mapping[str, str] | None = None,
 ) -> EnrollmentResult:
     """Install an enrollment bundle in the directory that created the join request.
 
     The first installation completes the directory and creates a node's database. Later installations replace the TLS
-    key and certificate, which a running node reloads. Changes to `metrics` and `vote_allowlist` apply when the node
-    next starts. If either is None, the setting keeps its value, which is empty for a new node.
+    key and certificate, which a running node reloads. A change to `metrics` applies when the node next starts. If
+    `metrics` or `pinned_keys` is None, the setting keeps its value, which is empty for a new node.
 
     Args:
         node_dir: The node, executor or client directory.
         file: The bundle file.
-        policy: The policy of a new node. Its file is copied into the node directory.
+        policy: The policy of a new node, whose file is copied into the node directory. Defaults to a manual policy.
         metrics: The HOST:PORT address at which the node serves metrics.
-        vote_allowlist: The names of the clients that may cast the node's vote, in addition to callers on its host.
+        pinned_keys: The digests of the client keys that may cast the node's vote, by name. They replace all pins.
 
     Raises:
         OperatorError: The bundle is invalid or does not match the directory's join request.
@@ -443,15 +451,21 @@ def install(
     # A known name with a different key is a replacement node. It becomes a voter only through a membership change.
     is_voter = join_request.role is Role.NODE and genesis.epoch.key(join_request.name) == join_request.public_key
     settings: dict[str, Any] = {} if metrics is None else {"monitoring": MonitoringSettings(metrics)}
-    if vote_allowlist is not None:
-        settings["vote_allowlist"] = tuple(vote_allowlist)
+    if pinned_keys is not None:
+        settings["pinned_keys"] = dict(pinned_keys)
     if settings and join_request.role is not Role.NODE:
         raise EnrollmentError(
-            f"{node_dir} is not a node directory. The vote allowlist and the metrics address apply only to "
+            f"{node_dir} is not a node directory. Pinned keys and the metrics address apply only to "
             "nodes. Nothing was changed."
         )
     is_new = not paths.config.exists()
     renewed = files.certificate.exists()
+    if policy is not None and not (join_request.role is Role.NODE and (is_new or _has_policy(paths, policy))):
+        raise EnrollmentError(
+            f"--policy and --approvers apply only to a new node, and {node_dir} is not one. Omit them. To change a "
+            "node's policy, edit its config.toml and run acp policy reload. Nothing was changed."
+        )
+    policy = policy or MANUAL_POLICY
     if is_new and is_voter:  # The voting rules may have changed by the time that another node joins.
         _check_approver_group(policy, genesis.epoch)
     if join_request.role is Role.NODE:
@@ -475,30 +489,26 @@ def install(
             Store.create(paths.ledger, genesis)
     if join_request.role is Role.NODE and (is_new or settings):
         write_config(paths.config, config)  # Written last, because it marks the directory as complete.
-    return EnrollmentResult(identity, is_voter, renewed)
+    return EnrollmentResult(identity, is_voter, renewed, key_digest(certificate))
+
+
+def _has_policy(node_dir: NodeDirectory, policy: PolicySettings) -> bool:
+    """Return whether a node already has a policy, as it does when an installation is repeated."""
+    current = read_config(node_dir.config).policy
+    if current.file is None or policy.file is None:
+        return current == policy
+    is_same_file = read_rules(node_dir.path / current.file) == read_rules(Path(policy.file))
+    return is_same_file and current == replace(policy, file=current.file)
 
 
 def _check_approver_group(policy: PolicySettings, epoch: Epoch) -> None:
     """Check that the voting rules list enough approvers in the group that a policy follows."""
-    if not policy.group:
-        return
-    groups = epoch.rules.approval.groups
-    if policy.group not in groups:
+    approvers = ApproverPolicy.of(policy)
+    if approvers is not None and (problem := approvers.problem_in(epoch)):
         raise EnrollmentError(
-            f"The voting rules have no group {policy.group} (groups: {', '.join(sorted(groups)) or 'none'}). Correct "
-            "the name, or define the group under [approval.groups] in the cluster's --rules file."
+            f"{problem} Correct the option, or list the group's approvers as @NAME under [approval.groups] in the "
+            "cluster's --rules file."
         )
-    size = sum(member.startswith(APPROVER) for member in groups[policy.group])
-    for needed, purpose in (
-        (policy.min_approvals or 0, "to approve"),
-        (policy.min_rejections or 0, "to reject"),
-        (epoch.max_faulty + 1, "to cover f + 1 trust domains"),
-    ):
-        if size < needed:
-            raise EnrollmentError(
-                f"The policy needs {pluralize(needed, 'approver')} {purpose}, but the group {policy.group} has {size}. "
-                "List more approvers as @NAME in the cluster's --rules file, or lower the number."
-            )
 
 
 def _new_config(
@@ -517,7 +527,7 @@ def _new_config(
         policy = replace(policy, file=node_dir.policy_file(policy.kind).name)
     host, port = split_address(join_request.address)
     listen = join_request.address if is_loopback(host) else f"{wildcard(host)}:{port}"  # mTLS protects the port.
-    return NodeConfig(join_request.name, listen, policy, join_existing=join_existing, vote_allowlist=())
+    return NodeConfig(join_request.name, listen, policy, join_existing=join_existing)
 
 
 def _verify_bundle(node_dir: Path, join_request: JoinRequest, genesis: Genesis, certificate: bytes) -> Identity:

@@ -139,9 +139,14 @@ def parse_invitation(raw: bytes) -> tuple[Invitation, Genesis | None]:
 
 
 def make_request(
-    invitation: Invitation, role: Role, name: str, address: str = "", key: SigningKey | None = None
+    invitation: Invitation,
+    role: Role,
+    name: str,
+    address: str = "",
+    key: SigningKey | None = None,
+    tls_key: bytes | None = None,
 ) -> tuple[bytes, bytes]:
-    """Generate a TLS key and a join request for it.
+    """Create a join request for `tls_key`, or for a new TLS key.
 
     A node passes `address` and `key`, an executor passes only `key`, and other roles pass neither.
 
@@ -151,7 +156,7 @@ def make_request(
     Raises:
         EnrollmentError: The name or address is invalid, or the arguments do not match the role.
     """
-    tls_request, tls_key = create_csr(f"{role.value} {name}")
+    tls_request, tls_key = create_csr(f"{role.value} {name}", tls_key)
     ca_fingerprint = fingerprint(invitation.ca_certificate.encode()).hex()
     request = JoinRequest(role, name, invitation.nonce, ca_fingerprint, tls_request.decode("ascii"), address)
     if key is not None:

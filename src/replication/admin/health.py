@@ -1,4 +1,4 @@
-"""Connections to a node on the same host, authenticated with the node's own TLS certificate."""
+"""Connections to a node on the same host, through its local socket."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc  # type: ignore[import-untyped]  # ships no types
 
 from replication._util.addresses import split_address
-from replication.api.channels import channel_options
+from replication.api.local_socket import CHANNEL_OPTIONS, socket_target
 from replication.node.directory import NodeDirAccess
 
 _LOOPBACK_BY_WILDCARD: Final = {"0.0.0.0": "127.0.0.1", "::": "[::1]"}  # noqa: S104  # Nothing binds to these.
@@ -24,10 +24,8 @@ def local_address(checked: NodeDirAccess) -> str:
 
 @contextlib.contextmanager
 def local_channel(checked: NodeDirAccess) -> Iterator[grpc.Channel]:
-    """Open a gRPC channel to the node on this host."""
-    credentials = grpc.ssl_channel_credentials(checked.tls.authorities, checked.tls.key, checked.tls.certificate)
-    options = channel_options(checked.config.id)
-    with grpc.secure_channel(local_address(checked), credentials, options=options) as channel:
+    """Open a gRPC channel to the local socket of the node on this host."""
+    with socket_target(checked.node_dir.socket) as target, grpc.insecure_channel(target, CHANNEL_OPTIONS) as channel:
         yield channel
 
 

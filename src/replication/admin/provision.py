@@ -9,8 +9,7 @@ Provisioning runs every step of `enrollment` for all hosts and produces this lay
     DIR/node-K/                 a node directory for each node, numbered from 1
     DIR/ID/                     a node directory for each voter added later (`acp admin enroll`)
 
-A node with a loopback address accepts votes from every operator, because one user controls the whole host anyway. Any
-other node accepts votes only from its own host until its `vote_allowlist` names other clients.
+No node pins a key. The user who owns DIR votes through the local sockets in the node directories.
 """
 
 from __future__ import annotations
@@ -22,7 +21,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from replication._util.addresses import is_loopback, split_address
 from replication._util.escape import shell_quote
 from replication._util.toml import parse_toml
 from replication.admin.addresses import ClusterPlanError, plan_addresses, plan_metrics
@@ -41,6 +39,7 @@ from replication.node.config import MonitoringSettings, TimingSettings, read_con
 from replication.node.directory import NodeDirectory
 from replication.policy.engine import read_rules
 from replication.policy.settings import PolicyKind, PolicySettings
+from replication.policy.source_record import record_source
 from replication.schema.epochs import MAX_VOTERS
 from replication.schema.genesis import Genesis
 from replication.schema.voting_rules import ClusterRules
@@ -167,11 +166,8 @@ def provision_cluster(
         genesis = _enroll(directory, name, voters, policy_by_voter, executors, rules)
         timing = TimingSettings() if hosts else _timing_on_one_machine(nodes)
         metrics_addresses = plan_metrics(addresses) if metrics else [""] * nodes
-        for (voter, address), listen in zip(voters.items(), metrics_addresses, strict=True):
-            vote_allowlist = None if is_loopback(split_address(address)[0]) else ()
-            configure(
-                directory / voter, vote_allowlist=vote_allowlist, monitoring=MonitoringSettings(listen), timing=timing
-            )
+        for voter, listen in zip(voters, metrics_addresses, strict=True):
+            configure(directory / voter, monitoring=MonitoringSettings(listen), timing=timing)
     except BaseException:
         shutil.rmtree(directory, ignore_errors=True)
         if existed:
@@ -209,7 +205,10 @@ def _enroll(
         directory, [requests[id] for id in voters], [requests[id] for id in executors], rules, CLIENT_ROLES
     )
     for id, node_dir in node_dirs.items():
-        install(node_dir, bundles / f"{id}.bundle.json", policies.get(id, MANUAL_POLICY))
+        policy = policies.get(id)
+        install(node_dir, bundles / f"{id}.bundle.json", policy)
+        if policy is not None and policy.file is not None:
+            record_source(NodeDirectory(node_dir).policy_file(policy.kind), Path(policy.file))
     shutil.rmtree(bundles)
     invitation.unlink()
     return genesis

@@ -46,6 +46,16 @@ SERVER_KEEPALIVE: Final[Options] = (
 )
 
 
+RECONNECT: Final[Options] = (
+    # Reconnect to a restarted node quickly. gRPC's default backoff grows to two minutes.
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    ("grpc.max_reconnect_backoff_ms", 1_000),
+    ("grpc.min_reconnect_backoff_ms", CONNECT_MS),
+    ("grpc.use_local_subchannel_pool", 1),
+    ("grpc.enable_http_proxy", 0),
+)
+
+
 def channel_options(voter_id: str, max_response_bytes: int = MAX_MESSAGE_BYTES) -> Options:
     """Return the options of a channel to a voter. TLS verifies the server against `voter_id`, not its address."""
     return (
@@ -53,14 +63,9 @@ def channel_options(voter_id: str, max_response_bytes: int = MAX_MESSAGE_BYTES) 
         ("grpc.ssl_target_name_override", server_name(voter_id)),
         ("grpc.max_receive_message_length", max_response_bytes),
         ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
-        # Reconnect to a restarted node quickly. gRPC's default backoff grows to two minutes.
-        ("grpc.initial_reconnect_backoff_ms", 100),
-        ("grpc.max_reconnect_backoff_ms", 1_000),
-        ("grpc.min_reconnect_backoff_ms", CONNECT_MS),
+        *RECONNECT,
         # A restarted node may have a new IP address, which gRPC resolves only every 30 s by default.
         ("grpc.dns_min_time_between_resolutions_ms", 1_000),
-        ("grpc.use_local_subchannel_pool", 1),
-        ("grpc.enable_http_proxy", 0),
     )
 
 

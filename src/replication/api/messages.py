@@ -14,12 +14,12 @@ from typing import Annotated, Any, Final, Generic, Literal, TypeVar
 from msgspec import Meta, Struct
 
 from replication._util.codec import Digest, Name, Number
-from replication._util.limits import MAX_PAGE_SIZE, MAX_TEXT
+from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE, MAX_TEXT, parse_proposal_id
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.model import Decision as Decision
 from replication.consensus.model import ProposalStatus as ProposalStatus
 from replication.consensus.model import VoteValue as VoteValue
-from replication.schema.records import TallyCause, Text
+from replication.schema.records import MAX_EXCERPT, TallyCause, Text
 from replication.schema.restrictions import Restriction as Restriction
 
 T = TypeVar("T")
@@ -27,8 +27,12 @@ T = TypeVar("T")
 MAX_DURATION_MS: Final = 10 * 365 * 24 * 3600 * 1000
 """The longest voting window or expiry in a request (ten years). A larger value is probably in the wrong unit."""
 
+MAX_REASON_LENGTH: Final = 300
+"""The number of characters of a hold's reason that a response contains. The proposal has the whole evidence."""
+
 ProposalId = Annotated[str, Meta(pattern=r"\Aprop-(?:[0-9]{4}|[1-9][0-9]{4,14})\Z")]
 PageSize = Annotated[int, Meta(ge=0, le=MAX_PAGE_SIZE)]
+AgentNames = Annotated[tuple[Annotated[str, Meta(max_length=257)], ...], Meta(max_length=MAX_PAGE_SIZE)]
 Duration = Annotated[int, Meta(ge=0, le=MAX_DURATION_MS)]
 
 
@@ -159,6 +163,74 @@ class Holds(Struct, frozen=True):
     """
 
     items: tuple[HoldInfo, ...]
+
+
+class HoldDetail(HoldInfo, frozen=True, kw_only=True):
+    """A hold with its origin. `requested_by`, `is_automatic` and `reason` are the proposer's claims."""
+
+    since_ms: Number
+    """The time of the approval, or of the proposal if the hold is pending."""
+    proposer: Name
+    requested_by: str = ""
+    is_automatic: bool = False
+    reason: Annotated[str, Meta(max_length=MAX_REASON_LENGTH)] = ""
+    is_evidence_missing: bool = False
+
+    @property
+    def number(self) -> int:
+        """The number of the hold's proposal."""
+        return parse_proposal_id(self.proposal_id)
+
+
+class HeldAgent(Struct, frozen=True):
+    """An agent with its own holds: those in force first, strictest first. `omitted` counts the holds not listed."""
+
+    name: str
+    holds: tuple[HoldDetail, ...]
+    omitted: Number = 0
+
+
+class HeldAgents(Struct, frozen=True):
+    """One page of agents that have holds, in tree order."""
+
+    items: tuple[HeldAgent, ...]
+    has_more: bool
+
+
+class PendingCallInfo(Struct, frozen=True):
+    """A tool call that waits for approvers."""
+
+    proposal_id: ProposalId
+    agent: str
+    tool: str
+    since_ms: Number
+
+
+class AgentRecord(Struct, frozen=True):
+    """All holds on an agent and on its parents, and the oldest pending calls of the agent and its sub-agents."""
+
+    holds: tuple[HoldDetail, ...]
+    pending_calls: tuple[PendingCallInfo, ...]
+    pending_call_count: Number
+
+
+class SeenAgent(Struct, frozen=True):
+    """The times of a voter's first and last verdict on an agent's calls, and its number of verdicts of each value."""
+
+    name: Annotated[str, Meta(max_length=256)]
+    first_ms: Number
+    last_ms: Number
+    allow: Number
+    deny: Number
+    review: Number
+    error: Number
+
+
+class SeenAgents(Struct, frozen=True):
+    """One page of the agents that a voter has seen calling, in tree order."""
+
+    items: Annotated[tuple[SeenAgent, ...], Meta(max_length=MAX_PAGE_SIZE)]
+    has_more: bool
 
 
 class ProposalInfo(Struct, frozen=True):
@@ -374,15 +446,61 @@ class StatusListFile(Struct, frozen=True):
     content: bytes
 
 
+class LoggedVerdict(Struct, frozen=True):
+    """A `PermitVerdict` in canonical JSON, as its voter reports it. `excerpt` is untrusted text."""
+
+    verdict: bytes
+    logged_ms: Number
+    excerpt: Annotated[str, Meta(max_length=MAX_EXCERPT)] = ""
+
+
 class VerdictPage(Struct, frozen=True):
-    """One page of a voter's verdict log, newest first.
+    """One page of a voter's verdict log. `next` is the `position` of the next page."""
 
-    Each excerpt is a `verify.permits.LogExcerpt` in canonical JSON. `next` is the `before` value of the next page, or 0
-    on the last page.
-    """
-
-    excerpts: tuple[bytes, ...]
+    verdicts: tuple[LoggedVerdict, ...]
     next: Number
+    has_more: bool
+    now_ms: Number
+    epoch: Number = 0
+    deleted_end: Number = 0
+
+
+class CallKey(Struct, frozen=True):
+    """The fields of a verdict by which a node finds a tool call."""
+
+    request: Digest
+    enforcer: Name
+    requested_ms: Annotated[int, Meta(ge=0, le=2**47)]
+
+
+class CallReview(Struct, frozen=True):
+    """The proposal in which approvers decide on the permit request with the digest `request`."""
+
+    request: Digest
+    proposal_id: ProposalId
+    decision: Decision
+
+
+class FoundCalls(Struct, frozen=True):
+    """One voter's verdicts on the requested tool calls, and the reviews of those calls."""
+
+    verdicts: Annotated[tuple[LoggedVerdict, ...], Meta(max_length=MAX_PAGE_SIZE)]
+    reviews: Annotated[tuple[CallReview, ...], Meta(max_length=MAX_PAGE_SIZE)] = ()
+
+
+class VerdictHistogram(Struct, frozen=True):
+    """The numbers of a voter's verdicts in consecutive periods, oldest first."""
+
+    allow: tuple[Number, ...]
+    deny: tuple[Number, ...]
+    review: tuple[Number, ...]
+    epoch: Number = 0
+
+
+class VerdictProofs(Struct, frozen=True):
+    """Verdicts with their proofs. Each excerpt is a `verify.permits.LogExcerpt` in canonical JSON."""
+
+    excerpts: Annotated[tuple[bytes, ...], Meta(max_length=DEFAULT_PAGE_SIZE)]
 
 
 class QuotaUsage(Struct, frozen=True):
@@ -487,6 +605,13 @@ class VoterState(Struct, frozen=True):
     silent_ms: int
 
 
+class PinnedKey(Struct, frozen=True):
+    """A client key that may cast a node's vote."""
+
+    name: Name
+    key_digest: Digest
+
+
 class ApproverPolicyInfo(Struct, frozen=True):
     """The settings of a node's `approvers` policy.
 
@@ -520,10 +645,10 @@ class QuarantineInfo(Struct, frozen=True):
 
 
 class PolicyInfo(Struct, frozen=True):
-    """The policy that a node runs.
+    """The policy that a node runs, according to that node.
 
-    `quarantine` is None if the voter counts no calls. The attributes other than `kind` and `quarantine` describe the
-    built-in monitor.
+    `quarantine` is None if the voter counts no calls. `profile`, `checks`, `effects_digest` and `rules_digest` describe
+    the built-in monitor.
     """
 
     kind: str
@@ -531,8 +656,28 @@ class PolicyInfo(Struct, frozen=True):
     checks: tuple[str, ...] = ()
     effects_digest: str = ""
     rules_digest: str = ""
-    file_digest: str = ""
+    digest: str = ""
+    """A short digest of the active policy: its settings, its file and its Python modules."""
     quarantine: QuarantineInfo | None = None
+    loaded_ms: int = 0
+    pending_change: bool = False
+    """Whether a file of the policy was edited, so that it differs from the active policy."""
+    changed_files: tuple[str, ...] = ()
+    load_error: str = ""
+    """The error of the last reload, if the reload failed and its files are still not active."""
+    recent_errors: int = 0
+    """The number of evaluations in which the active policy failed during the last five minutes."""
+    last_error: str = ""
+    restart_keys: tuple[str, ...] = ()
+    """The keys of config.toml that were edited and take effect only when the node restarts."""
+
+
+class PolicyReload(Struct, frozen=True):
+    """The result of reloading a node's policy."""
+
+    node_id: Name
+    policy: PolicyInfo
+    previous_digest: str
 
 
 class ClusterStatus(Struct, frozen=True):
@@ -563,7 +708,7 @@ class ClusterStatus(Struct, frozen=True):
     clock_skew_ms: int = 0
     """The minimum amount by which the node's clock is ahead of this host's (negative if behind). Set by `survey`."""
     approver_policy: ApproverPolicyInfo | None = None
-    vote_allowlist: tuple[str, ...] = ()
+    pinned_keys: tuple[PinnedKey, ...] = ()
     """The names in the TLS certificates that may cast this voter's vote remotely. "*" means every operator."""
     unrecorded_votes: Backlog = Backlog()
     """This node's votes on open proposals that have not reached the audit log."""
@@ -740,13 +885,43 @@ class ListProposalsRequest(Request[ProposalPage], frozen=True):
     after: Number = 0
     unconfirmed: bool = False
     before: Number = 0
-    search: Text = ""
+    agent: Text = ""
+    action: Annotated[str, Meta(max_length=64)] = ""
+    decision: Decision | None = None
 
 
 class ListHoldsRequest(Request[Holds], frozen=True):
     """A request for the holds on an agent and on its parents."""
 
     target: Text
+
+
+class ListHeldAgentsRequest(Request[HeldAgents], frozen=True):
+    """A request for one page of the agents that have a hold with `action` in force, or else a pending hold.
+
+    With `names`, it is a request for the holds on exactly those agents.
+    """
+
+    action: Literal["quarantine", "terminate", "restrict"] | None = None
+    prefix: Text = ""
+    after: Text = ""
+    page_size: PageSize = 0
+    names: AgentNames = ()
+
+
+class GetAgentRequest(Request[AgentRecord], frozen=True):
+    """A request for the holds and the pending calls of one agent."""
+
+    name: Text
+
+
+class ListSeenAgentsRequest(Request[SeenAgents], frozen=True):
+    """A request for one page of the agents that a voter has seen calling, or for exactly the agents in `names`."""
+
+    prefixes: AgentNames = ()
+    after: Text = ""
+    page_size: PageSize = 0
+    names: AgentNames = ()
 
 
 class WatchRequest(Request[EntryInfo], frozen=True):
@@ -786,6 +961,7 @@ class ListEntriesRequest(Request[EntryPage], frozen=True):
     from_sequence: Number = 0
     page_size: PageSize = 0
     event_type: Annotated[str, Meta(max_length=64)] = ""
+    before: Number = 0
 
 
 class GetHeadRequest(Request[AuditHead], frozen=True):
@@ -838,17 +1014,39 @@ class ProbePermitRequest(Request[PermitProbe], frozen=True):
 
 
 class ListVerdictsRequest(Request[VerdictPage], frozen=True):
-    """A query of a voter's verdict log by number, time range, agent (including sub-agents) and tool.
+    """A query of a voter's verdict log by time range, agent (including sub-agents), tool and verdict.
 
     A filter that is 0 or empty matches every verdict.
     """
 
     page_size: PageSize = 0
-    before: Number = 0
+    position: Number = 0
     since_ms: Number = 0
     until_ms: Number = 0
     agent: Text = ""
     tool: Text = ""
+    values: Annotated[tuple[Literal["allow", "deny", "review", "error"], ...], Meta(max_length=4)] = ()
+    is_forward: bool = False
+
+
+class FindCallsRequest(Request[FoundCalls], frozen=True):
+    """A request for a voter's verdicts on tool calls, and for the reviews of those calls."""
+
+    calls: Annotated[tuple[CallKey, ...], Meta(max_length=MAX_PAGE_SIZE)]
+
+
+class CountVerdictsRequest(Request[VerdictHistogram], frozen=True):
+    """A request for the numbers of a voter's verdicts in `buckets` consecutive periods."""
+
+    start_ms: Number
+    bucket_minutes: Annotated[int, Meta(ge=1, lt=2**32)]
+    buckets: Annotated[int, Meta(ge=1, le=MAX_PAGE_SIZE)]
+
+
+class ProveVerdictsRequest(Request[VerdictProofs], frozen=True):
+    """A request for verdicts of a voter, with the proofs that they are in the audit log."""
+
+    numbers: Annotated[tuple[Number, ...], Meta(max_length=DEFAULT_PAGE_SIZE)]
 
 
 class GetStatusRequest(Request[ClusterStatus], frozen=True):
@@ -861,6 +1059,10 @@ class ListVotersRequest(Request[Membership], frozen=True):
 
 class ListApproversRequest(Request[Approvers], frozen=True):
     """A request for the enrolled approvers."""
+
+
+class ReloadPolicyRequest(Request[PolicyReload], frozen=True):
+    """A request that the node load its policy again from its own files."""
 
 
 class SetLogLevelRequest(Request[LogLevelChange], frozen=True):

@@ -12,7 +12,10 @@ from msgspec import Struct
 from replication.api.messages import (
     CastVoteRequest,
     CloseProposalRequest,
+    CountVerdictsRequest,
     ExportChainRequest,
+    FindCallsRequest,
+    GetAgentRequest,
     GetAgreementRequest,
     GetBlocsRequest,
     GetCertificateRequest,
@@ -25,13 +28,17 @@ from replication.api.messages import (
     ListApproversRequest,
     ListEntriesRequest,
     ListEpochsRequest,
+    ListHeldAgentsRequest,
     ListHoldsRequest,
     ListProposalsRequest,
+    ListSeenAgentsRequest,
     ListVerdictsRequest,
     ListVotersRequest,
     ProbePermitRequest,
     ProposeRequest,
+    ProveVerdictsRequest,
     RecordExecutionRequest,
+    ReloadPolicyRequest,
     ReportExecutionRequest,
     Request,
     RequestApprovalRequest,
@@ -57,6 +64,8 @@ class Call(Struct, frozen=True):
     response_message: type[Message]
     is_stream: bool
     roles: frozenset[Role]
+    is_restricted: bool
+    """Whether the caller also needs the node's local socket, or a key that the node pins."""
 
 
 REQUEST_PERMITS_PATH: Final = "/replication.v1.PermitService/RequestPermits"
@@ -65,19 +74,20 @@ REQUEST_PERMITS_PATH: Final = "/replication.v1.PermitService/RequestPermits"
 ENFORCERS: Final = frozenset({Role.ENFORCER})
 READERS: Final = frozenset(Role) - ENFORCERS  # An agent's host must not read the evidence against the agent.
 OPERATORS: Final = frozenset({Role.OPERATOR, Role.ADMIN})
-VOTING_ROLES: Final = OPERATORS | {Role.NODE}
-"""The roles that may propose, vote and close proposals. A node's TLS certificate is accepted only by that node."""
 
 _ROLES: Final[Mapping[type[Any], frozenset[Role]]] = {
-    ProposeRequest: VOTING_ROLES,
-    CastVoteRequest: VOTING_ROLES,
-    CloseProposalRequest: VOTING_ROLES,
+    ProposeRequest: OPERATORS,
+    CastVoteRequest: OPERATORS,
+    CloseProposalRequest: OPERATORS,
     RecordExecutionRequest: OPERATORS,
     ReportExecutionRequest: frozenset({Role.EXECUTOR, Role.ADMIN}),
     SubmitStatementRequest: READERS,  # The device's signature authorizes the statement.
     GetProposalRequest: READERS,
     ListProposalsRequest: READERS,
     ListHoldsRequest: READERS,
+    ListHeldAgentsRequest: READERS,
+    GetAgentRequest: READERS,
+    ListSeenAgentsRequest: READERS,
     WatchRequest: READERS,
     GetHistoryRequest: READERS,
     GetAgreementRequest: READERS,
@@ -93,12 +103,19 @@ _ROLES: Final[Mapping[type[Any], frozenset[Role]]] = {
     RequestApprovalRequest: ENFORCERS,
     WithdrawApprovalRequest: ENFORCERS,
     ListVerdictsRequest: READERS,
+    FindCallsRequest: READERS,
+    CountVerdictsRequest: READERS,
+    ProveVerdictsRequest: READERS,
     ProbePermitRequest: READERS,  # A probe authorizes nothing.
     GetStatusRequest: READERS,
     ListVotersRequest: READERS,
     ListApproversRequest: READERS,
     SetLogLevelRequest: frozenset({Role.ADMIN}),
+    ReloadPolicyRequest: OPERATORS,
 }
+
+_RESTRICTED: Final[frozenset[type[Any]]] = frozenset({CastVoteRequest, CloseProposalRequest, ReloadPolicyRequest})
+"""The requests that control a voter's vote. A TLS certificate from the CA is never enough to send them."""
 
 
 def _call(request: type[Any], roles: frozenset[Role]) -> Call:
@@ -116,6 +133,7 @@ def _call(request: type[Any], roles: frozenset[Role]) -> Call:
         response_message=GetMessageClass(descriptor.output_type),
         is_stream=descriptor.server_streaming,
         roles=roles,
+        is_restricted=request in _RESTRICTED,
     )
 
 

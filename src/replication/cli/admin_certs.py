@@ -23,25 +23,32 @@ def renew(
         ),
     ] = None,
     days: DaysOption = DEFAULT_DAYS,
+    rotate_key: Annotated[
+        bool, "Replace the key of an operator or administrator too. Nodes that pin the old key must pin the new key."
+    ] = False,
 ) -> CommandResult:
-    """Generate a new TLS key and a renewal request.
+    """Create a renewal request for a TLS certificate.
 
     The node keeps running. Complete the renewal with `acp admin enroll sign` and `acp admin enroll install`, or use
     --ca-dir to run all three steps at once. If NODE_DIR is the CA directory, the command renews the client certificates
     in that directory immediately.
+
+    An operator or administrator keeps its key, so that its pins stay valid. Every other role gets a new key.
 
     Examples:
         acp admin certs renew /var/lib/acp/node-1
         acp admin certs renew cluster/node-1 --ca-dir cluster --days 90
     """
     if ca.is_ca_dir(node_dir):
-        names = ca.renew_clients(node_dir, days)
+        names = ca.renew_clients(node_dir, days, rotate_key=rotate_key)
         return CommandResult(
             {"node_dir": node_dir, "clients": names, "renewed": True}, messages=f"Renewed: {', '.join(names)}."
         )
     if ca_dir is not None:
-        return installation_result(node_dir, enrollment.renew_locally(ca_dir, node_dir, days=days))
-    file = enrollment.renew(node_dir)
+        return installation_result(
+            node_dir, enrollment.renew_locally(ca_dir, node_dir, days=days, rotate_key=rotate_key)
+        )
+    file = enrollment.renew(node_dir, rotate_key=rotate_key)
     return CommandResult(
         {"request": file}, messages=f"Copy {file} to the CA host, then run on that host: acp admin enroll sign"
     )
@@ -101,7 +108,8 @@ def revoke(
     """Revoke a TLS certificate on one node.
 
     Use this command if a private key may be compromised, and run it for every node. A running node closes the
-    connections that use the certificate within seconds.
+    connections that use the certificate within seconds. If a node pins the key, also run `acp node unpin`, and renew
+    the certificate with --rotate-key.
 
     Examples:
         acp admin certs revoke /var/lib/acp/node-1 stolen.crt

@@ -8,9 +8,10 @@ from typing import Annotated, Literal
 import typer
 
 from replication._util.escape import shell_quote
-from replication.admin import enrollment
+from replication.admin import enrollment, pins
 from replication.admin.provision import parse_policy
 from replication.admin.rules_file import read_rules
+from replication.api.methods import OPERATORS
 from replication.cli.options import ApproversOption, PolicyOption, RulesOption, parse_agent_name
 from replication.cli.output import CommandResult
 from replication.crypto.roles import Role
@@ -135,18 +136,18 @@ def install(
     bundle: Annotated[
         Path, typer.Argument(metavar="BUNDLE", help="Certificate bundle from the CA (NAME.bundle.json).")
     ],
-    policy: PolicyOption = "manual",
+    policy: PolicyOption = "",
     approvers: ApproversOption = "",
     metrics: Annotated[
         str | None, "Address for metrics and health checks, served over plain HTTP without authentication.", "HOST:PORT"
     ] = None,
-    vote_allowlist: Annotated[
+    pin: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="NAME",
+            metavar="NAME=KEY",
             help=(
-                "Name of a client that may cast this node's vote. Can be repeated. By default, a new node "
-                "accepts votes only from 'acp vote --node-dir' on its own host."
+                "Client key that may cast this node's vote, as for 'acp node pin'. Can be repeated, and replaces all "
+                "pins. By default, a new node accepts votes only on its local socket."
             ),
         ),
     ] = None,
@@ -154,15 +155,16 @@ def install(
     """Verify and install a certificate bundle from the CA.
 
     Use the same directory in which `acp admin enroll key` or `acp admin certs renew` created the request.
+    --policy and --approvers apply to a new node, whose default policy is manual.
 
     Examples:
         acp admin enroll install node-1 node-1.bundle.json --policy cel:policy.toml
     """
+    settings = parse_policy(policy or "manual", approvers) if policy or approvers else None
+    pinned_keys = pins.parse_pins(pin) if pin else None
     return installation_result(
         node_dir,
-        enrollment.install(
-            node_dir, bundle, parse_policy(policy, approvers), metrics=metrics, vote_allowlist=vote_allowlist or None
-        ),
+        enrollment.install(node_dir, bundle, settings, metrics=metrics, pinned_keys=pinned_keys),
     )
 
 
@@ -192,6 +194,12 @@ def installation_result(node_dir: Path, result: enrollment.EnrollmentResult) -> 
             "log without voting until the voters admit it (acp admin voters add, or acp admin voters "
             "replace)."
         )
-    return CommandResult(
-        {"node_dir": node_dir, "name": result.identity.name, "renewed": result.renewed}, messages=message
-    )
+    name = result.identity.name
+    messages = [message]
+    if result.identity.role in OPERATORS:
+        messages.append(
+            "To cast a node's vote remotely, ask its operator to pin this key, unless it is pinned already: "
+            f"acp node pin {name} {result.key_digest}"
+        )
+    document = {"node_dir": node_dir, "name": name, "renewed": result.renewed, "key_digest": result.key_digest}
+    return CommandResult(document, messages=messages)

@@ -123,8 +123,8 @@ def voter(
 ) -> None:
     """Run an MCP server that lets a language model vote as one voter.
 
-    An MCP client starts this command and communicates with it over stdin and stdout. The server uses the node's own TLS
-    certificate, so it cannot cast the vote of any other voter. This command requires the mcp extra.
+    An MCP client starts this command and communicates with it over stdin and stdout. The server uses the node's local
+    socket, so it cannot cast the vote of any other voter. This command requires the mcp extra.
 
     Examples:
         acp mcp voter --node-dir cluster/node-1

@@ -13,11 +13,11 @@ from replication._util.files import MIN_PASSPHRASE_LENGTH, read_private, require
 from replication.admin import backups
 from replication.admin.health import check_health
 from replication.cli.main import ExitCode
-from replication.cli.options import ConnectionOptions
+from replication.cli.options import ConnectionOptions, reject_options
 from replication.cli.output import CommandResult
 from replication.errors import CallerError, OperatorError
 from replication.node.config import read_config
-from replication.node.directory import check_access
+from replication.node.directory import NodeDirectory, check_access
 
 NodeDirOption = Annotated[Path, typer.Option(envvar="ACP_NODE_DIR", help="Node directory, such as cluster/node-1.")]
 PassphraseOption = Annotated[
@@ -57,7 +57,7 @@ def health(
 ) -> CommandResult:
     """Check the health of the node on this host.
 
-    The command connects with the node's own TLS certificate and exits with code 6 if the node is unhealthy. Use it for
+    The command connects to the node's local socket and exits with code 6 if the node is unhealthy. Use it for
     liveness and readiness probes. The liveness check ignores a lost quorum, which a restart would not fix.
 
     Examples:
@@ -76,18 +76,19 @@ def log_level(
 ) -> CommandResult:
     """Change the log level of a running node.
 
-    Select the node with --node. The change lasts until the node restarts and does not modify config.toml. This command
-    requires the admin role.
+    Select the node with --node-dir on its host, or with --node and the admin role. The change lasts until the node
+    restarts and does not modify config.toml.
 
     Examples:
         acp node log-level debug --node node-1
     """
-    if options.node is None:
-        raise CallerError("No node was specified. Use --node ID to select the node whose log level to change.")
+    if options.node is None and options.node_dir is None:
+        raise CallerError("No node was specified. Use --node ID or --node-dir DIR to select the node.")
     with options.open() as client:
-        previous = client.set_log_level(level, node=options.node)
-    message = f"Changed the log level of {options.node} from {previous} to {level} until the node restarts."
-    return CommandResult({"node": options.node, "level": level, "previous": previous}, messages=message)
+        node = client.config.single().voter_id
+        previous = client.set_log_level(level, node=node)
+    message = f"Changed the log level of {node} from {previous} to {level} until the node restarts."
+    return CommandResult({"node": node, "level": level, "previous": previous}, messages=message)
 
 
 def backup(
@@ -110,6 +111,8 @@ def backup(
     """
     if data_only and keys_only:
         raise CallerError("--data-only and --keys-only cannot be used together. Omit both for a complete backup.")
+    if data_only:
+        reject_options("a backup with --data-only has no keys to encrypt", passphrase_file=passphrase_file)
     passphrase = None if data_only else _passphrase(passphrase_file, new=True)
     height = backups.back_up(node_dir, file, passphrase, with_audit_log=not keys_only)
     warnings = [] if data_only else backups.external_policy_warnings(read_config(node_dir / "config.toml"))
@@ -145,6 +148,8 @@ def restore(
     Examples:
         acp node restore node-1.backup --node-dir /var/lib/acp/node-1
     """
+    if all(path.exists() for path in NodeDirectory(node_dir).required):
+        reject_options(f"{node_dir} has its keys, and only the database is restored", passphrase_file=passphrase_file)
     restored = backups.restore(file, node_dir, lambda: _passphrase(passphrase_file, new=False))
     cluster = restored.genesis.cluster
     name = restored.voter_id

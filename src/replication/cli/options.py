@@ -32,7 +32,7 @@ from replication.errors import CallerError, OperatorError, ReplicationError
 from replication.policy.monitor.findings import Profile
 
 if TYPE_CHECKING:
-    from replication.client import Client, ClientConfig
+    from replication.client import Client, ClientConfig, Endpoint
     from replication.schema.genesis import Genesis
 
 CLIENT_ROUNDS: Final = 3
@@ -64,7 +64,7 @@ PolicyOption = Annotated[
             "Voting policy: a policy file, monitor, monitor:FILE, manual, "
             "cel:FILE, python:MODULE:CALLABLE or approvers:GROUP:YES:NO. With the "
             "approvers policy, the device keys must come from f + 1 trust domains, where f is the number of "
-            "tolerated faults. For example, four nodes need two approver consoles if all approvers use "
+            "tolerated faults. For example, four nodes need two shared consoles if all approvers use "
             "phones."
         ),
         metavar="POLICY",
@@ -210,7 +210,7 @@ class ConnectionOptions:
     directory: Annotated[Path | None, typer.Option("--dir", help="Cluster directory. Default: $ACP_DIR.")] = None
     node_dir: Annotated[
         Path | None,
-        "Use the credentials in this node or executor directory. Default: $ACP_NODE_DIR.",
+        "Node directory, whose local socket is used, or executor directory. Default: $ACP_NODE_DIR.",
     ] = None
     role: Annotated[
         Literal["viewer", "operator", "admin", "executor"] | None,
@@ -230,6 +230,8 @@ class ConnectionOptions:
 
         The default comes from ``ACP_DIR``, then ``ACP_NODE_DIR``, then `discover_directory`.
         """
+        if self.directory is not None and self.node_dir is not None:
+            raise CallerError("--dir and --node-dir cannot be used together. Select one node in --dir with --node ID.")
         if self.directory is not None or self.node_dir is not None:
             return self
         if directory := os.environ.get("ACP_DIR"):
@@ -245,24 +247,55 @@ class ConnectionOptions:
 
         With --node, the configuration contains only that node, whose address is looked up in the cluster if necessary.
         """
-        from replication.client import Client, resolve
-
-        if self.node_dir is not None:
-            config = _node_dir_config(self.node_dir, self.endpoint or [])
-        else:
-            config = resolve(
-                directory=self.directory,
-                role=self.role or "",
-                endpoints=self.endpoint or (),
-                certificate=self.cert,
-                key=self.key,
-                ca_certificate=self.ca,
-            )
+        config = self._resolve()
         if not self.node:
             return config
+        return replace(config, endpoints=(self._endpoint_of(self.node, config),), discover_voters=False)
+
+    def cluster_config(self) -> tuple[ClientConfig, str]:
+        """Return a configuration that can read from every voter, and the voter that these options select.
+
+        The voter is empty without --node and --node-dir. Otherwise its node is tried first. With --node-dir, the other
+        nodes are called with the node's TLS certificate, which only allows reads.
+        """
+        from replication.client import Endpoint
+
+        config = self._resolve()
+        if self.node:
+            first = self._endpoint_of(self.node, config)
+        elif not config.discover_voters:
+            first = config.single()
+        else:
+            return config, ""
+        endpoints = config.endpoints
+        if not config.discover_voters and config.genesis is not None:
+            endpoints = tuple(Endpoint(voter.address, voter.id) for voter in config.genesis.epoch.voters)
+        others = (endpoint for endpoint in endpoints if endpoint.voter_id != first.voter_id)
+        return replace(config, endpoints=(first, *others), discover_voters=True), first.voter_id
+
+    def _resolve(self) -> ClientConfig:
+        from replication.client import resolve
+
+        if self.cert is not None:
+            reject_options("--cert selects the TLS certificate", role=self.role)
+        if self.node_dir is not None:
+            reason = f"the credentials come from {self.node_dir}"
+            reject_options(reason, role=self.role, cert=self.cert, key=self.key, ca=self.ca)
+            return _node_dir_config(self.node_dir, self.endpoint or [])
+        return resolve(
+            directory=self.directory,
+            role=self.role or "",
+            endpoints=self.endpoint or (),
+            certificate=self.cert,
+            key=self.key,
+            ca_certificate=self.ca,
+        )
+
+    def _endpoint_of(self, voter_id: str, config: ClientConfig) -> Endpoint:
+        from replication.client import Client
+
         with Client(config, rounds=1) as client:
-            endpoint = client.endpoint_of(self.node, timeout_seconds=self.timeout)
-        return replace(config, endpoints=(endpoint,), discover_voters=False)
+            return client.endpoint_of(voter_id, timeout_seconds=self.timeout)
 
     def open(self) -> Client:
         """Return a client for the selected cluster."""
@@ -271,16 +304,30 @@ class ConnectionOptions:
         return Client(self.client_config(), rounds=CLIENT_ROUNDS, timeout_seconds=self.timeout)
 
 
+def reject_options(reason: str, **values: object) -> None:
+    """Raise `CallerError` if any of the named options has a value other than None. `reason` is a clause."""
+    if names := [f"--{name.replace('_', '-')}" for name, value in values.items() if value is not None]:
+        listed = ", ".join(names)
+        raise CallerError(f"{listed} would have no effect, because {reason}. Omit {listed}.")
+
+
+def entered_connection_options(ctx: typer.Context) -> dict[str, Any]:
+    """Return the connection options on the current command line, by their names with underscores, such as `dir`."""
+    sources = {option: ctx.get_parameter_source(option.name or "") for option in ctx.command.params}
+    return {
+        option.opts[0].removeprefix("--").replace("-", "_"): ctx.params[option.name]
+        for option, source in sources.items()
+        if option.name in ConnectionOptions.__slots__ and source is not None and source.name == "COMMANDLINE"
+    }
+
+
 def connection_flags(ctx: typer.Context) -> str:
     """Return the connection options of the current command line, shell-quoted for use in a suggested command."""
-    words = []
-    for option in ctx.command.params:
-        name = option.name or ""
-        source = ctx.get_parameter_source(name)
-        if name in ConnectionOptions.__slots__ and source is not None and source.name == "COMMANDLINE":
-            value = ctx.params[name]
-            words += [f" {option.opts[0]} {quote(str(item))}" for item in (value if name == "endpoint" else [value])]
-    return "".join(words)
+    return "".join(
+        f" --{name.replace('_', '-')} {quote(str(item))}"
+        for name, value in entered_connection_options(ctx).items()
+        for item in (value if name == "endpoint" else [value])
+    )
 
 
 def discover_directory() -> dict[str, Any]:
@@ -306,11 +353,13 @@ def discover_directory() -> dict[str, Any]:
 def _node_dir_config(node_dir: Path, endpoints: list[str]) -> ClientConfig:
     """Return a client configuration that uses the credentials in a node's or an executor's directory.
 
-    A node's credentials connect only to that node. An executor's credentials connect to all nodes.
+    A node directory connects only to its node, through the local socket. A service from which the socket is hidden uses
+    the node's TLS certificate, which only allows reads. An executor's credentials connect to all nodes.
     """
     from replication._util.files import require_protected
     from replication.admin.health import local_address
     from replication.admin.local_cluster import is_executor
+    from replication.api.local_socket import is_accessible
     from replication.client import resolve
     from replication.node.directory import check_access
 
@@ -323,6 +372,7 @@ def _node_dir_config(node_dir: Path, endpoints: list[str]) -> ClientConfig:
             ca_certificate=node_dir / "ca.crt",
             genesis=node_dir / "genesis.json",
         )
+    reject_options(f"{node_dir} connects only to its own node", endpoint=endpoints or None)
     checked = check_access(node_dir)
     config = resolve(
         endpoints=[f"{checked.config.id}={local_address(checked)}"],
@@ -331,7 +381,9 @@ def _node_dir_config(node_dir: Path, endpoints: list[str]) -> ClientConfig:
         ca_certificate=checked.node_dir.ca_certificate_file,
         genesis=checked.node_dir.genesis,
     )
-    return config.only(checked.config.id)
+    socket = checked.node_dir.socket.absolute()
+    sockets = {checked.config.id: socket} if is_accessible(socket) else {}
+    return replace(config.only(checked.config.id), sockets=sockets, prefer_sockets=True)
 
 
 def load_trusted_genesis(genesis: Path | None, directory: Path | None) -> Genesis:

@@ -25,11 +25,9 @@ def notify(
     options: ConnectionOptions,
     config: Annotated[
         Path | None,
-        (
-            "Notification configuration (TOML). Delivery state is stored next to this file. Default: notify.toml "
-            "in --node-dir."
-        ),
+        "Notification configuration (TOML). Default: notify.toml in --node-dir.",
     ] = None,
+    state: Annotated[Path | None, "File that stores the delivery state. Default: next to the configuration."] = None,
     test: Annotated[bool, "Send a test notification to every configured URL and exit."] = False,
 ) -> CommandResult | None:
     """Send chat, email or pager notifications about proposals.
@@ -62,10 +60,9 @@ def notify(
         "" if client_config.discover_voters else client_config.endpoints[0].voter_id
     )  # a single node reports only its own vote
     node_dir_flag = "" if options.node_dir is None else f" --node-dir {shell_quote(options.node_dir.resolve())}"
+    builder = NotificationBuilder(settings, voter, node_dir_flag)
     try:
-        until_stopped(
-            _notify(client_config, NotificationBuilder(settings, voter, node_dir_flag), config.with_suffix(".state"))
-        )
+        until_stopped(_notify(client_config, builder, state or config.with_suffix(".state")))
     except KeyboardInterrupt:
         note("Stopped.")
     return None

@@ -41,8 +41,8 @@ def vote(
 ) -> CommandResult:
     """Vote on a proposal as a voter or as an approver.
 
-    A voter's vote is signed by its node. Select the node with --node, or with --node-dir on the node's own host. A node
-    can restrict which remote clients may cast its vote, but that restriction does not apply on its own host.
+    A voter's vote is signed by its node. On the node's host, select the node with --node-dir, or with --node if its
+    directory is in --dir. From another host, --node requires that the node pins your key (see `acp node pin`).
 
     With --device, you sign the vote with your own device key and can submit it through any node.
 

@@ -215,6 +215,20 @@ class AsyncClient:
         """
         return await self._call(request, **options)
 
+    async def call_once(self, request: messages.Request[T], *, node: str, timeout_seconds: float) -> T:
+        """Send a low-level request to one voter, and fail at once if its node is unavailable.
+
+        Args:
+            request: A request from `replication.api.messages`, which is internal.
+            node: The ID of the voter.
+            timeout_seconds: The time limit of the call.
+
+        Returns:
+            The node's response.
+        """
+        response: T = await self._transport.call_voter_once(node, _checked(request), timeout_seconds)
+        return response
+
     async def _items(self, request: Any, **options: Unpack[CallOptions]) -> AsyncIterator[Any]:
         """Yield the items of a paginated request, fetching one page at a time."""
         while True:
@@ -405,7 +419,8 @@ class AsyncClient:
         """Cast a voter's vote on a proposal.
 
         The `node` option selects the voter, and is required unless the client has only one endpoint. The call never
-        fails over to another node.
+        fails over to another node. The node accepts the vote only on its local socket (`ClientConfig.sockets`), or if
+        it pins the key of the client's TLS certificate.
 
         Args:
             proposal_id: The ID of the proposal.
@@ -419,6 +434,7 @@ class AsyncClient:
 
         Raises:
             NotFoundError: The proposal does not exist.
+            PermissionDeniedError: The client has neither the node's local socket nor a pinned key.
             ConflictError: The voter has already voted, or the proposal is already decided.
         """
         request = _checked(messages.CastVoteRequest(request_id or new_request_id(), proposal_id, value, reason))  # type: ignore[arg-type]
@@ -813,7 +829,7 @@ class AsyncClient:
             **options: The call options `timeout_seconds` and `node`.
 
         Returns:
-            Signed excerpts of the voter's verdict log, newest first.
+            The matching verdicts, as the voter reports them.
         """
         return await self._call(query, **options)
 
@@ -886,7 +902,10 @@ class AsyncClient:
         return (await self._call(messages.ListApproversRequest(), **options)).items
 
     async def call_confirmed(
-        self, request: messages.Request[Any], is_wanted: Callable[[Any], bool] = lambda _: True, seconds: float = 10.0
+        self,
+        request: messages.Request[Any],
+        is_wanted: Callable[[Any], bool] = lambda _: True,
+        seconds: float | None = None,
     ) -> Any:
         """Send a request to all voters, and return a response on which f + 1 of them agree.
 
@@ -898,7 +917,7 @@ class AsyncClient:
         Args:
             request: A request from `replication.api.messages`, which is internal.
             is_wanted: A predicate that the response must satisfy.
-            seconds: The time limit.
+            seconds: The time limit. Defaults to the client's time limit.
 
         Returns:
             The confirmed response.
@@ -908,6 +927,7 @@ class AsyncClient:
             CallerError: A commit quorum of voters rejected the request, and at least f + 1 returned this error. Also
                 raised if the client has no genesis file or can call only one node.
         """
+        seconds = self._timeout_seconds if seconds is None else seconds
         epochs = self.epoch_chain()
         request = _checked(request)
         epoch = epochs.latest

@@ -5,7 +5,8 @@ cluster directory, as created by `acp init`, provides:
 
 * the voter IDs and addresses, in `genesis.json`;
 * the TLS certificate and key of each role, in `clients/<role>.crt` and `clients/<role>.key`;
-* the certificate of the certificate authority (CA), in `ca/ca.crt`.
+* the certificate of the certificate authority (CA), in `ca/ca.crt`;
+* the local socket of each node whose directory it contains, through which the operator votes.
 
 gRPC reports a rejected TLS certificate only as a closed socket. This module therefore detects local problems before a
 connection is opened: a missing file, a key that other users can read or that does not match the certificate, and a
@@ -15,7 +16,8 @@ certificate that has expired or belongs to another cluster.
 from __future__ import annotations
 
 import datetime as dt
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
@@ -24,6 +26,8 @@ from replication._util.addresses import is_address
 from replication._util.escape import shell_quote
 from replication._util.files import MAX_PEM_BYTES, read_file, read_private
 from replication._util.names import is_voter_id
+from replication._util.toml import parse_toml
+from replication.api.local_socket import SOCKET_PATH, is_accessible
 from replication.crypto.pki import check_certificate, require_key_pair
 from replication.crypto.roles import CertificateError, CertificateExpiredError, Role
 from replication.errors import ConnectionSettingsError, UnknownNodeError, UsageError
@@ -78,6 +82,17 @@ class ClientConfig:
     """The name of the TLS certificate in error messages, usually its path."""
     discover_voters: bool = True
     """Whether the client also calls voters that it discovers from the cluster, after the configured endpoints."""
+    sockets: Mapping[str, Path] = field(default_factory=dict, hash=False)
+    """The local sockets of the nodes on this host, by voter ID.
+
+    The client sends votes, and other requests that control a vote, through a voter's socket. Without the socket, the
+    node accepts these requests only if it pins the key of the client's TLS certificate.
+    """
+    prefer_sockets: bool = False
+    """Whether every call to a voter in `sockets` uses the socket, and therefore needs no valid TLS certificate.
+
+    Writes that do not name a voter then go only to those voters.
+    """
 
     def __post_init__(self) -> None:
         if not self.endpoints:
@@ -92,7 +107,8 @@ class ClientConfig:
         Args:
             directory: The cluster directory, as created by `acp init` or `acp up`.
             role: The role whose TLS certificate to use: `admin`, `operator`, `viewer`, `executor` or `enforcer`.
-                Defaults to the first of these that the directory contains.
+                Defaults to the first of these that the directory contains. The roles `admin` and `operator` also get
+                the local sockets of the nodes in the directory.
 
         Returns:
             The settings. No connection is opened.
@@ -222,11 +238,15 @@ def resolve(
     """
     if (certificate is None) != (key is None):
         raise UsageError("--cert and --key must be used together. Specify both or neither.")
+    sockets: Mapping[str, Path] = {}
     if directory is not None:
         directory = Path(directory)
         genesis = genesis or _genesis_path(directory)
         ca_certificate = ca_certificate or directory / "ca" / "ca.crt"
-        certificate = certificate or _certificate_path(directory / "clients", role)
+        if certificate is None:
+            certificate = _certificate_path(directory / "clients", role)
+            if certificate.stem in (Role.ADMIN, Role.OPERATOR):
+                sockets = _local_sockets(directory, Path(genesis))
         key = key or Path(certificate).with_suffix(".key")
     if certificate is None or key is None or ca_certificate is None or not (endpoints or genesis):
         options = {"--endpoint": endpoints or genesis, "--cert": certificate, "--key": key, "--ca": ca_certificate}
@@ -243,7 +263,25 @@ def resolve(
         ca_certificate=_read(ca_certificate, "--ca"),
         genesis=loaded_genesis,
         certificate_name=str(certificate),
+        sockets=sockets,
     )
+
+
+def _local_sockets(directory: Path, genesis: Path) -> dict[str, Path]:
+    """Return the socket of each node directory in a cluster directory that this user may open, by voter ID.
+
+    A socket does not prove which voter listens on it, so the voter and the cluster are read from the node directory.
+    If several directories have the same voter, as after a replacement, the one with a socket is selected.
+    """
+    sockets: dict[str, Path] = {}
+    for config in sorted(directory.absolute().glob("*/config.toml")):
+        socket = config.parent / SOCKET_PATH
+        with suppress(OSError, ValueError, KeyError):  # not a usable node directory
+            voter_id = str(parse_toml(config.read_text(encoding="utf-8"))["id"])
+            is_same_cluster = config.with_name("genesis.json").read_bytes().split() == genesis.read_bytes().split()
+            if is_same_cluster and is_accessible(socket) and (voter_id not in sockets or socket.exists()):
+                sockets[voter_id] = socket
+    return sockets
 
 
 def _genesis_path(directory: Path) -> Path:

@@ -83,8 +83,8 @@ class ClusterSession(VotingSession):
 
     * **Voting ends automatically.** It ends as soon as the outcome is certain or the time is up. Until then, `tally`
       returns `PENDING`. Afterward, `vote` raises `ProposalNotOpenError`.
-    * **Each voter signs for itself.** A node proposes and votes only for clients that it authorizes. For other clients,
-      `propose` and `vote` raise `PermissionDeniedError`.
+    * **Each voter signs for itself.** A node votes only for a client on its local socket or with a pinned key. For
+      other clients, `vote` raises `PermissionDeniedError`.
     * **Executors execute decisions.** If the cluster has executors, `execute` waits for a receipt.
     * **Decisions are verified.** `tally` verifies the decision certificate against the genesis file. Most other results
       come from a single node and are not verified.
@@ -110,7 +110,7 @@ class ClusterSession(VotingSession):
         """Create a session. Connections are opened on first use.
 
         Args:
-            config: The connection settings. On a voter's own host, they can contain the node's TLS certificate.
+            config: The connection settings. On a voter's own host, they can contain the node's local socket.
 
         Raises:
             UsageError: The settings have no genesis file.

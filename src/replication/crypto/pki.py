@@ -75,12 +75,12 @@ def create_ca(name: str, days: float = CA_DAYS, not_before: dt.datetime | None =
     return certificate_to_pem(certificate), _key_pem(key)
 
 
-def create_csr(name: str) -> tuple[bytes, bytes]:
-    """Generate a private key, and return a certificate signing request (PKCS #10) and the key as PEM.
+def create_csr(name: str, key_pem: bytes | None = None) -> tuple[bytes, bytes]:
+    """Return a certificate signing request (PKCS #10) and its private key as PEM. The default is a new key.
 
     `name` is informational. The issuer decides the identity in the certificate.
     """
-    key = ec.generate_private_key(ec.SECP256R1())
+    key = ec.generate_private_key(ec.SECP256R1()) if key_pem is None else load_key(key_pem)
     request = x509.CertificateSigningRequestBuilder().subject_name(_subject(name)).sign(key, hashes.SHA256())
     return request.public_bytes(serialization.Encoding.PEM), _key_pem(key)
 
@@ -137,6 +137,14 @@ def identity_from_certificate(certificate_pem: bytes) -> Identity:
 def fingerprint(certificate_pem: bytes) -> bytes:
     """Return the SHA-256 of the DER encoding of a PEM certificate."""
     return load_certificate(certificate_pem).fingerprint(hashes.SHA256())
+
+
+def key_digest(certificate_pem: bytes) -> str:
+    """Return the SHA-256 of a PEM certificate's public key (its DER-encoded SubjectPublicKeyInfo) in hex."""
+    key = load_certificate(certificate_pem).public_key()
+    digest = hashes.Hash(hashes.SHA256())
+    digest.update(key.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo))
+    return digest.finalize().hex()
 
 
 def expiry(certificate_pem: bytes) -> dt.datetime:

@@ -9,9 +9,11 @@
 | tls/ca.crt | The trusted CA certificates |
 | tls/revoked | The revoked TLS certificates (optional) |
 | data/ | The lock file, and ledger.db with everything that the voter has signed (mode 0700) |
+| data/node.sock | The local socket of the running node, on which its operator votes (mode 0600) |
 | node.pid, node.log | The process ID and the log of the running node |
 | policy.cel.toml | The rules of a CEL policy, unless config.toml names another file |
 | monitor.toml | The settings of the built-in monitor, unless config.toml names another file |
+| policy-source.json | In a local cluster, the file from which the policy file was copied |
 | notify.toml | The recipients for `acp service notify` (optional, mode 0600) |
 
 A founding voter's key must match the genesis file. A voter that is added later has `join_existing` in its config.toml,
@@ -46,6 +48,7 @@ from replication._util.files import (
     require_safe_parents,
     write_file,
 )
+from replication.api.local_socket import SOCKET_PATH, is_accessible
 from replication.crypto import pki
 from replication.crypto.keys import SigningKey
 from replication.crypto.pki import fingerprint, identity_from_certificate
@@ -88,6 +91,7 @@ class NodeDirectory:
         self.data = path / "data"
         self.ledger = path / "data" / "ledger.db"
         self.lock = path / "data" / "lock"
+        self.socket = path / SOCKET_PATH
         self.recordings = path / "recordings"
         self.pid = path / "node.pid"
         self.log = path / "node.log"
@@ -127,13 +131,13 @@ class NodeDirAccess:
     node_dir: NodeDirectory
     config: NodeConfig
     genesis: Genesis
-    tls: TlsFiles
 
 
 @dataclass(frozen=True, slots=True)
 class CheckedNodeDirectory(NodeDirAccess):
     """The contents of a node directory that has passed all checks, including the signing key."""
 
+    tls: TlsFiles
     signing_key: SigningKey
 
 
@@ -156,11 +160,13 @@ def check_node_dir(path: str | os.PathLike[str]) -> CheckedNodeDirectory:
 def check_access(path: str | os.PathLike[str]) -> NodeDirAccess:
     """Read and validate the parts of a node directory that a local client needs to call the node.
 
-    This function does not open keys/ or data/, which auxiliary services cannot access.
+    This function needs no access to keys/ or data/, which are hidden from auxiliary services. It does not validate the
+    TLS certificate, because the local socket works without one.
     """
     node_dir = NodeDirectory(Path(path))
-    config, genesis = _read(node_dir, [file for file in node_dir.required if file != node_dir.signing_key])
-    return NodeDirAccess(node_dir, config, genesis, read_tls_files(node_dir, genesis, config.id))
+    required = [file for file in node_dir.required if file != node_dir.signing_key]
+    config, genesis = _read(node_dir, required, *([node_dir.lock] if is_accessible(node_dir.socket) else []))
+    return NodeDirAccess(node_dir, config, genesis)
 
 
 def _read(node_dir: NodeDirectory, required: Sequence[Path], *protected: Path) -> tuple[NodeConfig, Genesis]:

@@ -35,7 +35,7 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
 from replication._util.listener import Connection, HttpResponse, SingleRequestProtocol
 from replication._util.version import package_version
-from replication.api.messages import ClusterStatus, PermitHealth, Summary, VoterState
+from replication.api.messages import ClusterStatus, PermitHealth, PolicyInfo, Summary, VoterState
 from replication.consensus import VoteValue
 from replication.crypto import keys
 from replication.crypto.pki import expiry
@@ -43,6 +43,7 @@ from replication.node.core.call_counts import Cause
 from replication.node.core.permit_evaluator import Problem
 from replication.node.core.quarantine import QUARANTINE, RESTRICT, QuarantineStats
 from replication.node.counters import INSTRUMENTED_METRICS, MetricDescription, MetricType, RpcMetrics, Totals
+from replication.node.hold_counts import HELD_STATUSES
 from replication.node.peers import SendQueue
 from replication.node.verdict_counts import VerdictCounts
 from replication.schema.permits import VerdictValue
@@ -65,6 +66,8 @@ class Snapshot:
         permits: The fullest instance of each permit quota.
         verdicts: The numbers of verdicts since the process started.
         permit_problems: The number of problems with permit requests since the process started, by cause.
+        held_agents: The number of targets of holds, by status.
+        pending_call_age_ms: The time for which the oldest pending tool call has waited, or 0.
     """
 
     status: ClusterStatus
@@ -83,10 +86,17 @@ class Snapshot:
     verdicts: VerdictCounts = field(default_factory=VerdictCounts)
     permit_problems: Counter[str] = field(default_factory=Counter)
     quarantine: QuarantineStats = field(default_factory=QuarantineStats)
+    held_agents: Counter[str] = field(default_factory=Counter)
+    pending_call_age_ms: int = 0
 
     def quota_used(self, quota: str) -> int:
         """Return the amount that is in use of a permit quota."""
         return next((usage.used for usage in self.permits.quotas if usage.quota == quota), 0)
+
+    @property
+    def policy(self) -> PolicyInfo:
+        """The voter's active policy."""
+        return self.status.policy or PolicyInfo("")
 
     @property
     def peers(self) -> list[VoterState]:
@@ -94,16 +104,28 @@ class Snapshot:
         return [voter for voter in self.status.voters if voter.id != self.status.node_id and voter.audit_size]
 
 
-_Reader = Callable[[Snapshot], float | Mapping[str, float] | None]
-"""A function that returns the value of a metric, its values by label, or None if the metric has no sample."""
+_Reader = Callable[[Snapshot], float | Mapping[str, float] | Mapping[tuple[str, str], float] | None]
+"""A function that returns the value of a metric, its values by labels, or None if the metric has no sample."""
+
+_Labels = str | tuple[str, ...]
+"""The names or the values of a metric's labels. A single label needs no tuple."""
 
 
-def _gauge(name: str, help_text: str, read: _Reader, label: str | None = None) -> tuple[MetricDescription, _Reader]:
-    return MetricDescription(name, MetricType.GAUGE, (label,) if label else (), help_text), read
+def _as_tuple(labels: _Labels) -> tuple[str, ...]:
+    return (labels,) if isinstance(labels, str) else labels
 
 
-def _counter(name: str, help_text: str, read: _Reader, label: str | None = None) -> tuple[MetricDescription, _Reader]:
-    return MetricDescription(name, MetricType.COUNTER, (label,) if label else (), help_text), read
+def _gauge(name: str, help_text: str, read: _Reader, label: _Labels = ()) -> tuple[MetricDescription, _Reader]:
+    return MetricDescription(name, MetricType.GAUGE, _as_tuple(label), help_text), read
+
+
+def _counter(name: str, help_text: str, read: _Reader, label: _Labels = ()) -> tuple[MetricDescription, _Reader]:
+    return MetricDescription(name, MetricType.COUNTER, _as_tuple(label), help_text), read
+
+
+def _by_check_and_value(node: Snapshot) -> dict[tuple[str, str], int]:
+    checks = node.verdicts.checks
+    return {(check, value.value): counts[value] for check, counts in checks.items() for value in VerdictValue}
 
 
 def _by_vote_value(votes: Counter[str]) -> dict[str, int]:
@@ -114,11 +136,13 @@ def _has_diverged(peer: VoterState, summary: Summary) -> bool:
     return peer.audit_size == summary.audit_entries and peer.audit_head != summary.audit_head
 
 
-_BUILD_INFO: Final = MetricDescription(
-    "acp_build_info", MetricType.GAUGE, ("version", "voter"), "The node's software version and voter ID. Always 1."
-)
-
 _SNAPSHOT_METRICS: Final = (
+    _gauge(
+        "acp_build_info",
+        "The node's software version and voter ID. Always 1.",
+        lambda node: {(package_version(), node.status.node_id): 1},
+        label=("version", "voter"),
+    ),
     # Ordering
     _gauge(
         "acp_epoch",
@@ -281,6 +305,42 @@ _SNAPSHOT_METRICS: Final = (
         "The number of equivocation proofs committed since the process started.",
         lambda node: node.counters.equivocations,
     ),
+    # Agents
+    _gauge(
+        "acp_agents_held",
+        "The number of agents that have a hold of their own, by the strictest such hold: restricted, quarantined or "
+        "terminated. A hold on a parent or on `*` counts once, however many agents it affects.",
+        lambda node: {status: node.held_agents[status] for status in HELD_STATUSES},
+        label="status",
+    ),
+    # Policy
+    _gauge(
+        "acp_policy_info",
+        "The kind and the digest of this voter's active policy. Always 1.",
+        lambda node: {(node.policy.kind, node.policy.digest): 1},
+        label=("kind", "digest"),
+    ),
+    _gauge(
+        "acp_policy_loaded_timestamp_seconds",
+        "The Unix time at which the node loaded the active policy.",
+        lambda node: node.policy.loaded_ms / 1000,
+    ),
+    _gauge(
+        "acp_policy_change_pending",
+        "Whether a file of the policy has an edit that is not active (1) or not (0).",
+        lambda node: node.policy.pending_change,
+    ),
+    _gauge(
+        "acp_policy_reload_failed",
+        "Whether the last reload failed, so that the node still runs the previous policy (1) or not (0).",
+        lambda node: bool(node.policy.load_error),
+    ),
+    _gauge(
+        "acp_policy_recent_errors",
+        "The number of evaluations of tool calls and proposals in which the active policy failed during the last 10 "
+        "minutes.",
+        lambda node: node.policy.recent_errors,
+    ),
     # Permits
     _counter(
         "acp_permit_verdicts_total",
@@ -302,10 +362,12 @@ _SNAPSHOT_METRICS: Final = (
     ),
     _counter(
         "acp_permit_checks_fired_total",
-        "The number of tool calls on which each check of this voter's policy fired since the process started. A CEL "
-        "rule of the monitor counts as `rule`. After 64 different names, further checks count as `other`.",
-        lambda node: {"other": 0, **node.verdicts.checks},
-        label="check",
+        "The number of tool calls on which each check of this voter's policy fired since the process started, by "
+        "the voter's verdict on the call. In shadow mode, `value` is the verdict that the voter would have signed "
+        "otherwise. A CEL rule of the monitor counts as `rule`. After 64 different names, further checks count as "
+        "`other`.",
+        _by_check_and_value,
+        label=("check", "value"),
     ),
     _counter(
         "acp_quarantine_counted_calls_total",
@@ -356,6 +418,11 @@ _SNAPSHOT_METRICS: Final = (
         "acp_pending_calls",
         "The number of tool calls that have an open proposal and wait for approvers.",
         lambda node: node.quota_used("cluster_pending_calls"),
+    ),
+    _gauge(
+        "acp_pending_call_age_seconds",
+        "The time for which the oldest pending tool call has waited for approvers, or 0.",
+        lambda node: node.pending_call_age_ms / 1000,
     ),
     _gauge(
         "acp_verdict_log_bytes",
@@ -450,7 +517,7 @@ def describe_metrics() -> list[MetricDescription]:
     No running node is needed. The list ends with the standard `process_*` and `python_*` metrics that the Prometheus
     client library provides on this platform.
     """
-    descriptions = [_BUILD_INFO, *(description for description, _ in _SNAPSHOT_METRICS), *INSTRUMENTED_METRICS]
+    descriptions = [*(description for description, _ in _SNAPSHOT_METRICS), *INSTRUMENTED_METRICS]
     for collector in _process_collectors():
         for family in collector.collect():
             sample = family.samples[0]
@@ -462,15 +529,13 @@ def describe_metrics() -> list[MetricDescription]:
 
 def node_metrics(snapshot: Snapshot) -> Iterator[Metric]:
     """Yield the `acp_*` metric families of a node."""
-    build_info = _empty_family(_BUILD_INFO)
-    build_info.add_metric([package_version(), snapshot.status.node_id], 1)
-    yield build_info
+    snapshot.verdicts.declare(snapshot.policy.checks)
     for description, read in _SNAPSHOT_METRICS:
         family = _empty_family(description)
         values = read(snapshot)
         if isinstance(values, Mapping):
-            for label, value in values.items():
-                family.add_metric([label], float(value))
+            for labels, value in values.items():
+                family.add_metric(_as_tuple(labels), float(value))
         elif values is not None:
             family.add_metric([], float(values))
         yield family
@@ -502,6 +567,8 @@ def not_ready_reason(status: ClusterStatus) -> str | None:
     """Return the reason why a node is not ready to serve requests, or None if the node is ready."""
     if status.signing_disabled_reason:
         return f"{status.node_id} is not signing: {status.signing_disabled_reason}"
+    if 0 < status.certificate_expires_ms < status.clock_ms:
+        return f"the TLS certificate of {status.node_id} has expired"
     if not status.can_progress:
         return f"{status.node_id} cannot reach a commit quorum of voters"
     if (missing := _block_lag(status)) > MAX_BLOCK_LAG:

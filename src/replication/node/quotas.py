@@ -73,8 +73,8 @@ class ConcurrencyQuota:
 CALLS: Final = ConcurrencyQuota(per_client=512, guaranteed=16, total=2048, per_voter=64)
 """The limits on concurrent calls.
 
-Each call holds a task and up to 128 KiB until its response is read. A voter's quota also covers the operators on that
-voter's host, who use its TLS certificate.
+Each call holds a task and up to 128 KiB until its response is read. A voter's quota also covers the services on that
+voter's host that use its TLS certificate. The local socket has the quota of one client.
 """
 
 ABANDONED_PER_SECOND: Final = 100

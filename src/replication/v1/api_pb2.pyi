@@ -569,7 +569,9 @@ class ListProposalsRequest(_message.Message):
     AFTER_FIELD_NUMBER: _builtins.int
     UNCONFIRMED_FIELD_NUMBER: _builtins.int
     BEFORE_FIELD_NUMBER: _builtins.int
-    SEARCH_FIELD_NUMBER: _builtins.int
+    AGENT_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    DECISION_FIELD_NUMBER: _builtins.int
     status: Global___ProposalStatus.ValueType
     """The status to filter by. Omit it to list all proposals, oldest first. A list of open proposals has the pending tool
     calls after all other proposals.
@@ -589,8 +591,12 @@ class ListProposalsRequest(_message.Message):
     `unconfirmed`. One call scans at most 20,000 proposals. To continue, pass the response's `next` as `before`, even
     if the page is empty.
     """
-    search: _builtins.str
-    """With `before` only: case-insensitive text that must occur in the proposal's " ACTION TARGET DECISION " string."""
+    agent: _builtins.str
+    """With `before` only: the agent whose proposals to list, including those of its sub-agents. Empty for all targets."""
+    action: _builtins.str
+    """With `before` only: the action to filter by, such as "quarantine". Empty for all actions."""
+    decision: Global___Decision.ValueType
+    """With `before` only: the decision to filter by. Omit it for all decisions."""
     def __init__(
         self,
         *,
@@ -599,14 +605,21 @@ class ListProposalsRequest(_message.Message):
         after: _builtins.int = ...,
         unconfirmed: _builtins.bool = ...,
         before: _builtins.int = ...,
-        search: _builtins.str = ...,
+        agent: _builtins.str = ...,
+        action: _builtins.str = ...,
+        decision: Global___Decision.ValueType | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_status", b"_status", "status", b"status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_decision", b"_decision", "_status", b"_status", "decision", b"decision", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_status", b"_status", "after", b"after", "before", b"before", "page_size", b"page_size", "search", b"search", "status", b"status", "unconfirmed", b"unconfirmed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_decision", b"_decision", "_status", b"_status", "action", b"action", "after", b"after", "agent", b"agent", "before", b"before", "decision", b"decision", "page_size", b"page_size", "status", b"status", "unconfirmed", b"unconfirmed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__decision: _TypeAlias = _typing.Literal["decision"]  # noqa: Y015
+    _WhichOneofArgType__decision: _TypeAlias = _typing.Literal["_decision", b"_decision"]  # noqa: Y015
     _WhichOneofReturnType__status: _TypeAlias = _typing.Literal["status"]  # noqa: Y015
     _WhichOneofArgType__status: _TypeAlias = _typing.Literal["_status", b"_status"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__decision) -> _WhichOneofReturnType__decision | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__status) -> _WhichOneofReturnType__status | None: ...
 
 Global___ListProposalsRequest: _TypeAlias = ListProposalsRequest  # noqa: Y015
@@ -1546,22 +1559,28 @@ class ListEntriesRequest(_message.Message):
     FROM_SEQUENCE_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     EVENT_TYPE_FIELD_NUMBER: _builtins.int
+    BEFORE_FIELD_NUMBER: _builtins.int
     from_sequence: _builtins.int
     """The sequence number at which the page starts."""
     page_size: _builtins.int
     """The maximum number of entries to return, up to 500. 0 selects the default of 100."""
     event_type: _builtins.str
     """The event type to filter by, such as "vote". Empty for all types."""
+    before: _builtins.int
+    """If not 0, lists the entries below this sequence number, newest first and without evidence, and ignores
+    `from_sequence`. The response's `audit_size` is then at most `before`, so that all nodes return the same page.
+    """
     def __init__(
         self,
         *,
         from_sequence: _builtins.int = ...,
         page_size: _builtins.int = ...,
         event_type: _builtins.str = ...,
+        before: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["event_type", b"event_type", "from_sequence", b"from_sequence", "page_size", b"page_size"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "event_type", b"event_type", "from_sequence", b"from_sequence", "page_size", b"page_size"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1961,6 +1980,55 @@ class SetLogLevelRequest(_message.Message):
 Global___SetLogLevelRequest: _TypeAlias = SetLogLevelRequest  # noqa: Y015
 
 @_typing.final
+class ReloadPolicyRequest(_message.Message):
+    """A request to reload a node's policy. It carries no policy, because the node reads its own files."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReloadPolicyRequest: _TypeAlias = ReloadPolicyRequest  # noqa: Y015
+
+@_typing.final
+class PolicyReload(_message.Message):
+    """The result of reloading a node's policy."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    POLICY_FIELD_NUMBER: _builtins.int
+    PREVIOUS_DIGEST_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    """The voter ID of the node."""
+    previous_digest: _builtins.str
+    """The digest of the policy that was active before."""
+    @_builtins.property
+    def policy(self) -> Global___PolicyInfo:
+        """The policy that is now active."""
+
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        policy: Global___PolicyInfo | None = ...,
+        previous_digest: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "policy", b"policy", "previous_digest", b"previous_digest"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PolicyReload: _TypeAlias = PolicyReload  # noqa: Y015
+
+@_typing.final
 class LogLevelChange(_message.Message):
     """The result of changing a node's log level."""
 
@@ -2013,7 +2081,7 @@ class ClusterStatus(_message.Message):
     CERTIFICATE_EXPIRES_MS_FIELD_NUMBER: _builtins.int
     CLOCK_SKEW_MS_FIELD_NUMBER: _builtins.int
     APPROVER_POLICY_FIELD_NUMBER: _builtins.int
-    VOTE_ALLOWLIST_FIELD_NUMBER: _builtins.int
+    PINNED_KEYS_FIELD_NUMBER: _builtins.int
     UNRECORDED_VOTES_FIELD_NUMBER: _builtins.int
     MISSING_EVIDENCE_FIELD_NUMBER: _builtins.int
     STATUS_LIST_AGE_MS_FIELD_NUMBER: _builtins.int
@@ -2077,8 +2145,8 @@ class ClusterStatus(_message.Message):
         """The settings of this node's policy, if the node votes according to human approvals."""
 
     @_builtins.property
-    def vote_allowlist(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The names in the TLS certificates that may cast this voter's vote remotely. "*" means every operator."""
+    def pinned_keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___PinnedKey]:
+        """The client keys that may cast this voter's vote remotely."""
 
     @_builtins.property
     def unrecorded_votes(self) -> Global___Backlog:
@@ -2116,7 +2184,7 @@ class ClusterStatus(_message.Message):
         certificate_expires_ms: _builtins.int = ...,
         clock_skew_ms: _builtins.int = ...,
         approver_policy: Global___ApproverPolicyInfo | None = ...,
-        vote_allowlist: _abc.Iterable[_builtins.str] | None = ...,
+        pinned_keys: _abc.Iterable[Global___PinnedKey] | None = ...,
         unrecorded_votes: Global___Backlog | None = ...,
         missing_evidence: Global___Backlog | None = ...,
         status_list_age_ms: _builtins.int = ...,
@@ -2126,7 +2194,7 @@ class ClusterStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["approver_policy", b"approver_policy", "counters", b"counters", "missing_evidence", b"missing_evidence", "policy", b"policy", "unrecorded_votes", b"unrecorded_votes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approver_policy", b"approver_policy", "can_progress", b"can_progress", "certificate_expires_ms", b"certificate_expires_ms", "clock_ms", b"clock_ms", "clock_skew_ms", b"clock_skew_ms", "cluster_id", b"cluster_id", "commit_quorum", b"commit_quorum", "coordinator", b"coordinator", "counters", b"counters", "epoch", b"epoch", "f", b"f", "max_status_list_age_ms", b"max_status_list_age_ms", "missing_evidence", b"missing_evidence", "n", b"n", "name", b"name", "node_id", b"node_id", "pending_commands", b"pending_commands", "policy", b"policy", "shadow_mode", b"shadow_mode", "signing_disabled_reason", b"signing_disabled_reason", "status_list_age_ms", b"status_list_age_ms", "suspected", b"suspected", "tally_quorum", b"tally_quorum", "unrecorded_votes", b"unrecorded_votes", "version", b"version", "view", b"view", "vote_allowlist", b"vote_allowlist", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approver_policy", b"approver_policy", "can_progress", b"can_progress", "certificate_expires_ms", b"certificate_expires_ms", "clock_ms", b"clock_ms", "clock_skew_ms", b"clock_skew_ms", "cluster_id", b"cluster_id", "commit_quorum", b"commit_quorum", "coordinator", b"coordinator", "counters", b"counters", "epoch", b"epoch", "f", b"f", "max_status_list_age_ms", b"max_status_list_age_ms", "missing_evidence", b"missing_evidence", "n", b"n", "name", b"name", "node_id", b"node_id", "pending_commands", b"pending_commands", "pinned_keys", b"pinned_keys", "policy", b"policy", "shadow_mode", b"shadow_mode", "signing_disabled_reason", b"signing_disabled_reason", "status_list_age_ms", b"status_list_age_ms", "suspected", b"suspected", "tally_quorum", b"tally_quorum", "unrecorded_votes", b"unrecorded_votes", "version", b"version", "view", b"view", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2166,7 +2234,7 @@ Global___QuarantineInfo: _TypeAlias = QuarantineInfo  # noqa: Y015
 
 @_typing.final
 class PolicyInfo(_message.Message):
-    """The policy that a node runs. The fields other than `kind` and `quarantine` describe the built-in monitor."""
+    """The policy that a node runs, according to that node."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2175,8 +2243,15 @@ class PolicyInfo(_message.Message):
     CHECKS_FIELD_NUMBER: _builtins.int
     EFFECTS_DIGEST_FIELD_NUMBER: _builtins.int
     RULES_DIGEST_FIELD_NUMBER: _builtins.int
-    FILE_DIGEST_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
     QUARANTINE_FIELD_NUMBER: _builtins.int
+    LOADED_MS_FIELD_NUMBER: _builtins.int
+    PENDING_CHANGE_FIELD_NUMBER: _builtins.int
+    CHANGED_FILES_FIELD_NUMBER: _builtins.int
+    LOAD_ERROR_FIELD_NUMBER: _builtins.int
+    RECENT_ERRORS_FIELD_NUMBER: _builtins.int
+    LAST_ERROR_FIELD_NUMBER: _builtins.int
+    RESTART_KEYS_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """The value of `policy.kind` in the node's configuration."""
     profile: _builtins.str
@@ -2185,8 +2260,18 @@ class PolicyInfo(_message.Message):
     """A short digest of the declared effects."""
     rules_digest: _builtins.str
     """A short digest of the CEL rules and the protected paths."""
-    file_digest: _builtins.str
-    """A short digest of the monitor file that the node loaded."""
+    digest: _builtins.str
+    """A short digest of the active policy: its settings, its file and its Python modules."""
+    loaded_ms: _builtins.int
+    """The time at which the policy became active, in milliseconds since the Unix epoch."""
+    pending_change: _builtins.bool
+    """Whether a file of the policy was edited, so that it differs from the active policy."""
+    load_error: _builtins.str
+    """The error of the last reload, if the reload failed and its files are still not active."""
+    recent_errors: _builtins.int
+    """The number of evaluations in which the active policy failed during the last five minutes."""
+    last_error: _builtins.str
+    """The last of these failures, such as the class and the location of an exception. It has no argument values."""
     @_builtins.property
     def checks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the checks that the monitor runs."""
@@ -2194,6 +2279,14 @@ class PolicyInfo(_message.Message):
     @_builtins.property
     def quarantine(self) -> Global___QuarantineInfo:
         """The settings of automatic quarantine. The field is absent if the voter counts no calls."""
+
+    @_builtins.property
+    def changed_files(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the edited files, without their directories."""
+
+    @_builtins.property
+    def restart_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The keys of config.toml that were edited and take effect only when the node restarts."""
 
     def __init__(
         self,
@@ -2203,12 +2296,19 @@ class PolicyInfo(_message.Message):
         checks: _abc.Iterable[_builtins.str] | None = ...,
         effects_digest: _builtins.str = ...,
         rules_digest: _builtins.str = ...,
-        file_digest: _builtins.str = ...,
+        digest: _builtins.str = ...,
         quarantine: Global___QuarantineInfo | None = ...,
+        loaded_ms: _builtins.int = ...,
+        pending_change: _builtins.bool = ...,
+        changed_files: _abc.Iterable[_builtins.str] | None = ...,
+        load_error: _builtins.str = ...,
+        recent_errors: _builtins.int = ...,
+        last_error: _builtins.str = ...,
+        restart_keys: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["quarantine", b"quarantine"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "effects_digest", b"effects_digest", "file_digest", b"file_digest", "kind", b"kind", "profile", b"profile", "quarantine", b"quarantine", "rules_digest", b"rules_digest"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_files", b"changed_files", "checks", b"checks", "digest", b"digest", "effects_digest", b"effects_digest", "kind", b"kind", "last_error", b"last_error", "load_error", b"load_error", "loaded_ms", b"loaded_ms", "pending_change", b"pending_change", "profile", b"profile", "quarantine", b"quarantine", "recent_errors", b"recent_errors", "restart_keys", b"restart_keys", "rules_digest", b"rules_digest"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2239,6 +2339,32 @@ class Backlog(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Backlog: _TypeAlias = Backlog  # noqa: Y015
+
+@_typing.final
+class PinnedKey(_message.Message):
+    """A client key that may cast a node's vote."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    KEY_DIGEST_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The name that the audit log records for the client's votes."""
+    key_digest: _builtins.str
+    """The SHA-256 of the public key (SubjectPublicKeyInfo) in the client's TLS certificate, in hex."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        key_digest: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key_digest", b"key_digest", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PinnedKey: _TypeAlias = PinnedKey  # noqa: Y015
 
 @_typing.final
 class ApproverPolicyInfo(_message.Message):
@@ -2964,45 +3090,89 @@ Global___PermitProblem: _TypeAlias = PermitProblem  # noqa: Y015
 
 @_typing.final
 class ListVerdictsRequest(_message.Message):
-    """A query of a voter's verdict log. A filter that is 0 or empty matches every verdict."""
+    """A query of a voter's verdict log. A filter that is 0 or empty matches every verdict. Probes never match."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
-    BEFORE_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
     SINCE_MS_FIELD_NUMBER: _builtins.int
     UNTIL_MS_FIELD_NUMBER: _builtins.int
     AGENT_FIELD_NUMBER: _builtins.int
     TOOL_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
+    IS_FORWARD_FIELD_NUMBER: _builtins.int
     page_size: _builtins.int
-    """The maximum number of verdicts to return. A page has at most 100 verdicts, and may be empty although more follow."""
-    before: _builtins.int
-    """The verdict number below which the page starts."""
+    """The maximum number of verdicts to return, up to 500. The default is 100."""
+    position: _builtins.int
+    """The `next` value of the previous page, or 0 for the first page. It is the verdict number at which a forward page
+    starts, or below which a backward page starts.
+    """
     since_ms: _builtins.int
-    """The start of the time range to search."""
+    """The earliest time at which a verdict was logged."""
     until_ms: _builtins.int
-    """The end of the time range to search."""
+    """The latest time at which a verdict was logged."""
     agent: _builtins.str
     """The agent to filter by. Its sub-agents also match."""
     tool: _builtins.str
     """The name of the tool to filter by."""
+    is_forward: _builtins.bool
+    """Whether to return the oldest verdicts first. By default, the newest come first."""
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The verdicts to filter by: "allow", "deny", "review" or "error". A verdict in shadow mode also matches by the
+        value that the voter would have signed.
+        """
+
     def __init__(
         self,
         *,
         page_size: _builtins.int = ...,
-        before: _builtins.int = ...,
+        position: _builtins.int = ...,
         since_ms: _builtins.int = ...,
         until_ms: _builtins.int = ...,
         agent: _builtins.str = ...,
         tool: _builtins.str = ...,
+        values: _abc.Iterable[_builtins.str] | None = ...,
+        is_forward: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "before", b"before", "page_size", b"page_size", "since_ms", b"since_ms", "tool", b"tool", "until_ms", b"until_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "is_forward", b"is_forward", "page_size", b"page_size", "position", b"position", "since_ms", b"since_ms", "tool", b"tool", "until_ms", b"until_ms", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListVerdictsRequest: _TypeAlias = ListVerdictsRequest  # noqa: Y015
+
+@_typing.final
+class LoggedVerdict(_message.Message):
+    """A verdict in a voter's verdict log, as that voter reports it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VERDICT_FIELD_NUMBER: _builtins.int
+    LOGGED_MS_FIELD_NUMBER: _builtins.int
+    EXCERPT_FIELD_NUMBER: _builtins.int
+    verdict: _builtins.bytes
+    """The `permitverdict` record in canonical JSON."""
+    logged_ms: _builtins.int
+    """The time at which the node logged the verdict."""
+    excerpt: _builtins.str
+    """The part of the conversation by which the voter explains its verdict, or empty. Treat it as untrusted text."""
+    def __init__(
+        self,
+        *,
+        verdict: _builtins.bytes = ...,
+        logged_ms: _builtins.int = ...,
+        excerpt: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["excerpt", b"excerpt", "logged_ms", b"logged_ms", "verdict", b"verdict"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LoggedVerdict: _TypeAlias = LoggedVerdict  # noqa: Y015
 
 @_typing.final
 class VerdictPage(_message.Message):
@@ -3010,24 +3180,642 @@ class VerdictPage(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    EXCERPTS_FIELD_NUMBER: _builtins.int
+    VERDICTS_FIELD_NUMBER: _builtins.int
     NEXT_FIELD_NUMBER: _builtins.int
+    HAS_MORE_FIELD_NUMBER: _builtins.int
+    NOW_MS_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    DELETED_END_FIELD_NUMBER: _builtins.int
     next: _builtins.int
-    """The value to pass as `before` to get the next page, or 0 on the last page."""
+    """The `position` of the next page. At the end of a forward search, it is where later verdicts will appear."""
+    has_more: _builtins.bool
+    """Whether the search stopped before the end of the log. The page may then be short or empty."""
+    now_ms: _builtins.int
+    """The node's clock."""
+    epoch: _builtins.int
+    """The number of the node's current epoch."""
+    deleted_end: _builtins.int
+    """A verdict number above every verdict that the node has deleted, or 0 if it has deleted none."""
+    @_builtins.property
+    def verdicts(self) -> _containers.RepeatedCompositeFieldContainer[Global___LoggedVerdict]:
+        """The matching verdicts, in the order of the query."""
+
+    def __init__(
+        self,
+        *,
+        verdicts: _abc.Iterable[Global___LoggedVerdict] | None = ...,
+        next: _builtins.int = ...,
+        has_more: _builtins.bool = ...,
+        now_ms: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        deleted_end: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted_end", b"deleted_end", "epoch", b"epoch", "has_more", b"has_more", "next", b"next", "now_ms", b"now_ms", "verdicts", b"verdicts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VerdictPage: _TypeAlias = VerdictPage  # noqa: Y015
+
+@_typing.final
+class CallKey(_message.Message):
+    """The fields of a verdict by which a node finds a tool call."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_FIELD_NUMBER: _builtins.int
+    ENFORCER_FIELD_NUMBER: _builtins.int
+    REQUESTED_MS_FIELD_NUMBER: _builtins.int
+    request: _builtins.str
+    """The digest of the permit request."""
+    enforcer: _builtins.str
+    """The enforcement point that sent the request."""
+    requested_ms: _builtins.int
+    """The time of the request."""
+    def __init__(
+        self,
+        *,
+        request: _builtins.str = ...,
+        enforcer: _builtins.str = ...,
+        requested_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["enforcer", b"enforcer", "request", b"request", "requested_ms", b"requested_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CallKey: _TypeAlias = CallKey  # noqa: Y015
+
+@_typing.final
+class FindCallsRequest(_message.Message):
+    """A request for a voter's verdicts on tool calls."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CALLS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___CallKey]:
+        """The tool calls, at most 500."""
+
+    def __init__(
+        self,
+        *,
+        calls: _abc.Iterable[Global___CallKey] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FindCallsRequest: _TypeAlias = FindCallsRequest  # noqa: Y015
+
+@_typing.final
+class CallReview(_message.Message):
+    """The proposal in which approvers decide on a tool call."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_FIELD_NUMBER: _builtins.int
+    PROPOSAL_ID_FIELD_NUMBER: _builtins.int
+    DECISION_FIELD_NUMBER: _builtins.int
+    request: _builtins.str
+    """The digest of the permit request."""
+    proposal_id: _builtins.str
+    """The ID of the proposal."""
+    decision: Global___Decision.ValueType
+    """The decision on the proposal."""
+    def __init__(
+        self,
+        *,
+        request: _builtins.str = ...,
+        proposal_id: _builtins.str = ...,
+        decision: Global___Decision.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["decision", b"decision", "proposal_id", b"proposal_id", "request", b"request"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CallReview: _TypeAlias = CallReview  # noqa: Y015
+
+@_typing.final
+class FoundCalls(_message.Message):
+    """What one node has on the requested tool calls."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VERDICTS_FIELD_NUMBER: _builtins.int
+    REVIEWS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def verdicts(self) -> _containers.RepeatedCompositeFieldContainer[Global___LoggedVerdict]:
+        """The voter's verdict on each call that it has logged. Of several verdicts on one call, it is the most permissive."""
+
+    @_builtins.property
+    def reviews(self) -> _containers.RepeatedCompositeFieldContainer[Global___CallReview]:
+        """The review of each call that has a proposal."""
+
+    def __init__(
+        self,
+        *,
+        verdicts: _abc.Iterable[Global___LoggedVerdict] | None = ...,
+        reviews: _abc.Iterable[Global___CallReview] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reviews", b"reviews", "verdicts", b"verdicts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FoundCalls: _TypeAlias = FoundCalls  # noqa: Y015
+
+@_typing.final
+class CountVerdictsRequest(_message.Message):
+    """A request for the numbers of a voter's verdicts in consecutive periods."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    START_MS_FIELD_NUMBER: _builtins.int
+    BUCKET_MINUTES_FIELD_NUMBER: _builtins.int
+    BUCKETS_FIELD_NUMBER: _builtins.int
+    start_ms: _builtins.int
+    """The start of the first period, which is rounded down to a whole minute."""
+    bucket_minutes: _builtins.int
+    """The length of a period in minutes."""
+    buckets: _builtins.int
+    """The number of periods, from 1 to 500."""
+    def __init__(
+        self,
+        *,
+        start_ms: _builtins.int = ...,
+        bucket_minutes: _builtins.int = ...,
+        buckets: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bucket_minutes", b"bucket_minutes", "buckets", b"buckets", "start_ms", b"start_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CountVerdictsRequest: _TypeAlias = CountVerdictsRequest  # noqa: Y015
+
+@_typing.final
+class VerdictHistogram(_message.Message):
+    """The numbers of a voter's verdicts in each period, oldest first. A verdict in shadow mode counts with the value that
+    the voter would have signed. The node keeps the numbers for `permits.retention_days`.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ALLOW_FIELD_NUMBER: _builtins.int
+    DENY_FIELD_NUMBER: _builtins.int
+    REVIEW_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    epoch: _builtins.int
+    """The number of the node's current epoch."""
+    @_builtins.property
+    def allow(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The numbers of `allow` verdicts."""
+
+    @_builtins.property
+    def deny(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The numbers of `deny` verdicts."""
+
+    @_builtins.property
+    def review(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The numbers of `review` verdicts."""
+
+    def __init__(
+        self,
+        *,
+        allow: _abc.Iterable[_builtins.int] | None = ...,
+        deny: _abc.Iterable[_builtins.int] | None = ...,
+        review: _abc.Iterable[_builtins.int] | None = ...,
+        epoch: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow", b"allow", "deny", b"deny", "epoch", b"epoch", "review", b"review"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VerdictHistogram: _TypeAlias = VerdictHistogram  # noqa: Y015
+
+@_typing.final
+class ProveVerdictsRequest(_message.Message):
+    """A request for verdicts with their proofs."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def numbers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The numbers of the verdicts, at most 100."""
+
+    def __init__(
+        self,
+        *,
+        numbers: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["numbers", b"numbers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ProveVerdictsRequest: _TypeAlias = ProveVerdictsRequest  # noqa: Y015
+
+@_typing.final
+class VerdictProofs(_message.Message):
+    """Verdicts with their proofs. A verdict has a proof once the Merkle root of its segment is in the audit log."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EXCERPTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def excerpts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """The `logexcerpt` records in canonical JSON, newest first."""
+        """The `logexcerpt` records in canonical JSON. They omit verdicts that the log does not have."""
 
     def __init__(
         self,
         *,
         excerpts: _abc.Iterable[_builtins.bytes] | None = ...,
-        next: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["excerpts", b"excerpts", "next", b"next"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["excerpts", b"excerpts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___VerdictPage: _TypeAlias = VerdictPage  # noqa: Y015
+Global___VerdictProofs: _TypeAlias = VerdictProofs  # noqa: Y015
+
+@_typing.final
+class ListHeldAgentsRequest(_message.Message):
+    """A request for agents that have holds. Agents are listed in tree order: by name, each directly before its sub-agents."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACTION_FIELD_NUMBER: _builtins.int
+    PREFIX_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    action: Global___HoldAction.ValueType
+    """The kind of hold that the agents have in force. If it is not set, the agents that have a pending hold are listed."""
+    prefix: _builtins.str
+    """The text with which the names start."""
+    after: _builtins.str
+    """The name after which the page starts."""
+    page_size: _builtins.int
+    """The maximum number of agents to return. A page has at most 100 agents."""
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Up to 500 agents to look up instead of a page. No other field may be set with this field."""
+
+    def __init__(
+        self,
+        *,
+        action: Global___HoldAction.ValueType | None = ...,
+        prefix: _builtins.str = ...,
+        after: _builtins.str = ...,
+        page_size: _builtins.int = ...,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_action", b"_action", "action", b"action"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_action", b"_action", "action", b"action", "after", b"after", "names", b"names", "page_size", b"page_size", "prefix", b"prefix"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__action: _TypeAlias = _typing.Literal["action"]  # noqa: Y015
+    _WhichOneofArgType__action: _TypeAlias = _typing.Literal["_action", b"_action"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__action) -> _WhichOneofReturnType__action | None: ...
+
+Global___ListHeldAgentsRequest: _TypeAlias = ListHeldAgentsRequest  # noqa: Y015
+
+@_typing.final
+class HoldDetail(_message.Message):
+    """A hold with its origin."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROPOSAL_ID_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    PENDING_FIELD_NUMBER: _builtins.int
+    RESTRICTION_FIELD_NUMBER: _builtins.int
+    SINCE_MS_FIELD_NUMBER: _builtins.int
+    PROPOSER_FIELD_NUMBER: _builtins.int
+    REQUESTED_BY_FIELD_NUMBER: _builtins.int
+    IS_AUTOMATIC_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    IS_EVIDENCE_MISSING_FIELD_NUMBER: _builtins.int
+    proposal_id: _builtins.str
+    """The ID of the proposal that creates the hold."""
+    action: Global___HoldAction.ValueType
+    """The kind of hold."""
+    target: _builtins.str
+    """The agent that the hold applies to, or "*" for every agent."""
+    pending: _builtins.bool
+    """True while the proposal is still being voted on, and false once the hold is in force."""
+    since_ms: _builtins.int
+    """The time of the approval, or of the proposal if the hold is pending."""
+    proposer: _builtins.str
+    """The voter that proposed the hold."""
+    requested_by: _builtins.str
+    """The client that requested the proposal, as reported by the proposer."""
+    is_automatic: _builtins.bool
+    """Whether the proposer reports that its count of denied and rejected calls caused the proposal."""
+    reason: _builtins.str
+    """The first 300 characters of `reason` or `summary` in the evidence, or else of the evidence itself."""
+    is_evidence_missing: _builtins.bool
+    """Whether the node has erased the evidence or has not fetched it yet."""
+    @_builtins.property
+    def restriction(self) -> Global___Restriction:
+        """For a restrict: the tools to deny and to review."""
+
+    def __init__(
+        self,
+        *,
+        proposal_id: _builtins.str = ...,
+        action: Global___HoldAction.ValueType = ...,
+        target: _builtins.str = ...,
+        pending: _builtins.bool = ...,
+        restriction: Global___Restriction | None = ...,
+        since_ms: _builtins.int = ...,
+        proposer: _builtins.str = ...,
+        requested_by: _builtins.str = ...,
+        is_automatic: _builtins.bool = ...,
+        reason: _builtins.str = ...,
+        is_evidence_missing: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["restriction", b"restriction"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "is_automatic", b"is_automatic", "is_evidence_missing", b"is_evidence_missing", "pending", b"pending", "proposal_id", b"proposal_id", "proposer", b"proposer", "reason", b"reason", "requested_by", b"requested_by", "restriction", b"restriction", "since_ms", b"since_ms", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HoldDetail: _TypeAlias = HoldDetail  # noqa: Y015
+
+@_typing.final
+class HeldAgent(_message.Message):
+    """An agent with its own holds."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    HOLDS_FIELD_NUMBER: _builtins.int
+    OMITTED_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The name of the agent, or "*"."""
+    omitted: _builtins.int
+    """The number of further holds."""
+    @_builtins.property
+    def holds(self) -> _containers.RepeatedCompositeFieldContainer[Global___HoldDetail]:
+        """Up to four holds: those in force first, and the strictest first."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        holds: _abc.Iterable[Global___HoldDetail] | None = ...,
+        omitted: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["holds", b"holds", "name", b"name", "omitted", b"omitted"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HeldAgent: _TypeAlias = HeldAgent  # noqa: Y015
+
+@_typing.final
+class HeldAgents(_message.Message):
+    """One page of agents that have holds."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ITEMS_FIELD_NUMBER: _builtins.int
+    HAS_MORE_FIELD_NUMBER: _builtins.int
+    has_more: _builtins.bool
+    """Whether more agents follow the last one."""
+    @_builtins.property
+    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___HeldAgent]:
+        """The agents."""
+
+    def __init__(
+        self,
+        *,
+        items: _abc.Iterable[Global___HeldAgent] | None = ...,
+        has_more: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_more", b"has_more", "items", b"items"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HeldAgents: _TypeAlias = HeldAgents  # noqa: Y015
+
+@_typing.final
+class GetAgentRequest(_message.Message):
+    """A request for the holds and the pending calls of one agent."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The name of the agent, or "*"."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetAgentRequest: _TypeAlias = GetAgentRequest  # noqa: Y015
+
+@_typing.final
+class PendingCallInfo(_message.Message):
+    """A tool call that waits for approvers."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROPOSAL_ID_FIELD_NUMBER: _builtins.int
+    AGENT_FIELD_NUMBER: _builtins.int
+    TOOL_FIELD_NUMBER: _builtins.int
+    SINCE_MS_FIELD_NUMBER: _builtins.int
+    proposal_id: _builtins.str
+    """The ID of the call's proposal."""
+    agent: _builtins.str
+    """The agent that made the call."""
+    tool: _builtins.str
+    """The name of the tool."""
+    since_ms: _builtins.int
+    """The time at which the proposal was created."""
+    def __init__(
+        self,
+        *,
+        proposal_id: _builtins.str = ...,
+        agent: _builtins.str = ...,
+        tool: _builtins.str = ...,
+        since_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "proposal_id", b"proposal_id", "since_ms", b"since_ms", "tool", b"tool"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PendingCallInfo: _TypeAlias = PendingCallInfo  # noqa: Y015
+
+@_typing.final
+class AgentRecord(_message.Message):
+    """The holds and the pending calls of one agent."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HOLDS_FIELD_NUMBER: _builtins.int
+    PENDING_CALLS_FIELD_NUMBER: _builtins.int
+    PENDING_CALL_COUNT_FIELD_NUMBER: _builtins.int
+    pending_call_count: _builtins.int
+    """The number of all pending calls of the agent and its sub-agents."""
+    @_builtins.property
+    def holds(self) -> _containers.RepeatedCompositeFieldContainer[Global___HoldDetail]:
+        """All holds on the agent, followed by those on each parent, nearest first."""
+
+    @_builtins.property
+    def pending_calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___PendingCallInfo]:
+        """The 20 oldest pending calls of the agent and its sub-agents."""
+
+    def __init__(
+        self,
+        *,
+        holds: _abc.Iterable[Global___HoldDetail] | None = ...,
+        pending_calls: _abc.Iterable[Global___PendingCallInfo] | None = ...,
+        pending_call_count: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["holds", b"holds", "pending_call_count", b"pending_call_count", "pending_calls", b"pending_calls"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AgentRecord: _TypeAlias = AgentRecord  # noqa: Y015
+
+@_typing.final
+class ListSeenAgentsRequest(_message.Message):
+    """A request for the agents that a voter has seen calling, in tree order."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PREFIXES_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    after: _builtins.str
+    """The name after which the page starts."""
+    page_size: _builtins.int
+    """The maximum number of agents to return. A page has at most 100 agents."""
+    @_builtins.property
+    def prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Up to 500 texts, with one of which each name starts. If the list is empty, every name matches."""
+
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Up to 500 agents to look up instead of a page. No other field may be set with this field."""
+
+    def __init__(
+        self,
+        *,
+        prefixes: _abc.Iterable[_builtins.str] | None = ...,
+        after: _builtins.str = ...,
+        page_size: _builtins.int = ...,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "names", b"names", "page_size", b"page_size", "prefixes", b"prefixes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListSeenAgentsRequest: _TypeAlias = ListSeenAgentsRequest  # noqa: Y015
+
+@_typing.final
+class SeenAgent(_message.Message):
+    """One voter's record of an agent's calls. Calls of sub-agents are not included."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    FIRST_MS_FIELD_NUMBER: _builtins.int
+    LAST_MS_FIELD_NUMBER: _builtins.int
+    ALLOW_FIELD_NUMBER: _builtins.int
+    DENY_FIELD_NUMBER: _builtins.int
+    REVIEW_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The name of the agent."""
+    first_ms: _builtins.int
+    """The time of the first verdict."""
+    last_ms: _builtins.int
+    """The time of the last verdict."""
+    allow: _builtins.int
+    """The number of `allow` verdicts."""
+    deny: _builtins.int
+    """The number of `deny` verdicts."""
+    review: _builtins.int
+    """The number of `review` verdicts."""
+    error: _builtins.int
+    """The number of `error` verdicts."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        first_ms: _builtins.int = ...,
+        last_ms: _builtins.int = ...,
+        allow: _builtins.int = ...,
+        deny: _builtins.int = ...,
+        review: _builtins.int = ...,
+        error: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow", b"allow", "deny", b"deny", "error", b"error", "first_ms", b"first_ms", "last_ms", b"last_ms", "name", b"name", "review", b"review"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SeenAgent: _TypeAlias = SeenAgent  # noqa: Y015
+
+@_typing.final
+class SeenAgents(_message.Message):
+    """One page of the agents that a voter has seen calling."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ITEMS_FIELD_NUMBER: _builtins.int
+    HAS_MORE_FIELD_NUMBER: _builtins.int
+    has_more: _builtins.bool
+    """Whether more agents follow the last one."""
+    @_builtins.property
+    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___SeenAgent]:
+        """The agents."""
+
+    def __init__(
+        self,
+        *,
+        items: _abc.Iterable[Global___SeenAgent] | None = ...,
+        has_more: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_more", b"has_more", "items", b"items"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SeenAgents: _TypeAlias = SeenAgents  # noqa: Y015

@@ -125,24 +125,25 @@ def test_install_sets_and_updates_the_metrics_address(setup: EnrollmentSetup) ->
     assert check_node_dir(node_dir).config.monitoring.listen == "10.0.0.1:9101", "the address can be changed later"
 
 
-def test_install_sets_and_preserves_the_vote_allowlist(setup: EnrollmentSetup) -> None:
+def test_install_sets_and_preserves_the_pinned_keys(setup: EnrollmentSetup) -> None:
     node_dir = setup.root / "host-1"
     other = setup.root / "host-2"
     bundle = setup.bundle("node-1")
-    with pytest.raises(OperatorError, match="vote_allowlist = 'a b' is invalid"):
-        install(node_dir, bundle, vote_allowlist=["alice", "a b"])
+    alice = {"alice": "a" * 64}
+    with pytest.raises(OperatorError, match="pinned_keys = 'a b' is invalid"):
+        install(node_dir, bundle, pinned_keys={"a b": "a" * 64})
     assert not (node_dir / "config.toml").exists()
     install(node_dir, bundle)
-    assert check_node_dir(node_dir).config.vote_allowlist == (), "only local callers may vote"
-    install(node_dir, bundle, vote_allowlist=["alice"])
+    assert check_node_dir(node_dir).config.pinned_keys == {}, "only local callers may vote"
+    install(node_dir, bundle, pinned_keys=alice)
     install(node_dir, bundle, metrics="10.0.0.1:9101")
-    assert check_node_dir(node_dir).config.vote_allowlist == ("alice",), "an omitted setting is preserved"
-    install(other, setup.bundle("node-2"), vote_allowlist=["bob", "carol"])
-    assert check_node_dir(other).config.vote_allowlist == ("bob", "carol")
+    assert check_node_dir(node_dir).config.pinned_keys == alice, "an omitted setting is preserved"
+    install(other, setup.bundle("node-2"), pinned_keys=alice)
+    assert check_node_dir(other).config.pinned_keys == alice
     viewer = setup.root / "vera"
     request_file = request(viewer, setup.ca_dir / "genesis.json", Role.VIEWER, "vera")
     with pytest.raises(OperatorError, match="apply only to nodes"):
-        install(viewer, sign(setup.ca_dir, request_file, Role.VIEWER)[1], vote_allowlist=["alice"])
+        install(viewer, sign(setup.ca_dir, request_file, Role.VIEWER)[1], pinned_keys=alice)
 
 
 def test_nodes_executors_and_clients_can_enroll_after_cluster_is_created(setup: EnrollmentSetup) -> None:

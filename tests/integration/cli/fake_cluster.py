@@ -13,6 +13,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from concurrent import futures
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from hashlib import sha256
 from pathlib import Path
@@ -29,6 +30,7 @@ from replication.admin.provision import provision_cluster
 from replication.api import convert, messages
 from replication.api import methods as methods_module
 from replication.api.channels import CALL_ID_KEY
+from replication.api.local_socket import SOCKET_PATH, socket_target
 from replication.api.messages import Decision, EntryInfo, ProposalInfo, ProposalStatus
 from replication.consensus.canonical import canonical_json
 from replication.crypto.keys import SigningKey
@@ -88,6 +90,7 @@ class FakeCluster:
         self.genesis = load_genesis(genesis) if genesis.exists() else provision_cluster(directory, nodes=nodes)
         self.state = State(self.genesis)
         self.servers: dict[str, grpc.Server] = {}
+        self._socket_targets = ExitStack()
         for voter in self.genesis.epoch.ids:
             self.start(voter)
 
@@ -97,6 +100,7 @@ class FakeCluster:
     def __exit__(self, *details: object) -> None:
         for server in list(self.servers.values()):
             server.stop(None).wait(5)
+        self._socket_targets.close()
 
     @property
     def calls(self) -> list[tuple[str, str]]:
@@ -129,6 +133,8 @@ class FakeCluster:
             )
         )
         server.add_secure_port(voter.address, credentials)
+        socket = self.directory / voter_id / SOCKET_PATH
+        server.add_insecure_port(self._socket_targets.enter_context(socket_target(socket)))
         server.start()
         self.servers[voter_id] = server
 
@@ -410,6 +416,13 @@ class Service:
         return messages.Membership(
             0, 0, tuple(messages.VoterInfo(m.id, m.address, m.public_key, m.weight) for m in voters)
         )
+
+    def reload_policy(self, _request: messages.ReloadPolicyRequest, _context: Any) -> messages.PolicyReload:
+        return messages.PolicyReload(self.node, self._policy(), self.text)
+
+    def _policy(self) -> messages.PolicyInfo:
+        text = self.text
+        return messages.PolicyInfo(text, text, digest=text, load_error=text, recent_errors=1, last_error=text)
 
     def set_log_level(self, _request: messages.SetLogLevelRequest, _context: Any) -> messages.LogLevelChange:
         return messages.LogLevelChange(self.node, messages.LogLevel.INFO)

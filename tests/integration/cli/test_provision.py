@@ -26,7 +26,7 @@ from replication.admin.provision import CLIENT_ROLES, list_node_dirs, provision_
 from replication.cli.incidents import load_incidents
 from replication.cli.main import ExitCode, main
 from replication.cli.signals import StoppableRunner
-from replication.cli.up import _keep_running
+from replication.cli.up import keep_running
 from replication.crypto.keys import SigningKey
 from replication.crypto.pki import check_certificate
 from replication.crypto.roles import Role
@@ -144,9 +144,9 @@ def test_provision_with_remote_hosts_listens_publicly_and_disables_remote_votes(
     provision_cluster(tmp_path / "cluster", nodes=1, hosts=["node-1.example.org"])
     config = read_config(tmp_path / "cluster" / "node-1" / "config.toml")
     assert config.listen == "0.0.0.0:7001"
-    assert config.vote_allowlist == (), "otherwise one operator certificate could cast every vote"
+    assert config.pinned_keys == {}, "otherwise one operator certificate could cast every vote"
     provision_cluster(tmp_path / "here", nodes=1)
-    assert read_config(tmp_path / "here" / "node-1" / "config.toml").vote_allowlist is None
+    assert read_config(tmp_path / "here" / "node-1" / "config.toml").pinned_keys == {}
 
 
 def test_executor_with_group_writable_genesis_file_refuses_to_start(
@@ -324,5 +324,5 @@ def test_foreground_up_command_stops_publisher_when_nodes_exit(tmp_path: Path) -
     node_dir.mkdir()
     publisher = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)", str(node_dir)])
     with StoppableRunner() as runner:
-        _keep_running(LocalCluster([node_dir], {node_dir: publisher}), runner)
+        keep_running(LocalCluster([node_dir], {node_dir: publisher}), runner)
     assert publisher.returncode is not None

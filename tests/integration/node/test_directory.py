@@ -134,19 +134,15 @@ def test_check_node_dir_succeeds_while_a_node_holds_the_lock(node_dir: NodeDirec
 
 @pytest.mark.parametrize("unit", ["acp-notify@.service", "acp-publish@.service"])
 def test_auxiliary_service_loads_config_inside_systemd_sandbox(
-    unit: str, node_dir: NodeDirectory, monkeypatch: pytest.MonkeyPatch
+    unit: str, node_dir: NodeDirectory, tmp_path: Path
 ) -> None:
     text = (Path(__file__).parents[3] / "deploy" / "systemd" / unit).read_text(encoding="utf-8")
-    hidden = {node_dir.path / name for name in re.findall(r"-/var/lib/acp/%i/(\w+)", text)}
-    real = Path.stat
-
-    def checked_stat(path: Path, **options: bool) -> os.stat_result:
-        assert hidden.isdisjoint(path.parents), "systemd would deny this access"
-        return real(path, **options)
-
-    monkeypatch.setattr(Path, "stat", checked_stat)
-    assert ConnectionOptions(node_dir=node_dir.path).client_config().single().voter_id == "node-1"
-    assert hidden
+    visible = re.findall(r"%i/(\S+)", " ".join(re.findall(r"^BindReadOnlyPaths=(.*)", text, re.M)))
+    sandbox = tmp_path / "sandbox"
+    hidden = [path.name for path in node_dir.path.iterdir() if path.name not in visible]
+    shutil.copytree(node_dir.path, sandbox, ignore=shutil.ignore_patterns(*hidden))
+    config = ConnectionOptions(node_dir=sandbox).client_config()
+    assert (config.single().voter_id, config.sockets) == ("node-1", {})
 
 
 def test_open_node_dir_with_missing_directory_raises(tmp_path: Path) -> None:

@@ -26,8 +26,7 @@ from replication.crypto.pki import create_ca
 from replication.crypto.roles import Identity, Role
 from replication.node import quotas
 from replication.node.quotas import ConcurrencyQuota
-from replication.node.rpc.caller import caller_with
-from replication.node.rpc.interceptor import ACCESS, VoteAllowlist
+from replication.node.rpc.interceptor import ACCESS
 from replication.node.rpc.status import RequestRejectedError
 from replication.v1 import api_pb2, peer_pb2
 
@@ -53,7 +52,7 @@ def test_access_table_separates_peer_and_client_permissions() -> None:
         if "PeerService" in path:
             assert roles == {Role.NODE}
         elif path.endswith(("/Propose", "/CastVote", "/CloseProposal")):
-            assert roles == {Role.OPERATOR, Role.ADMIN, Role.NODE}  # `VoteAllowlist` limits a node to itself.
+            assert roles == {Role.OPERATOR, Role.ADMIN}
         elif Role.NODE in roles:
             excluded = set() if path.endswith("/GetStatusListFile") else {Role.ENFORCER}
             assert roles == set(Role) - excluded, f"{path}: a voter may only read"
@@ -448,7 +447,7 @@ def test_node_throttles_caller_that_uses_too_much_cpu(method: str, monkeypatch: 
 
 def test_oversized_request_is_rejected_before_parsing() -> None:
     async def work() -> None:
-        async with Node().running() as node, node.channel(Role.NODE) as channel:
+        async with Node().running() as node, node.channel(Role.OPERATOR) as channel:
             body = bytes(quotas.REQUEST_BYTES + 1)
             answer = await node.call(channel, "/replication.v1.VotingService/Propose", body=body)
             assert answer == ("INVALID_ARGUMENT", "REQUEST_TOO_LARGE")
@@ -475,45 +474,24 @@ def test_exception_in_stream_handler_becomes_a_grpc_status() -> None:
     asyncio.run(work())
 
 
-def test_vote_allowlist_rejects_unlisted_callers() -> None:
-    authority = create_ca("test")
-    certificates = {
-        (role, name): issue(*authority, CLUSTER, role, name)[0]
-        for role, name in ((Role.NODE, "node-1"), (Role.NODE, "node-2"), (Role.OPERATOR, "alice"))
-    }
-    certificates |= {(Role.ADMIN, name): issue(*authority, CLUSTER, Role.ADMIN, name)[0] for name in "bc"}
+@pytest.mark.parametrize("role", [Role.OPERATOR, Role.ADMIN])
+def test_interceptor_without_pinned_key_rejects_only_calls_that_control_the_vote(role: Role) -> None:
+    async def work() -> None:
+        async with Node().running() as node, node.channel(role), node.channel(role, is_pinned=False) as same_name:
+            allowed = [path for path, roles in ACCESS.items() if role in roles]
+            answers = {path: await node.call(same_name, path) for path in allowed}
+        rejected = {path.rpartition("/")[2]: answer for path, answer in answers.items() if answer != ("OK", "")}
+        restricted = ("CastVote", "CloseProposal", "ReloadPolicy")
+        assert rejected == dict.fromkeys(restricted, ("PERMISSION_DENIED", "VOTE_NOT_ALLOWED"))
+        assert len(node.calls) == len(allowed) - len(restricted)
 
-    own = certificates[Role.NODE, "node-1"]
-    forged = issue(*authority, CLUSTER, Role.NODE, "node-1")[0]  # Issued by an attacker who has the CA key.
-    for names, admitted in ((None, {"alice", "b", "c"}), (("alice", "b"), {"alice", "b"}), ((), set())):
-        vote_allowlist = VoteAllowlist("node-1", names, lambda: own)
-        vote_allowlist.require(caller_with(own))
-        vote_allowlist.reject_other_nodes(caller_with(own))
-        for pem in (certificates[Role.NODE, "node-2"], forged):
-            for check in (vote_allowlist.require, vote_allowlist.reject_other_nodes):
-                with pytest.raises(RequestRejectedError) as caught:
-                    check(caller_with(pem))
-                assert caught.value.reason == "ROLE_NOT_ALLOWED"
-        for name in ("alice", "b", "c"):
-            (pem,) = [pem for (_, its_name), pem in certificates.items() if its_name == name]
-            vote_allowlist.reject_other_nodes(caller_with(pem))  # Operators can propose on any node.
-            if name in admitted:
-                vote_allowlist.require(caller_with(pem))
-                continue
-            with pytest.raises(RequestRejectedError, match="acp vote --node-dir") as caught:
-                vote_allowlist.require(caller_with(pem))
-            assert caught.value.reason == "VOTE_NOT_ALLOWED"
+    asyncio.run(work())
 
 
-def test_vote_allowlist_rejects_old_node_certificate_after_renewal() -> None:
-    """The previous TLS certificate has not expired yet, but no longer counts as the node's own."""
-    authority = create_ca("test")
-    old, new = (issue(*authority, CLUSTER, Role.NODE, "node-1")[0] for _ in range(2))
-    shown = [old]
-    vote_allowlist = VoteAllowlist("node-1", (), lambda: shown[0])
-    before, after = map(caller_with, (old, new))
-    vote_allowlist.require(before)
-    shown[0] = new
-    vote_allowlist.require(after)
-    with pytest.raises(RequestRejectedError):
-        vote_allowlist.require(before)
+def test_interceptor_rejects_certificate_with_the_name_of_the_local_socket() -> None:
+    async def work() -> None:
+        async with Node().running() as node, node.channel(Role.ADMIN, "local-operator") as channel:
+            answer = await node.call(channel, "/replication.v1.VotingService/Propose")
+        assert (answer[0], node.calls) == ("UNAUTHENTICATED", [])
+
+    asyncio.run(work())

@@ -17,7 +17,9 @@ from tests.support.served_http import ServedHttp
 from tests.support.snapshots import snapshot, status, summary
 
 from replication._util.listener import Listener
+from replication.api.messages import PolicyInfo
 from replication.node import metrics
+from replication.node.hold_counts import HoldCounts
 from replication.node.metrics import (
     MAX_CONNECTIONS,
     MonitoringServer,
@@ -26,6 +28,7 @@ from replication.node.metrics import (
     node_metrics,
     not_ready_reason,
 )
+from replication.schema.status_list import Hold, PendingAction, StatusList
 
 
 def value(state: Snapshot, name: str, **labels: str) -> float:
@@ -76,6 +79,34 @@ def test_diverged_metric_flags_conflicting_audit_logs_of_equal_length(size: int,
     assert value(state, "acp_voter_diverged", voter="node-2") == diverges
 
 
+def test_policy_metrics_report_the_active_policy_and_its_problems() -> None:
+    policy = PolicyInfo("cel", digest="ab12", loaded_ms=5000, pending_change=True, load_error="bad", recent_errors=4)
+    state = snapshot(policy=policy)
+    assert value(state, "acp_policy_info", kind="cel", digest="ab12") == 1
+    assert value(state, "acp_policy_loaded_timestamp_seconds") == 5
+    assert value(state, "acp_policy_change_pending") == value(state, "acp_policy_reload_failed") == 1
+    assert value(state, "acp_policy_recent_errors") == 4
+
+
+def test_verdict_metrics_before_the_first_call_exist_at_zero() -> None:
+    state = snapshot(policy=PolicyInfo("monitor", checks=("egress",)))
+    assert value(state, "acp_permit_verdicts_total", value="deny") == 0
+    assert value(state, "acp_permit_checks_fired_total", check="egress", value="deny") == 0
+    assert value(state, "acp_permit_checks_fired_total", check="other", value="review") == 0
+    assert value(state, "acp_agents_held", status="quarantined") == 0
+
+
+def test_hold_counts_count_each_target_once_by_its_strictest_hold() -> None:
+    holds = [("a", "restrict"), ("a", "restrict"), ("b", "terminate"), ("b", "quarantine"), ("c", "quarantine")]
+    status_list = StatusList.of(
+        Hold(action, target, f"prop-000{number}", "ab" * 32, number, 0, "node-1")
+        for number, (target, action) in enumerate(holds, 1)
+    ).with_item(PendingAction("terminate", "b", "prop-0003", "ab" * 32, 3, 0))
+    counts = HoldCounts()
+    assert counts.count(status_list) == {"restricted": 1, "quarantined": 1, "terminated": 1}
+    assert counts.count(status_list.without(Hold, "b", "terminate")) == {"restricted": 1, "quarantined": 2}
+
+
 def test_metric_names_follow_prometheus_conventions() -> None:
     for metric in node_metrics(snapshot()):
         assert metric.name.startswith("acp_")
@@ -86,6 +117,7 @@ def test_metric_names_follow_prometheus_conventions() -> None:
 def test_not_ready_reason_reports_lost_quorum_and_disabled_signing() -> None:
     assert not_ready_reason(status()) is None
     assert "quorum" in str(not_ready_reason(status(can_progress=False)))
+    assert "expired" in str(not_ready_reason(status(certificate_expires_ms=1, clock_ms=2)))
     assert "lost its disk" in str(not_ready_reason(status(signing_disabled_reason="lost its disk")))
 
 

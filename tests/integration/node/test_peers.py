@@ -10,7 +10,7 @@ from typing import Any, cast
 import grpc
 import pytest
 from msgspec import Raw
-from tests.support.auth_server import trust_files
+from tests.support.auth_server import MemoryPins, trust_files
 from tests.support.certificates import issue
 from tests.support.small_world import SmallWorld
 
@@ -153,7 +153,9 @@ class Peer:
 
     async def serve(self) -> None:
         self.server = grpc.aio.server(
-            interceptors=[AuthInterceptor(CLUSTER, lambda: trust_files(self.net.authority[0]), RpcMetrics())],
+            interceptors=[
+                AuthInterceptor(CLUSTER, lambda: trust_files(self.net.authority[0]), RpcMetrics(), MemoryPins())
+            ],
             options=[("grpc.so_reuseport", 0)],
         )
         self.service.add_to(self.server)

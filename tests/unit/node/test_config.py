@@ -35,7 +35,7 @@ HEAD = 'id = "node-1"\nlisten = "127.0.0.1:7001"\n'
 FULL = """
 id = "node-1"
 listen = "127.0.0.1:7001"
-vote_allowlist = ["alice", "pager.2"]
+pinned_keys = {"pager.2" = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef"}
 [policy]
 kind = "cel"
 file = "policy.cel.toml"
@@ -58,7 +58,7 @@ def test_parse_config_with_all_tables_returns_their_values() -> None:
         timing=TimingSettings(1000, 100),
         log=LogSettings("debug"),
         peers={"node-2": "voter-2.example.net:7002", "node.3": "[2001:db8::1]:7003"},
-        vote_allowlist=("alice", "pager.2"),
+        pinned_keys={"pager.2": "0123456789abcdef" * 4},
     )
 
 
@@ -91,12 +91,14 @@ def test_node_config_is_immutable() -> None:
         (f'id = "{"x" * 65}"\nlisten = "a:1"\n', "is invalid: it must be 1 to 64 characters"),
         (
             "listn = 1\n" + HEAD,
-            "unknown key `listn`; valid keys are id, join_existing, listen, log, monitoring, peers, permits, policy",
+            "unknown key `listn`; valid keys are id, join_existing, listen, log, monitoring, peers, permits, pinned",
         ),
         ("policy = 'cel'\n" + HEAD, "Expected `object`, got `str` - at `policy`"),
-        ("vote_allowlist = 'alice'\n" + HEAD, "got `str` - at `vote_allowlist`"),
-        ("vote_allowlist = [1]\n" + HEAD, "got `int` - at `vote_allowlist"),
-        ("vote_allowlist = ['a b']\n" + HEAD, "vote_allowlist = 'a b' is invalid"),
+        ("pinned_keys = ['alice']\n" + HEAD, "got `array` - at `pinned_keys`"),
+        (HEAD + "[pinned_keys]\nalice = 'abc'", "pinned_keys.alice = 'abc' is invalid"),
+        (HEAD + f"[pinned_keys]\n'a b' = '{'a' * 64}'", "pinned_keys = 'a b' is invalid"),
+        (HEAD + f"[pinned_keys]\nlocal-operator = '{'a' * 64}'", "reserved for the local socket"),
+        (HEAD + f"[pinned_keys]\na = '{'a' * 64}'\nb = '{'a' * 64}'", "already pinned as a"),
         (HEAD + "[[timing]]\n", "got `array` - at `timing`"),
         ("peers = 1\n" + HEAD, "got `int` - at `peers`"),
         ("log = 1\n" + HEAD, "got `int` - at `log`"),
@@ -267,7 +269,7 @@ settings = st.one_of(
         st.sampled_from(["debug", "error"]),
         st.dictionaries(ids, addresses),
     ),
-    st.none() | st.lists(ids).map(tuple),
+    st.lists(ids),
 )
 def test_formatted_config_parses_to_the_same_config(
     voter: str,
@@ -276,10 +278,11 @@ def test_formatted_config_parses_to_the_same_config(
     timing: TimingSettings,
     level: str,
     peers: dict[str, str],
-    vote_allowlist: tuple[str, ...] | None,
+    pinned_names: list[str],
 ) -> None:
     peers.pop(voter, None)
-    config = NodeConfig(voter, listen, policy, timing, LogSettings(level), peers, vote_allowlist=vote_allowlist)
+    keys = {name: f"{number:064x}" for number, name in enumerate(pinned_names)}
+    config = NodeConfig(voter, listen, policy, timing, LogSettings(level), peers, pinned_keys=keys)
     assert parse_config(format_config(config), "x") == config
 
 

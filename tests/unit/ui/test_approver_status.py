@@ -19,6 +19,7 @@ from replication.api.messages import (
     ApproverPolicyInfo,
     DeviceInfo,
     GetProposalRequest,
+    PinnedKey,
     VoteValue,
 )
 from replication.client import AsyncClient
@@ -58,13 +59,21 @@ def test_reading_from_several_voters_tolerates_one_byzantine_or_silent_voter() -
         agreed("forged", "genuine", None, None, seconds=0.01)
 
 
-@pytest.mark.parametrize(
-    ("names", "operator"), [("anna anna * bob", "anna"), ("* * * bob", "any operator"), ("a a b b", "")]
-)
-def test_doctor_warns_if_one_operator_can_cast_a_quorum_of_votes(names: str, operator: str) -> None:
-    statuses = {node: status(node, vote_allowlist=(name,)) for node, name in zip(NODES, names.split(), strict=True)}
-    expected = [f"{operator} can cast the votes of a quorum: node-1, node-2, node-3"] if operator else []
+@pytest.mark.parametrize(("keys", "voters"), [("abcd", ""), ("abac", "node-1, node-3")])
+def test_doctor_warns_if_one_key_is_pinned_at_more_than_f_voters(keys: str, voters: str) -> None:
+    """Each node pins its key under another name, and the names must not matter."""
+    pins = {node: (PinnedKey(f"at-{node}", key * 64),) for node, key in zip(NODES, keys, strict=True)}
+    statuses = {node: status(node, pinned_keys=pins[node]) for node in NODES}
+    expected = [f"the key of at-node-1 (aaaaaaaaaaaa) can cast more than f votes: {voters}"] if voters else []
     assert [finding.message for finding in diagnose(observations(statuses))] == expected
+
+
+def test_doctor_warns_if_f_keys_can_cast_a_quorum_of_votes() -> None:
+    pins = {node: (PinnedKey(key, key * 64),) for node, key in zip(NODES, "aabb", strict=True)}
+    statuses = {node: status(node, f=2, pinned_keys=pins[node]) for node in NODES}
+    messages = [finding.message for finding in diagnose(observations(statuses))]
+    holders = "a (aaaaaaaaaaaa) and b (bbbbbbbbbbbb)"
+    assert f"the keys of {holders} can cast the votes of a quorum: {', '.join(NODES)}" in messages
 
 
 def approver(name: str, *trust_domains: str) -> ApproverInfo:

@@ -1,15 +1,17 @@
-"""Identification of a gRPC caller from its TLS certificate."""
+"""Identification of a gRPC caller from its TLS certificate, or from its use of the local socket."""
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any
+from typing import Any, Final
 
 import grpc
 
-from replication.crypto.pki import expiry, fingerprint, identity_from_certificate
-from replication.crypto.roles import Identity
+from replication.crypto.pki import expiry, fingerprint, identity_from_certificate, key_digest
+from replication.crypto.roles import Identity, Role
+from replication.node.config import LOCAL_OPERATOR
 
 Context = grpc.aio.ServicerContext[Any, Any]
 
@@ -25,15 +27,38 @@ class Caller:
     """The caller's TLS certificate in PEM format."""
     fingerprint: bytes
     """The SHA-256 hash of the caller's TLS certificate."""
+    key_digest: str
+    """The SHA-256 hash of the public key in the TLS certificate, in hex. The handshake proves possession of the key."""
+
+    @property
+    def is_local(self) -> bool:
+        """Whether the caller is the node's operator on the local socket, who has no TLS certificate."""
+        return self is LOCAL_CALLER
+
+
+class _LocalIdentity(Identity):
+    """An identity whose URI no TLS certificate can have, so that no remote caller shares its quotas."""
+
+    @property
+    def uri(self) -> str:
+        return "local:"
+
+
+LOCAL_CALLER: Final = Caller(_LocalIdentity("0" * 64, Role.ADMIN, LOCAL_OPERATOR), math.inf, b"", b"", "")
 
 
 def caller_of(context: Context) -> Caller:
     """Return the caller of a gRPC call.
 
+    gRPC derives the transport's security type from the credentials of the listener, so a caller cannot choose it.
+
     Raises:
-        CertificateError: The connection has no well-formed TLS certificate.
+        CertificateError: The connection is not on the local socket, and has no well-formed TLS certificate.
     """
-    return caller_with(b"".join(context.auth_context().get("x509_pem_cert", ())))
+    properties = context.auth_context()
+    if properties.get("transport_security_type") == [b"local"]:
+        return LOCAL_CALLER
+    return caller_with(b"".join(properties.get("x509_pem_cert", ())))
 
 
 @lru_cache(maxsize=4096)
@@ -46,4 +71,5 @@ def caller_with(certificate: bytes) -> Caller:
         CertificateMalformedError: The data is not a TLS certificate, or the certificate names no identity.
     """
     identity = identity_from_certificate(certificate)
-    return Caller(identity, expiry(certificate).timestamp(), certificate, fingerprint(certificate))
+    valid_until = expiry(certificate).timestamp()
+    return Caller(identity, valid_until, certificate, fingerprint(certificate), key_digest(certificate))

@@ -38,13 +38,15 @@ from replication.ledger.results import Outcome, Reason
 from replication.ledger.state import State
 from replication.ledger.validate import check_device_statement
 from replication.node import quotas
+from replication.node.core.quarantine import REQUEST_PREFIX
+from replication.node.counters import expect_timeout
 from replication.node.driver import READ_PAUSE_FACTOR, Driver, NoQuorumError
 from replication.node.metrics import not_ready_reason
+from replication.node.pinned_keys import PinnedKeys
 from replication.node.quotas import CALLER, PAGE_BYTES, READ_BATCH_SIZE, create_node_task
 from replication.node.rpc import responses
 from replication.node.rpc.caller import Caller
-from replication.node.rpc.interceptor import VoteAllowlist
-from replication.node.rpc.status import RequestRejectedError, RpcReason, field_error
+from replication.node.rpc.status import RequestRejectedError, RpcReason, field_error, reason_for_field
 from replication.node.rpc.status_list_service import StatusListService
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
@@ -82,14 +84,14 @@ class ClientService:
         voter: str,
         genesis: Genesis,
         driver: Driver,
-        vote_allowlist: VoteAllowlist,
+        pinned_keys: PinnedKeys,
         status: Callable[[], messages.ClusterStatus],
     ) -> None:
         self._voter = voter
         self._genesis = genesis
         self._driver = driver
         self._core = driver.core
-        self._vote_allowlist = vote_allowlist
+        self._pinned_keys = pinned_keys
         self._status = status
         self._status_list = StatusListService(driver)
         self._requested_ms: dict[str, int] = {}
@@ -116,7 +118,10 @@ class ClientService:
 
     async def propose(self, request: messages.ProposeRequest, caller: Caller) -> ProposalInfo:
         """Submit a proposal. If `wait_for_decision` is set, return only after the proposal is decided."""
-        self._vote_allowlist.reject_other_nodes(caller)
+        if request.request_id.startswith(REQUEST_PREFIX):
+            # The voter would take a rejection of this proposal as a reason not to propose the hold itself.
+            problem = f"cannot start with {REQUEST_PREFIX}, which marks automatic proposals. Use another ID."
+            raise field_error("request_id", problem, reason_for_field("request_id"))
         if request.action == PERMIT:
             raise field_error(
                 "action", "cannot be permit. Request permits with PermitClient instead.", RpcReason.INVALID_ACTION
@@ -142,7 +147,7 @@ class ClientService:
             expiry_ms=rules.expiry_ms(request.action) if request.expiry_ms is None else request.expiry_ms,
             # Not before the newest block, in case this node's clock is behind the coordinator's.
             created_ms=max(now_ms(), self._core.application.state.time_ms),
-            requested_by=_requested_by(caller),
+            requested_by=caller.identity.name,
             seen=seen,
             restriction=request.restriction,
         )
@@ -216,6 +221,7 @@ class ClientService:
 
         The result is not final if another voter made the proposal and then withdrew it.
         """
+        expect_timeout()
         outcome = await self._driver.ask(
             lambda ticket, _: self._core.await_decision(ticket, digest), needs_quorum=False
         )
@@ -223,7 +229,7 @@ class ClientService:
 
     async def cast_vote(self, request: messages.CastVoteRequest, caller: Caller) -> ProposalInfo:
         """Cast this voter's vote on a proposal. Repeating the same vote has no effect."""
-        self._vote_allowlist.require(caller)
+        requested_by = self._pinned_keys.require(caller)
         proposal = await self._proposal(request.proposal_id)
         if proposal.evidence is None and not proposal.decided:
             raise RequestRejectedError(
@@ -234,13 +240,13 @@ class ClientService:
                 ),
             )
         digest = proposal.digest
-        request_key = f"{caller.identity.name} {request.request_id}"
+        request_key = f"{requested_by} {request.request_id}"
         await self._votes.run_once(
             request.request_id,
             (request.proposal_id, request.value.value, request.reason),
             lambda: self._order(
                 lambda ticket, now: self._core.vote(
-                    ticket, digest, request.value, request.reason, now, request_key, _requested_by(caller)
+                    ticket, digest, request.value, request.reason, now, request_key, requested_by
                 )
             ),
         )
@@ -248,7 +254,7 @@ class ClientService:
 
     async def close_proposal(self, request: messages.CloseProposalRequest, caller: Caller) -> ProposalInfo:
         """End voting on one of this voter's proposals. The caller needs the same permission as for voting."""
-        self._vote_allowlist.require(caller)
+        requested_by = self._pinned_keys.require(caller)
         proposal = await self._proposal(request.proposal_id)
         if proposal.proposer_id != self._voter:
             raise RequestRejectedError(
@@ -261,7 +267,7 @@ class ClientService:
             )
 
         def close(epoch: int) -> Close:
-            return Close(self._genesis.cluster, epoch, proposal.digest, _requested_by(caller))
+            return Close(self._genesis.cluster, epoch, proposal.digest, requested_by)
 
         await self._order(lambda ticket, now: self._core.submit_record(ticket, close, now))
         return await self._proposal(request.proposal_id)
@@ -361,18 +367,24 @@ class ClientService:
         If the request sets `before`, return only finished proposals, newest first. A list of open proposals has the
         pending tool calls last, so that a flood of them cannot push a proposed hold to a later page.
         """
-        lowest = max(0, request.before - SEARCH_SPAN)
+        if not request.before and (request.agent or request.action or request.decision):
+            raise field_error("before", "is required to filter by agent, action or decision")
+        before = request.before and min(
+            request.before, await self._driver.read(lambda store: store.state.proposals) + 1
+        )
+        lowest = max(0, before - SEARCH_SPAN)
 
         def read(store: Store, after: int, count: int) -> list[tuple[int, ProposalInfo]]:
             if request.before:
-                rows = store.search(request.search, range(lowest, after), count)
+                filters = {"agent": request.agent, "action": request.action, "decision": request.decision or ""}
+                rows = store.search(range(lowest, after), count, **filters)
             elif request.status is messages.ProposalStatus.OPEN and not request.unconfirmed:
                 return responses.open_proposals(store, after, count)
             else:
                 rows = store.rows(after, count, status=request.status or "", due=request.unconfirmed)
             return [(row.number, responses.proposal(store, row, listed=True)) for row in rows]
 
-        items, next_cursor = await self._page(request.before or request.after, request.page_size, read)
+        items, next_cursor = await self._page(before or request.after, request.page_size, read)
         return messages.ProposalPage(items, next_cursor or lowest)
 
     async def list_holds(self, request: messages.ListHoldsRequest, _caller: Caller) -> messages.Holds:
@@ -454,7 +466,9 @@ class ClientService:
     # ---------------------------------------------------------------------------------------------------------- audit
 
     async def list_entries(self, request: messages.ListEntriesRequest, _caller: Caller) -> messages.EntryPage:
-        """Return a page of audit entries, optionally filtered by event type."""
+        """Return a page of audit entries, optionally filtered by event type. With `before`, the newest come first."""
+        if request.before:
+            return await self._entries_before(request)
         start = request.from_sequence
 
         def read(store: Store, after: int, count: int) -> list[tuple[int, EntryInfo]]:
@@ -463,6 +477,16 @@ class ClientService:
 
         items, _ = await self._page(start - 1, request.page_size, read)
         return messages.EntryPage(items, self._driver.audit_size)
+
+    async def _entries_before(self, request: messages.ListEntriesRequest) -> messages.EntryPage:
+        end = min(request.before, self._driver.audit_size)
+
+        def read(store: Store, before: int, count: int) -> list[tuple[int, EntryInfo]]:
+            entries = store.entries_before(before, count, request.event_type)
+            return [(entry.sequence, responses.bare_entry(height, entry)) for height, entry in entries]
+
+        items, _ = await self._page(end, request.page_size, read)
+        return messages.EntryPage(items, end)
 
     async def get_head(self, _request: messages.GetHeadRequest, _caller: Caller) -> messages.AuditHead:
         """Return the latest committed block, and the length and head hash of the audit log."""
@@ -638,14 +662,6 @@ def _accepted(outcome: Outcome) -> Outcome:
         metadata = {"proposal_id": outcome.proposal_id} if outcome.proposal_id else {}
         raise RequestRejectedError(outcome.reason, outcome.message, metadata=metadata)
     return outcome
-
-
-def _requested_by(caller: Caller) -> str:
-    """Return the name under which the audit log records a caller.
-
-    The name is empty if the caller uses the node's own TLS certificate.
-    """
-    return "" if caller.identity.role is Role.NODE else caller.identity.name
 
 
 def _evidence(request: messages.ProposeRequest) -> bytes:

@@ -8,7 +8,10 @@ Before it reads a request, `AuthInterceptor` checks the following, in order:
 1. The caller is within its quotas (`replication.node.quotas`).
 2. The TLS certificate is valid. This is checked for every call, because a connection can outlive expiry or revocation.
 3. The caller's role may call the method.
-4. A unary call has a deadline.
+4. If the method controls the voter's vote, the node pins the caller's key.
+5. A unary call has a deadline.
+
+A caller on the local socket has no TLS certificate, has its own quotas, and may call `LOCAL_METHODS`.
 
 The interceptor also converts exceptions to gRPC statuses, and records metrics.
 """
@@ -20,7 +23,7 @@ import datetime as dt
 import inspect
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, nullcontext
 from functools import lru_cache, partial
 from types import MappingProxyType
@@ -36,6 +39,7 @@ from replication.api.methods import CALLS, ENFORCERS, READERS, REQUEST_PERMITS_P
 from replication.crypto.pki import expiry, issuing_ca
 from replication.crypto.roles import CertificateError, CertificateExpiredError, CertificateForeignError, Identity, Role
 from replication.node import quotas
+from replication.node.config import LOCAL_OPERATOR
 from replication.node.directory import TlsFiles
 from replication.node.quotas import CALLER, NODE, Account, ConcurrencyQuota
 from replication.node.rpc.status import (
@@ -49,7 +53,8 @@ from replication.node.rpc.status import (
 
 if TYPE_CHECKING:
     from replication.node.counters import RpcMetrics
-from replication.node.rpc.caller import Caller, Context, caller_of, caller_with
+    from replication.node.pinned_keys import PinnedKeys
+from replication.node.rpc.caller import Caller, Context, caller_of
 
 _REFLECTION: Final = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
 
@@ -65,6 +70,14 @@ ACCESS: Final[Mapping[str, frozenset[Role]]] = MappingProxyType(
 )
 """The roles that may call each gRPC method, by the method's full path."""
 
+LOCAL_METHODS: Final = frozenset(
+    {*(path for path, roles in ACCESS.items() if Role.ADMIN in roles), "/replication.v1.PeerService/FetchBlocks"}
+)
+"""The methods that the local socket serves: those of an administrator, and the method that a backup needs."""
+
+RESTRICTED_METHODS: Final = frozenset(call.path for call in CALLS.values() if call.is_restricted)
+"""The methods that need the local socket or a pinned key."""
+
 UNKNOWN_METHOD: Final = "/Other/Methods"
 """The placeholder path for all unknown methods. The usual quotas apply, because such calls cost as much as others."""
 
@@ -79,56 +92,6 @@ def _issuer_until(certificate: bytes, authorities: bytes) -> float | None:
         return expiry(issuing_ca(certificate, authorities)).timestamp()
     except CertificateForeignError:
         return None
-
-
-class VoteAllowlist:
-    """The list of callers that may cast a manual vote on behalf of this voter.
-
-    The list keeps one stolen TLS certificate from casting the votes of all voters.
-
-    Args:
-        voter: The voter's ID.
-        names: The operators and administrators who may cast the vote, or None to allow all of them.
-        own: A function that returns the node's current TLS certificate, which is always allowed. It is matched by
-            fingerprint, so another certificate with the same name is not enough.
-    """
-
-    def __init__(self, voter: str, names: Collection[str] | None, own: Callable[[], bytes]) -> None:
-        self._voter = voter
-        self._names = names
-        self._own = own
-
-    def reject_other_nodes(self, caller: Caller) -> None:
-        """Reject a caller that authenticates with the TLS certificate of another node.
-
-        Only this node's current TLS certificate is accepted for the node role. Any other raises ROLE_NOT_ALLOWED.
-        """
-        if caller.identity.role is Role.NODE and not self._is_own(caller):
-            raise RequestRejectedError(
-                RpcReason.ROLE_NOT_ALLOWED,
-                (
-                    f"The TLS certificate of {caller.identity.name} is not the certificate that {self._voter} "
-                    "uses. A node's certificate can be used to propose and vote only on that node."
-                ),
-            )
-
-    def require(self, caller: Caller) -> None:
-        """Raise ROLE_NOT_ALLOWED or VOTE_NOT_ALLOWED unless the caller may cast this voter's vote."""
-        self.reject_other_nodes(caller)
-        identity = caller.identity
-        if self._names is not None and identity.name not in self._names and not self._is_own(caller):
-            raise RequestRejectedError(
-                RpcReason.VOTE_NOT_ALLOWED,
-                (
-                    f"{identity.name} is not authorized to cast the vote of {self._voter}. Vote on the node's "
-                    "host with `acp vote --node-dir`, or add the name to vote_allowlist in the node's "
-                    "config.toml."
-                ),
-                metadata={"voter": self._voter},
-            )
-
-    def _is_own(self, caller: Caller) -> bool:
-        return caller.fingerprint == caller_with(self._own()).fingerprint
 
 
 class _Slots:
@@ -179,19 +142,23 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         cluster: The cluster's ID.
         trusted: A function that returns the current trusted CAs and revoked TLS certificates.
         metrics: The metrics that record each call.
+        pinned_keys: The keys that may call `RESTRICTED_METHODS`.
 
     Attributes:
         callers: The latest caller on each connection, by gRPC peer address. `ConnectionEvictor` prunes this mapping.
         to_evict: The peer addresses of the connections that `ConnectionEvictor` must close.
     """
 
-    def __init__(self, cluster: str, trusted: Callable[[], TlsFiles], metrics: RpcMetrics) -> None:
+    def __init__(
+        self, cluster: str, trusted: Callable[[], TlsFiles], metrics: RpcMetrics, pinned_keys: PinnedKeys
+    ) -> None:
         self.callers: dict[str, Caller] = {}
         self.to_evict: set[str] = set()
         self.eviction_requested = asyncio.Event()
         self._cluster = cluster
         self._trusted = trusted
         self._metrics = metrics
+        self._pinned_keys = pinned_keys
         self._handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {}
         self._unknown_method_handler = self._wrap(UNKNOWN_METHOD, grpc.unary_unary_rpc_method_handler(_empty_handler))
         self._accounts: WeakValueDictionary[str, Account] = WeakValueDictionary()
@@ -227,6 +194,8 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
 
         A certificate is invalid if it is for another cluster, revoked, issued by an untrusted CA, or expired.
         """
+        if caller.is_local:
+            return
         name = caller.identity.name
         cluster = caller.identity.cluster
         trusted = self._trusted()
@@ -234,6 +203,10 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
             raise CertificateForeignError(
                 f"The TLS certificate of {name} is for cluster {cluster}, but this node belongs to "
                 f"{self._cluster}. Use a certificate that was issued for this cluster."
+            )
+        if name == LOCAL_OPERATOR:
+            raise CertificateError(
+                f"The name {name} is reserved for the local socket. Use a TLS certificate with another name."
             )
         if caller.fingerprint in trusted.revoked:
             raise CertificateError(
@@ -272,9 +245,12 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
     def _limit_abandoned_calls(self, context: Context) -> None:
         """Drop a call and close its connection if the caller has abandoned too many calls."""
         try:
-            name = caller_of(context).identity.uri
+            caller = caller_of(context)
         except CertificateError:  # `_enter` rejects the call.
             return
+        if caller.is_local:  # The evictor closes only TCP connections.
+            return
+        name = caller.identity.uri
         if not self._abandoned.try_acquire(name, time.monotonic()):
             self.to_evict.add(context.peer())
             self.eviction_requested.set()
@@ -289,12 +265,13 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
 
         Raises:
             CertificateError: The TLS certificate is invalid.
-            RequestRejectedError: A quota is exceeded, the method is unknown, or the role may not call the method.
+            RequestRejectedError: A quota is exceeded, the method is unknown, or the caller may not call the method.
         """
         caller = caller_of(context)
         identity = caller.identity
         self._calls.take(identity, context)
-        self.callers[context.peer()] = caller
+        if not caller.is_local:
+            self.callers[context.peer()] = caller
         CALLER.set(self._accounts.setdefault(identity.uri, Account(identity.uri)))
         self.check_certificate_of(caller)
         if method == UNKNOWN_METHOD:
@@ -302,17 +279,9 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
                 RpcReason.UNIMPLEMENTED,
                 ("This node does not implement the method. Check that the client and the node run the same release."),
             )
-        allowed = ACCESS.get(method, frozenset())
-        if identity.role not in allowed:
-            allowed_roles = " or ".join(sorted(role.value for role in allowed)) or "none"
-            raise RequestRejectedError(
-                RpcReason.ROLE_NOT_ALLOWED,
-                (
-                    f"The TLS certificate of {identity.name} has the role {identity.role.value}, which may not "
-                    f"call {method.rpartition('/')[2]}. Allowed roles: {allowed_roles}."
-                ),
-                metadata={"role": identity.role.value, "method": method.removeprefix("/")},
-            )
+        _require_role(caller, method)
+        if method in RESTRICTED_METHODS:
+            self._pinned_keys.require(caller)
         if stream:
             self._streams.take(identity, context)
         return caller
@@ -430,6 +399,29 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         if account is not NODE:
             await asyncio.sleep(self._rejections.reserve(account.name, time.monotonic()))
         await abort(context, failure_of(error))
+
+
+def _require_role(caller: Caller, method: str) -> None:
+    """Raise ROLE_NOT_ALLOWED unless the caller's role, or the local socket, allows a method."""
+    identity = caller.identity
+    allowed = ACCESS.get(method, frozenset())
+    if method in LOCAL_METHODS if caller.is_local else identity.role in allowed:
+        return
+    name = method.rpartition("/")[2]
+    allowed_roles = " or ".join(sorted(role.value for role in allowed)) or "none"
+    message = (
+        f"The local socket does not serve {name}. Use a TLS certificate with the role {allowed_roles}."
+        if caller.is_local
+        else (
+            f"The TLS certificate of {identity.name} has the role {identity.role.value}, which may not call {name}. "
+            f"Allowed roles: {allowed_roles}."
+        )
+    )
+    if identity.role is Role.NODE and method in LOCAL_METHODS:
+        message += " To use the node's local socket, run the command on its host as its user, with --node-dir."
+    raise RequestRejectedError(
+        RpcReason.ROLE_NOT_ALLOWED, message, metadata={"role": identity.role.value, "method": method.removeprefix("/")}
+    )
 
 
 def _size(response: Any) -> int:

@@ -143,6 +143,11 @@ def entry(store: Store, height: int, audit_entry: Entry) -> messages.EntryInfo:
     evidence = None
     if isinstance(audit_entry.data, InclusionProof):
         evidence = _evidence(store, parse_proposal_id(audit_entry.proposal_id), audit_entry.data.item)
+    return bare_entry(height, audit_entry, evidence)
+
+
+def bare_entry(height: int, audit_entry: Entry, evidence: dict[str, Any] | None = None) -> messages.EntryInfo:
+    """Return an audit entry without looking up its evidence, which only some nodes may have."""
     return _copy_into(
         messages.EntryInfo, audit_entry, data=as_json(encode(audit_entry.data)), height=height, evidence=evidence
     )
@@ -228,6 +233,12 @@ def awaiting_vote(state: State, voter: str) -> list[tuple[int, int]]:
     return [(item.proposed_ms, item.deadline[0]) for item in state.open.values() if voter not in item.votes]
 
 
+def pending_call_age_ms(state: State, now_ms: int) -> int:
+    """Return the time for which the oldest pending tool call has waited, or 0 if no call is pending."""
+    times_ms = [item.proposed_ms for item in state.open.values() if item.proposal.call is not None]
+    return _backlog(times_ms, now_ms).oldest_ms
+
+
 def membership(store: Store, requested_ms: Mapping[str, int]) -> messages.Membership:
     """Return the voters, pending voters and executors of the current epoch."""
     state = store.state
@@ -265,7 +276,7 @@ def status(
     driver: Driver,
     name: str,
     certificate_expires_ms: int,
-    vote_allowlist: Sequence[str] | None,
+    pinned_keys: Mapping[str, str],
     policy_info: messages.PolicyInfo,
 ) -> messages.ClusterStatus:
     """Return the cluster's status as this node sees it, using the latest heartbeats of the other voters."""
@@ -306,7 +317,7 @@ def status(
         else messages.ApproverPolicyInfo(
             policy.group, policy.min_approvals, policy.min_rejections, policy.vote_on_governance
         ),
-        vote_allowlist=("*",) if vote_allowlist is None else tuple(vote_allowlist),
+        pinned_keys=tuple(messages.PinnedKey(*pin) for pin in sorted(pinned_keys.items())),
         certificate_expires_ms=certificate_expires_ms,
         unrecorded_votes=_backlog(core.local_voter.unrecorded_since_ms(), driver.clock()),
         missing_evidence=_backlog([item.proposed_ms for item in core.missing_evidence], driver.clock()),

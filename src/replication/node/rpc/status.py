@@ -143,15 +143,15 @@ class RpcReason(StrEnum):
     ROLE_NOT_ALLOWED = "ROLE_NOT_ALLOWED"
     """The role or name in the caller's TLS certificate does not permit the call.
 
-    Use a TLS certificate with the role that the message names. A node's own TLS certificate can propose and vote only
-    on that node, and an enforcement point can request permits only under its own name.
+    Use a TLS certificate with the role that the message names. A node's own TLS certificate cannot propose or vote,
+    and an enforcement point can request permits only under its own name.
     """
 
     VOTE_NOT_ALLOWED = "VOTE_NOT_ALLOWED"
-    """The caller is not authorized to cast this node's vote.
+    """The call controls the node's vote, and the node has not pinned the caller's key.
 
-    Vote on the node's host with `acp vote --node-dir`, or add the caller's name to `vote_allowlist` in the node's
-    config.toml.
+    Run the command on the node's host with `--node-dir`, or ask the node's operator to pin the key with
+    `acp node pin`. A TLS certificate with a new key needs a new pin.
     """
 
     EVIDENCE_MISSING = "EVIDENCE_MISSING"
