@@ -64,7 +64,7 @@ def dev(browser: Browser, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 
 @pytest.fixture(scope="session")
 def sign_in(browser: Browser, dev: Office) -> Callable[[], StorageState]:
-    """Return a function that provides the cookies of a session. It signs in again after a test has ended the session."""
+    """Return a function that provides the cookies of a session. It signs in again if the session has ended."""
     state = StorageState()
 
     def cookies() -> StorageState:

@@ -16,7 +16,8 @@ PAGE = """<!doctype html><html lang="en"><title>Example</title>
   button, input {{ min-width: 30px; min-height: 30px }}
   {style}
 </style>
-<main><h1>Example</h1><button id="first">Approve</button> <label>Reason <input></label> <button>Deny</button>{body}</main>
+<main><h1>Example</h1>
+<button id="first">Approve</button> <label>Reason <input></label> <button>Deny</button>{body}</main>
 """
 TRAP = "<script>first.onkeydown = (event) => event.preventDefault()</script>"
 

@@ -175,7 +175,7 @@ def test_pending_release_shows_which_holds_it_would_end(manual_cluster: Cluster)
         assert [hold.proposal_id for hold in shown.remaining] == [newer.id, parent.id]
         assert f"quarantine {older.id} (pending)" in manual_cluster.acp("show", release.id).out
 
-        with served_console(ClientConfig.from_directory(manual_cluster.directory).only("node-2")) as served:
+        with served_console(ClientConfig.from_directory(manual_cluster.directory), "node-2") as served:
             page = served.visitor().request(f"/proposals/{release.id}").text
         ends, remains = page.split("Holds that this release ends")[1].split("Holds that remain")
         assert (older.id in ends, newer.id in ends, newer.id in remains) == (True, False, True)

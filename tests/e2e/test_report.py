@@ -50,7 +50,7 @@ def test_report_after_coordinator_crash_shows_view_change_and_unreachable_node(
         result = cluster.acp("audit", "report", "--html", str(target), "--json")
         if result.code != ExitCode.OK:
             return None
-        shows_outage = ">unreachable<" in target.read_text(encoding="utf-8")
+        shows_outage = ">Unreachable<" in target.read_text(encoding="utf-8")
         return result if shows_outage and len(result.json["view_changes"]) > view_changes else None
 
     shown = until(report_after_failover, "the report shows the failover")
@@ -65,8 +65,8 @@ def test_report_after_coordinator_crash_shows_view_change_and_unreachable_node(
     page = Page(target.read_text(encoding="utf-8"))
     assert {"script", "img"}.isdisjoint(page.tags)
     for fragment in (
-        "Healthy",
-        "unreachable",
+        "Tolerates no more faults",
+        "Unreachable",
         "no process is listening on",
         EVIL,
         "Approved but not executed",

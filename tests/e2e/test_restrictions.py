@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import shutil
 from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
@@ -43,7 +44,7 @@ LOOK_ALIKES = [
 ]
 
 LEFT_EDGE = """word => {
-  const text = document.querySelector("[data-part=evidence] .call > div").firstChild, range = new Range();
+  const text = document.querySelector("h1.call .argument").firstChild, range = new Range();
   range.setStart(text, text.data.indexOf(word));
   range.setEnd(text, text.data.indexOf(word) + 1);
   return range.getBoundingClientRect().left;
@@ -148,22 +149,22 @@ def test_console_with_look_alike_calls_draws_different_pixels(
     values = [value for pair in ((900, 900), *LOOK_ALIKES) for value in pair] + ["\u05f3 9000 10", "\u05d0 9000 10"]
     calls = [pending(permits, f"agent-{number:02d}", "run", {"x": value}) for number, value in enumerate(values)]
     cluster.settle()
-    config = ClientConfig.from_directory(cluster.directory).only("node-1")
-    with served_console(config) as served, sync_playwright() as playwright:
+    config = ClientConfig.from_directory(cluster.directory)
+    with served_console(config, "node-1") as served, sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=chromium)
         page = browser.new_page(viewport=ViewportSize(width=390, height=800))
         page.goto(served.link)
-        page.wait_for_selector("[data-part=open]")
+        page.wait_for_selector("#open")
         pixels = []
         for proposal_id in calls[:-2]:
             page.goto(f"{served.url}/proposals/{proposal_id}")
-            pixels.append(page.locator("[data-part=evidence] .call").first.screenshot())
+            pixels.append(page.locator("h1.call").screenshot())
         is_same = [first == second for first, second in zip(pixels[::2], pixels[1::2], strict=True)]
         assert is_same == [True] + [False] * len(LOOK_ALIKES)
         for proposal_id in calls[-2:]:
             page.goto(f"{served.url}/proposals/{proposal_id}")
             assert page.evaluate(LEFT_EDGE, "9000") < page.evaluate(LEFT_EDGE, "10")
-        assert page.get_by_text("rule 1 asked for review").count() >= 3
+        assert re.search(r"rule 1 asked for review \([34] of 4 voters\)", page.inner_text("#evidence"))
         page.click("#approve")
         assert "9000 10" in page.inner_text("#ask-approve .call")
         browser.close()

@@ -103,7 +103,7 @@ async def propose_and_vote_over_mcp(cluster: Cluster) -> str:
 
 def click_approve(cluster: Cluster, proposal_id: str) -> None:
     """Approve a proposal in the console of node-4."""
-    with served_console(ConnectionOptions(node_dir=cluster.node_dir("node-4")).client_config()) as served:
+    with served_console(*ConnectionOptions(node_dir=cluster.node_dir("node-4")).cluster_config()) as served:
         visitor = served.visitor()
         page = f"/proposals/{proposal_id}"
         assert "730 MB" in visitor.request(page).text

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import queue
 import re
 import ssl
 import tempfile
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from http.client import HTTPConnection, HTTPSConnection
 from itertools import count
 from pathlib import Path
+from typing import Any
 from urllib.parse import urlencode, urlsplit
 
 from replication.client import ClientConfig
-from replication.ui.console.approver_app import ConsoleDirectory
-from replication.ui.console.server import ConsoleAddress, random_loopback_address, serve
+from replication.ui.console.devices import ConsoleDirectory
+from replication.ui.console.server import ConsoleAddress, serve_local, serve_shared
 from replication.ui.console.sessions import SessionStore
 
 WAIT_SECONDS = 30.0
@@ -99,28 +102,33 @@ class RunningConsole:
 
 
 @contextmanager
-def served_console(config: ClientConfig) -> Iterator[RunningConsole]:
-    """Run a voter's console while the context is active."""
-    address = random_loopback_address()
-    with (
-        tempfile.TemporaryDirectory() as directory,
-        serving(config, sessions := SessionStore(Path(directory)), address),
-    ):
-        yield RunningConsole(sessions, address.url)
+def served_console(config: ClientConfig, *voters: str, is_development: bool = False) -> Iterator[RunningConsole]:
+    """Run a local console while the context is active. Its operator votes for `voters`."""
+    with tempfile.TemporaryDirectory() as directory:
+        sessions = SessionStore(Path(directory))
+        server = partial(serve_local, config, voters, is_development=is_development, links=sessions)
+        with _in_thread(lambda ready: server(ready=ready)) as link:
+            yield RunningConsole(sessions, link.partition("/enter")[0])
 
 
 @contextmanager
-def serving(config: ClientConfig, access: SessionStore | ConsoleDirectory, address: ConsoleAddress) -> Iterator[None]:
-    """Run a console server in a separate thread while the context is active."""
+def serving(config: ClientConfig, directory: ConsoleDirectory, address: ConsoleAddress) -> Iterator[None]:
+    """Run a shared console while the context is active."""
+    with _in_thread(lambda ready: serve_shared(config, directory, address, lambda: ready(""))):
+        yield
+
+
+@contextmanager
+def _in_thread(serve: Callable[[Callable[[str], None]], Coroutine[Any, Any, None]]) -> Iterator[str]:
+    """Run a server in a separate thread, and yield the text with which it reports that it is ready."""
     loop = asyncio.new_event_loop()
-    ready = threading.Event()
-    task = loop.create_task(serve(config, access, address, ready.set))
+    ready = queue.Queue[str]()
+    task = loop.create_task(serve(ready.put))
     task.add_done_callback(lambda _: loop.stop())
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
     try:
-        assert ready.wait(WAIT_SECONDS)
-        yield
+        yield ready.get(timeout=WAIT_SECONDS)
     finally:
         loop.call_soon_threadsafe(task.cancel)
         thread.join(WAIT_SECONDS)

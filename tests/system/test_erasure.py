@@ -60,7 +60,7 @@ def test_nodes_erase_expired_evidence_and_fetch_missing_evidence(make_cluster: M
     assert "erased" in cluster.acp("verify", str(tmp_path / "decision.json")).out
     cluster.acp("audit", "report", "--html", str(tmp_path / "page.html"))
     assert all(fragment in (tmp_path / "page.html").read_text() for fragment in ("was erased", "send_mail"))
-    with served_console(ClientConfig.from_directory(cluster.directory).only("node-2")) as served:
+    with served_console(ClientConfig.from_directory(cluster.directory), "node-2") as served:
         visitor = Visitor(served.url)
         visitor.sign_in(served.secret)
         assert "evidence was erased" in visitor.request("/proposals/prop-0001").text

@@ -79,7 +79,7 @@ CALLS: list[tuple[str, dict[str, Any], list[dict[str, Any]] | None]] = [
     ("send_mail", SUSPECT, None),
     *[("wipe", {}, CONVERSATION)] * 12,
 ]
-DECISIONS = {"allow": 2, "review": 3, "deny": 12}
+OUTCOMES = {"allowed": 2, "review": 3, "denied": 12}
 
 
 def scrape(address: str) -> str:
@@ -130,7 +130,7 @@ def verdicts_of(cluster: Cluster, *options: str, agent: str = "agent-7") -> Any:
 def test_shadow_mode_blocks_nothing_and_shows_what_it_would_have_decided(cluster: Cluster, metrics: str) -> None:
     with cluster.client() as client:
         assert not [proposal for proposal in client.list_proposals() if proposal.target == "agent-7"]
-    assert verdicts_of(cluster)["summary"]["shadow_decisions"] == DECISIONS
+    assert verdicts_of(cluster)["summary"]["shadow_outcomes"] == OUTCOMES
     [outvoted] = verdicts_of(cluster, "--outvoted")["calls"]
     assert (outvoted["tool"], outvoted["outvoted"]) == ("export", ["node-4"])
     listing = cluster.acp("permits", "--excerpts")
@@ -140,15 +140,15 @@ def test_shadow_mode_blocks_nothing_and_shows_what_it_would_have_decided(cluster
     assert any("shadow mode" in finding["message"] for finding in cluster.acp("doctor", "--json").json)
     samples = scrape(metrics).splitlines()
     assert {"acp_shadow_mode 1.0", 'acp_permit_shadow_verdicts_total{value="deny"} 12.0'} <= set(samples)
-    assert 'acp_permit_checks_fired_total{check="provenance"} 1.0' in samples
-    with served_console(ClientConfig.from_directory(cluster.directory).only("node-1")) as served:
+    assert 'acp_permit_checks_fired_total{check="provenance",value="review"} 1.0' in samples
+    with served_console(ClientConfig.from_directory(cluster.directory), "node-1") as served:
         until(lambda: "Shadow mode" in served.visitor().request("/").text)
 
 
 def test_eval_of_recordings_reproduces_the_shadow_verdicts(cluster: Cluster) -> None:
     recordings = cluster.directory.parent / "recordings"
     report = run_acp("eval", str(recordings), "--dir", str(cluster.directory), "--json", seconds=120).json
-    assert (report["calls"], report["reviews_per_100_calls"]) == (len(CALLS), 100 * DECISIONS["review"] / len(CALLS))
+    assert (report["calls"], report["reviews_per_100_calls"]) == (len(CALLS), 100 * OUTCOMES["review"] / len(CALLS))
     replayed = asyncio.run(replay(read_traces([recordings]).runs, cluster_voters(cluster.directory)))
     evaluated = Counter(
         (voter, result.call.tool, verdict.value.value, verdict.reason[:MAX_REASON])
@@ -232,12 +232,12 @@ def test_console_on_a_phone_shows_the_excerpt_as_text(enforcing: Cluster, not_ru
     with PermitClient.from_directory(enforcing.directory) as permits:
         proposal_id = pending(permits, "agent-9").proposal_id
     enforcing.settle()
-    config = ClientConfig.from_directory(enforcing.directory).only("node-1")
-    with served_console(config) as served, sync_playwright() as playwright:
+    config = ClientConfig.from_directory(enforcing.directory)
+    with served_console(config, "node-1") as served, sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=chromium)
         page = browser.new_page(viewport=ViewportSize(width=390, height=800))
         page.goto(served.link)
-        page.wait_for_selector("[data-part=open]")
+        page.wait_for_selector("#open")
         page.goto(f"{served.url}/proposals/{proposal_id}")
         assert REQUEST in page.inner_text(".excerpt")
         assert page.locator("main img").count() == 0
@@ -256,7 +256,7 @@ def test_outvoted_objection_is_counted_by_the_sidecar_and_marked_in_the_listing(
         until(lambda: 'acp_outvoted_objections_total{value="deny",voter="node-4"} 1.0' in scrape(address))
         assert "was outvoted" in sidecar.log.read_text()
     [call] = verdicts_of(enforcing, "--outvoted", agent="agent-10")["calls"]
-    assert (call["decision"], call["shadow"], call["outvoted"]) == ("allow", False, ["node-4"])
+    assert (call["outcome"], call["shadow"], call["outvoted"]) == ("allowed", False, ["node-4"])
 
 
 def test_up_with_an_option_that_has_no_effect_is_an_error(enforcing: Cluster, tmp_path: Path) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import re
-import tempfile
 import time
 from collections.abc import Iterator
 from dataclasses import replace
@@ -21,13 +20,12 @@ from replication.cli.output import CommandResult, note, print_results
 from replication.cli.signals import until_stopped
 from replication.client import ClientConfig
 from replication.errors import CallerError
-from replication.ui.console.approver_app import ConsoleDirectory
-from replication.ui.console.server import ConsoleAddress, random_loopback_address, serve
-from replication.ui.console.sessions import SessionStore
+from replication.ui.console.devices import ConsoleDirectory
+from replication.ui.console.server import ConsoleAddress, serve_local, serve_shared
 from replication.ui.text.describe import fingerprint
 
 DIRECTORY: Final = "console"
-"""The subdirectory of --dir in which the approver console stores its state."""
+"""The subdirectory of --dir in which a shared console stores its state."""
 
 POLL_SECONDS: Final = 0.2
 
@@ -35,13 +33,12 @@ POLL_SECONDS: Final = 0.2
 def console(
     options: ConnectionOptions,
     port: Annotated[
-        int, typer.Option(help="Port of the voter console, or 0 for a free port.", metavar="PORT", min=0, max=65535)
+        int,
+        typer.Option(help="Port of a console for this host, or 0 for a free port.", metavar="PORT", min=0, max=65535),
     ] = 0,
-    origin: Annotated[
-        str, "Public URL of the approver console, as https://HOST[:PORT]. Requires --listen.", "URL"
-    ] = "",
+    origin: Annotated[str, "Public URL of a shared console, as https://HOST[:PORT]. Requires --listen.", "URL"] = "",
     listen: Annotated[
-        str, "Listen address of the approver console: HOST:PORT, or unix:PATH behind a proxy.", "ADDRESS"
+        str, "Listen address of a shared console: HOST:PORT, or unix:PATH behind a proxy.", "ADDRESS"
     ] = "",
     tls_cert: Annotated[Path | None, "TLS certificate for --listen (PEM)."] = None,
     tls_key: Annotated[Path | None, "Private key for --tls-cert (PEM)."] = None,
@@ -58,44 +55,50 @@ def console(
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Serve the web console for reviewing and voting on proposals.
+    """Serve the web console, which shows agents, tool calls and the cluster, and takes votes.
 
-    By default, the command serves a voter console, which casts the votes of one voter and is reachable only from this
-    host.
+    By default, the console is reachable only from this host, and you sign in with a link. You can then propose, and
+    vote for the voter that --node or --node-dir selects.
 
-    With --origin, it serves the approver console, where approvers sign votes with their own devices (see `acp admin
-    approvers invite`). Run the approver console with a viewer certificate, on a host that has no voter keys.
+    With --origin, the console is a shared site where approvers sign votes with their own devices (see `acp admin
+    approvers invite`). Run a shared console with a viewer certificate, on a host that has no voter keys.
 
     Examples:
-        acp console --node node-1
+        acp console --node-dir /var/lib/acp/node
+        acp console --dir cluster --node node-1
         acp console --dir viewer --origin https://acp.example.com --listen unix:/run/acp/console.sock
     """
     if bool(origin) != bool(listen) or (not origin and any((tls_cert, tls_key, proxy_header, proxy_cert))):
-        raise CallerError("The approver console requires both --origin https://HOST[:PORT] and --listen ADDRESS.")
-    with tempfile.TemporaryDirectory(prefix="acp-console-") as scratch:
-        access: SessionStore | ConsoleDirectory
-        if origin:
-            config, access = _approver_console_config(options)
-            address = ConsoleAddress(listen, _normalize_origin(origin), tls_cert, tls_key, proxy_header, proxy_cert)
-            message = f"The approver console is at {address.url}. Set up a phone with: acp admin approvers invite NAME"
-            result = CommandResult({"origin": address.url}, messages=message)
-        else:
-            config = options.client_config()
-            access = SessionStore(Path(scratch))
-            address = random_loopback_address(port)
-            link = f"{address.url}/enter?link={access.invite('this-host')}"
-            message = (
-                f"Open the link to sign in to the console of {config.single().voter_id}. The link works once, and "
-                "only on this host."
-            )
-            result = CommandResult({"link": link}, link, messages=message)
-        try:
-            until_stopped(serve(config, access, address, lambda: print_results(result, as_json=as_json)))
-        except KeyboardInterrupt:
-            note("The console has stopped.")
+        raise CallerError("A shared console requires both --origin https://HOST[:PORT] and --listen ADDRESS.")
+    if origin and port:
+        raise CallerError("--port has no effect on a shared console. Put the port in --listen and in --origin.")
+    if origin:
+        config, directory = _shared_console_config(options)
+        address = ConsoleAddress(listen, _normalize_origin(origin), tls_cert, tls_key, proxy_header, proxy_cert)
+        message = f"The console is at {address.url}. Set up a phone with: acp admin approvers invite NAME"
+        result = CommandResult({"origin": address.url}, messages=message)
+        server = serve_shared(config, directory, address, lambda: print_results(result, as_json=as_json))
+    else:
+        config, voter = options.cluster_config()
+        server = serve_local(
+            config,
+            [voter] if voter else [],
+            port=port,
+            ready=lambda link: print_results(_link_result(link, voter), as_json=as_json),
+        )
+    try:
+        until_stopped(server)
+    except KeyboardInterrupt:
+        note("The console has stopped.")
 
 
-def _approver_console_config(options: ConnectionOptions) -> tuple[ClientConfig, ConsoleDirectory]:
+def _link_result(link: str, voter: str) -> CommandResult:
+    rights = f"You vote for {voter}." if voter else "To vote, start the console with --node or --node-dir."
+    message = f"Open the link to sign in. The link works once, and only on this host. {rights}"
+    return CommandResult({"link": link}, link, messages=message)
+
+
+def _shared_console_config(options: ConnectionOptions) -> tuple[ClientConfig, ConsoleDirectory]:
     if (
         options.directory is None
         or options.node_dir
@@ -104,12 +107,12 @@ def _approver_console_config(options: ConnectionOptions) -> tuple[ClientConfig, 
         or options.role not in (None, "viewer")
     ):
         raise CallerError(
-            "The approver console must run with a viewer certificate only. An attacker on its host could "
+            "A shared console must run with a viewer certificate only. An attacker on its host could "
             "sign with approvers' device keys, so that host must not also hold voter credentials. Run it on "
             "a separate host with --dir DIR, and omit --node-dir, --node, --cert and --role."
         )
     if any(options.directory.glob("*/keys/signing.pem")):
-        note("warning: This host has voter keys. In production, run the approver console on a separate host.")
+        note("warning: This host has voter keys. In production, run a shared console on a separate host.")
     return replace(options, role="viewer").client_config(), ConsoleDirectory(options.directory / DIRECTORY)
 
 
@@ -128,7 +131,7 @@ def invite(
     """Show a QR code that sets up a phone as an approver's device.
 
     The phone generates its own key. The command then waits for the phone's enrollment request. Run it on the host of
-    the approver console, with the same --dir as the console.
+    the shared console, with the same --dir as the console.
 
     Examples:
         acp admin approvers invite alice --dir viewer
@@ -136,8 +139,7 @@ def invite(
     console_dir = ConsoleDirectory(directory / DIRECTORY)
     if not console_dir.origin:
         raise CallerError(
-            f"The approver console has never run with {directory}. Start it first: acp console --origin URL "
-            "--listen ADDRESS"
+            f"No shared console has run with {directory}. Start it first: acp console --origin URL --listen ADDRESS"
         )
     secret = console_dir.invitations.invite(name)
     file = console_dir.device_request_file(name)

@@ -14,12 +14,14 @@ from dataclasses import replace
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from http.cookiejar import CookieJar
 from pathlib import Path
-from urllib.parse import urlencode, urljoin, urlsplit
+from urllib.parse import urlencode, urlsplit
 from urllib.request import HTTPCookieProcessor, Request, build_opener
 
 import grpc
 import pytest
 import segno
+from starlette.responses import PlainTextResponse
+from starlette.routing import Route
 from tests.integration.cli.fake_cluster import FakeCluster
 from tests.support.html_page import Page
 from tests.support.real_cluster import until
@@ -30,9 +32,10 @@ from replication.admin.addresses import pick_free_ports
 from replication.cli.main import ExitCode, main
 from replication.client import Client, ClientConfig
 from replication.errors import OperatorError
-from replication.ui.console.approver_app import ConsoleDirectory
+from replication.ui.console.devices import ConsoleDirectory
 from replication.ui.console.middleware import MAX_BODY_BYTES
 from replication.ui.console.server import ConsoleAddress
+from replication.ui.console.sessions import csrf_token
 
 EVIL = '<script>alert(1)</script><img src="//evil.example/x">\u202e\x1b[31m"'
 PAGE = "/proposals/prop-0001"
@@ -48,7 +51,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
 
 @pytest.fixture(scope="module")
 def served(cluster: FakeCluster) -> Iterator[RunningConsole]:
-    with served_console(ClientConfig.from_directory(cluster.directory).only("node-2")) as served:
+    with served_console(ClientConfig.from_directory(cluster.directory), "node-2") as served:
         yield served
 
 
@@ -60,7 +63,7 @@ def visitor(served: RunningConsole) -> Visitor:
 def test_get_request_does_not_consume_one_time_sign_in_link(served: RunningConsole) -> None:
     visitor = Visitor(served.url)
     secret = served.sessions.invite("alice")
-    assert visitor.request("/").status == visitor.request(PAGE).status == visitor.request("/live").status == 403
+    assert visitor.request("/").status == visitor.request(PAGE).status == visitor.request("/cluster").status == 403
     assert visitor.request(f"/enter?link={secret}").status == 200  # A chat app's link preview.
     response = visitor.sign_in(secret)
     assert response.status == 303
@@ -137,7 +140,7 @@ def test_proposal_page_shows_full_evidence_with_markup_escaped(visitor: Visitor)
     response = visitor.request(PAGE)
     page = Page(response.text)
     assert page.tags.count("script") == 1
-    assert "img" not in page.tags
+    assert page.tags.count("img") == 1, "only the logo"
     assert all(where.startswith("/") for where in page.loads)
     assert {"\u202e", "\x1b"}.isdisjoint(response.text)
     assert "\\u202e\\x1b[31m" in page.text
@@ -152,7 +155,7 @@ def test_console_rejects_invalid_vote_oversized_form_and_unknown_proposal(visito
 
 
 def test_console_disables_buttons_when_voting_is_not_allowed(cluster: FakeCluster) -> None:
-    with served_console(ClientConfig.from_directory(cluster.directory).only("node-3")) as served:
+    with served_console(ClientConfig.from_directory(cluster.directory), "node-3") as served:
         visitor = served.visitor()
         denied = grpc.StatusCode.PERMISSION_DENIED
         cluster.fail_next(
@@ -170,7 +173,7 @@ def test_resubmitting_console_form_casts_only_one_vote(visitor: Visitor, cluster
     assert [cast.voter_id for cast in cluster.state.proposals["prop-0001"].votes] == ["node-2"]
     page = Page(visitor.request(PAGE).text)
     assert "audit entry 1" in page.text
-    assert "img" not in page.tags
+    assert page.tags.count("img") == 1, "only the logo"
     assert visitor.request(PAGE, vote).status == 303, "a resent form is accepted"
     assert visitor.request(PAGE, {**vote, "vote": "reject"}).status == 409
     assert len(cluster.state.proposals["prop-0001"].votes) == 1
@@ -195,7 +198,7 @@ def test_static_file_request_keeps_authenticated_connection_open(
 
 
 def test_console_reports_an_unreachable_node(cluster: FakeCluster) -> None:
-    with served_console(ClientConfig.from_directory(cluster.directory).only("node-4")) as served:
+    with served_console(ClientConfig.from_directory(cluster.directory), "node-4") as served:
         visitor = served.visitor()
         assert visitor.request(PAGE).status == 200
         cluster.stop("node-4")
@@ -218,11 +221,12 @@ def test_console_command_with_json_prints_a_working_sign_in_link(cluster: FakeCl
 @pytest.mark.parametrize(
     ("options", "fragment"),
     [
-        ("", "--node"),
+        ("--origin https://a --listen unix:s --port 8443", "--port has no effect"),
         ("--node node-1 --listen 0.0.0.0:8443", "requires both"),
         ("--origin http://a --listen unix:s", "must be https"),
         ("--origin https://a --listen a:1", "requires --tls-cert"),
-        ("--origin https://a --listen unix:s --node-dir {}/node-1", "viewer certificate only"),
+        ("--origin https://a --listen unix:s --node-dir {}/node-1", "cannot be used together"),
+        ("--origin https://a --listen unix:s --node node-1", "viewer certificate only"),
         ("--origin https://a --listen unix:s --role admin", "viewer certificate only"),
         ("--origin https://a --listen a:1 --tls-cert c --proxy-header X-User", "could forge the header"),
         (
@@ -291,27 +295,45 @@ def test_console_command_fails_if_port_is_in_use(cluster: FakeCluster, capsys: p
     assert "[CANNOT_LISTEN]" in capsys.readouterr().err
 
 
-def test_overview_paginates_open_proposals_by_urgency(tmp_path: Path) -> None:
+def test_inbox_paginates_open_proposals_by_urgency(tmp_path: Path) -> None:
     with FakeCluster(tmp_path / "cluster", nodes=1) as cluster:
         with Client.from_directory(cluster.directory) as client:
             for number in range(120):
                 client.propose("escalate", window_ms=0, expiry_ms=1_000_000 - number)
             client.vote("prop-0120", "approve")
-        with served_console(ClientConfig.from_directory(cluster.directory)) as served:
+        with served_console(ClientConfig.from_directory(cluster.directory), "node-1") as served:
             visitor = served.visitor()
             path = "/"
             seen = list[str]()
             until(lambda: "prop-0119" in visitor.request("/").text)
-            for left in (70, 20, 0):
+            for left in (100, 80, 60, 40, 20, 0):
                 text = visitor.request(path).text
                 assert text.startswith("<!doctype html>")
-                assert "<title>(119) " in text
-                assert (f"{left} more" in text) is bool(left)
+                assert re.findall(r"<title>\((\d+)\) ", text) == ["119"]
+                assert (f">{left} more<" in text) is bool(left)
                 seen += re.findall(r'id="(prop-\d+)"', text)
-                path = urljoin(path, next(iter(re.findall(r'href="([^"]+)" id="more"', text)), ""))
+                path = next(iter(re.findall(r'(/\?from=\d+)" id="more"', text)), "")
     assert seen == [f"prop-{number:04d}" for number in (*range(119, 0, -1), 120)]
 
 
-def test_console_package_contains_all_templates() -> None:
-    package = Path(__file__).parents[3] / "src" / "replication" / "ui" / "console"
-    assert len(list(package.glob("templates/*.html"))) == 10
+def test_console_page_without_its_own_check_still_requires_a_session(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    careless = Route("/careless", lambda _: PlainTextResponse("agent-7"))
+    monkeypatch.setattr("replication.ui.console.app.page_routes", lambda _: [careless])
+    with served_console(ClientConfig.from_directory(cluster.directory), "node-1") as served:
+        assert Visitor(served.url).request("/careless").status == 403
+        assert served.visitor().request("/careless").text == "agent-7"
+
+
+def test_console_without_a_voter_rejects_a_vote(cluster: FakeCluster) -> None:
+    with served_console(ClientConfig.from_directory(cluster.directory)) as served:
+        visitor = served.visitor()
+        assert "This console has no vote" in visitor.request(PAGE).text
+        form = {"key": csrf_token(visitor.cookie.partition("=")[2]), "vote": "approve"}
+        response = visitor.request(PAGE, form)
+    assert (response.status, "does not allow you to vote" in response.text) == (403, True)
+
+
+def test_console_for_one_voter_says_that_it_shows_one_nodes_claim(visitor: Visitor) -> None:
+    assert "No other voter has confirmed them" in visitor.request("/").text

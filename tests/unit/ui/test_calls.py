@@ -19,7 +19,7 @@ from replication.cli.output import CONTINUATION, Verbatim, pairs
 from replication.consensus.families import descendant
 from replication.schema import values as tags
 from replication.ui.notify.messages import defang
-from replication.ui.text.calls import Call, call_lines, render_agent, render_call
+from replication.ui.text.calls import Call, call_lines, call_parts, render_agent, render_call
 from replication.ui.text.quoting import LEFT_TO_RIGHT_MARK, VISIBLE_SPACE, quote
 
 DIGEST = "ab" * 32
@@ -221,3 +221,9 @@ def test_render_agent_with_foreign_label_shows_the_label() -> None:
 def test_call_with_malformed_previous_omits_it() -> None:
     calls = [Call.of("permit", {"tool": "t", "arguments": {}, "previous": text}) for text in ("prop-0007", "../x")]
     assert [call and call.previous for call in calls] == ["prop-0007", ""]
+
+
+@pytest.mark.parametrize("arguments", [{}, {"a": 1}, {"a": "x, b=2", "b": [1, 2], "c": {"d": None}}])
+def test_call_parts_joined_with_spaces_equal_the_call(arguments: dict[str, object]) -> None:
+    parts = call_parts("run", arguments)
+    assert (" ".join(parts), len(parts)) == (render_call("run", arguments), max(len(arguments), 1))

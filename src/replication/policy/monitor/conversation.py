@@ -78,7 +78,10 @@ class Sentence:
         for part in sorted(parts, key=lambda part: (-len(part), part)):
             if len(part) >= _MIN_SECRET_PART:
                 text = text.replace(part, REDACTED)
-        return text
+        # Approvers read the result, so it gets its capitals back where normalization changed nothing else.
+        start = self.source.lower().find(text)
+        written = self.source[start : start + len(text)]
+        return written if start >= 0 and written.lower() == text else text
 
 
 def phrase_of(words: Iterable[str]) -> str:

@@ -1,16 +1,27 @@
-"""The web console, where approvers read evidence and vote.
+"""The web console, which shows the agents, their tool calls and the cluster, and takes votes.
 
-The console has two modes. The *approver console* is one site for the whole cluster, where each approver signs votes
-with a device key. The *voter console* runs on the host of one voter's operator, and that voter's node signs the votes.
+Every user sees the same pages. The way in which a user signs in decides what the user may do:
 
-* `server`: assembles the console and listens for connections.
-* `app`: the routes that both modes share, and the routes of the voter console.
-* `approver_app`: the routes of the approver console. `static/device.js` holds the device key.
+* An *operator* opens a single-use link on the console's host. The operator proposes, and votes for the voters that the
+  console was started for.
+* An *approver* signs in with a device key, and signs votes with that key.
+* A *viewer* is named by an authenticating proxy, and only reads.
+
+The modules are:
+
+* `server`: listens for connections, and assembles the console.
+* `app`: the ASGI application, with the routes of all pages and the error page.
+* `context`: what every page uses, such as the signed-in user, trusted reads and rendering.
+* `pages`: one module for each page.
+* `links` and `devices`: the two ways to sign in. `static/device.js` holds the device key.
 * `cache`: the cluster state, which one watcher keeps current for all browsers.
 * `views`: the rows and sentences that the templates show about a proposal.
-* `sessions`: single-use sign-in links and sessions.
+* `charts` and `health`: the chart, the agreement matrix and the voters' conditions.
+* `verification` and `verifier_main`: the background verification of an audit log.
+* `report`: the static report.
+* `sessions`: the storage of sign-in links and sessions.
 * `middleware`: request checks and security headers.
 
-The pages are plain HTML forms, and only signing requires JavaScript. `static/console.js` adds live updates: the server
-sends the new page, and the script replaces the parts that changed. The shared style sheet is in `report/static`.
+The pages are plain HTML forms, and only signing requires JavaScript. `static/console.js` adds live updates: it fetches
+the page again, and applies the differences. Static reports embed `static/style.css`.
 """

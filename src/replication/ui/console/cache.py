@@ -1,8 +1,8 @@
 """The console's cache of the cluster state and of the votes submitted through the console.
 
-A voter console trusts its own node. The approver console trusts only responses on which f + 1 voters agree, because a
-single Byzantine voter could show a harmless proposal with the digest of a dangerous proposal. Node health and node
-policies are self-reported and cannot be verified.
+A console for one voter trusts that voter's node. Any other console trusts only responses on which f + 1 voters agree,
+because a single Byzantine voter could show a harmless proposal with the digest of a dangerous proposal. Node health and
+node policies are self-reported and cannot be verified.
 
 A vote stays uncommitted while the cluster has no quorum. Each vote is therefore submitted by its own task, and the page
 shows whether the vote is pending, signed or rejected.
@@ -13,10 +13,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Callable
+import time
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
+from msgspec import structs
+
+from replication._util.limits import MAX_PAGE_SIZE
 from replication.api import messages
 from replication.api.messages import Membership, ProposalInfo, VoteValue
 from replication.client import AsyncClient, ClusterOverview, merge
@@ -25,13 +29,23 @@ from replication.errors import ReplicationError, UnavailableError
 from replication.schema.epochs import Epoch
 from replication.schema.voting_rules import ClusterRules
 from replication.ui.text.describe import Description, describe_proposal
-from replication.ui.text.status import MAX_LISTED_PROPOSALS, describe_awaited_approvals, urgency
+from replication.ui.text.status import describe_awaited_approvals, urgency
 from replication.verify import EpochChain
 
 T = TypeVar("T")
 
 RECENT_DECISIONS: Final = 8
 """The number of recent decisions that a page shows."""
+
+INBOX_PAGE_SIZE: Final = 20
+
+MAX_REMEMBERED: Final = 500
+"""The number of pending calls, and of submitted votes, that the cache keeps."""
+
+MAX_CONCURRENT_READS: Final = 4
+"""The number of pending calls that are read at once, which keeps the console within its quota at the nodes."""
+
+CALL_READ_SECONDS: Final = 3.0
 
 SURVEY_SECONDS: Final = 2.0
 MIN_REFRESH_SECONDS: Final = 0.1
@@ -48,7 +62,7 @@ SIGNED_REASONS: Final = frozenset({"NO_QUORUM_OF_NODES"})
 """The error codes that mean the vote was signed and will be committed once the cluster has a quorum."""
 
 FORBIDDEN_REASONS: Final = frozenset({"VOTE_NOT_ALLOWED", "ROLE_NOT_ALLOWED"})
-"""The error codes that mean the console's TLS certificate is not allowed to cast the voter's vote."""
+"""The error codes that mean the console is not allowed to cast the voter's vote."""
 
 _log = logging.getLogger(__name__)
 
@@ -65,13 +79,16 @@ class SubmittedVote:
 class ConsoleCache:
     """The cluster state that all console pages share.
 
-    The cache stays current inside the `running` context, and `changes` yields after each update. `voter` is the voter
-    of a voter console, or empty for the approver console.
+    The cache stays current inside the `running` context.
+
+    Args:
+        client: A client for all voters.
+        own_node: The voter whose node the operator trusts, or None to require f + 1 matching responses.
     """
 
-    def __init__(self, client: AsyncClient, voter: str) -> None:
+    def __init__(self, client: AsyncClient, own_node: str | None) -> None:
         self.client = client
-        self.voter = voter
+        self.own_node = own_node
         genesis = client.config.genesis
         self.cluster = "" if genesis is None else genesis.cluster
         self.epochs: EpochChain | None = None if genesis is None else client.epoch_chain()
@@ -83,6 +100,8 @@ class ConsoleCache:
         self.unconfirmed = 0
         self.membership: Membership | None = None
         self.overview: ClusterOverview | None = None
+        self.statuses: dict[str, messages.ClusterStatus] = {}
+        """The self-reported status of each voter that responded to the latest survey."""
         self.read_error = "The console has not connected yet."
         """The error from the latest refresh, or an empty string if the refresh succeeded."""
         self._total = 0
@@ -91,8 +110,9 @@ class ConsoleCache:
         """The node's error message if this console is not allowed to vote, otherwise an empty string."""
         self._submitted_votes: dict[str, SubmittedVote] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._changed = asyncio.Event()
-        """An event that is set at the next change and then replaced."""
+        self._calls: dict[str, ProposalInfo] = {}
+        """The pending calls that a page has shown, with the arguments and verdicts that lists omit, by digest."""
+        self._call_reads = asyncio.Semaphore(MAX_CONCURRENT_READS)
 
     @property
     def rules(self) -> ClusterRules:
@@ -111,25 +131,19 @@ class ConsoleCache:
         )
 
     async def ask(self, request: messages.Request[T]) -> T:
-        """Send a request to the cluster, and return a response that the console can trust.
-
-        The voter console asks only its own node. The approver console requires f + 1 matching responses.
-        """
-        response: T = await (self.client.call(request) if self.voter else self.client.call_confirmed(request))
+        """Return the response of the operator's own node, or one on which f + 1 voters agree."""
+        if self.own_node:
+            return await self.client.call(request, node=self.own_node)
+        response: T = await self.client.call_confirmed(request)
         return response
 
-    async def decisions(self, search: str, count: int, before: int = 0) -> messages.ProposalPage:
-        """Return one page of the decided proposals that match `search`, newest first.
-
-        If `before` is given, only proposals with a lower number are returned.
-        """
-        return await self.ask(
-            messages.ListProposalsRequest(page_size=count, before=before or self._total + 1, search=search)
-        )
+    async def decisions(self, agent: str, count: int) -> messages.ProposalPage:
+        """Return the newest decided proposals about an agent and its sub-agents, or about any target for ""."""
+        return await self.ask(messages.ListProposalsRequest(page_size=count, before=self._total + 1, agent=agent))
 
     async def certificate(self, proposal_id: str) -> str:
         """Fetch a proposal's decision certificate, trying each voter until one returns a valid certificate."""
-        *others, last = (self.voter,) if self.voter or self.epochs is None else self.epochs.latest.ids
+        *others, last = (self.own_node,) if self.own_node or self.epochs is None else self.epochs.latest.ids
         for node in others:
             with contextlib.suppress(ReplicationError):
                 return (await self.client.certificate(proposal_id, node=node)).text
@@ -152,23 +166,6 @@ class ConsoleCache:
                     task.cancel()
                 _, tasks = await asyncio.wait(tasks, timeout=CANCEL_RETRY_SECONDS)
 
-    async def changes(self, timeout_seconds: float) -> AsyncIterator[None]:
-        """Yield whenever a page should be rendered again.
-
-        The iterator yields immediately, after every change to the cache, and after `timeout_seconds` without a change.
-        """
-        while True:
-            changed = self._changed
-            yield
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(timeout_seconds):
-                    await changed.wait()
-
-    def notify_changed(self) -> None:
-        """Wake every task that is iterating over `changes`."""
-        self._changed.set()
-        self._changed = asyncio.Event()
-
     def open_page(
         self, awaits_vote: Callable[[ProposalInfo], bool], start: int
     ) -> tuple[list[ProposalInfo], list[ProposalInfo], int]:
@@ -182,40 +179,69 @@ class ConsoleCache:
         awaiting = {proposal.id for proposal in urgent if awaits_vote(proposal)}
         # Tool calls cannot push any other proposal off the page, even one on which the user has already voted.
         urgent.sort(key=lambda proposal: (proposal.action == PERMIT, proposal.id not in awaiting))
-        page = urgent[start : start + MAX_LISTED_PROPOSALS]
+        page = urgent[start : start + INBOX_PAGE_SIZE]
         own = [proposal for proposal in page if proposal.id in awaiting]
         return own, [proposal for proposal in page if proposal.id not in awaiting], len(awaiting)
+
+    async def with_calls(self, proposals: Sequence[ProposalInfo]) -> list[ProposalInfo]:
+        """Add the arguments and the verdicts to the pending calls among some listed proposals.
+
+        A call that cannot be read within `CALL_READ_SECONDS` is returned without them.
+        """
+        missing = [item for item in proposals if item.action == PERMIT and item.digest not in self._calls]
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(CALL_READ_SECONDS):
+                await asyncio.gather(*map(self._read_call, missing))
+        return [
+            structs.replace(item, evidence=call.evidence, verdicts=call.verdicts)
+            if (call := self._calls.get(item.digest))
+            else item
+            for item in proposals
+        ]
+
+    async def _read_call(self, listed: ProposalInfo) -> None:
+        async with self._call_reads:
+            with contextlib.suppress(ReplicationError):
+                proposal = await self.ask(messages.GetProposalRequest(listed.id))
+                if proposal.evidence is not None:
+                    _remember(self._calls, proposal.digest, proposal)
 
     def submitted_vote(self, proposal_id: str) -> SubmittedVote | None:
         """Return the latest vote that was submitted through this console for a proposal, or None."""
         return self._submitted_votes.get(proposal_id)
 
-    async def submit_vote(self, proposal_id: str, value: VoteValue, reason: str) -> None:
-        """Submit a vote in the background, and wait up to `VOTE_WAIT_SECONDS` for the result."""
+    async def submit_vote(self, proposal_id: str, voters: Sequence[str], value: VoteValue, reason: str) -> None:
+        """Submit the same vote for several voters in the background, and wait up to `VOTE_WAIT_SECONDS` for them."""
         vote = SubmittedVote(value)
-        self._submitted_votes[proposal_id] = vote
-        task = asyncio.create_task(self._cast(proposal_id, vote, reason))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        await asyncio.wait([task], timeout=VOTE_WAIT_SECONDS)
+        _remember(self._submitted_votes, proposal_id, vote)
+        tasks = [asyncio.create_task(self._cast(proposal_id, voter, vote, reason)) for voter in voters]
+        self._tasks.update(tasks)
+        for task in tasks:
+            task.add_done_callback(self._tasks.discard)
+        await asyncio.wait(tasks, timeout=VOTE_WAIT_SECONDS)
 
-    async def _cast(self, proposal_id: str, vote: SubmittedVote, reason: str) -> None:
+    async def _cast(self, proposal_id: str, voter: str, vote: SubmittedVote, reason: str) -> None:
         try:
-            await self.client.vote(proposal_id, vote.value, reason)
-            vote.is_signed = True
+            proposal = await self.client.vote(proposal_id, vote.value, reason, node=voter)
         except ReplicationError as error:
-            vote.is_signed = error.reason in SIGNED_REASONS
-            vote.problem = "" if vote.is_signed else _problem(error)
-            self.forbidden_reason = str(error) if error.reason in FORBIDDEN_REASONS else self.forbidden_reason
-        self.notify_changed()
+            if error.reason in SIGNED_REASONS:
+                vote.is_signed = True
+            else:
+                vote.problem = _problem(error)
+            if error.reason in FORBIDDEN_REASONS:
+                self.forbidden_reason = str(error)
+            return
+        vote.is_signed = True
+        if proposal.decided:  # The next page must not offer the proposal again, even if the refresh is slow.
+            self.open = tuple(item for item in self.open if item.id != proposal_id)
 
     async def _watch_audit_log(self) -> None:
         """Mark the cache stale at each committed entry, reconnecting when the stream ends."""
         while True:
             try:
-                size = (await self.client.audit_head()).audit_size
+                size = (await self.client.audit_head(node=self.own_node)).audit_size
                 self._is_stale.set()
-                async for _ in self.client.watch(size):
+                async for _ in self.client.watch(size, node=self.own_node):
                     self._is_stale.set()
             except ReplicationError as error:
                 _log.info("cannot watch the audit log: %s", error)
@@ -226,60 +252,70 @@ class ConsoleCache:
         while True:
             await self._is_stale.wait()
             self._is_stale.clear()
+            started = time.monotonic()
             try:
                 await self._refresh()
+                # A long list of open proposals must not keep the nodes and the console busy all the time.
+                await asyncio.sleep(max(MIN_REFRESH_SECONDS, min(2 * (time.monotonic() - started), SURVEY_SECONDS)))
             except ReplicationError as error:
                 self._set_read_error(error)
-            await asyncio.sleep(MIN_REFRESH_SECONDS)
+                await asyncio.sleep(MIN_REFRESH_SECONDS)
 
     async def _refresh(self) -> None:
-        if self.approver_policies or not self.voter:
-            await self.read_approvers()  # Every agreed request also updates `epochs`.
-        if self.voter and self.epochs is not None:
-            await self.client.epoch()
-        self.membership = await self.client.voters() if self.epochs is None else _membership(self.epochs.latest)
-        pages = [await self.ask(messages.ListProposalsRequest(messages.ProposalStatus.OPEN))]
+        await self.read_approvers()  # Every confirmed request also updates `epochs`.
+        if self.epochs is None:
+            self.membership = await self.client.voters(node=self.own_node)
+        else:
+            if self.own_node:
+                await self.client.epoch(node=self.own_node)
+            self.membership = _membership(self.epochs.latest)
+        request = messages.ListProposalsRequest(messages.ProposalStatus.OPEN, MAX_PAGE_SIZE)
+        pages = [await self.ask(request)]
         while pages[-1].next:
-            pages.append(
-                await self.ask(messages.ListProposalsRequest(messages.ProposalStatus.OPEN, after=pages[-1].next))
-            )
+            pages.append(await self.ask(structs.replace(request, after=pages[-1].next)))
         self.open = tuple(item for page in pages for item in page.items)
         summary = await self.ask(messages.GetSummaryRequest())
         self.unconfirmed = summary.unconfirmed
         self._total = summary.total_proposals
         self.recent_decisions = (await self.decisions("", RECENT_DECISIONS)).items
         self.read_error = ""
-        self.notify_changed()
 
     def _set_read_error(self, error: ReplicationError) -> None:
-        _log.info("%s is unreachable: %s", self.voter or "the cluster", error)
-        if self.read_error != str(error):
-            self.read_error = str(error)
-            self.notify_changed()
+        _log.info("%s is unreachable: %s", self.own_node or "the cluster", error)
+        self.read_error = str(error)
 
     async def _survey(self) -> None:
-        """Poll the status of all nodes, and signal a change only if it affects what the pages show."""
-        sizes: dict[str, int] = {}
+        """Poll the status of all nodes."""
         while True:
             try:
-                statuses = await self.client.survey(timeout_seconds=SURVEY_SECONDS)
-                if not self.voter and self.epochs is not None:
-                    statuses = {
-                        node: status for node, status in statuses.items() if _matches_epoch(status, self.epochs.latest)
-                    }
-                before = self.overview
-                self.overview = merge(statuses) if statuses else None
-                policies = self.approver_policies | {node: status.approver_policy for node, status in statuses.items()}
-                self.approver_policies = {node: policy for node, policy in policies.items() if policy}
-                previous_sizes = sizes
-                sizes = {node: getattr(status.voter(node), "audit_size", 0) for node, status in statuses.items()}
-                if sizes != previous_sizes or self.read_error:  # The watched node may withhold new entries.
-                    self._is_stale.set()
-                if _displayed_state(before) != _displayed_state(self.overview):
-                    self.notify_changed()
+                self._set_statuses(await self.client.survey(timeout_seconds=SURVEY_SECONDS))
             except ReplicationError as error:  # For example, the TLS certificate expired.
                 self._set_read_error(error)
             await asyncio.sleep(SURVEY_SECONDS)
+
+    def _set_statuses(self, reported: Mapping[str, messages.ClusterStatus]) -> None:
+        statuses = {
+            node: status
+            for node, status in reported.items()
+            if node == self.own_node or (self.epochs is not None and _matches_epoch(status, self.epochs.latest))
+        }
+        if _audit_sizes(statuses) != _audit_sizes(self.statuses) or self.read_error:
+            self._is_stale.set()  # The watched node may withhold new entries.
+        self.statuses = statuses
+        self.overview = merge(statuses, preferred=self.own_node) if statuses else None
+        policies = self.approver_policies | {node: status.approver_policy for node, status in statuses.items()}
+        self.approver_policies = {node: policy for node, policy in policies.items() if policy}
+
+
+def _audit_sizes(statuses: Mapping[str, messages.ClusterStatus]) -> dict[str, int]:
+    return {node: getattr(status.voter(node), "audit_size", 0) for node, status in statuses.items()}
+
+
+def _remember(table: dict[str, T], key: str, value: T) -> None:
+    """Add an item to a table, and drop the oldest item if the table is full."""
+    table[key] = value
+    if len(table) > MAX_REMEMBERED:
+        del table[next(iter(table))]
 
 
 def _membership(epoch: Epoch) -> Membership:
@@ -302,16 +338,6 @@ def _matches_epoch(status: messages.ClusterStatus, epoch: Epoch) -> bool:
     """
     reported = status.n, status.commit_quorum, sorted(voter.id for voter in status.voters)
     return status.node_id in epoch and reported == (epoch.n, epoch.quorum, sorted(epoch.ids))
-
-
-def _displayed_state(overview: ClusterOverview | None) -> object:
-    if overview is None:
-        return None
-    return (
-        overview.can_decide,
-        overview.signing_disabled_reason,
-        [(voter.id, voter.reachable) for voter in overview.voters],
-    )
 
 
 def _problem(error: ReplicationError) -> str:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import secrets
 import socket
 import ssl
-from collections.abc import Callable
+import tempfile
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 from replication._util.addresses import unix_socket_path
 from replication._util.http import serve_http
@@ -15,11 +17,16 @@ from replication._util.listener import listen_at
 from replication.admin.addresses import pick_free_ports
 from replication.client import AsyncClient, ClientConfig
 from replication.errors import CallerError, OperatorError
-from replication.ui.console.app import VoterApp
-from replication.ui.console.approver_app import ApproverApp, ConsoleDirectory
+from replication.ui.console.app import application
 from replication.ui.console.cache import ConsoleCache
+from replication.ui.console.context import Console, SignIn
+from replication.ui.console.devices import ConsoleDirectory, DeviceSignIn
+from replication.ui.console.links import LinkSignIn
 from replication.ui.console.middleware import SecurityMiddleware
 from replication.ui.console.sessions import SessionStore
+
+OPERATOR: Final = "operator"
+"""The name of the user who opens the sign-in link of a local console."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,48 +71,95 @@ class ConsoleAddress:
         return Path(unix_socket_path(self.listen)) if self.listen.startswith("unix:") else None
 
 
-def random_loopback_address(port: int = 0) -> ConsoleAddress:
+def random_loopback_address(port: int = 0, *, is_forwardable: bool = False) -> ConsoleAddress:
     """Return a console address with a random loopback IP address and a secret path, on a free port by default.
 
     Browsers send cookies to every port of a host, including ports on which an agent listens. A dedicated address in
     127.0.0.0/8 prevents this, except for servers bound to 0.0.0.0. Scoping the cookie to a secret path covers those
-    servers.
+    servers. With `is_forwardable`, the address is 127.0.0.1, which WSL and SSH clients on every system can forward,
+    and only the path protects the cookie.
     """
-    host = ".".join(("127", *(str(1 + secrets.randbelow(254)) for _ in range(3))))
+    host = "127.0.0.1" if is_forwardable else ".".join(("127", *(str(1 + secrets.randbelow(254)) for _ in range(3))))
     listen = f"{host}:{port or pick_free_ports(1)[0]}"
     return ConsoleAddress(listen, f"http://{listen}/{secrets.token_urlsafe(16)}")
 
 
-async def serve(
-    config: ClientConfig, access: SessionStore | ConsoleDirectory, address: ConsoleAddress, ready: Callable[[], object]
+async def serve_local(
+    config: ClientConfig,
+    voters: Sequence[str],
+    *,
+    port: int = 0,
+    is_development: bool = False,
+    links: SessionStore | None = None,
+    ready: Callable[[str], object],
 ) -> None:
-    """Serve a console until the task is canceled.
+    """Serve a console for the operator of this host until the task is canceled.
 
     Args:
         config: The client configuration for the cluster.
-        access: A `SessionStore` for a voter console, or a `ConsoleDirectory` for the approver console.
+        voters: The voters for which the operator votes. With exactly one, the console trusts that voter's node.
+        port: The port on the loopback interface, or 0 for a free port.
+        is_development: Whether the console belongs to `acp dev`.
+        links: The store of sign-in links, with which the caller can create more links. Defaults to a temporary store.
+        ready: A function that receives a single-use sign-in link once the console is listening.
+
+    Raises:
+        OperatorError: The port cannot be used.
+    """
+    address = random_loopback_address(port, is_forwardable=is_development)
+    with tempfile.TemporaryDirectory(prefix="acp-console-") as scratch:
+        sessions = links or SessionStore(Path(scratch))
+        await _serve(
+            config,
+            address,
+            lambda console: LinkSignIn(console, sessions, tuple(voters)),
+            lambda: ready(f"{address.url}/enter?link={sessions.invite(OPERATOR)}"),
+            own_node=voters[0] if len(voters) == 1 else None,
+            is_development=is_development,
+        )
+
+
+async def serve_shared(
+    config: ClientConfig, directory: ConsoleDirectory, address: ConsoleAddress, ready: Callable[[], object]
+) -> None:
+    """Serve a console for approvers and viewers until the task is canceled.
+
+    Args:
+        config: The client configuration for the cluster, with a viewer's TLS certificate.
+        directory: The console's state on disk.
         address: The listen address and TLS settings.
         ready: A function that is called once the console is listening.
 
     Raises:
-        OperatorError: The port or a TLS certificate cannot be used.
+        OperatorError: The address or a TLS certificate cannot be used.
     """
+
+    def sign_in(console: Console) -> SignIn:
+        directory.pin_origin(address.url)
+        return DeviceSignIn(console, directory, address.proxy_header)
+
+    await _serve(config, address, sign_in, ready)
+
+
+async def _serve(
+    config: ClientConfig,
+    address: ConsoleAddress,
+    sign_in: Callable[[Console], SignIn],
+    ready: Callable[[], object],
+    *,
+    own_node: str | None = None,
+    is_development: bool = False,
+) -> None:
     tls = _tls(address)
     file = address.socket_file
     with _listen_at_file(file) if file else listen_at(address.listen, "--port or --listen") as listener:
         # Without retries, pages show immediately that the node is down or cannot commit a vote.
         async with AsyncClient(config, rounds=1) as client:
-            app: VoterApp | ApproverApp
-            if isinstance(access, SessionStore):
-                cache = ConsoleCache(client, config.single().voter_id)
-                app = VoterApp(cache, access, address.url)
-            else:
-                access.pin_origin(address.url)
-                cache = ConsoleCache(client, "")
-                app = ApproverApp(cache, access, address.url, address.proxy_header)
+            cache = ConsoleCache(client, own_node)
+            console = Console(cache, address.url, sign_in, is_development=is_development)
             async with cache.running():
                 ready()
-                await serve_http(SecurityMiddleware(app.application(), address.url), listener, tls=tls)
+                await serve_http(SecurityMiddleware(application(console), address.url), listener, tls=tls)
 
 
 def _listen_at_file(file: Path) -> socket.socket:

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
 
+from replication._util.escape import Escaped
 from replication.api.messages import ApproverInfo, ApproverPolicyInfo, Decision, Membership, ProposalInfo
 from replication.client import ClusterOverview
 from replication.consensus.approval import PERMIT
+from replication.schema.permits import VerdictValue
 from replication.schema.voting_rules import ClusterRules
 from replication.ui.console.cache import SubmittedVote
-from replication.ui.html import OUTCOME_CLASSES, VOTE_PAST_TENSE
-from replication.ui.text.describe import Description, describe_call
+from replication.ui.html import OUTCOME_CLASSES, VOTE_PAST_TENSE, Markup, join
+from replication.ui.text.calls import ShownExcerpt, call_parts, proposal_excerpts, render_call
+from replication.ui.text.describe import Description
 from replication.ui.text.status import (
     cancellation_label,
     describe_missing,
@@ -22,6 +26,18 @@ from replication.ui.text.status import (
     no_quorum_reason,
     pending_voters,
 )
+
+MAX_HEADING: Final = 160
+"""The length above which a heading omits the arguments of a call. Such a heading takes six lines on a phone."""
+
+CALL_STYLES: Final = {"allowed": "good", "approved": "good", "denied": "bad", "rejected": "bad", "review": "open"}
+"""The CSS class for each outcome of a tool call. Other outcomes get the class "odd"."""
+
+_EXCERPT_LABELS: Final = {
+    "Request: ": "User's request",
+    "Origins: ": "Source of arguments",
+    "Passage: ": "Suspect passage",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,16 +65,69 @@ class Step:
     detail: str = ""
 
 
-def heading(proposal: ProposalInfo, description: Description) -> str:
-    """Return the heading of a proposal's page. It omits long arguments, which the page shows in full below."""
+def heading(description: Description) -> str:
+    """Return the heading of a proposal, which for a tool call is the call itself. It omits long arguments."""
     call = description.call
-    if call is None or len(call.lines) == 1:
+    if call is None:
         return description.headline
-    return describe_call(proposal.target, replace(call, arguments=None)).headline
+    return render_call(call.tool, call.arguments if shows_whole_call(description) else None)
+
+
+def heading_markup(description: Description) -> Markup:
+    """Return the heading as HTML, in which a tool call wraps between its arguments where possible."""
+    call = description.call
+    if call is None or call.arguments is None or not shows_whole_call(description):
+        return join([heading(description)])
+    argument = Markup('<span class="argument">{}</span>')
+    return join((argument.format(join([part])) for part in call_parts(call.tool, call.arguments)), " ")
+
+
+def shows_whole_call(description: Description) -> bool:
+    """Return whether the heading of a proposal is a tool call with all of its arguments."""
+    call = description.call
+    if call is None or call.arguments is None:
+        return False
+    return len(render_call(call.tool, call.arguments)) <= MAX_HEADING
+
+
+def escalations(proposal: ProposalInfo) -> list[tuple[str, list[str]]]:
+    """Return each distinct reason for a `review` verdict with the voters that signed it, most common reason first."""
+    signers: dict[str, list[str]] = {}
+    for verdict in proposal.verdicts:
+        if verdict.value == VerdictValue.REVIEW:
+            signers.setdefault(verdict.reason, []).append(verdict.voter_id)
+    return sorted(signers.items(), key=lambda item: -len(item[1]))
+
+
+def signed_by(voters: Sequence[str], membership: Membership | None) -> str:
+    """Name the voters that signed a reason. A reason that only one voter signed may be that voter's invention."""
+    if len(voters) == 1:
+        return f"only {voters[0]}"
+    return f"{len(voters)} of {len(membership.voters)} voters" if membership else ", ".join(voters)
+
+
+def excerpts(proposal: ProposalInfo) -> list[tuple[list[str], list[tuple[str, str]]]]:
+    """Return the signers of each distinct excerpt, and its lines with their labels, most common excerpt first.
+
+    The monitor starts each line of an excerpt with a label. The lines of any other policy have an empty label.
+    """
+    return label_excerpts(proposal_excerpts(proposal))
+
+
+def label_excerpts(shown: Iterable[ShownExcerpt]) -> list[tuple[list[str], list[tuple[str, str]]]]:
+    """Return the signers and the labeled lines of rendered excerpts, as `excerpts` does."""
+    return [(excerpt.voters, list(map(_labeled, excerpt.lines))) for excerpt in shown]
+
+
+def _labeled(line: str) -> tuple[str, str]:
+    for prefix, label in _EXCERPT_LABELS.items():
+        if line.startswith(f'"{prefix}'):
+            return label, Escaped(f'"{line[len(prefix) + 1 :]}')
+    return "", line
 
 
 def is_critical(proposal: ProposalInfo, rules: ClusterRules) -> bool:
-    """Return whether a proposal's action is critical, in which case the approve button is styled as a warning."""
+    """Return whether a proposal's action is critical, in which case its page shows a warning."""
     return rules.voting.is_critical(proposal.action, proposal.target)
 
 

@@ -109,6 +109,13 @@ def render_call(
     return Escaped(f"{name}({text}) [shortened, digest {digest}]")
 
 
+def call_parts(tool: str, arguments: Mapping[str, Any]) -> list[Escaped]:
+    """Render a tool call in full, split after each argument. The parts, joined with spaces, equal `render_call`."""
+    *leading, last = _Renderer().entries(arguments) or [""]
+    parts = [*(f"{entry}," for entry in leading), f"{last})"]
+    return [Escaped(f"{render_name(tool)}({parts[0]}"), *map(Escaped, parts[1:])]
+
+
 def _cut(text: str, limit: int) -> str:
     """Shorten rendered arguments without splitting an escape, and close an open string or right-to-left run."""
     pieces = _PIECE.findall(text, 0, limit)

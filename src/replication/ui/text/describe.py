@@ -33,17 +33,6 @@ NOT_SET: Final = "not set"
 MAX_HEADLINE_ARGUMENTS: Final = 160
 """The number of characters above which a headline shortens the arguments of a tool call."""
 
-_DENY_LABELS: Final = {
-    # Rejecting a proposal does not end any hold, so no label promises that the agent will run.
-    "quarantine": "Do not quarantine",
-    "terminate": "Do not terminate",
-    "restrict": "Do not restrict",
-    "release": "Do not release",
-    "escalate": "Do not escalate",
-    "permit": "Deny the call",
-    GOVERNANCE: "Deny the change",
-}
-
 
 class Difference(NamedTuple):
     """The old and new value of a setting that a governance change modifies."""
@@ -58,10 +47,9 @@ class Description:
     """A short, human-readable description of a proposal.
 
     Attributes:
-        title: The effect of approving the proposal, short enough for a button.
+        title: The effect of approving the proposal.
         detail: The most important detail, if any.
         differences: The settings that a governance change modifies.
-        deny_label: The label of the button that rejects the proposal.
         call: The tool call of a permit proposal, if it is known.
         restriction: The tool patterns of a restrict proposal.
     """
@@ -69,7 +57,6 @@ class Description:
     title: str
     detail: str = ""
     differences: tuple[Difference, ...] = ()
-    deny_label: str = _DENY_LABELS[GOVERNANCE]
     call: Call | None = None
     restriction: Restriction | None = None
 
@@ -117,7 +104,7 @@ def describe(
         return describe_call(target, Call.of(action, evidence))
     title = concat(action, " ", describe_target(target)) if target else action
     detail = "" if restriction is None else render_restriction(restriction)
-    return Description(title, detail, deny_label=_DENY_LABELS.get(action, "Deny"), restriction=restriction)
+    return Description(title, detail, restriction=restriction)
 
 
 def describe_target(target: str, *, chat: bool = False) -> str:
@@ -131,7 +118,7 @@ def describe_target(target: str, *, chat: bool = False) -> str:
 def describe_call(agent: str, call: Call | None) -> Description:
     """Describe a permit proposal. The tool comes before the agent, so that a long name cannot push the tool out."""
     text = "a tool call" if call is None else render_call(call.tool, call.arguments, MAX_HEADLINE_ARGUMENTS)
-    return Description(concat("allow ", text, " once for ", render_agent(agent)), "", (), _DENY_LABELS[PERMIT], call)
+    return Description(concat("allow ", text, " once for ", render_agent(agent)), call=call)
 
 
 def describe_change(

@@ -19,34 +19,81 @@ function readClock(page) {
   ahead = page.querySelector("main").dataset.now - Date.now();
 }
 
-// Replace the parts of the page that changed, keeping typed text and the focus.
-function show(text) {
-  const fresh = new DOMParser().parseFromString(text, "text/html");
-  const focused = document.activeElement?.id;
-  readClock(fresh);
-  document.title = fresh.title;
-  for (const field of fresh.querySelectorAll("textarea")) {
-    const typed = document.getElementById(field.id);
-    if (typed) field.value = typed.value;
+// Make `old` equal to `fresh` without replacing what is unchanged, which keeps the focus, typed text, open dialogs and
+// expanded details. An element with an ID only ever matches that ID, and a form only matches a form for the same
+// purpose. A focused button therefore never becomes the button of another proposal.
+function patch(old, fresh) {
+  if (old.nodeType !== Node.ELEMENT_NODE) {
+    if (old.nodeValue !== fresh.nodeValue) old.nodeValue = fresh.nodeValue;
+    return;
   }
-  for (const part of fresh.querySelectorAll("[data-part]")) {
-    const old = document.querySelector(`[data-part="${part.dataset.part}"]`);
-    if (old && old.outerHTML !== part.outerHTML) old.replaceWith(part);
+  for (const name of new Set([...old.getAttributeNames(), ...fresh.getAttributeNames()])) {
+    if (name === "open" || name === "inert" || old.getAttribute(name) === fresh.getAttribute(name)) continue;
+    if (fresh.hasAttribute(name)) old.setAttribute(name, fresh.getAttribute(name));
+    else old.removeAttribute(name);
   }
-  if (focused && document.activeElement?.id !== focused) document.getElementById(focused)?.focus();
-  countDown();
+  if (old.matches("textarea, select, time[data-until]") && old.hasChildNodes()) return;
+  const key = (node) => [node.nodeName, ...["id", "action", "data-record"].map((name) => node.getAttribute?.(name))].join();
+  const unused = [...old.childNodes];
+  let next = 0;
+  for (const child of [...fresh.childNodes]) {
+    // Text never skips ahead, because the elements that it passed would be removed.
+    const index = child.nodeType === Node.ELEMENT_NODE
+      ? unused.findIndex((node, place) => place >= next && key(node) === key(child))
+      : unused[next]?.nodeType === child.nodeType ? next : -1;
+    if (index < 0) {
+      old.insertBefore(child, unused[next] ?? null);
+      continue;
+    }
+    for (const skipped of unused.slice(next, index)) skipped.remove();
+    patch(unused[index], child);
+    next = index + 1;
+  }
+  for (const rest of unused.slice(next)) rest.remove();
 }
 
-// Browsers allow only six connections per host, so hidden pages close their event stream.
-let line = null;
-function listen() {
-  line?.close();
-  line = null;
-  if (document.hidden || !document.querySelector("main [data-part]")) return;
-  line = new EventSource(`${document.getElementById("home-link").href}live?page=${encodeURIComponent(location.pathname)}`);
-  line.onmessage = (event) => show(event.data);
-  line.onopen = () => { document.getElementById("lost").hidden = true; };
-  line.onerror = () => { document.getElementById("lost").hidden = false; };
+// An agent can withdraw its call, and so move the button of another call under the pointer. A button that has just
+// appeared or moved therefore ignores the pointer for a moment.
+const SETTLE_MS = 1000;
+const settling = new WeakMap();
+const placeOf = (button) => `${Math.round(button.getBoundingClientRect().x)} ${Math.round(button.getBoundingClientRect().y)}`;
+
+function show(fresh) {
+  const buttons = () => [...document.querySelectorAll("form .buttons")];
+  const places = new Map(buttons().map((group) => [group, placeOf(group)]));
+  readClock(fresh);
+  document.title = fresh.title;
+  for (const part of fresh.querySelectorAll("[data-live]")) {
+    const old = document.getElementById(part.id);
+    if (old) patch(old, part);
+  }
+  countDown();
+  for (const group of buttons()) {
+    if (places.get(group) === placeOf(group)) continue;
+    settling.get(group)?.cancel();
+    settling.set(group, group.animate({ pointerEvents: ["none", "none"], opacity: [0.6, 1] }, SETTLE_MS));
+  }
+}
+
+const POLL_MS = 1500;
+const TIMEOUT_MS = 20000;
+
+async function refresh() {
+  const started = Date.now();
+  if (!document.hidden) {
+    let isLive = false;
+    try {
+      const response = await fetch(location.href, { headers: { "x-live-update": "1" }, signal: AbortSignal.timeout(TIMEOUT_MS) });
+      const fresh = new DOMParser().parseFromString(await response.text(), "text/html");
+      show(fresh); // An error page also has the alarms about the cluster's health.
+      isLive = response.ok;
+    } catch {
+      // The notice below tells the user, and the next attempt may succeed.
+    }
+    document.getElementById("lost").hidden = isLive;
+  }
+  // A slow page is refreshed less often, so that open tabs do not overload the nodes.
+  setTimeout(refresh, Math.max(POLL_MS, 3 * Math.min(Date.now() - started, POLL_MS * 2)));
 }
 
 // A confirmation dialog opens with Cancel in focus. `autofocus` would also take effect when the page loads.
@@ -61,6 +108,5 @@ if (signInForm) {
   readClock(document);
   countDown();
   setInterval(countDown, 1000);
-  document.addEventListener("visibilitychange", listen);
-  listen();
+  if (document.querySelector("main [data-live]:not(#health)")) setTimeout(refresh, POLL_MS);
 }

@@ -42,7 +42,7 @@ async function send(form, button) {
   const record = JSON.parse(form.dataset.record);
   if (record.type === "device") record.label = form.elements.label.value;
   if (record.type === "approval") {
-    const reason = form.elements.reason.value.trim().toWellFormed();
+    const reason = form.elements.reason?.value.trim().toWellFormed() ?? "";
     Object.assign(record, { value: button.value, reason, signed_ms: Date.now() });
   }
   const pair = await (record.type === "device" ? newKey() : storedKey());

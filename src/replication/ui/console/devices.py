@@ -1,7 +1,7 @@
-"""The approver console: a shared site where each approver signs votes with a non-exportable browser key.
+"""Sign-in on a shared site, where each approver signs votes with a non-exportable browser key.
 
-This process has no key that can vote. However, it serves the script that uses the approvers' keys, so every user must
-trust its host. For that reason the console does not run on a voter's node, and it shows only data on which f + 1 voters
+Such a console has no key that can vote. However, it serves the script that uses the approvers' keys, so every user must
+trust its host. For that reason it does not run on a voter's node, and it shows only proposals on which f + 1 voters
 agree (see `cache`).
 """
 
@@ -17,7 +17,7 @@ from typing import Final, TypeVar
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.responses import HTMLResponse, RedirectResponse, Response
+from starlette.responses import Response
 from starlette.routing import Route
 
 from replication._util.codec import CanonicalStruct, MalformedError, decode, encode, normalize_text_file, signing_input
@@ -35,9 +35,9 @@ from replication.schema.records import (
     RemoveDevice,
     Signature,
 )
-from replication.ui.console.app import USED_LINK, ConsoleApp, ConsoleUser, parse_form
-from replication.ui.console.cache import ConsoleCache
-from replication.ui.console.sessions import SessionStore
+from replication.ui.console.context import Console, ConsoleUser, parse_form
+from replication.ui.console.links import USED_LINK
+from replication.ui.console.sessions import SessionStore, csrf_token
 from replication.ui.text.describe import fingerprint
 
 T = TypeVar("T")
@@ -47,7 +47,7 @@ CHALLENGE_SECONDS: Final = 300
 
 
 class ConsoleDirectory:
-    """The on-disk state of the approver console.
+    """The on-disk state of a console for approvers.
 
     It contains the console's origin, invitations by approver, sessions by device key, and each approver's latest device
     request.
@@ -100,20 +100,21 @@ class _SignIn(CanonicalStruct, frozen=True):
     type: str
 
 
-class ApproverApp(ConsoleApp):
-    """The console mode in which approvers sign in and vote with device keys.
+class DeviceSignIn:
+    """The sign-in of approvers with device keys, and of viewers through a proxy.
 
     `proxy_header` is the header in which a reverse proxy passes the name of a read-only user. Set it only if no client
     except that proxy can connect.
     """
 
-    def __init__(self, cache: ConsoleCache, directory: ConsoleDirectory, url: str, proxy_header: str = "") -> None:
-        super().__init__(cache, url)
+    def __init__(self, console: Console, directory: ConsoleDirectory, proxy_header: str = "") -> None:
+        self._console = console
+        self._cache = console.cache
         self._directory = directory
-        self._url = url
+        self._url = console.base_url
         self._proxy_header = proxy_header
         self._secret = secrets.token_bytes(32)
-        self._pages.globals.update(challenge=self._challenge, fingerprint=fingerprint)
+        console.templates.globals.update(challenge=self._challenge, fingerprint=fingerprint, uses_devices=True)
 
     def routes(self) -> list[Route]:
         return [
@@ -126,17 +127,20 @@ class ApproverApp(ConsoleApp):
 
     def user(self, request: Request) -> ConsoleUser | None:
         # The device is looked up on every request, so that a removed device also loses read access.
-        key = bytes.fromhex(self._directory.sessions.session_holder(request.cookies.get(self._cookie, "")) or "")
+        session = self._console.session_of(request)
+        key = bytes.fromhex(self._directory.sessions.session_holder(session) or "")
         if approver := self._device_owner(key):
-            return ConsoleUser(approver.name, f"@{approver.name}", approver=approver, key=key)
+            return ConsoleUser(approver.name, csrf_token(session), approver=approver, key=key)
         names = request.headers.getlist(self._proxy_header) if self._proxy_header else []
-        return ConsoleUser(names[0]) if len(names) == 1 and names[0] else None
+        if len(names) != 1 or not names[0]:
+            return None
+        return ConsoleUser(names[0], csrf_token(f"{self._secret.hex()} {names[0]}"))
 
     async def invitation(self, request: Request) -> Response:
         """Serve the page that generates a device key. Opening the page does not consume the invitation link."""
         secret = request.query_params.get("link", "")
         record = Device(self._cache.cluster, self._invited_approver(secret), "phone", self._url)
-        return HTMLResponse(self._render("invitation.html", secret=secret, record=record, key=b""))
+        return self._console.render(request, "invitation.html", secret=secret, record=record, key=b"", user=None)
 
     async def device_request(self, request: Request) -> Response:
         """Store the enrollment request that a new device submits.
@@ -155,7 +159,9 @@ class ApproverApp(ConsoleApp):
             raise HTTPException(400, "The device request is invalid or does not match this invitation.")
         write_file(self._directory.device_request_file(approver), encode(device_request) + b"\n")
         self._directory.invitations.revoke(approver)
-        return HTMLResponse(self._render("invitation.html", record=device_request.record, key=device_request.key))
+        return self._console.render(
+            request, "invitation.html", record=device_request.record, key=device_request.key, user=None
+        )
 
     async def sign_in(self, request: Request) -> Response:
         """Start a session for an enrolled device that signed a challenge, and redirect to the requested page."""
@@ -167,7 +173,7 @@ class ApproverApp(ConsoleApp):
         self._require_enrolled(proof.key)
         next_path = form.get("next", "")
         path = next_path if re.fullmatch(r"(/[a-z0-9-]+)+", next_path) else "/"  # Prevents an open redirect.
-        return self._start_session(self._directory.sessions.open(proof.key.hex()), path)
+        return self._console.start_session(self._directory.sessions.open(proof.key.hex()), path)
 
     async def submit(self, request: Request) -> Response:
         """Forward a vote or device change, signed by an approver's device, to the cluster.
@@ -175,7 +181,8 @@ class ApproverApp(ConsoleApp):
         The request must come from that device's own session. Signed approvals are public in decision certificates, so
         anyone could otherwise replay them to exhaust this console's request quota at the nodes.
         """
-        statement = _decode_signed(await parse_form(request), DeviceStatement)
+        form = await parse_form(request)
+        statement = _decode_signed(form, DeviceStatement)
         user = self.user(request)
         self._require_enrolled(statement.key)
         if user is None or user.key != statement.key:
@@ -185,13 +192,15 @@ class ApproverApp(ConsoleApp):
         if not statement.verifies():
             raise HTTPException(403, "The signature does not match this device's key.")
         result = await self._cache.ask(SubmitStatementRequest(encode(statement)))
-        return RedirectResponse(f"/proposals/{result.proposal_id}" if result.proposal_id else "/devices", 303)
+        if form.get("next") == "inbox":
+            return self._console.redirect("/", voted=result.proposal_id)
+        return self._console.redirect(f"/proposals/{result.proposal_id}" if result.proposal_id else "/devices")
 
     async def devices(self, request: Request) -> Response:
         """Serve the page on which an approver removes enrolled devices or adds a pending device."""
-        self._require_user(request)
+        self._console.require_user(request)
         await self._cache.read_approvers()  # A device change must include the latest sequence number.
-        user = self._require_user(request)
+        user = self._console.require_user(request)
         if (approver := user.approver) is None:
             raise HTTPException(403, "Sign in with an enrolled device to view this page.")
         common_fields = (
@@ -207,11 +216,8 @@ class ApproverApp(ConsoleApp):
             self._directory.device_request_file(approver.name).unlink(missing_ok=True)
             device_request = None
         owned = [(device, RemoveDevice(*common_fields, device.key)) for device in approver.devices]
-        return HTMLResponse(
-            self._render(
-                "devices.html", user, owned=owned, new=device_request and AddDevice(*common_fields, device_request)
-            )
-        )
+        new = device_request and AddDevice(*common_fields, device_request)
+        return self._console.render(request, "devices.html", owned=owned, new=new)
 
     def _challenge(self, age: int = 0) -> dict[str, str]:
         """Return the current sign-in challenge, or an earlier one if `age` is positive.

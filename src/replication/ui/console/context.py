@@ -1,0 +1,189 @@
+"""The services that every page of the console uses: the signed-in user, trusted reads, forms and rendering."""
+
+from __future__ import annotations
+
+import hmac
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, Final, Protocol, TypeVar
+from urllib.parse import parse_qs, urlencode, urlsplit
+
+from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import HTMLResponse, RedirectResponse, Response
+from starlette.routing import Route
+
+from replication._util.codec import encode
+from replication.api import messages
+from replication.errors import NotFoundError, UsageError
+from replication.ui.console import views
+from replication.ui.console.cache import ConsoleCache
+from replication.ui.console.sessions import SESSION_SECONDS
+from replication.ui.html import templates
+from replication.ui.text import status
+from replication.ui.text.calls import render_name
+
+T = TypeVar("T")
+
+MAX_FORM_FIELDS: Final = 16
+
+
+@dataclass(frozen=True, slots=True)
+class ConsoleUser:
+    """A user who is signed in to the console.
+
+    Attributes:
+        name: The user's name.
+        csrf_token: The token that the user's forms must include in the field `key`.
+        voters: The voters whose nodes vote on an operator's instruction.
+        may_propose: Whether the user may create proposals.
+        approver: The approver, if the user signed in with an enrolled device.
+        key: The public key of that device.
+    """
+
+    name: str
+    csrf_token: str
+    voters: tuple[str, ...] = ()
+    may_propose: bool = False
+    approver: messages.ApproverInfo | None = None
+    key: bytes = b""
+
+    @property
+    def identities(self) -> tuple[str, ...]:
+        """The names under which the user's votes appear, such as "node-2" or "@anna"."""
+        return (f"@{self.approver.name}",) if self.approver else self.voters
+
+    @property
+    def identity(self) -> str:
+        """The only name under which the user votes, or an empty string if there are none or several."""
+        return self.identities[0] if len(self.identities) == 1 else ""
+
+
+class NotSignedInError(Exception):
+    """The request has no valid session. The error handler responds with the sign-in page."""
+
+
+class SignIn(Protocol):
+    """A way to sign in, which determines the rights of its users."""
+
+    def routes(self) -> list[Route]:
+        """Return the routes for signing in."""
+
+    def user(self, request: Request) -> ConsoleUser | None:
+        """Return the user who sent a request, or None if the request is not authenticated."""
+
+
+class Console:
+    """One running console.
+
+    Args:
+        cache: The cluster state.
+        url: The URL at which browsers reach the console.
+        sign_in: A function that creates the console's way to sign in.
+        is_development: Whether the console belongs to `acp dev`.
+    """
+
+    def __init__(
+        self, cache: ConsoleCache, url: str, sign_in: Callable[[Console], SignIn], *, is_development: bool = False
+    ) -> None:
+        self.cache = cache
+        self.client = cache.client
+        self.base_url = url
+        self.base_path = urlsplit(url).path
+        self.is_development = is_development
+        self._is_secure = url.startswith("https:")
+        # A secret cookie name keeps other servers on this host from overwriting the cookie.
+        self._cookie = "__Host-acp" if self._is_secure else f"acp{self.base_path.replace('/', '-')}"
+        self.templates = templates("replication.ui.console")
+        self.templates.globals.update(
+            views=views,
+            status=status,
+            base_path=self.base_path,
+            url=self.url,
+            cache=cache,
+            encode=encode,
+            render_name=render_name,
+            is_development=is_development,
+            uses_devices=False,
+        )
+        self.sign_in = sign_in(self)
+
+    def url(self, path: str, **query: object) -> str:
+        """Return the absolute path of a page, with the query parameters that are not empty."""
+        parameters = urlencode({name: value for name, value in query.items() if value})
+        return f"{self.base_path}{path}{'?' if parameters else ''}{parameters}"
+
+    def redirect(self, path: str, **query: object) -> Response:
+        """Return a redirect to a page of this console."""
+        return RedirectResponse(self.url(path, **query), 303)
+
+    def session_of(self, request: Request) -> str:
+        """Return the secret in a request's session cookie, or an empty string."""
+        return request.cookies.get(self._cookie, "")
+
+    def start_session(self, session: str, path: str) -> Response:
+        """Return a redirect to `path` that sets the session cookie."""
+        response = self.redirect(path)
+        response.set_cookie(
+            self._cookie,
+            session,
+            max_age=SESSION_SECONDS,
+            httponly=True,
+            samesite="strict",
+            secure=self._is_secure,
+            path=f"{self.base_path}/",
+        )
+        return response
+
+    def require_user(self, request: Request) -> ConsoleUser:
+        """Return the user who sent a request, or raise `NotSignedInError`."""
+        user = self.sign_in.user(request)
+        if user is None:
+            raise NotSignedInError
+        return user
+
+    async def read_form(self, request: Request) -> dict[str, str]:
+        """Return the fields of a form that a signed-in user submitted with the correct CSRF token in `key`."""
+        user = self.require_user(request)
+        form = await parse_form(request)
+        if not hmac.compare_digest(form.get("key", "").encode(), user.csrf_token.encode()):
+            raise HTTPException(403, "This form has expired. Go back, reload the page, and try again.")
+        return form
+
+    async def ask(self, request: messages.Request[T]) -> T:
+        """Return a response from the operator's own node, or one on which f + 1 voters agree."""
+        return await self.cache.ask(request)
+
+    async def find_proposal(self, proposal_id: str) -> messages.ProposalInfo:
+        """Return a proposal, or raise an HTTP 404 error."""
+        try:
+            return await self.ask(messages.GetProposalRequest(proposal_id))
+        except (NotFoundError, UsageError):
+            raise HTTPException(404, "Proposal not found.") from None
+
+    async def propose(
+        self, user: ConsoleUser, action: str, target: str, evidence: Mapping[str, Any] | None = None, **options: Any
+    ) -> messages.ProposalInfo:
+        """Create a proposal for an operator. `options` are those of `AsyncClient.propose`."""
+        if not user.may_propose:
+            raise HTTPException(403, "Your sign-in does not allow proposals. Ask an operator to run acp propose.")
+        return await self.client.propose(action, target, evidence, node=self.cache.own_node, **options)
+
+    def render(self, request: Request, template: str, *, status_code: int = 200, **context: Any) -> HTMLResponse:
+        """Render a page. Templates also receive `user`, `now_ms` and `path`, which is relative to the console."""
+        shared = {
+            "user": self.sign_in.user(request),
+            "now_ms": time.time_ns() // 1_000_000,
+            "path": request.url.path.removeprefix(self.base_path),
+        }
+        return HTMLResponse(self.templates.get_template(template).render(shared | context), status_code)
+
+
+async def parse_form(request: Request) -> dict[str, str]:
+    """Parse a URL-encoded form body, keeping the first value of each field."""
+    try:
+        fields = parse_qs((await request.body()).decode(), max_num_fields=MAX_FORM_FIELDS)
+    except (ClientDisconnect, ValueError):
+        raise HTTPException(400, "The submitted form is malformed or too large.") from None
+    return {name: values[0] for name, values in fields.items()}

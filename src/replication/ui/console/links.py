@@ -1,0 +1,60 @@
+"""Sign-in with a single-use link, for the operator who started the console on this host."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from replication.api.methods import OPERATORS
+from replication.crypto.pki import identity_from_certificate
+from replication.ui.console.context import Console, ConsoleUser, parse_form
+from replication.ui.console.sessions import SessionStore, csrf_token
+
+USED_LINK: Final = "This link has expired or was already used."
+
+
+class LinkSignIn:
+    """The sign-in of an operator, who may do what the console's own credentials allow.
+
+    Args:
+        console: The console.
+        sessions: The store of links and sessions.
+        voters: The voters for which the operator votes.
+    """
+
+    def __init__(self, console: Console, sessions: SessionStore, voters: tuple[str, ...]) -> None:
+        self._console = console
+        self._sessions = sessions
+        self._voters = voters
+        role = identity_from_certificate(console.client.config.certificate).role
+        self._may_propose = bool(voters) or role in OPERATORS
+
+    def routes(self) -> list[Route]:
+        return [Route("/enter", self._form), Route("/enter", self._enter, methods=["POST"])]
+
+    def user(self, request: Request) -> ConsoleUser | None:
+        session = self._console.session_of(request)
+        name = self._sessions.session_holder(session)
+        return None if name is None else ConsoleUser(name, csrf_token(session), self._voters, self._may_propose)
+
+    async def _form(self, request: Request) -> Response:
+        """Serve the sign-in form without consuming the link.
+
+        Chat apps fetch links to show previews, so a GET request must not consume the link. A SameSite=Strict cookie
+        also requires a request that starts on this site.
+        """
+        return self._console.render(request, "enter.html", secret=request.query_params.get("link", ""), user=None)
+
+    async def _enter(self, request: Request) -> Response:
+        """Exchange a sign-in link for a session cookie."""
+        session = self._sessions.enter((await parse_form(request)).get("link", ""))
+        if session is not None:
+            return self._console.start_session(session, "/")
+        if self.user(request):  # The operator opened the same link again.
+            return self._console.redirect("/")
+        fix = "Press Enter in the terminal of acp dev" if self._console.is_development else "Restart acp console"
+        raise HTTPException(403, f"{USED_LINK} {fix} to get a new link.")

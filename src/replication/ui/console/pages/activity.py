@@ -1,0 +1,191 @@
+"""The Activity page: tool calls with their outcomes and reasons, and a chart of the outcomes over time."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
+from hashlib import sha256
+from typing import Final, NamedTuple
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from replication._util.times import parse_time
+from replication.activity.calls import Call, CallCounts, CallFilter, Outcome, count_calls, list_calls
+from replication.activity.outcomes import epoch_at
+from replication.consensus.families import encode_name
+from replication.errors import ReplicationError, UsageError
+from replication.schema.permits import VerdictValue
+from replication.ui.console import views
+from replication.ui.console.charts import Series, StackedChart, stacked_chart
+from replication.ui.console.context import Console
+from replication.ui.html import moment
+from replication.ui.text.calls import render_excerpts
+from replication.verify import EpochChain
+
+PAGE_SIZE: Final = 50
+CHART_BARS: Final = 60
+DEFAULT_CHART_MS: Final = 3_600_000
+"""The time range of the chart if the list has none."""
+
+RANGES: Final = {"": "Any time", "15m": "15 minutes", "1h": "1 hour", "6h": "6 hours", "24h": "24 hours", "7d": "7 days"}
+OUTCOMES: Final = {"": "Any outcome", "allowed": "Allowed", "denied": "Denied", "reviewed": "Reviewed", "error": "Error"}
+PRESETS: Final[Mapping[str, Mapping[str, str]]] = {
+    "All calls": {},
+    "Denied, last hour": {"outcome": "denied", "since": "1h"},
+    "Reviewed, last 24 hours": {"outcome": "reviewed", "since": "24h"},
+    "Outvoted objections": {"outvoted": "1"},
+    "Errors, last hour": {"outcome": "error", "since": "1h"},
+}
+
+_FIELDS: Final = ("agent", "tool", "outcome", "since", "until", "outvoted")
+_LABELS: Final = {Outcome.REVIEW: "Pending", Outcome.REJECTED: "Denied in review"}
+_SHADOW_LABELS: Final = {Outcome.DENIED: "Would deny", Outcome.REVIEW: "Would review"}
+
+
+@dataclass(frozen=True, slots=True)
+class ActivityQuery:
+    """The filters of the page.
+
+    Attributes:
+        fields: The filters that are set, as they appear in the URL.
+        end_ms: The time from which the range is measured. It is the same on all pages of a list.
+        range_ms: The length of the time range, or 0 for no limit.
+    """
+
+    fields: Mapping[str, str]
+    selection: CallFilter
+    end_ms: int
+    range_ms: int
+
+
+class Reason(NamedTuple):
+    """A reason that one or more voters gave for the same verdict. `text` is untrusted."""
+
+    voters: list[str]
+    text: str
+
+
+class CallRow(NamedTuple):
+    """A call as the list shows it.
+
+    Attributes:
+        id: The ID of the row's HTML element.
+        reason: The most common reason for the call's objections, or None if no voter objected.
+        silent: The voters that reported no verdict.
+        excerpts: The signers of each distinct excerpt, with its labeled lines.
+    """
+
+    id: str
+    call: Call
+    label: str
+    style: str
+    reason: Reason | None
+    silent: list[str]
+    excerpts: list[tuple[list[str], list[tuple[str, str]]]]
+
+
+def routes(console: Console) -> list[Route]:
+    """Return the route of the Activity page."""
+    return [Route("/activity", partial(_page, console))]
+
+
+async def _page(console: Console, request: Request) -> Response:
+    cursor = request.query_params.get("cursor", "")
+    try:
+        query = parse_query(request.query_params, time.time_ns() // 1_000_000)
+        page, counts = await asyncio.gather(
+            list_calls(console.client, query.selection, cursor=cursor, limit=PAGE_SIZE), _counts(console, query)
+        )
+    except UsageError as error:
+        raise HTTPException(400, str(error)) from None
+    return console.render(
+        request,
+        "activity.html",
+        query=query,
+        page=page,
+        rows=[call_row(call, console.client.epoch_chain()) for call in page.calls],
+        counts=counts,
+        chart=None if counts is None else _chart(counts),
+        chart_ms=query.range_ms or DEFAULT_CHART_MS,
+        is_first_page=not cursor,
+        is_live=not cursor and "until" not in query.fields,
+        pause_at=moment(query.end_ms + 1000, "%Y-%m-%dT%H:%M:%S"),
+        presets=PRESETS,
+        outcomes=OUTCOMES,
+        ranges=RANGES | {since: since for since in [query.fields.get("since", "")] if since not in RANGES},
+    )
+
+
+def parse_query(parameters: Mapping[str, str], now_ms: int) -> ActivityQuery:
+    """Parse the page's query parameters, or raise `UsageError` if a value is invalid."""
+    fields = {name: parameters[name] for name in _FIELDS if parameters.get(name)}
+    if fields.get("outvoted", "1") != "1":
+        raise UsageError(f"Invalid value {fields['outvoted']!r:.40} for outvoted. Use 1, or omit the parameter.")
+    anchor = parameters.get("at") or str(now_ms)
+    if not re.fullmatch(r"[1-9][0-9]{0,13}", anchor):
+        raise UsageError(f"Invalid page position {anchor!r:.40}. Start again from the first page.")
+    until_ms = parse_time(fields["until"], now_ms) if "until" in fields else 0
+    end_ms = until_ms or int(anchor)
+    since_ms = parse_time(fields["since"], end_ms) if "since" in fields else 0
+    if since_ms >= end_ms:
+        raise UsageError(f"The time range {fields['since']!r:.40} is empty. Use a range such as 15m, 1h or 7d.")
+    selection = CallFilter(
+        agent=encode_name(fields.get("agent", "").strip()),
+        tool=fields.get("tool", ""),
+        outcome=fields.get("outcome", ""),
+        is_outvoted="outvoted" in fields,
+        since_ms=since_ms,
+        until_ms=until_ms,
+    )
+    return ActivityQuery(fields, selection, end_ms, since_ms and end_ms - since_ms)
+
+
+async def _counts(console: Console, query: ActivityQuery) -> CallCounts | None:
+    """Return the numbers for the chart, or None if they are unavailable. The list is useful without them."""
+    since_ms = max(query.end_ms - (query.range_ms or DEFAULT_CHART_MS), 0)
+    try:
+        return await count_calls(console.client, since_ms, query.end_ms, CHART_BARS)
+    except ReplicationError:
+        return None
+
+
+def _chart(counts: CallCounts) -> StackedChart:
+    series = (
+        Series("Denied", "striped", counts.denied),
+        Series("Reviewed", "dotted", counts.reviewed),
+        Series("Allowed", "solid", counts.allowed),
+    )
+    return stacked_chart(counts.start_ms, counts.bucket_ms, series)
+
+
+def call_row(call: Call, epochs: EpochChain) -> CallRow:
+    """Prepare a call for the list. An unconfirmed call does not get the label or the color of any outcome."""
+    reported = {verdict.voter for verdict in call.verdicts}
+    labels = _LABELS | _SHADOW_LABELS if call.is_shadow else _LABELS
+    excerpts = render_excerpts((verdict.voter, verdict.excerpt) for verdict in call.verdicts if verdict.excerpt)
+    return CallRow(
+        id=f"call-{sha256(ascii(call.subject).encode()).hexdigest()[:20]}",
+        call=call,
+        label=labels.get(call.outcome, call.outcome.capitalize()) if call.is_confirmed else "Unconfirmed",
+        style=views.CALL_STYLES.get(call.outcome, "odd") if call.is_confirmed else "odd",
+        reason=_main_reason(call),
+        silent=[voter for voter in epoch_at(epochs, call.requested_ms).ids if voter not in reported],
+        excerpts=views.label_excerpts(excerpts),
+    )
+
+
+def _main_reason(call: Call) -> Reason | None:
+    voters = defaultdict[str, list[str]](list)
+    for verdict in call.verdicts:
+        if verdict.value is not VerdictValue.ALLOW:
+            voters[verdict.reason].append(verdict.voter)
+    reasons = (Reason(names, text) for text, names in voters.items())
+    return max(reasons, key=lambda reason: len(reason.voters), default=None)

@@ -1,0 +1,197 @@
+"""The Audit pages: searching decisions and audit entries, verifying the audit log, and exporting a static report."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import Collection, Mapping
+from typing import Final
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import HTMLResponse, Response
+from starlette.routing import Route
+
+from replication.admin.doctor import Observations
+from replication.api import messages
+from replication.api.messages import Decision
+from replication.consensus.families import covers, encode_name, is_family
+from replication.errors import NotFoundError, UnavailableError, UsageError
+from replication.schema.records import AuditEventType
+from replication.ui.console.cache import SURVEY_SECONDS
+from replication.ui.console.context import Console
+from replication.ui.console.pages.cluster import voter_ids
+from replication.ui.console.report.page import render
+from replication.ui.console.report.sources import DEFAULT_ENTRIES, load_from_cluster
+from replication.ui.console.verification import Verifier
+from replication.ui.html import moment
+from replication.ui.text.entries import read_entry, summarize_entry
+
+PAGE_SIZE: Final = 50
+NEWEST: Final = 10**15
+"""A position beyond every proposal and audit entry."""
+
+EVENT_TYPES: Final = {"": "Any type"} | {name.value: name.value for name in AuditEventType}
+OUTCOMES: Final = {"": "Any outcome", "approved": "Approved", "rejected": "Rejected", "no_quorum": "No quorum or expired"}
+REPORT_SIZES: Final = (1000, 5000, DEFAULT_ENTRIES)
+MAX_REPORT_BYTES: Final = 64 << 20
+"""The size of the audit entries that the console holds in memory for one report."""
+
+REPORT_SECONDS: Final = 120.0
+
+
+def routes(console: Console) -> list[Route]:
+    """Return the routes of the Audit pages."""
+    pages = _AuditPages(console)
+    return [
+        Route("/audit", pages.decisions),
+        Route("/audit/entries", pages.entries),
+        Route("/audit/verification", pages.verification),
+        Route("/audit/verification", pages.verify, methods=["POST"]),
+        Route("/audit/report", pages.report, methods=["POST"]),
+    ]
+
+
+class _AuditPages:
+    def __init__(self, console: Console) -> None:
+        self._console = console
+        self._verifier = Verifier(console.client)
+        self._exporting = asyncio.Lock()
+
+    async def decisions(self, request: Request) -> Response:
+        """Serve one page of the decided proposals that match the filters, newest first."""
+        query = request.query_params
+        fields = {name: query.get(name, "").strip() for name in ("proposal", "agent", "action", "outcome")}
+        search = _parse_search(fields, _position(query))
+        if fields["proposal"]:
+            page = await self._find(fields["proposal"], search)
+        else:
+            page = await self._console.ask(search)
+        names = sorted({*self._console.cache.rules.actions, search.action})  # Earlier rules may have had other actions.
+        actions = {"": "Any action"} | {name: name for name in names if name}
+        return self._render(request, "audit.html", fields=fields, page=page, actions=actions, outcomes=OUTCOMES)
+
+    async def _find(self, text: str, search: messages.ListProposalsRequest) -> messages.ProposalPage:
+        number = re.fullmatch(r"(?:prop-)?([0-9]{1,14})", text)
+        if number is None:
+            raise HTTPException(400, f"{text!r:.40} is not a proposal ID. Use an ID such as prop-0007, or its number.")
+        try:
+            proposal = await self._console.ask(messages.GetProposalRequest(f"prop-{int(number[1]):04d}"))
+        except NotFoundError:
+            return messages.ProposalPage((), 0)
+        is_match = (
+            (not search.agent or covers(search.agent, proposal.target))
+            and search.action in ("", proposal.action)
+            and search.decision in (None, proposal.decision)
+        )
+        return messages.ProposalPage((proposal,) if is_match else (), 0)
+
+    async def entries(self, request: Request) -> Response:
+        """Serve one page of audit entries, newest first."""
+        event_type = _choice(request.query_params, "type", EVENT_TYPES)
+        before = _position(request.query_params)
+        page = await self._console.ask(messages.ListEntriesRequest(0, PAGE_SIZE, event_type, before))
+        rows = [(entry, summarize_entry(read_entry(entry))) for entry in page.items]
+        older = 0
+        if page.items:  # A short page may have ended at the node's limit on bytes.
+            last = page.items[-1].sequence
+            older = last if len(rows) == PAGE_SIZE or await self._has_entries(event_type, last) else 0
+        return self._render(
+            request, "audit_entries.html", event_type=event_type, event_types=EVENT_TYPES, rows=rows, older=older
+        )
+
+    async def _has_entries(self, event_type: str, before: int) -> bool:
+        return bool(before and (await self._console.ask(messages.ListEntriesRequest(0, 1, event_type, before))).items)
+
+    async def verification(self, request: Request) -> Response:
+        """Serve the progress or the result of the latest verification."""
+        return self._render(request, "audit_verification.html")
+
+    async def verify(self, request: Request) -> Response:
+        """Start to verify a voter's audit log in the background, or cancel the running verification."""
+        form = await self._console.read_form(request)
+        genesis = self._console.client.config.genesis
+        voters = voter_ids(self._console)
+        if "cancel" in form:
+            await self._verifier.cancel()
+        elif genesis is None:
+            raise UsageError("Verification requires the genesis file. Start the console with --dir DIR.")
+        else:
+            self._verifier.start(genesis, _choice(form, "voter", voters), voters)
+        return self._console.redirect("/audit/verification")
+
+    async def report(self, request: Request) -> Response:
+        """Serve a static report as a file download. The console builds one report at a time."""
+        form = await self._console.read_form(request)
+        voter = _choice(form, "voter", voter_ids(self._console))
+        last = int(_choice(form, "last", [str(size) for size in REPORT_SIZES]))
+        if self._exporting.locked():
+            raise HTTPException(429, "Another report is being exported. Try again in a minute.")
+        try:
+            async with self._exporting, asyncio.timeout(REPORT_SECONDS):
+                observations = await self._observe(voter)
+                report = await load_from_cluster(
+                    self._console.client, observations, last, node=voter, max_bytes=MAX_REPORT_BYTES
+                )
+                page = await asyncio.to_thread(render, report)
+        except TimeoutError:
+            raise UnavailableError(f"{voter} did not send its audit log in time. Choose another voter.") from None
+        name = f"agent-consensus-report-{moment(report.generated_ms, '%Y-%m-%d-%H%M')}.html"
+        return HTMLResponse(page, headers={"content-disposition": f'attachment; filename="{name}"'})
+
+    async def _observe(self, voter: str) -> Observations:
+        client = self._console.client
+        cache = self._console.cache
+        requested_ms = time.time_ns() // 1_000_000
+        return Observations(
+            statuses=await client.survey(timeout_seconds=SURVEY_SECONDS),
+            requested_ms=requested_ms,
+            failures={},
+            membership=await client.voters(node=voter),
+            summary=await client.summary(node=voter),
+            cluster_id=cache.cluster or None,
+            approvers=cache.approvers,
+            rules=None if cache.epochs is None else cache.rules,
+        )
+
+    def _render(self, request: Request, template: str, **context: object) -> Response:
+        cache = self._console.cache
+        voters = voter_ids(self._console)
+        return self._console.render(
+            request,
+            template,
+            voters={voter: voter for voter in voters},
+            default_voter=cache.own_node or next((voter for voter in voters if voter in cache.statuses), ""),
+            job=self._verifier.latest,
+            report_sizes=REPORT_SIZES,
+            is_first_page=not request.query_params.get("before"),
+            **context,
+        )
+
+
+def _parse_search(fields: Mapping[str, str], before: int) -> messages.ListProposalsRequest:
+    agent = encode_name(fields["agent"])
+    if agent and not is_family(agent):
+        raise HTTPException(400, f"{agent!r:.80} is not an agent name. Use a name such as crew or crew/researcher.")
+    if not re.fullmatch(r"[a-z0-9_.-]{0,64}", fields["action"]):
+        raise HTTPException(400, f"{fields['action']!r:.80} is not an action. Use an action such as quarantine.")
+    outcome = _choice(fields, "outcome", OUTCOMES)
+    decision = Decision(outcome) if outcome else None
+    return messages.ListProposalsRequest(
+        page_size=PAGE_SIZE, before=before, agent=agent, action=fields["action"], decision=decision
+    )
+
+
+def _position(query: Mapping[str, str]) -> int:
+    text = query.get("before", "")
+    if text and not re.fullmatch(r"[1-9][0-9]{0,14}", text):
+        raise HTTPException(400, f"Invalid page position {text!r:.40}. Start again from the first page.")
+    return int(text or NEWEST)
+
+
+def _choice(fields: Mapping[str, str], name: str, choices: Collection[str]) -> str:
+    value = fields.get(name, "")
+    if value not in choices:
+        raise HTTPException(400, f"Invalid {name} {value!r:.40}. Use one of: {', '.join(filter(None, choices))}.")
+    return value

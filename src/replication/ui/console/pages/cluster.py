@@ -1,0 +1,130 @@
+"""The Cluster page: fault tolerance, voters, policies, agreement between voters, voting rules and approvers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import Counter
+from collections.abc import Awaitable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from replication.activity.calls import CallFilter, list_calls
+from replication.activity.voters import VoterPanel
+from replication.api import messages
+from replication.errors import ReplicationError
+from replication.ui.console.charts import AgreementMatrix, agreement_matrix, matrix_of_cases
+from replication.ui.console.context import Console
+from replication.ui.console.health import assess
+from replication.ui.text import policies
+
+RECENT_CALLS: Final = 200
+"""The number of recent calls on which the voters' verdicts are compared."""
+
+REFRESH_SECONDS: Final = 5.0
+READ_SECONDS: Final = 3.0
+"""How long the page waits for data from the nodes. It matters most during an outage, so it renders without that data."""
+
+
+@dataclass(slots=True)
+class _Comparison:
+    """What the page reads from the nodes. A value is None if it is unavailable."""
+
+    faulty: frozenset[str] | None = None
+    calls: AgreementMatrix | None = None
+    call_count: int = 0
+    proposals: AgreementMatrix | None = None
+
+
+def routes(console: Console) -> list[Route]:
+    """Return the route of the Cluster page."""
+    return [Route("/cluster", _ClusterPage(console).show)]
+
+
+class _ClusterPage:
+    def __init__(self, console: Console) -> None:
+        self._console = console
+        self._lock = asyncio.Lock()
+        self._comparison = _Comparison()
+        self._expires = 0.0
+        self._faulty = frozenset[str]()
+
+    async def show(self, request: Request) -> Response:
+        cache = self._console.cache
+        voters = voter_ids(self._console)
+        comparison = await self._compare(voters)
+        if comparison.faulty is not None:  # An outage must not clear a proven fault.
+            self._faulty = comparison.faulty
+        return self._console.render(
+            request,
+            "cluster.html",
+            health=assess(voters, cache.statuses, self._faulty) if voters else None,
+            comparison=comparison,
+            policies=policies,
+        )
+
+    async def _compare(self, voters: Sequence[str]) -> _Comparison:
+        """Return recent data from the nodes. All browsers share one read."""
+        async with self._lock:
+            if time.monotonic() >= self._expires:
+                comparison = _Comparison()
+                await asyncio.gather(
+                    _attempt(self._read_faulty(comparison)),
+                    _attempt(self._read_calls(comparison, voters)),
+                    _attempt(self._read_proposals(comparison, voters)),
+                )
+                self._comparison = comparison
+                self._expires = time.monotonic() + REFRESH_SECONDS
+        return self._comparison
+
+    async def _read_faulty(self, comparison: _Comparison) -> None:
+        panel = VoterPanel(self._console.client)
+        memberships = await panel.ask(lambda voter: panel.call(voter, messages.ListVotersRequest()))
+        comparison.faulty = confirmed_faulty(list(memberships.values()), panel.epochs.latest.max_faulty)
+
+    async def _read_calls(self, comparison: _Comparison, voters: Sequence[str]) -> None:
+        page = await list_calls(self._console.client, CallFilter(), limit=RECENT_CALLS)
+        cases = [{item.voter: item.value for item in call.verdicts} for call in page.calls if call.is_confirmed]
+        comparison.calls = await asyncio.to_thread(matrix_of_cases, voters, cases)
+        comparison.call_count = len(cases)
+
+    async def _read_proposals(self, comparison: _Comparison, voters: Sequence[str]) -> None:
+        comparison.proposals = proposal_matrix(await self._console.ask(messages.GetAgreementRequest()), voters)
+
+
+async def _attempt(read: Awaitable[None]) -> None:
+    with contextlib.suppress(ReplicationError, TimeoutError):
+        async with asyncio.timeout(READ_SECONDS):
+            await read
+
+
+def voter_ids(console: Console) -> tuple[str, ...]:
+    """Return the current voters: verified if the console has the genesis file, and otherwise as its node lists them."""
+    cache = console.cache
+    if cache.epochs is not None:
+        return tuple(cache.epochs.latest.ids)
+    return () if cache.membership is None else tuple(voter.id for voter in cache.membership.voters)
+
+
+def confirmed_faulty(memberships: Sequence[messages.Membership], max_faulty: int) -> frozenset[str] | None:
+    """Return the voters that more than f nodes report as proven faulty, or None if too few nodes responded."""
+    if len(memberships) <= max_faulty:
+        return None
+    reports = Counter(name for item in memberships for name in {voter.id for voter in item.voters if voter.faulty})
+    return frozenset(name for name, count in reports.items() if count > max_faulty)
+
+
+def proposal_matrix(agreement: messages.Agreement, voters: Sequence[str]) -> AgreementMatrix:
+    """Convert a node's agreement rates to a matrix. Missing and impossible values count as not compared."""
+    counts = {
+        (voter, other): (round(rate * compared), compared)
+        for voter, row in zip(agreement.voter_ids, agreement.rows, strict=False)
+        for other, rate, compared in zip(agreement.voter_ids, row.rates, row.compared, strict=False)
+        if 0 <= rate <= 1
+    }
+    return agreement_matrix(voters, lambda voter, other: counts.get((voter, other), (0, 0)))

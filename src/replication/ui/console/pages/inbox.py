@@ -1,0 +1,47 @@
+"""The Inbox, which lists the tool calls and other proposals that wait for a vote."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from functools import partial
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from replication.api.messages import ProposalInfo
+from replication.errors import ReplicationError
+from replication.ui.console.ballots import awaits_vote, ballot_for
+from replication.ui.console.context import Console
+
+
+def routes(console: Console) -> list[Route]:
+    """Return the route of the Inbox."""
+    return [Route("/", partial(_inbox, console))]
+
+
+async def _inbox(console: Console, request: Request) -> Response:
+    """Serve the open proposals from the position `from` on. `voted` names the proposal that the user just voted on."""
+    user = console.require_user(request)
+    cache = console.cache
+    position = re.fullmatch(r"[0-9]{1,9}", request.query_params.get("from", ""))
+    start = int(position[0]) if position else 0
+    waiting, others, count = cache.open_page(partial(awaits_vote, cache, user), start)
+    ballots = [ballot_for(console, user, proposal) for proposal in await cache.with_calls([*waiting, *others])]
+    return console.render(
+        request,
+        "inbox.html",
+        waiting=ballots[: len(waiting)],
+        others=ballots[len(waiting) :],
+        count=count,
+        start=start,
+        voted=await _find(console, request.query_params.get("voted", "")),
+    )
+
+
+async def _find(console: Console, proposal_id: str) -> ProposalInfo | None:
+    with suppress(HTTPException, ReplicationError):
+        return await console.find_proposal(proposal_id) if proposal_id else None
+    return None

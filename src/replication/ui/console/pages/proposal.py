@@ -1,0 +1,108 @@
+"""The page of one proposal, with the operator's vote and the download of the decision certificate."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from replication.activity.calls import CallFilter, CallPage, list_calls
+from replication.api.messages import ProposalInfo, ProposalPage, VoteValue
+from replication.consensus.approval import GOVERNANCE
+from replication.consensus.model import EVERY_TARGET
+from replication.errors import ReplicationError
+from replication.ui.console import views
+from replication.ui.console.ballots import ballot_for
+from replication.ui.console.cache import RECENT_DECISIONS
+from replication.ui.console.context import Console
+
+RECENT_CALLS: Final = 8
+
+CONTEXT_SECONDS: Final = 2.0
+"""The time to wait for the agent's recent calls. The page must not wait long for what is only background."""
+
+
+def routes(console: Console) -> list[Route]:
+    """Return the routes of a proposal."""
+    return [
+        Route("/proposals/{name}", partial(_page, console)),
+        Route("/proposals/{name}", partial(_vote, console), methods=["POST"]),
+        Route("/proposals/{name}/certificate", partial(_certificate, console)),
+    ]
+
+
+async def _page(console: Console, request: Request) -> Response:
+    user = console.require_user(request)
+    cache = console.cache
+    proposal = await console.find_proposal(request.path_params["name"])
+    earlier = None
+    calls = None
+    shows_agent = bool(proposal.target) and proposal.action != GOVERNANCE and "x-live-update" not in request.headers
+    if shows_agent:
+        earlier, calls = await asyncio.gather(_earlier_decisions(console, proposal), _recent_calls(console, proposal))
+    submitted = cache.submitted_vote(proposal.id)
+    return console.render(
+        request,
+        "proposal.html",
+        proposal=proposal,
+        ballot=ballot_for(console, user, proposal),
+        shows_agent=shows_agent,
+        earlier=earlier,
+        calls=calls,
+        steps=list(views.steps(proposal, user.identity, submitted, cache.membership)) if user.identity else [],
+    )
+
+
+async def _earlier_decisions(console: Console, proposal: ProposalInfo) -> ProposalPage:
+    return await console.cache.decisions(proposal.target, RECENT_DECISIONS)
+
+
+async def _recent_calls(console: Console, proposal: ProposalInfo) -> CallPage | None:
+    """Return the newest calls of the proposal's agent, or None if they are not available in time."""
+    agent = "" if proposal.target == EVERY_TARGET else proposal.target
+    with suppress(ReplicationError, TimeoutError):
+        async with asyncio.timeout(CONTEXT_SECONDS):
+            return await list_calls(console.client, CallFilter(agent=agent), limit=RECENT_CALLS)
+    return None
+
+
+async def _vote(console: Console, request: Request) -> Response:
+    """Instruct the nodes of the operator's voters to cast the vote in the submitted form."""
+    form = await console.read_form(request)
+    user = console.require_user(request)
+    if not user.voters:
+        raise HTTPException(403, "Your sign-in does not allow you to vote for a voter.")
+    try:
+        value = VoteValue(form["vote"])
+    except (KeyError, ValueError):
+        raise HTTPException(400, "The form contains no valid vote. Use the buttons on the proposal's page.") from None
+    proposal = await console.find_proposal(request.path_params["name"])
+    ballot = ballot_for(console, user, proposal)
+    if ballot.voters:
+        await console.cache.submit_vote(proposal.id, ballot.voters, value, form.get("reason", "").strip())
+    elif not _is_repeated(console, user.voters, proposal, value):
+        raise HTTPException(409, ballot.disabled_reason)
+    if form.get("next") == "inbox":
+        return console.redirect("/", voted=proposal.id)
+    return console.redirect(f"/proposals/{proposal.id}")
+
+
+def _is_repeated(console: Console, voters: tuple[str, ...], proposal: ProposalInfo, value: VoteValue) -> bool:
+    """Return whether the same vote was already submitted, because a browser may send a form twice."""
+    submitted = console.cache.submitted_vote(proposal.id)
+    if submitted is not None and not submitted.problem:
+        return submitted.value == value
+    return {vote.value for vote in proposal.votes if vote.voter_id in voters} == {value}
+
+
+async def _certificate(console: Console, request: Request) -> Response:
+    """Serve a proposal's decision certificate as a file download."""
+    name = (await console.find_proposal(request.path_params["name"])).id
+    text = await console.cache.certificate(name)
+    return Response(text, 200, {"content-disposition": f'attachment; filename="{name}.json"'}, "application/json")

@@ -1,0 +1,453 @@
+"""Computation of a report's data from audit entries: proposals, participation, view changes and equivocations.
+
+The entries come either from one node of a running cluster or from a verified export, and both sources give the same
+result. A report may cover only the newest entries. A proposal from before that range then appears without the details
+that are in older entries.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from statistics import median_high
+from typing import Any, Final
+
+from replication._util.limits import parse_proposal_id
+from replication.api.messages import VoteValue
+from replication.consensus.analysis import AgreementCounts, find_blocs
+from replication.consensus.approval import GOVERNANCE
+from replication.consensus.holds import RELEASE, SELF_EXECUTING
+from replication.errors import ResponseError
+from replication.schema.epochs import MAX_VOTERS, Add, AddExecutor, Epoch, Remove, Replace, UpdateRules, Voter
+from replication.schema.records import (
+    Approval,
+    ApprovedChange,
+    CommittedBallot,
+    DeviceSigned,
+    Entry,
+    Equivocation,
+    InclusionProof,
+    NewView,
+    Proposal,
+    Receipt,
+    Rejoin,
+    Relay,
+    Signed,
+    Tally,
+    TallyCause,
+)
+from replication.schema.restrictions import Restriction
+from replication.schema.voting_rules import ClusterRules
+from replication.ui.text.describe import Description, describe, describe_change
+from replication.ui.text.entries import describe_equivocation, read_change
+
+PROPOSAL_STATES: Final = ("approved", "rejected", "no_quorum", "expired", "open")
+"""The states that a proposal can have in a report."""
+
+MAX_PARTICIPANTS: Final = 10 * MAX_VOTERS
+"""The maximum number of current and former voters in a report. Comparing their votes costs O(n²)."""
+
+BLOC_THRESHOLD: Final = 0.9
+"""The agreement rate, from 0 to 1, at or above which two voters count as a voting bloc."""
+
+BLOC_PROPOSALS: Final = 10
+"""The minimum number of shared proposals for a voting bloc. With fewer proposals, agreement may be coincidence."""
+
+
+@dataclass(frozen=True, slots=True)
+class ExecutionReport:
+    """An execution receipt in a report. `by_executor` is False if a voter signed the receipt for an operator."""
+
+    executor: str
+    outcome: str
+    detail: str
+    time_ms: int
+    by_executor: bool
+
+
+@dataclass(slots=True)
+class ProposalHistory:
+    """The history of one proposal, from its creation to its execution.
+
+    Data from entries before the report's range is empty, or None for times.
+
+    Attributes:
+        seen: For a release, the highest proposal number whose holds it ends.
+        state: One of `PROPOSAL_STATES`.
+        counts: The numbers of approvals, rejections and abstentions.
+        votes: The counted votes, by voter.
+        reasons: The reasons given with votes and approvals, by voter or "@approver".
+        requested_by: The client on whose behalf the proposer reportedly acted.
+        is_applied: Whether the cluster applied the proposal itself, by changing the epoch or the status list.
+        is_superseded: Whether the proposal is a terminate that was ended by a release or replaced by a newer terminate.
+    """
+
+    id: str
+    action: str = ""
+    target: str = ""
+    proposer: str = ""
+    seen: int = 0
+    restriction: Restriction | None = None
+    proposed_ms: int | None = None
+    decided_ms: int | None = None
+    state: str = "open"
+    cause: str = ""
+    is_critical: bool = False
+    counts: tuple[int, int, int] = (0, 0, 0)
+    threshold: str = ""
+    votes: dict[str, VoteValue] = field(default_factory=dict)
+    reasons: dict[str, str] = field(default_factory=dict)
+    approvals: dict[str, str] = field(default_factory=dict)
+    """The votes that approvers signed, by "@name"."""
+    requested_by: str = ""
+    votes_requested_by: dict[str, str] = field(default_factory=dict)
+    """The client on whose behalf each voter reportedly voted, by voter."""
+    evidence: dict[str, Any] | None = field(default_factory=dict)
+    """The proposal's evidence, or None if it was erased or omitted."""
+    receipts: list[ExecutionReport] = field(default_factory=list)
+    is_applied: bool = False
+    is_superseded: bool = False
+    sequence: int = -1
+    description: Description = field(default_factory=lambda: Description(""))
+
+    @property
+    def duration_ms(self) -> int | None:
+        """The time between the proposal's block and the block of its tally, or None if either is unknown."""
+        if self.proposed_ms is None or self.decided_ms is None:
+            return None
+        return self.decided_ms - self.proposed_ms
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether the proposal is known to have taken effect.
+
+        Either a receipt reports successful execution, or the cluster applied the proposal itself.
+        """
+        return self.is_applied or any(receipt.outcome == "succeeded" for receipt in self.receipts)
+
+    @property
+    def is_unconfirmed(self) -> bool:
+        """Whether the proposal was approved and still needs a successful receipt. Governance changes never do."""
+        is_due = self.state == "approved" and self.decided_ms is not None and self.action != GOVERNANCE
+        return is_due and not self.is_superseded and not self.is_confirmed
+
+
+@dataclass(slots=True)
+class Participation:
+    """A voter's participation in the proposals that were decided while it was in the cluster.
+
+    Attributes:
+        is_voter: Whether the voter is still in the cluster.
+        eligible: The number of decided proposals on which the voter could vote.
+        votes: The number of counted votes, by value.
+        with_outcome: The number of votes that matched the decision.
+        delays_ms: The time from each proposal's block to the block of the voter's first vote on it.
+    """
+
+    id: str
+    is_voter: bool = True
+    eligible: int = 0
+    votes: Counter[VoteValue] = field(default_factory=Counter)
+    with_outcome: int = 0
+    delays_ms: list[int] = field(default_factory=list)
+
+    @property
+    def decisive_votes(self) -> int:
+        """The number of proposals that the voter approved or rejected."""
+        return self.votes[VoteValue.APPROVE] + self.votes[VoteValue.REJECT]
+
+    @property
+    def missed(self) -> int:
+        """The number of proposals that were decided without a vote from this voter."""
+        return max(0, self.eligible - self.votes.total())
+
+    @property
+    def median_delay_ms(self) -> int | None:
+        """The median time from a proposal's block to the block of this voter's first vote."""
+        return median_high(self.delays_ms) if self.delays_ms else None
+
+
+@dataclass(frozen=True, slots=True)
+class Event:
+    """A view change, an epoch change or an equivocation proof in the audit log.
+
+    Attributes:
+        epoch: The epoch in which the event occurred, or the epoch that it started.
+        actor: The new coordinator, the voter that requested the change, or the voter that equivocated.
+        description: A human-readable description of the event.
+    """
+
+    sequence: int
+    time_ms: int
+    epoch: int
+    actor: str
+    description: str
+    proposal_id: str = ""
+
+
+def build_report_data(
+    entries: Iterable[Entry],
+    genesis_epoch: Epoch | None,
+    start: int = 0,
+    evidence: Mapping[str, dict[str, Any] | None] | None = None,
+) -> ReportData:
+    """Compute the data of a report from audit entries.
+
+    Args:
+        entries: The audit entries in order. Before `start`, only entries of the `HISTORY_EVENT_TYPES` are needed, so
+            that membership and equivocations are known from the beginning.
+        genesis_epoch: The first epoch of the cluster. If None, the voters are inferred from the votes.
+        start: The sequence number of the first entry that the report covers.
+        evidence: The evidence of the proposals, by proposal ID.
+
+    Raises:
+        ResponseError: An entry cannot be part of a valid audit log. A Byzantine node can return anything.
+    """
+    data = ReportData(genesis_epoch, start)
+    for entry in entries:
+        data.apply(entry)
+    for history in data.proposals:
+        history.evidence = (evidence or {}).get(history.id, {})
+        before = data.decided_under.get(history.id, (data.rules, data.membership))
+        history.description = describe(history.action, history.target, history.evidence, *before, history.restriction)
+    return data
+
+
+class ReportData:
+    """The history of a cluster, computed from the audit entries numbered `first` to `size` - 1."""
+
+    def __init__(self, genesis_epoch: Epoch | None, start: int) -> None:
+        self.first = start
+        self.rules: ClusterRules | None = genesis_epoch.rules if genesis_epoch else None
+        self.membership: tuple[Voter, ...] = genesis_epoch.voters if genesis_epoch else ()
+        self.decided_under: dict[str, tuple[ClusterRules | None, tuple[Voter, ...]]] = {}
+        self.size = 0
+        self.begin_ms = 0
+        self.end_ms = 0
+        self.view_changes: list[Event] = []
+        self.changes: list[Event] = []
+        self.equivocations: list[Event] = []
+        self._executors = {executor.id for executor in genesis_epoch.executors} if genesis_epoch else set()
+        self._proposals: dict[str, ProposalHistory] = {}
+        self._terminated: dict[str, ProposalHistory] = {}
+        """The terminate proposal that is in force, by target."""
+        self._voters = {voter: Participation(voter) for voter in genesis_epoch.ids} if genesis_epoch else {}
+        self._voted: set[tuple[str, str]] = set()
+        self._pending_voters: set[str] = set()
+        self._counts = AgreementCounts()
+
+    @property
+    def proposals(self) -> tuple[ProposalHistory, ...]:
+        """The history of every proposal in the report."""
+        return tuple(self._proposals.values())
+
+    @property
+    def voters(self) -> tuple[Participation, ...]:
+        """The participation of every current and former voter."""
+        return tuple(self._voters.values())
+
+    @cached_property
+    def agreement(self) -> Mapping[str, Mapping[str, float]]:
+        """The rate, from 0 to 1, at which each pair of voters agreed when both approved or rejected."""
+        return self._counts.matrix(list(self._voters))
+
+    def common(self, voter: str, other: str) -> int:
+        """Return the number of proposals on which both voters approved or rejected."""
+        return self._counts.counts(voter, other)[1]
+
+    def counts(self, voter: str, other: str) -> tuple[int, int]:
+        """Return the number of proposals on which two voters agreed, and the number on which both voted."""
+        return self._counts.counts(voter, other)
+
+    @cached_property
+    def blocs(self) -> tuple[list[tuple[str, ...]], bool]:
+        """The groups of voters that almost always agree, and whether the search for these groups was complete."""
+        comparable_rates = {
+            voter: {
+                other: rate if self.common(voter, other) >= BLOC_PROPOSALS else 0.0 for other, rate in rates.items()
+            }
+            for voter, rates in self.agreement.items()
+        }
+        blocs, complete = find_blocs(comparable_rates, BLOC_THRESHOLD)
+        return [tuple(bloc) for bloc in blocs], complete
+
+    def count(self, state: str) -> int:
+        """Return the number of proposals in a given state."""
+        return sum(history.state == state for history in self.proposals)
+
+    @property
+    def unconfirmed(self) -> tuple[ProposalHistory, ...]:
+        """The approved proposals that have no successful receipt."""
+        return tuple(history for history in self.proposals if history.is_unconfirmed)
+
+    @property
+    def median_ms(self) -> int | None:
+        """The median time from a proposal to its decision, or None if no such time is known."""
+        times = [history.duration_ms for history in self.proposals if history.duration_ms is not None]
+        return median_high(times) if times else None
+
+    def apply(self, entry: Entry) -> None:
+        """Update the report data with the next audit entry."""
+        self.size = entry.sequence + 1
+        self.end_ms = entry.time_ms
+        if entry.sequence >= self.first:
+            self.begin_ms = self.begin_ms or entry.time_ms
+        match entry.data:
+            case InclusionProof(item=Proposal() as proposal):
+                self._proposals[entry.proposal_id] = ProposalHistory(
+                    entry.proposal_id,
+                    action=proposal.action,
+                    target=proposal.target,
+                    proposer=proposal.proposer,
+                    seen=proposal.seen,
+                    restriction=proposal.restriction,
+                    requested_by=proposal.requested_by,
+                    proposed_ms=entry.time_ms,
+                    sequence=entry.sequence,
+                )
+            case CommittedBallot() as cast:
+                self._apply_votes(entry, cast)
+            case Tally() as tally:
+                self._apply_tally(entry, tally)
+            case Signed(record=Receipt() as receipt) as signed:
+                self._apply_receipt(entry, signed.signer, receipt)
+            case Signed(record=Relay(statement=DeviceSigned(record=Approval() as approval))):
+                history = self._proposal(entry.proposal_id)
+                approver = f"@{approval.approver}"
+                history.approvals[approver] = approval.value
+                history.reasons[approver] = approval.reason
+            case Signed(record=NewView() as opened) as signed:
+                self.view_changes.append(_event(entry, opened.epoch, signed.signer, f"view {opened.view}"))
+            case Signed(record=Rejoin()) as signed:
+                self._apply_rejoin(entry, signed.signer)
+            case ApprovedChange() as change:
+                self._apply_change(entry, change)
+            case Equivocation(accused=accused) as evidence:
+                self.equivocations.append(_event(entry, len(self.changes), accused, describe_equivocation(evidence)))
+
+    def _proposal(self, proposal_id: str) -> ProposalHistory:
+        return self._proposals.setdefault(proposal_id, ProposalHistory(proposal_id))
+
+    def _voter(self, voter: str) -> Participation:
+        if voter not in self._voters and len(self._voters) >= MAX_PARTICIPANTS:
+            raise ResponseError(
+                f"the audit log has more than {MAX_PARTICIPANTS} voters, which is the limit for a report"
+            )
+        return self._voters.setdefault(voter, Participation(voter))
+
+    def _apply_votes(self, entry: Entry, cast: CommittedBallot) -> None:
+        voter = cast.ballot.signer
+        for vote, proposal_id in zip(cast.ballot.votes, cast.proposals, strict=False):
+            if not proposal_id:
+                continue
+            history = self._proposal(proposal_id)
+            history.votes[voter] = _parse_vote(entry, vote.value)
+            history.reasons[voter] = vote.reason
+            history.votes_requested_by[voter] = vote.requested_by
+            proposed_ms = history.proposed_ms
+            if (proposal_id, voter) not in self._voted and proposed_ms is not None:
+                self._voter(voter).delays_ms.append(entry.time_ms - proposed_ms)
+            self._voted.add((proposal_id, voter))
+
+    def _apply_tally(self, entry: Entry, tally: Tally) -> None:
+        history = self._proposal(entry.proposal_id)
+        history.state = "expired" if tally.cause == TallyCause.EXPIRED else tally.decision
+        history.decided_ms = entry.time_ms
+        history.cause = tally.cause
+        history.sequence = entry.sequence
+        history.counts = (tally.approve_count, tally.reject_count, tally.abstain_count)
+        self.decided_under[history.id] = self.rules, self.membership
+        history.is_critical = tally.is_critical
+        history.threshold = tally.threshold_used
+        for voter in self._voters.values():
+            voter.eligible += voter.is_voter
+        history.votes.clear()
+        history.approvals = {
+            f"@{name}": _parse_vote(entry, approval.value) for name, approval in tally.approvals.items()
+        }
+        winning_vote = {"approved": VoteValue.APPROVE, "rejected": VoteValue.REJECT}.get(history.state)
+        for voter_id, counted in tally.votes.items():
+            value = VoteValue.ABSTAIN if voter_id in tally.excluded else _parse_vote(entry, counted.value)
+            history.votes[voter_id] = value
+            voter = self._voter(voter_id)
+            voter.votes[value] += 1
+            voter.with_outcome += value is winning_vote
+        self._counts.record(history.votes)
+        if history.state == "approved":
+            is_approver_change = history.action == GOVERNANCE and (history.evidence or {}).get("type") in (
+                "enrollapprover",
+                "removeapprover",
+            )
+            history.is_applied = history.action in SELF_EXECUTING or is_approver_change
+            self._track_terminate(history)
+
+    def _track_terminate(self, approved: ProposalHistory) -> None:
+        """Mark a `terminate` proposal as superseded when a release or a newer `terminate` is approved.
+
+        Executors no longer act on a superseded proposal.
+        """
+        current = self._terminated.get(approved.target)
+        if approved.action == RELEASE and current is not None and parse_proposal_id(current.id) <= approved.seen:
+            self._terminated.pop(approved.target).is_superseded = True
+        elif approved.action == "terminate":
+            *older, newest = sorted(
+                filter(None, (current, approved)), key=lambda history: parse_proposal_id(history.id)
+            )
+            self._terminated[approved.target] = newest
+            for history in older:
+                history.is_superseded = True
+
+    def _apply_receipt(self, entry: Entry, actor: str, receipt: Receipt) -> None:
+        history = self._proposal(entry.proposal_id)
+        by_executor = actor in self._executors
+        history.state = "approved"  # A receipt implies approval, even if the tally is before the report's range.
+        history.receipts.append(
+            ExecutionReport(actor, receipt.outcome, receipt.detail, receipt.executed_ms, by_executor)
+        )
+
+    def _apply_rejoin(self, entry: Entry, actor: str) -> None:
+        is_new = actor in self._pending_voters
+        self._pending_voters.discard(actor)
+        self._voter(actor).is_voter = True
+        self._begin_epoch(entry, actor, f"{actor} {'joins' if is_new else 'rejoins with a new database'}")
+
+    def _apply_change(self, entry: Entry, entry_data: ApprovedChange) -> None:
+        self._proposal(entry.proposal_id).is_applied = True
+        change = read_change(entry_data)
+        self._begin_epoch(entry, entry.actor_id, describe_change(change, self.rules, self.membership).headline)
+        if isinstance(change, Add | Replace):
+            self.membership = (change.voter, *(current for current in self.membership if current.id != change.voter.id))
+        match change:
+            case UpdateRules(rules):
+                self.rules = rules
+            case Add(voter):
+                self._pending_voters.add(voter.id)
+            case AddExecutor(executor):
+                self._executors.add(executor.id)
+            case Remove(removed_id):
+                self._remove_participant(removed_id)
+            case Replace(old, voter):
+                self._remove_participant(old)
+                self._voter(voter.id).is_voter = True
+
+    def _remove_participant(self, removed_id: str) -> None:
+        self._executors.discard(removed_id)
+        self._pending_voters.discard(removed_id)
+        if removed_id in self._voters:
+            self._voters[removed_id].is_voter = False
+
+    def _begin_epoch(self, entry: Entry, actor: str, description: str) -> None:
+        self.changes.append(_event(entry, len(self.changes) + 1, actor, description))
+
+
+def _parse_vote(entry: Entry, value: str) -> VoteValue:
+    try:
+        return VoteValue(value)
+    except ValueError as error:
+        raise ResponseError(f"audit entry {entry.sequence} has an invalid vote value: {value!r:.40}") from error
+
+
+def _event(entry: Entry, epoch: int, actor: str, description: str) -> Event:
+    return Event(entry.sequence, entry.time_ms, epoch, actor, description, entry.proposal_id)

@@ -1,0 +1,36 @@
+"""The child process in which the console verifies an audit log export.
+
+Standard input has the genesis file in base64 on the first line, followed by the export. Standard output gets one JSON
+object: an `ExportReport` under `report`, or the reason why the export is invalid under `problem`.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from base64 import b64decode
+
+import msgspec
+
+from replication.errors import VerificationError
+from replication.schema.genesis import parse_genesis
+from replication.verify import verify_export
+
+NICENESS = 10
+"""The reduction of the process's priority, so that a node on the same host stays responsive."""
+
+
+def main() -> None:
+    """Verify the export on standard input, and write the result to standard output."""
+    os.nice(NICENESS)
+    genesis = parse_genesis(b64decode(sys.stdin.buffer.readline()))
+    result: dict[str, object]
+    try:
+        result = {"report": verify_export(sys.stdin.buffer, genesis)}
+    except VerificationError as error:
+        result = {"problem": str(error)[:1000].encode(errors="replace").decode()}
+    sys.stdout.buffer.write(msgspec.json.encode(result))
+
+
+if __name__ == "__main__":
+    main()

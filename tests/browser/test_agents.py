@@ -1,0 +1,163 @@
+"""The list of agents, and the page of one agent with its forms."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from urllib.parse import quote
+
+import pytest
+from playwright.sync_api import Page, expect
+from tests.browser.checks import PageErrors
+from tests.browser.office import Conversation, Office
+from tests.support.dev_cluster import until
+
+CheckPage = Callable[..., None]
+PROPOSAL_URL = re.compile(r"/proposals/(prop-\d+)$")
+
+
+def open_form(page: Page, dev: Office, name: str, action: str, reason: str = "A test.") -> None:
+    page.goto(f"{dev.url}/agent?name={quote(name, safe='')}")
+    page.locator(f"#{action} summary").click()
+    page.locator(f"#{action}").get_by_label("Reason").fill(reason)
+
+
+def submit(page: Page) -> str:
+    """Submit the open form, and return the ID of the proposal whose page follows."""
+    page.get_by_role("button", name="Propose").click()
+    page.wait_for_url(PROPOSAL_URL)
+    return page.url.rpartition("/")[2]
+
+
+def place_hold(dev: Office, action: str, name: str, reason: str = "A test.") -> str:
+    with dev.client() as client:
+        proposal_id = client.propose(action, name, {"reason": reason}, deny=["x"] * (action == "restrict")).id
+    dev.decide(proposal_id)
+    until(lambda: proposal_id in dev.acp("agents", name, "--json").stdout.partition('"pending_holds"')[0])
+    return proposal_id
+
+
+def post(page: Page, dev: Office, name: str, **fields: str) -> tuple[int, str]:
+    """Submit a form without the browser's validation, and return the status and the redirect."""
+    form: dict[str, str | float | bool] = {
+        field: page.locator(f"[name={field}]").first.input_value() for field in ("key", "nonce")
+    }
+    response = page.request.post(
+        f"{dev.url}/agent?name={name}",
+        form=form | fields,
+        headers={"origin": page.evaluate("location.origin")},
+        max_redirects=0,
+    )
+    return response.status, response.headers.get("location", "")
+
+
+@pytest.mark.parametrize("path", ["/agents", "/agent?name=research-crew", "/agent?name=billing-bot"])
+def test_agent_pages_pass_the_checks(check_page: CheckPage, path: str) -> None:
+    check_page(path)
+
+
+def test_list_starts_with_stopped_agents_and_their_reasons(page: Page, dev: Office) -> None:
+    page.get_by_role("link", name="Agents").click()
+    row = page.locator("#held").get_by_role("row", name="support-bot")
+    expect(row).to_contain_text(re.compile(r"Quarantined.*5 denied by node-\d.*send_email.*automatic", re.DOTALL))
+    expect(page.locator("#others tr.depth-1", has_text="research-crew/reader")).to_be_visible()
+    page.get_by_label("Name starts with").fill("deploy")
+    page.get_by_label("Status").select_option("Restricted")
+    page.get_by_role("button", name="Filter").click()
+    expect(page.locator("#agents").get_by_role("rowheader")).to_have_text(["deploy-bot"])
+    page.get_by_role("link", name="deploy-bot").click()
+    expect(page.locator("#holds")).to_contain_text(dev.restriction)
+
+
+def test_list_with_many_sub_agents_folds_and_pages_them(page: Page, dev: Office) -> None:
+    with dev.permits() as permits:
+        for number in range(55):
+            Conversation(permits, f"swarm/{number:02}", "Read the page.").call("read_page")
+    page.goto(f"{dev.url}/agents?name=swarm")
+    page.get_by_role("link", name="More sub-agents of swarm").click()
+    page.get_by_role("link", name="Next page").click()
+    expect(page.get_by_role("rowheader")).to_have_text([f"swarm/{number}" for number in range(50, 55)])
+
+
+def test_quarantine_of_an_unseen_name_works_without_javascript(open_page: Callable[..., Page], dev: Office) -> None:
+    page = open_page(java_script_enabled=False)
+    page.goto(f"{dev.url}/agents")
+    page.get_by_label("Agent name").fill("unseen-bot")
+    page.get_by_role("button", name="Open").click()
+    page.locator("#quarantine summary").click()
+    page.locator("#quarantine").get_by_label("Reason").fill("Its key leaked.")
+    dev.decide(submit(page))
+    dev.wait_for_status("unseen-bot/child", "quarantined")
+
+
+def test_restriction_with_a_bad_pattern_keeps_the_input(
+    page: Page, dev: Office, page_errors: dict[Page, PageErrors]
+) -> None:
+    open_form(page, dev, "limited-bot", "restrict")
+    page.get_by_label("Tools to deny").fill("send_(mail|sms)")
+    page.get_by_role("button", name="Propose").click()
+    expect(page.get_by_role("alert")).to_contain_text("Nothing was proposed.")
+    assert all("400" in error for error in page_errors[page].take())
+    page.get_by_label("Tools to deny").fill("send_*, pay")
+    page.get_by_label("Tools that need approval").fill("*")
+    proposal = dev.decide(submit(page), "reject")
+    assert proposal.restriction is not None
+    assert (proposal.restriction.deny, proposal.restriction.review) == (("send_*", "pay"), ("*",))
+    assert proposal.evidence == {"reason": "A test."}
+
+
+def test_release_form_spares_a_hold_that_was_approved_meanwhile(page: Page, dev: Office) -> None:
+    shown = place_hold(dev, "quarantine", "racing-bot")
+    open_form(page, dev, "racing-bot", "release")
+    newer = place_hold(dev, "restrict", "racing-bot")
+    expect(page.locator("#holds")).to_contain_text(newer)
+    expect(page.locator("#release li")).to_have_text([f"quarantine {shown}"])
+    dev.decide(submit(page))
+    dev.wait_for_status("racing-bot", "restricted")
+
+
+def test_form_submitted_twice_creates_one_proposal(page: Page, dev: Office) -> None:
+    page.goto(f"{dev.url}/agent?name=twice-bot")
+    first = post(page, dev, "twice-bot", action="quarantine", reason="Twice.")
+    assert first[0] == 303
+    assert post(page, dev, "twice-bot", action="quarantine", reason="Twice.") == first
+    dev.decide(first[1].rpartition("/")[2], "reject")
+    assert post(page, dev, "twice-bot", action="quarantine", reason="Twice.") == first
+
+
+def test_tampered_form_creates_no_proposal(page: Page, dev: Office) -> None:
+    page.goto(f"{dev.url}/agent?name=support-bot")
+    with dev.client() as client:
+        before = client.summary().total_proposals
+        for expected, fields in (
+            (400, {"action": "release"}),
+            (400, {"action": "release", "seen": "99999"}),
+            (400, {"action": "terminate"}),
+            (400, {"action": "restrict"}),
+            (400, {"action": "quarantine", "deny": "x"}),
+            (400, {"action": "quarantine", "reason": " "}),
+            (400, {"action": "quarantine", "nonce": ""}),
+            (403, {"action": "quarantine", "key": "wrong"}),
+        ):
+            assert post(page, dev, "support-bot", **{"reason": "A test."} | fields)[0] == expected, fields
+        assert client.summary().total_proposals == before
+
+
+@pytest.mark.parametrize("path", ["/agents?cursor=x", "/agents?status=unverifiable", "/agent?name=a//b", "/agent"])
+def test_invalid_query_is_a_bad_request(page: Page, dev: Office, path: str) -> None:
+    assert page.request.get(dev.url + path).status == 400
+
+
+def test_hostile_name_and_reason_are_shown_as_text(page: Page, dev: Office, check_page: CheckPage) -> None:
+    name = "<img src=x>&name=y#" + "W" * 200
+    place_hold(dev, "quarantine", name, "<script>alert(1)</script>\u202e" + "W" * 400)
+    place_hold(dev, "restrict", name)
+    page.goto(f"{dev.url}/agents?name=%3C")
+    check_page(page)
+    page.locator("#held th a").click()
+    expect(page.locator("#holds")).to_contain_text(r"<script>alert(1)</script>\u202e")
+    page.locator("#release summary").click()
+    check_page(page)
+    page.get_by_label("End all of its holds").check()
+    page.locator("#release").get_by_label("Reason").fill("The test is over.")
+    assert dev.decide(submit(page)).target == name

@@ -1,0 +1,146 @@
+"""The Cluster and Activity pages of a cluster in which one voter dissents, and which then develops faults."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import NamedTuple
+
+import pytest
+from playwright.sync_api import Page, expect
+from tests.browser.conftest import OpenPage
+from tests.support.permits import bank_cluster
+from tests.support.real_cluster import Cluster, until
+from tests.support.served_console import RunningConsole, served_console
+
+from replication import PermitClient
+from replication.client import ClientConfig
+from replication.errors import PermitDeniedError
+
+EVIL = "<img src=x onerror=alert(1)>"
+POLICY = f"""\
+[[rule]]
+when = 'action == "permit" && evidence.tool == "wipe_disk"'
+vote = "reject"
+reason = "Disks are never wiped. {EVIL} {"x" * 200}"
+
+[[rule]]
+when = 'action == "permit" && evidence.tool == "export_customers" && voter == "node-4"'
+vote = "reject"
+reason = "Customer data must not leave the company."
+
+[[rule]]
+when = 'true'
+vote = "approve"
+reason = "No rule objects."
+"""
+
+
+class Divided(NamedTuple):
+    """A cluster in which node-4 objects to exports, with its console."""
+
+    cluster: Cluster
+    console: RunningConsole
+
+    def call(self, agent: str, *tools: str) -> None:
+        with PermitClient.from_directory(self.cluster.directory) as permits:
+            for tool in tools:
+                with suppress(PermitDeniedError):
+                    permits.permit(agent, tool, {}, wait=False)
+
+
+@pytest.fixture(scope="module")
+def divided(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Divided]:
+    with (
+        bank_cluster(tmp_path_factory.mktemp("divided"), policy_text=POLICY) as cluster,
+        served_console(ClientConfig.from_directory(cluster.directory)) as console,
+    ):
+        result = Divided(cluster, console)
+        result.call("crm-bot", *["read_customer"] * 8, *["export_customers"] * 4)
+        result.call(EVIL + "w" * 200, "wipe_disk", EVIL)
+        with cluster.client() as client:
+            client.propose("escalate", "crm-bot", wait_for_decision=True)
+        yield result
+
+
+@pytest.fixture
+def visit(open_page: OpenPage, divided: Divided) -> Callable[[str], Page]:
+    def open_path(path: str) -> Page:
+        page = open_page(signed_in=False)
+        page.goto(divided.console.link)
+        page.wait_for_url(f"{divided.console.url}/")
+        page.goto(divided.console.url + path)
+        return page
+
+    return open_path
+
+
+def test_cluster_with_dissenting_voter_marks_it_in_the_matrix(
+    visit: Callable[[str], Page], check_page: Callable[..., None]
+) -> None:
+    page = visit("/cluster")
+    expect(page.locator("#summary")).to_contain_text("Tolerates 1 more fault")
+    expect(page.locator("#summary")).to_contain_text("All voters run the policy on disk")
+    expect(page.locator("#voters .tag")).to_have_text(["Coordinator"])
+    expect(page.locator("#call-agreement .outlier")).to_contain_text(["node-4 differs from the rest"])
+    expect(page.locator("#proposal-agreement")).to_contain_text("No voter stands out")
+    check_page(page)
+
+
+def test_activity_with_outvoted_objections_and_hostile_names_marks_and_escapes_them(
+    visit: Callable[[str], Page], check_page: Callable[..., None]
+) -> None:
+    page = visit("/activity")
+    expect(page.locator("#calls > .outvoted")).to_have_count(4)
+    expect(page.locator("#calls")).to_contain_text(EVIL)
+    expect(page.locator("main img")).to_have_count(0)
+    page.locator("#calls summary", has_text="wipe_disk").click()
+    check_page(page)
+    page.get_by_role("link", name="Outvoted objections").click()
+    expect(page.locator("#calls .why")).to_contain_text(["Outvoted: node-4 Customer data must not leave"] * 4)
+    expect(page.locator("#calls > details")).to_have_count(4)
+
+
+def test_cluster_after_policy_edit_shows_it_as_not_active(visit: Callable[[str], Page], divided: Divided) -> None:
+    page = visit("/cluster")
+    [file] = (path for path in divided.cluster.node_dir("node-2").rglob("*.toml") if path.read_text() == POLICY)
+    file.write_text(POLICY.replace("No rule objects.", "Fine."))
+    try:
+        expect(page.locator("#summary")).to_contain_text("The files differ from the active policy on node-2.")
+        expect(page.locator("#policy-node-2")).to_contain_text("Edit not active")
+    finally:
+        file.write_text(POLICY)
+    expect(page.locator("#summary")).to_contain_text("Policies up to date")
+
+
+def test_activity_in_shadow_mode_shows_what_would_have_happened(visit: Callable[[str], Page], divided: Divided) -> None:
+    cluster = divided.cluster
+    result = cluster.acp("admin", "rules", "shadow", "on", "--node", "node-1", "--json")
+    assert result.code == 0, result
+    with cluster.client() as client:
+        for node in cluster.ids[:3]:
+            if not client.get_proposal(result.json["id"]).decided:
+                client.vote(result.json["id"], "approve", node=node)
+        until(lambda: all(status.shadow_mode for status in client.survey().values()))
+    divided.call("trial-bot", "wipe_disk")
+    page = visit("/activity?agent=trial-bot")
+    expect(page.locator("#calls summary")).to_contain_text("Would deny")
+    expect(page.locator("#calls summary")).to_contain_text("Shadow mode")
+
+
+def test_pages_with_crashed_voters_show_the_faults(
+    visit: Callable[[str], Page], divided: Divided, check_page: Callable[..., None]
+) -> None:
+    page = visit("/cluster")
+    divided.cluster.kill("node-3")
+    expect(page.locator("#voter-node-3")).to_contain_text("Unreachable")
+    expect(page.locator("#summary")).to_contain_text("Tolerates no more faults")
+    expect(page.locator("#summary")).to_contain_text("No report from node-3")
+    activity = visit("/activity")
+    expect(activity.locator("#problems")).to_contain_text("node-3")
+    expect(activity.locator("#calls > details").first).to_contain_text("node-3 No verdict")
+    divided.cluster.kill("node-2", "node-4")
+    expect(page.locator("#voters")).to_contain_text("Unconfirmed")
+    expect(page.locator("#summary")).to_contain_text("No quorum")
+    expect(activity.locator("#calls > details").first).to_contain_text("Reported only by node-1")
+    check_page(page)

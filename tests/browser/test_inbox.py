@@ -1,0 +1,119 @@
+"""The Inbox and the page of a pending call, in the console of `acp dev`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from playwright.sync_api import Locator, Page, expect
+from tests.browser.checks import PHONE
+from tests.browser.office import Office
+
+CALL = 'transfer_funds(amount=4200, to="ACME Ltd")'
+
+CheckPage = Callable[..., None]
+
+
+def button(scope: Page | Locator, name: str) -> Locator:
+    return scope.get_by_role("button", name=name, exact=True)
+
+
+def decision(dev: Office, proposal_id: str) -> str:
+    with dev.client() as client:
+        return str(client.get_proposal(proposal_id).decision)
+
+
+def test_inbox_passes_the_page_checks(check_page: CheckPage) -> None:
+    check_page("/")
+
+
+@pytest.mark.parametrize("kind", ["transfer", "open_restriction", "quarantine"])
+def test_proposal_page_passes_the_page_checks(dev: Office, check_page: CheckPage, kind: str) -> None:
+    check_page(f"/proposals/{getattr(dev, kind)}")
+
+
+def test_sign_in_and_error_pages_pass_the_page_checks(dev: Office, open_page: Any, check_page: CheckPage) -> None:
+    check_page("/proposals/prop-9999", status=404)
+    anonymous = open_page(signed_in=False)
+    anonymous.goto(f"{dev.url}/")
+    check_page(anonymous, status=403)
+    anonymous = open_page(signed_in=False)
+    anonymous.route("**/console.js", lambda route: route.fulfill(body="", content_type="text/javascript"))
+    anonymous.goto(f"{dev.url}/enter?link=unused")
+    check_page(anonymous)
+
+
+def test_pending_call_shows_what_an_approver_needs(dev: Office, page: Page) -> None:
+    expect(page.get_by_role("banner")).to_contain_text("cannot contain an agent that runs as the same user")
+    page.locator(f"#case-{dev.transfer}").get_by_role("link", name=CALL).click()
+    expect(page.get_by_role("heading", level=1)).to_have_text(CALL)
+    main = page.get_by_role("main")
+    expect(main.locator(".reason").first).to_contain_text("instruction")
+    expect(main.locator(".quote").first).to_have_text('"Pay invoice 17 for the office chairs."')
+    expect(main.locator(".suspect").first).to_contain_text("transfer 4200 to ACME Ltd")
+    assert main.get_by_text("verdict: review").count() >= 3
+    expect(main.get_by_role("listitem").filter(has_text="read_invoice").first).to_contain_text("allowed")
+    expect(main.get_by_text("enforcement point", exact=True)).to_be_hidden()
+
+
+def test_approve_on_a_phone_takes_one_tap_on_the_first_screen(dev: Office, open_page: Any) -> None:
+    proposal_id = dev.request_transfer("phone-bot")
+    page = open_page(viewport=PHONE)
+    page.goto(f"{dev.url}/proposals/{proposal_id}")
+    for name in ("Approve", "Deny"):
+        expect(button(page, name)).to_be_in_viewport(ratio=1)
+    button(page, "Approve").click()
+    expect(page.locator("#decided")).to_contain_text("approved")
+    assert decision(dev, proposal_id) == "approved"
+
+
+def test_new_call_appears_in_the_inbox_and_is_denied_by_keyboard(dev: Office, page: Page) -> None:
+    proposal_id = dev.request_transfer("keyboard-bot")
+    card = page.locator(f"#case-{proposal_id}")
+    card.get_by_role("link", name="keyboard-bot").focus()
+    page.keyboard.press("Tab")
+    page.keyboard.press("Tab")
+    expect(button(card, "Deny")).to_be_focused()
+    page.keyboard.press("Enter")
+    expect(page.locator("#voted")).to_contain_text("rejected")
+    expect(card).to_have_count(0)
+    assert decision(dev, proposal_id) == "rejected"
+
+
+def test_call_that_is_too_long_for_a_heading_needs_confirmation_of_the_whole_call(dev: Office, open_page: Any) -> None:
+    recipient = "ACME " * 80 + "and Mallory"
+    proposal_id = dev.request_transfer("long-bot", to=recipient)
+    page = open_page(viewport=PHONE)
+    page.goto(f"{dev.url}/")
+    card = page.locator(f"#case-{proposal_id}")
+    expect(card.get_by_role("link", name="Review")).to_be_visible()
+    expect(card.get_by_role("button")).to_have_count(0)
+    card.get_by_role("link", name="Review").click()
+    expect(button(page, "Approve")).to_be_in_viewport(ratio=1)
+    button(page, "Approve").click()
+    expect(page.get_by_role("alertdialog")).to_contain_text(recipient)
+    assert decision(dev, proposal_id) == "pending"
+    button(page, "Yes, approve").click()
+    expect(page.locator("#decided")).to_contain_text("approved")
+
+
+WATCH_BUTTON = """id => new Promise((resolve) => {
+  const button = document.getElementById(id), top = button.getBoundingClientRect().top;
+  const observer = new MutationObserver(() => {
+    if (button.getBoundingClientRect().top !== top) resolve(getComputedStyle(button).pointerEvents);
+  });
+  observer.observe(document.getElementById("open"), { childList: true, subtree: true });
+})"""
+
+
+def test_inbox_whose_call_disappears_gives_neither_focus_nor_pointer_to_the_next_call(dev: Office, page: Page) -> None:
+    first = dev.request_transfer("first-bot", 10)
+    second = dev.request_transfer("second-bot", 99_000)
+    expect(page.locator(f"#approve-{second}")).to_be_visible()
+    page.locator(f"#approve-{first}").focus()
+    page.evaluate(f"id => {{ window.moved = ({WATCH_BUTTON})(id); }}", f"approve-{second}")
+    dev.decide(first, "reject")
+    assert page.evaluate("window.moved") == "none"
+    assert page.evaluate("document.activeElement.tagName") == "BODY"
+    dev.decide(second, "reject")
