@@ -40,6 +40,8 @@ def plan_addresses(nodes: int, hosts: Sequence[str], base_port: int | None) -> l
         raise ClusterPlanError(
             f"Got {len(hosts)} hosts for {nodes} nodes. Specify one host per node, or a single host for all nodes."
         )
+    if base_port is not None and len(hosts) == nodes and all(map(is_address, hosts)):
+        raise ClusterPlanError(f"--base-port {base_port} would have no effect, because every host has a port. Omit it.")
     if not hosts and base_port is None:
         return [f"{LOOPBACK}:{port}" for port in pick_free_ports(nodes)]
     given = list(hosts or [LOOPBACK])

@@ -146,7 +146,8 @@ def _check_health(node: str, health: PermitHealth) -> Iterator[Finding]:
             message = f"{name} is {100 * usage.used // usage.limit}% full{_owner('largest user', usage)}"
             yield Finding(Severity.WARNING, node, message, advice)
     for problem in health.problems:
-        if problem.cause in _PROBLEMS:
+        # The status reports the failures of the active policy, so that a reload that corrects them clears the finding.
+        if problem.cause in _PROBLEMS and problem.cause != Problem.POLICY_FAILED:
             name, advice = _PROBLEMS[problem.cause]
             message = f"{name}: {problem.count} in the last five minutes{_owner('most recently', problem)}"
             yield Finding(Severity.WARNING, node, message, advice)

@@ -13,8 +13,9 @@ from replication.admin.doctor import Finding, Severity
 from replication.api.messages import PolicyInfo, QuarantineInfo
 from replication.policy.settings import PolicyKind
 
-_ADVICE = "Give every voter the same monitor file, and restart the nodes one at a time."
-_QUARANTINE_ADVICE = "Use the same [quarantine] table in every node's config.toml, and restart the nodes one at a time."
+_ADVICE = "Give every voter the same monitor file, and run acp policy reload."
+_QUARANTINE_ADVICE = "Use the same [quarantine] table in every node's config.toml, and run acp policy reload."
+_AUTOMATIC_KINDS = (PolicyKind.MONITOR, PolicyKind.CEL, PolicyKind.PYTHON, PolicyKind.HTTP)
 
 
 def describe_checks(policies: Mapping[str, PolicyInfo]) -> list[str]:
@@ -27,6 +28,22 @@ def describe_quarantine(policies: Mapping[str, PolicyInfo]) -> list[str]:
     """Return a line for each distinct setting of automatic quarantine."""
     groups = _group({node: _describe_count(policy.quarantine) for node, policy in policies.items()})
     return [f"Automatic quarantine on {', '.join(nodes)}: {setting}" for setting, nodes in groups.items()]
+
+
+def diagnose_automation(policies: Mapping[str, PolicyInfo], voters: int, quorum: int) -> Iterator[Finding]:
+    """Report that tool calls need approvers already, or after one fault, because too few voters decide automatically.
+
+    The arguments are those of `diagnose_policies`. A cluster without any automatic voter relies on approvers by design.
+    """
+    automatic = sorted(node for node, policy in policies.items() if policy.kind in _AUTOMATIC_KINDS)
+    possible = len(automatic) + max(voters - len(policies), 0)
+    needed = min(quorum + 1, voters)
+    if automatic and possible < needed:
+        consequence = "every call needs approvers" if possible < quorum else "one fault sends every call to approvers"
+        names = ", ".join(automatic)
+        message = f"only {names} can decide automatically, and a permit needs {quorum} voters, so {consequence}"
+        advice = f"Give at least {needed} voters a monitor, CEL, Python or HTTP policy, and run acp policy reload."
+        yield Finding(Severity.WARNING, "cluster", message, advice)
 
 
 def diagnose_quarantine(policies: Mapping[str, PolicyInfo], voters: int, quorum: int) -> Iterator[Finding]:

@@ -1,6 +1,6 @@
 """The monitor file in a cluster directory, which `acp up` and `acp init` write and the user edits.
 
-Each node runs its own copy. `acp up` installs the cluster's file on the nodes whose copies are older.
+Each node runs its own copy, which `admin.node_policy` installs.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from replication.policy.monitor.effects import EffectSettings
 from replication.policy.monitor.findings import Profile
 from replication.policy.monitor.settings import MonitorSettings, monitor_file_text, parse_monitor_file, read_effects
 from replication.policy.settings import PolicyKind, PolicySettings
+from replication.policy.source_record import read_record, record_source
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,40 +45,46 @@ def cluster_monitor_file(directory: Path) -> Path:
     return NodeDirectory(directory).monitor
 
 
-@contextmanager
-def with_monitor_file(directory: Path, policy: PolicySettings, options: MonitorOptions) -> Iterator[PolicySettings]:
-    """Give the monitor a file while the caller installs `policy`, and then save that file in the cluster directory.
-
-    Other policies are yielded unchanged.
-
-    Raises:
-        CallerError: The options do not apply to the policy, or would discard the user's edits.
-    """
+def require_applicable(options: MonitorOptions, policy: PolicySettings) -> None:
+    """Raise `CallerError` if --profile or --effects would have no effect on a policy."""
     is_monitor = policy.kind == PolicyKind.MONITOR
     if options and (not is_monitor or policy.file is not None):
         fix = f"Set the profile and the effects in {policy.file}" if is_monitor else "Omit them, or omit --policy"
         raise CallerError(f"--profile and --effects apply only to --policy monitor without a file. {fix}.")
-    if not is_monitor:
+
+
+@contextmanager
+def with_monitor_file(directory: Path, policy: PolicySettings, options: MonitorOptions) -> Iterator[PolicySettings]:
+    """Give a monitor without a file one while the caller creates a cluster, and then save it in the cluster directory.
+
+    Other policies are yielded unchanged.
+
+    Raises:
+        CallerError: The options do not apply to the policy.
+    """
+    require_applicable(options, policy)
+    if policy.kind != PolicyKind.MONITOR or policy.file is not None:
         yield policy
         return
     file = cluster_monitor_file(directory)
+    content = monitor_text(options, file).encode()
+    with TemporaryDirectory() as temporary:
+        staged = Path(temporary).resolve() / file.name
+        write_file(staged, content)
+        yield replace(policy, file=str(staged))
+    write_file(file, content)
+    for node_dir in list_node_dirs(directory):
+        if read_record(node_dir).source == str(staged):
+            record_source(NodeDirectory(node_dir).monitor, file)
+
+
+def monitor_text(options: MonitorOptions, file: Path) -> str:
+    """Return the text of the cluster's monitor file with the options applied.
+
+    Raises:
+        CallerError: The options would discard the user's edits.
+    """
     current = read_rules(file) if file.exists() else None
-    if policy.file is not None:
-        text = read_rules(Path(policy.file))
-        yield policy
-    elif (text := _text_with(options, current, file)) == current:
-        yield replace(policy, file=str(file))
-    else:
-        with TemporaryDirectory() as temporary:
-            staged = Path(temporary) / file.name
-            write_file(staged, text.encode())
-            yield replace(policy, file=str(staged))
-    if text != current:
-        write_file(file, text.encode())
-
-
-def _text_with(options: MonitorOptions, current: str | None, file: Path) -> str:
-    """Return the text of the cluster's monitor file with the options applied."""
     settings = MonitorSettings() if current is None else parse_monitor_file(current, str(file))
     profile = options.profile or settings.profile
     effects = options.effects or settings.effects
@@ -91,22 +98,13 @@ def _text_with(options: MonitorOptions, current: str | None, file: Path) -> str:
     return monitor_file_text(profile, effects)
 
 
+def is_followed(source: Path, node_dir: Path) -> bool:
+    """Return whether a node runs a copy of a source file."""
+    followed = read_record(node_dir).source_of(node_dir, read_config(NodeDirectory(node_dir).config).policy.file)
+    return followed is not None and followed.resolve() == source.resolve()
+
+
 def monitor_copy(node_dir: Path) -> Path | None:
     """Return the path of a node's monitor file, or None if the node has none."""
     policy = read_config(NodeDirectory(node_dir).config).policy
     return node_dir / policy.file if policy.kind == PolicyKind.MONITOR and policy.file is not None else None
-
-
-def outdated_nodes(directory: Path) -> list[Path]:
-    """Return the nodes whose monitor file differs from the cluster's file, and was not edited after that file."""
-    file = cluster_monitor_file(directory)
-    if not file.is_file():
-        return []
-    return [
-        node_dir
-        for node_dir in list_node_dirs(directory)
-        if (copy := monitor_copy(node_dir)) == NodeDirectory(node_dir).monitor
-        and copy.is_file()
-        and copy.stat().st_mtime_ns <= file.stat().st_mtime_ns
-        and copy.read_bytes() != file.read_bytes()
-    ]

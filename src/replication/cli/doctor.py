@@ -30,12 +30,13 @@ from replication.admin.doctor_permits import (
 from replication.admin.doctor_policies import (
     describe_checks,
     describe_quarantine,
+    diagnose_automation,
     diagnose_policies,
     diagnose_quarantine,
 )
 from replication.api.messages import ClusterStatus, ProbePermitRequest, VoterInfo
 from replication.cli.doctor_enforcer import check_enforcer, is_enforcer
-from replication.cli.doctor_monitor import check_monitors
+from replication.cli.doctor_policy_files import check_stopped_policies
 from replication.cli.main import ExitCode
 from replication.cli.options import ConnectionOptions
 from replication.cli.output import CommandResult, note, table
@@ -49,6 +50,7 @@ from replication.gate.sync import Progress, StatusListSync
 from replication.schema.genesis import Genesis
 from replication.schema.permits import probe_request
 from replication.schema.records import AuditEventType
+from replication.ui.text.policies import problems_by_nodes
 
 SURVEY_SECONDS = 3.0
 MIN_FREE_BYTES = 1 << 30
@@ -82,7 +84,8 @@ def doctor(
     that the nodes accept its TLS certificate. It exits with code 4 if it finds a problem.
 
     The command also lists the checks that each voter's monitor runs. It warns if fewer voters than a commit quorum run
-    a check or enable automatic quarantine, if the voters' settings differ, or if a monitor in --dir cannot be loaded.
+    a check or enable automatic quarantine, if the voters' settings differ, or if a policy in --dir cannot be loaded.
+    It reports edits that are not active, policies that raise errors, and too few automatic voters to survive a fault.
 
     Examples:
         acp doctor --dir cluster
@@ -99,12 +102,12 @@ def doctor(
     else:
         observations = collect_observations(config, seconds)
         findings = [*diagnose(observations), *_check_permits(config, observations, options.timeout)]
-        findings += _check_policies(options.directory, observations.statuses)
+        findings += _check_policies(options.directory or options.node_dir, observations.statuses)
         online = _online_endpoints(config, observations)
     findings += [
         *check_enforcer(options.directory, online, options.timeout),
         *asyncio.run(_check_status_lists(config.genesis, sources)),
-        *_check_local_files(options.directory),
+        *_check_local_files(options.directory or options.node_dir),
     ]
     findings.sort(key=lambda finding: finding.severity is not Severity.CRITICAL)
     if not findings:
@@ -121,14 +124,17 @@ def _online_endpoints(config: ClientConfig, observed: Observations) -> tuple[End
 
 
 def _check_policies(directory: Path | None, statuses: Mapping[str, ClusterStatus]) -> list[Finding]:
-    """Compare the voters' policies, and check the monitor files in `directory`."""
+    """Compare the voters' policies, and check the policy files in `directory`."""
     running = {node: status.policy for node, status in statuses.items() if status.policy is not None}
-    findings = list(check_monitors(directory, running))
+    findings = list(check_stopped_policies(directory, statuses))
+    for problem, nodes in problems_by_nodes(running).items():
+        findings.append(Finding(Severity.WARNING, ", ".join(nodes), problem.message, problem.advice))
     if running:
         cluster = merge(statuses).status
         policies = {voter.id: running[voter.id] for voter in cluster.voters if voter.id in running}
         for line in (*describe_checks(policies), *describe_quarantine(policies)):
             note(line)
+        findings += diagnose_automation(policies, cluster.n, cluster.commit_quorum)
         findings += diagnose_policies(policies, cluster.n, cluster.commit_quorum)
         findings += diagnose_quarantine(policies, cluster.n, cluster.commit_quorum)
     return findings

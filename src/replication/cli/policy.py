@@ -15,7 +15,7 @@ from replication._util.plural import pluralize
 from replication.api.messages import ProposalInfo
 from replication.cli.incidents import EXAMPLES, IncidentCase, load_incidents
 from replication.cli.main import ExitCode
-from replication.cli.options import ConnectionOptions, voter_ids
+from replication.cli.options import ConnectionOptions, entered_connection_options, reject_options, voter_ids
 from replication.cli.output import CommandResult, table
 from replication.client import Client
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
@@ -32,12 +32,15 @@ from replication.schema.voting_rules import ClusterRules
 from replication.ui.text.holds import holds_ended_when_proposed
 from replication.verify.genesis_file import load_genesis
 
+DEFAULT_LAST = 100
+
 DEFAULT_VOTER_ID = "voter"
 """The voter ID that the policy receives if neither --voter nor --node-dir is specified."""
 
 
 def run_policy_test(
     options: ConnectionOptions,
+    ctx: typer.Context,
     incidents: Annotated[
         list[Path] | None,
         typer.Argument(metavar="INCIDENTS", help="Incident files with one JSON object per line. Use - for stdin."),
@@ -58,8 +61,11 @@ def run_policy_test(
     examples: Annotated[bool, "Include the built-in example incidents."] = False,
     from_cluster: Annotated[bool, "Include the cluster's past proposals."] = False,
     last: Annotated[
-        int, typer.Option(help="Number of recent proposals to include with --from-cluster.", min=1, max=10_000)
-    ] = 100,
+        int | None,
+        typer.Option(
+            help="Number of recent proposals to include with --from-cluster. Default: 100.", min=1, max=10_000
+        ),
+    ] = None,
     policy_timeout: Annotated[
         float | None,
         typer.Option(
@@ -101,6 +107,11 @@ def run_policy_test(
         )
     if not (incidents or examples or from_cluster):
         raise CallerError("No incidents were specified. Pass an incident file, --examples or --from-cluster.")
+    if not from_cluster:
+        unused = entered_connection_options(ctx)
+        if node_dir is not None:
+            unused.pop("node_dir", None)
+        reject_options("only --from-cluster contacts the cluster", last=last, **unused)
     settings, owner, voting = _load_policy(file, monitor, entry, node_dir)
     name = voter or owner or DEFAULT_VOTER_ID
     with policy_evaluator(settings, node_dir or Path(), policy_timeout or EVALUATION_TIMEOUT_SECONDS) as (
@@ -113,13 +124,13 @@ def run_policy_test(
         cases = [_case_from_incident(incident, name, voting) for incident in loaded]
         if from_cluster:
             with options.open() as client:
-                cases += _cases_from_cluster(client, last, name, named=bool(voter or owner))
+                cases += _cases_from_cluster(client, last or DEFAULT_LAST, name, named=bool(voter or owner))
         dry_run = dry_run_policy(evaluate, cases, rules)
     items = [
         _result_document(result, has_rules=settings.kind == PolicyKind.CEL and bool(rules))
         for result in dry_run.results
     ]
-    unused = [{"rule": number, "when": rules[number - 1].strip()} for number in dry_run.unused]
+    unused_rules = [{"rule": number, "when": rules[number - 1].strip()} for number in dry_run.unused]
     unconverted = [
         {"rule": number, "when": when.strip()}
         for number, when in enumerate(rules, 1)
@@ -131,14 +142,14 @@ def run_policy_test(
         {
             "voter": name,
             "incidents": items,
-            "unused_rules": unused,
+            "unused_rules": unused_rules,
             "unconverted_arithmetic": unconverted,
             "unexpected": dry_run.unexpected,
             "differing": dry_run.differing,
             "failed": dry_run.failed,
         },
         table("", columns, map(_row, dry_run.results, items)),
-        table("Unused rules", (">rule", "when"), [tuple(rule.values()) for rule in unused]),
+        table("Unused rules", (">rule", "when"), [tuple(rule.values()) for rule in unused_rules]),
         table(
             (
                 "Rules with arithmetic on unconverted numbers (1.0 arrives as the integer 1, so wrap each number "
@@ -150,7 +161,7 @@ def run_policy_test(
         messages=(
             f"{pluralize(len(items), 'incident')}; {expected - dry_run.unexpected} of {expected} expectations "
             f"met, {pluralize(dry_run.differing, 'difference')}, {dry_run.failed} with errors, "
-            f"{pluralize(len(unused), 'rule')} unused."
+            f"{pluralize(len(unused_rules), 'rule')} unused."
         ),
         code=ExitCode.VERIFICATION if dry_run.unexpected or (strict and dry_run.failed) else ExitCode.OK,
     )

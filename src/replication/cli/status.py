@@ -15,6 +15,7 @@ from replication.cli.options import ConnectionOptions
 from replication.cli.output import CommandResult, note, table
 from replication.client import Client, ClusterOverview, merge
 from replication.errors import RemoteError, ReplicationError, VerificationError
+from replication.ui.text.policies import describe_policy, policy_problems, problems_by_nodes, short_digest
 from replication.ui.text.status import SHADOW_MODE, ago
 from replication.verify import EpochChain
 
@@ -32,6 +33,7 @@ SURVEY_SECONDS = 2.0
 def status(options: ConnectionOptions) -> CommandResult:
     """Show the health of the cluster and of each node.
 
+    For each voter, the command shows the kind and the digest of its active policy, and the edits that are not active.
     The output also includes the current epoch, which you can pass as --epoch when you set up a new agent host.
 
     Examples:
@@ -75,7 +77,11 @@ def status(options: ConnectionOptions) -> CommandResult:
     document = _document(overview, versions, policies, summary)
     document |= {"shadow_mode": is_shadow, "epoch_pin": pin, "executors": executors}
     return CommandResult(
-        document, *_format_overview(overview, summary, is_shadow), voters, *_format_executors_and_epoch(pin, executors)
+        document,
+        *_format_overview(overview, summary, is_shadow),
+        voters,
+        *_format_policy_problems(policies),
+        *_format_executors_and_epoch(pin, executors),
     )
 
 
@@ -160,10 +166,18 @@ def _format_overview(overview: ClusterOverview, summary: Summary | None, is_shad
             yield f"{summary.unconfirmed} approved but not executed. List them with: acp proposal list --unconfirmed"
 
 
-def _describe_policy(policy: PolicyInfo | None) -> str:
+def _describe_policy(policy: PolicyInfo | None) -> str | list[str]:
     if policy is None:
         return ""
-    return f"{policy.kind} ({policy.profile})" if policy.profile else policy.kind
+    summary = f"{describe_policy(policy)} {short_digest(policy)}"
+    labels = [problem.label.upper() for problem in policy_problems(policy)]
+    return [summary, *labels] if labels else summary
+
+
+def _format_policy_problems(policies: Mapping[str, PolicyInfo | None]) -> Iterator[str]:
+    reported = {node: policy for node, policy in policies.items() if policy is not None}
+    for problem, nodes in problems_by_nodes(reported).items():
+        yield f"Policy of {', '.join(nodes)}: {problem.message}. {problem.advice}"
 
 
 def _node_state(overview: ClusterOverview, voter: VoterState) -> str:

@@ -20,8 +20,7 @@ from replication.cli.options import (
     load_trusted_genesis,
 )
 from replication.cli.output import CommandResult, pairs, result_line, table
-from replication.cli.permit_decisions import decide_calls
-from replication.cli.permits import audit_report, proven_decisions
+from replication.cli.permit_views import audit_report
 from replication.cli.views import call_fields
 from replication.consensus.holds import RELEASE
 from replication.errors import VerificationError
@@ -34,7 +33,7 @@ from replication.verify.certificate import MAX_CERTIFICATE_BYTES, DecisionCertif
 from replication.verify.epochs import EpochsFile
 from replication.verify.errors import read
 from replication.verify.export import MAX_LINE_BYTES, is_export
-from replication.verify.permits import PermitAudit, epochs_of, verify_audit
+from replication.verify.permits import PermitAudit
 from replication.verify.status_list import HEAD_FILE, file_name, read_head
 
 
@@ -78,10 +77,7 @@ def verify(
         return CommandResult(fields, pairs(fields), result_line(conclusion))
     content = join_chunks(chain([first], lines), MAX_CERTIFICATE_BYTES)
     if content.rstrip().endswith(b'"type":"permitaudit"}'):
-        audit = read(content, PermitAudit)
-        verdicts = verify_audit(audit, trusted, known_epochs)
-        calls = decide_calls(verdicts, epochs_of(audit, trusted, known_epochs))
-        return audit_report(calls, (), proven_decisions(audit, verdicts, trusted, known_epochs))
+        return audit_report(read(content, PermitAudit), trusted, known_epochs)
     report = verify_certificate(content, trusted, known_epochs)
     return CommandResult(
         {"valid": True, "authorizes": report.authorizes, **to_builtins(report)}, *render_certificate(report)

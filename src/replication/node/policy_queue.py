@@ -16,7 +16,7 @@ from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from functools import partial
 from heapq import nlargest
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from replication.policy.engine import Evaluation, PolicyError, PolicyErrorLog, PolicyInput
 from replication.policy.settings import PolicyKind
@@ -130,9 +130,7 @@ class PolicyQueue(Generic[Key]):
         on_evaluation: A function that receives each key and its evaluation.
         on_cost: A function that first receives the key, the evaluation and the seconds that the evaluation took.
         concurrency: The number of one account's waiting evaluations at which its further inputs stay queued.
-
-    Attributes:
-        errors: The log of the policy's errors.
+        errors: The log of the policy's errors, if other queues share it.
     """
 
     def __init__(
@@ -142,8 +140,9 @@ class PolicyQueue(Generic[Key]):
         on_evaluation: Callable[[Key, Evaluation], None],
         on_cost: Callable[[Key, Evaluation, float], None] = lambda *_: None,
         concurrency: int = DEFAULT_CONCURRENCY,
+        errors: PolicyErrorLog | None = None,
     ) -> None:
-        self.errors = PolicyErrorLog(policies[0].name if policies else "")
+        self.errors = errors or PolicyErrorLog(policies[0].name if policies else "")
         self._policies = policies
         self._is_wanted = is_wanted
         self._on_evaluation = on_evaluation
@@ -156,6 +155,7 @@ class PolicyQueue(Generic[Key]):
         self._tasks: dict[PolicyProcess, asyncio.Task[None]] = {}
         self._slots = _Slots(concurrency)
         self._waiting: set[asyncio.Future[Evaluation]] = set()
+        self._is_closed = False
 
     @property
     def cpu_seconds(self) -> float:
@@ -183,8 +183,14 @@ class PolicyQueue(Generic[Key]):
         self._remove(key)
         return True
 
+    async def drain(self) -> None:
+        """Wait until every input has been evaluated and reported."""
+        while self._waiting or not all(task.done() for task in self._tasks.values()):
+            await asyncio.wait(list[asyncio.Future[Any]]([*self._waiting, *self._tasks.values()]))
+
     def close(self) -> None:
-        """Discard the queued inputs and cancel the running evaluations."""
+        """Discard the queued inputs and cancel the running evaluations. No further evaluation is reported."""
+        self._is_closed = True
         for key in list(self._owners):
             self._remove(key)
         for task in self._tasks.values():
@@ -247,7 +253,7 @@ class PolicyQueue(Generic[Key]):
     ) -> None:
         self._slots.add(owner, -1)
         self._waiting.remove(outcome)
-        if outcome.cancelled():
+        if outcome.cancelled() or self._is_closed:
             return
         evaluation = outcome.result()
         self._charge(owner, max(evaluation.cpu_seconds - charged_seconds, 0.0))

@@ -46,9 +46,6 @@ MAX_CHANGED_FILES: Final = 8
 
 _RELOADED_KEYS: Final = ("policy", "quarantine")
 
-_SELF_APPLYING_KEYS: Final = ("pinned_keys",)
-"""The keys that the node applies as soon as config.toml changes."""
-
 _parse_config: Final = lru_cache(1)(parse_config)
 _log = logging.getLogger(__name__)
 

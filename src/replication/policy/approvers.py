@@ -7,9 +7,11 @@ from dataclasses import dataclass
 from typing import Final
 
 from replication._util.limits import truncate_text
+from replication._util.plural import pluralize
 from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import VoteValue
+from replication.policy.settings import PolicySettings
 from replication.schema.epochs import Epoch
 from replication.schema.records import CountedApproval
 from replication.schema.status_list import Approver, count_trust_domains
@@ -33,6 +35,29 @@ class ApproverPolicy:
     min_approvals: int
     min_rejections: int
     vote_on_governance: bool = False
+
+    @classmethod
+    def of(cls, settings: PolicySettings) -> ApproverPolicy | None:
+        """Return the policy that a `[policy]` table describes, or None if the table names no group."""
+        if settings.group and settings.min_approvals and settings.min_rejections:
+            return cls(settings.group, settings.min_approvals, settings.min_rejections, settings.vote_on_governance)
+        return None
+
+    def problem_in(self, epoch: Epoch) -> str:
+        """Return a sentence if the voting rules lack the group or list too few approvers in it, or an empty string."""
+        groups = epoch.rules.approval.groups
+        if self.group not in groups:
+            return f"The voting rules have no group {self.group} (groups: {', '.join(sorted(groups)) or 'none'})."
+        size = sum(member.startswith(APPROVER) for member in groups[self.group])
+        for needed, purpose in (
+            (self.min_approvals, "to approve"),
+            (self.min_rejections, "to reject"),
+            (epoch.max_faulty + 1, "to cover f + 1 trust domains"),
+        ):
+            if size < needed:
+                count = pluralize(needed, "approver")
+                return f"The policy needs {count} {purpose}, but the group {self.group} has {size}."
+        return ""
 
     def vote(
         self, action: str, approvals: Mapping[str, CountedApproval], approvers: Mapping[str, Approver], epoch: Epoch

@@ -17,6 +17,8 @@ import importlib
 import inspect
 import logging
 import time
+import traceback
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -33,6 +35,7 @@ from replication.consensus.approval import PERMIT
 from replication.errors import OperatorError
 from replication.policy.cel import Expression, ExpressionError, short_text
 from replication.policy.settings import PolicyKind
+from replication.schema.permits import PROBE_NAME
 from replication.schema.restrictions import Restriction
 from replication.schema.transcripts import Transcript
 from replication.schema.values import ValuePath, plain_view
@@ -48,6 +51,7 @@ DENY_CACHE_SECONDS: Final = 60
 ERROR_LOG_INTERVAL_SECONDS: Final = 10.0
 """The sustained interval between log lines about the policy errors of one proposer."""
 ERROR_LOG_BURST: Final = 10
+RECENT_ERROR_MINUTES: Final = 5
 
 _VOTES: Final = (*(value.value for value in VoteValue), "none")
 _log = logging.getLogger(__name__)
@@ -212,7 +216,8 @@ class Evaluation:
 
 def failed_evaluation(problem: str, summary: str) -> Evaluation:
     """Return the evaluation of a policy that failed as a whole and therefore casts no vote. See `Diagnostic`."""
-    return Evaluation(None, diagnostics=(Diagnostic(None, problem, summary=summary),), cause="the policy failed")
+    diagnostic = Diagnostic(None, problem, summary=summary)
+    return Evaluation(None, diagnostics=(diagnostic,), cause=_with_reason("the policy failed", summary))
 
 
 def lost_evaluation(problem: str) -> Evaluation:
@@ -222,7 +227,12 @@ def lost_evaluation(problem: str) -> Evaluation:
 
 def raised_evaluation(error: BaseException) -> Evaluation:
     """Return the evaluation of a policy that raised an exception."""
-    return failed_evaluation(f"raised {type(error).__name__}: {short_text(error)}", f"raised {describe(error)}")
+    name = type(error).__name__
+    evaluation = failed_evaluation(f"raised {name}: {short_text(error)}", f"raised {describe(error)}")
+    # The agent can read the cause, so it omits the directories of the voter's host.
+    frames = traceback.extract_tb(error.__traceback__, limit=-1)
+    location = "".join(f" at {Path(frame.filename).name}:{frame.lineno}" for frame in frames)
+    return replace(evaluation, cause=f"the policy failed: raised {name}{location}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -474,7 +484,7 @@ def import_function(entry: str, key: str, *, may_be_async: bool = False) -> Call
     except BaseException as error:  # importing the operator's module can raise anything
         raise PolicyError(
             f"{key} {entry!r:.120}: module {module_name} cannot be imported: {type(error).__name__}: "
-            f"{short_text(error)}. It must be installed or on PYTHONPATH."
+            f"{short_text(error)}. {_import_advice(error)}"
         ) from error
     for name in path.split("."):
         function = getattr(function, name, None)
@@ -485,6 +495,10 @@ def import_function(entry: str, key: str, *, may_be_async: bool = False) -> Call
     if inspect.iscoroutinefunction(function) and not may_be_async:
         raise PolicyError(f"{key} {entry!r:.120} is an async function; it must be synchronous")
     return cast("Callable[[PolicyInput], object]", function)
+
+
+def _import_advice(error: BaseException) -> str:
+    return "It must be installed or on PYTHONPATH." if isinstance(error, ImportError) else "Correct the module."
 
 
 def load_cel_policy(path: Path) -> CelPolicy:
@@ -592,23 +606,40 @@ class PolicyErrorLog:
         self._origin = origin
         self._limiter = RateLimiter(1 / ERROR_LOG_INTERVAL_SECONDS, ERROR_LOG_BURST)
         self._omitted = 0
+        self._by_minute = Counter[int]()
+        self._last_error = ""
+
+    def recent(self) -> tuple[int, str]:
+        """Return the number of evaluations with errors in about the last five minutes, and the last of the errors."""
+        self._expire()
+        return self._by_minute.total(), self._last_error if self._by_minute else ""
+
+    def _expire(self) -> int:
+        """Forget old errors, and return the current minute."""
+        minute = int(time.monotonic() // 60)
+        for old in [old for old in self._by_minute if old < minute - RECENT_ERROR_MINUTES]:
+            del self._by_minute[old]
+        return minute
 
     def add(self, policy_input: PolicyInput, evaluation: Evaluation) -> None:
         """Log the errors of one evaluation as a single line."""
         errors = [diagnostic for diagnostic in evaluation.diagnostics if not diagnostic.missing]
         if not errors:
             return
+        summary = errors[0].summary if errors[0].rule is None else f"rule {errors[0].rule}: {errors[0].summary}"
+        if policy_input.proposer != PROBE_NAME:  # `acp doctor` reports the failure of its own probe.
+            self._by_minute[self._expire()] += 1
+            self._last_error = truncate_text(summary)
         if not self._limiter.try_acquire(policy_input.proposer, time.monotonic()):
             self._omitted += 1
             return
         _log.warning(
-            "policy %s on %s of %s proposed by %s: %s%s%s%s; run `acp policy test` for details",
+            "policy %s on %s of %s proposed by %s: %s%s%s; run `acp policy test` for details",
             self._origin,
             short_text(policy_input.action),
             short_text(policy_input.target),
             short_text(policy_input.proposer),
-            "" if errors[0].rule is None else f"rule {errors[0].rule}: ",
-            errors[0].summary,
+            summary,
             f" (and {len(errors) - 1} more)" if len(errors) > 1 else "",
             f"; {self._omitted} earlier evaluations with errors were not logged" if self._omitted else "",
         )

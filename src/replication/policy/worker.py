@@ -15,13 +15,15 @@ The round trip to the child costs more than most rules do. `InlineRules` avoids 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from copy import copy
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Final
 
+from msgspec import structs
 from msgspec.json import Decoder, encode
 
 from replication.consensus.approval import PERMIT
@@ -34,8 +36,10 @@ from replication.policy.engine import (
     parse_cel_policy,
     read_rules,
 )
+from replication.policy.modules import Module
 from replication.policy.monitor.protected_paths import cluster_paths
 from replication.policy.settings import PolicyKind, PolicySettings
+from replication.policy.source_record import read_record
 from replication.policy.worker_main import PolicySource
 from replication.policy.worker_pipe import INTERRUPTED, Outcome, WorkerPipe
 
@@ -82,8 +86,9 @@ class InlineRules:
 class PolicyProcess:
     """A node's configured policy, evaluated in a worker process. Several tasks may use it at once.
 
-    A policy file is read once. A relative path is resolved against `node_dir`. With `only_proposals`, the monitor
-    loads its checks only when it must evaluate a pending call.
+    The policy file and the operator's modules are read once, so a restarted worker runs the same policy. A relative
+    path is resolved against `node_dir`. With `only_proposals`, the monitor loads its checks only when it must evaluate
+    a pending call.
 
     Raises:
         PolicyError: The policy file cannot be read.
@@ -106,12 +111,28 @@ class PolicyProcess:
             self.name = settings.http.url
         self.text = read_rules(file) if settings.file else ""
         """The content of the policy file."""
+        protected_paths = cluster_paths(node_dir)
+        if (source_file := read_record(node_dir).source_of(node_dir, settings.file)) is not None:
+            protected_paths.append(str(source_file))  # The next reload installs the content of this file.
         self._source = PolicySource(
-            settings, str(node_dir), self.name, self.text, timeout_seconds, only_proposals, cluster_paths(node_dir)
+            settings, str(node_dir), self.name, self.text, timeout_seconds, only_proposals, protected_paths, {}
         )
         self._pipe: WorkerPipe | None = None
         self._turn = asyncio.Lock()
         """The lock of the task that is starting the worker or has a batch in it."""
+
+    def sibling(self, timeout_seconds: float) -> PolicyProcess:
+        """Return a worker for permit requests that shares this worker's policy file and modules."""
+        sibling = copy(self)
+        sibling._source = structs.replace(self._source, timeout_seconds=timeout_seconds, only_proposals=False)
+        sibling._pipe = None
+        sibling._turn = asyncio.Lock()
+        return sibling
+
+    @property
+    def modules(self) -> Mapping[str, Module]:
+        """The operator's modules that the policy imported while it was loaded, after `start`."""
+        return self._source.modules
 
     @property
     def checks(self) -> tuple[str, ...]:
@@ -174,6 +195,7 @@ class PolicyProcess:
         if loaded.problem:
             raise PolicyError(loaded.problem)
         self.rules = loaded.rules
+        self._source.modules.update(loaded.modules)
 
     async def evaluate(self, policy_inputs: Sequence[PolicyInput]) -> list[Evaluation]:
         """Like `submit`, but also wait for an evaluation that waits for the network."""
@@ -204,7 +226,7 @@ class PolicyProcess:
             try:
                 pipe = await self._running_pipe()
             except PolicyError as error:  # the policy loaded earlier, but fails on restart
-                return [lost_evaluation(str(error))]
+                return [replace(lost_evaluation(str(error)), cause="the policy failed: its worker cannot start")]
             try:
                 return await pipe.submit(policy_inputs)
             except asyncio.CancelledError:

@@ -25,6 +25,7 @@ from msgspec import Struct
 from msgspec.json import Decoder, decode, encode
 
 from replication.policy.engine import Evaluation, PolicyError, PolicyInput, load_python_policy, parse_cel_policy
+from replication.policy.modules import Module, pin_modules
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.transcript_pipe import TranscriptReceiver
 from replication.policy.waiting import WaitingLoop
@@ -49,6 +50,8 @@ class PolicySource(Struct, frozen=True):
     timeout_seconds: float
     only_proposals: bool
     protected_paths: list[str]
+    modules: dict[str, Module]
+    """The operator's modules that earlier workers of this policy have imported."""
     marker: tuple[int, int] = (-1, -1)
     """The file descriptors of the marker pipe."""
 
@@ -60,6 +63,7 @@ class Loaded(Struct, array_like=True, tag=0):
     rules: tuple[str, ...] = ()
     checks: tuple[str, ...] = ()
     total_cpu_seconds: float = 0.0
+    modules: dict[str, Module] = {}
 
 
 class Response(Struct, array_like=True, tag=1):
@@ -103,6 +107,7 @@ def _own_cpu_seconds() -> float:
 def _load(source: PolicySource) -> Policy:
     """Load the policy that the node describes. The modules of each kind are imported only if they are needed."""
     if source.settings.entry is not None:
+        pin_modules(source.modules, [source.settings.entry])
         return load_python_policy(source.settings.entry)
     if source.settings.kind == PolicyKind.CEL:
         return parse_cel_policy(source.text, source.origin)
@@ -113,6 +118,7 @@ def _load(source: PolicySource) -> Policy:
     from replication.policy.monitor.settings import parse_monitor_file
 
     settings = parse_monitor_file(source.text, source.origin)
+    pin_modules(source.modules, [check.entry for check in settings.check])
     create: Callable[..., Policy]
     if source.only_proposals:
         from replication.policy.monitor.proposals import ProposalMonitor
@@ -213,7 +219,7 @@ def _main() -> None:
     gc.collect()
     gc.freeze()  # A full collection would otherwise scan all imported modules while a call waits.
     gc.set_threshold(GC_THRESHOLD)
-    _send(responses, Loaded("", tuple(policy.rules), tuple(policy.checks), _own_cpu_seconds()))
+    _send(responses, Loaded("", tuple(policy.rules), tuple(policy.checks), _own_cpu_seconds(), source.modules))
     worker = _Worker(policy, source, responses)
     worker.serve(requests)
     worker.exit_if_waited()

@@ -217,3 +217,21 @@ def test_approvers_option_that_is_malformed_or_ambiguous_is_rejected(options: tu
 def test_policy_settings_with_incomplete_approver_keys_are_rejected(keys: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=r"group|min_approvals"):
         PolicySettings(PolicyKind.PYTHON, entry="a:b", **keys)
+
+
+def test_change_policy_reevaluates_only_proposals_without_a_vote(node: Node) -> None:
+    rejected, deferred = (node.commits(node.builder.proposal(target=name)) for name in ("a", "b"))
+    node.voter.policy_voted(rejected.digest, VoteValue.REJECT, "old", node.builder.now_ms)
+    node.voter.policy_deferred(deferred.digest)
+    node.voter.change_policy(has_policy=True, approver_policy=node.voter.approver_policy)
+    assert node.voter.policy_requests == [deferred]
+    node.voter.policy_voted(rejected.digest, VoteValue.APPROVE, "new", node.builder.now_ms)
+    assert node.vote() == "reject"
+    node.approvers_vote(deferred)
+    assert node.vote() == ""  # The new policy may object before the approvers prevail.
+
+
+def test_change_policy_to_approvers_alone_follows_their_earlier_votes(node: Node) -> None:
+    node.approvers_vote(node.commits(node.builder.proposal()))
+    node.voter.change_policy(has_policy=False, approver_policy=node.voter.approver_policy)
+    assert (node.vote(), node.voter.policy_requests) == ("approve", [])

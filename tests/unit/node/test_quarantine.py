@@ -596,3 +596,13 @@ def test_quarantine_settings_that_are_invalid_or_ignored_are_rejected(table: str
 def test_quarantine_mode_selects_policy_kinds_and_survives_a_rewrite(mode: str, kinds: set[str]) -> None:
     config = parse_config(format_config(parse_config(f'{BASE}mode = "{mode}"', "config.toml")), "config.toml")
     assert set(filter(config.quarantine.is_enabled, PolicyKind)) == kinds
+
+
+def test_configure_applies_new_threshold_to_calls_already_counted() -> None:
+    voter = Voter()
+    voter.denies(2)
+    voter.policy.configure(replace(SETTINGS, threshold=2), voter.builder.application.state, voter.builder.now_ms)
+    proposal = voter.opens_own()
+    voter.policy.configure(SETTINGS, voter.builder.application.state, voter.builder.now_ms)
+    actions = voter.waits()
+    assert (actions.close, actions.approve) == ([proposal.digest], {})

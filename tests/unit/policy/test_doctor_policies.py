@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from replication.admin.doctor_policies import diagnose_policies, diagnose_quarantine
+from replication.admin.doctor_policies import diagnose_automation, diagnose_policies, diagnose_quarantine
 from replication.api.messages import PolicyInfo, QuarantineInfo
 
 MONITOR = PolicyInfo("monitor", "balanced", ("egress",), "effects", "rules")
@@ -66,3 +66,13 @@ def test_diagnose_quarantine_with_too_few_or_differing_voters_names_them(
     messages = [finding.message for finding in diagnose_quarantine(by_node, voters=4, quorum=3)]
     assert len(messages) == (expected is not None)
     assert expected is None or expected in messages[0]
+
+
+@pytest.mark.parametrize(
+    ("automatic", "manual", "is_reported"), [(4, 0, False), (3, 0, False), (3, 1, True), (1, 3, True), (0, 4, False)]
+)
+def test_diagnose_automation_reports_voters_that_cannot_survive_a_fault(
+    automatic: int, manual: int, is_reported: bool
+) -> None:
+    policies = {f"node-{number}": policy for number, policy in enumerate([MONITOR] * automatic + [MANUAL] * manual)}
+    assert bool(list(diagnose_automation(policies, 4, 3))) == is_reported

@@ -94,6 +94,11 @@ class CallCounts:
     def __iter__(self) -> Iterator[CountedCall]:
         return iter(self._calls.values())
 
+    def configure(self, window_ms: int, threshold: int) -> None:
+        """Change the window and the threshold, and keep the calls."""
+        self._window_ms = window_ms
+        self._threshold = threshold
+
     def of_agent(self, agent: str, now_ms: int) -> list[CountedCall]:
         """Return the calls that exactly this agent made within the window, oldest first."""
         return [call for call in self._by_agent.get(agent, {}).values() if self._is_recent(call, now_ms)]

@@ -180,6 +180,22 @@ class LocalVoter:
         self._vote_from_approvals((*opened, *execution.state.block.touched))
         return finished
 
+    def change_policy(self, *, has_policy: bool, approver_policy: ApproverPolicy | None) -> None:
+        """Pass the proposals on which this voter has not voted to a new policy, as a restart would.
+
+        The caller must discard the old policy's outstanding results. Votes and signed verdicts stay as they are.
+        """
+        self._has_policy = has_policy
+        self.approver_policy = approver_policy
+        self.policy_requests = []
+        self.awaiting_policy.clear()
+        open_proposals = self._application.state.open
+        for digest in [digest for digest, tracked in self._known.items() if tracked.vote is None]:
+            self._forget(digest)
+            if (item := open_proposals.get(digest)) is not None:
+                self._on_opened(item)
+        self._vote_from_approvals(open_proposals)
+
     def vote_on_late_verdicts(self) -> None:
         """Vote on the pending calls that were committed before this voter had signed its verdict."""
         self._vote_from_approvals(self.late_verdicts)

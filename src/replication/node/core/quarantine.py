@@ -188,8 +188,6 @@ class QuarantinePolicy:
         self._settings = settings or QuarantineSettings()
         self._seed = seed
         self._counts = CallCounts(1000 * self._settings.window_seconds, self._settings.threshold, stored)
-        self._lifetime_ms = max(1000 * self._settings.window_seconds, MIN_LIFETIME_MS)
-        """The longest time for which an approval by count may remain usable."""
         self._scopes: dict[str, Collection[str]] = {}
         """The agents that each enforcement point's TLS certificate names."""
         self._cases: dict[Measure, _Case] = {}
@@ -210,6 +208,11 @@ class QuarantinePolicy:
         """The current values of the metrics."""
         return QuarantineStats(self._counted.copy(), self._proposed.copy(), self._counts.dropped, len(self._cases))
 
+    @property
+    def _lifetime_ms(self) -> int:
+        """The longest time for which an approval by count may remain usable."""
+        return max(1000 * self._settings.window_seconds, MIN_LIFETIME_MS)
+
     # ----------------------------------------------------------------------------------------------------------- inputs
 
     def start(self, state: State, now_ms: int) -> None:
@@ -219,6 +222,18 @@ class QuarantinePolicy:
         for call in {(call.agent, call.root): call for call in self._counts}.values():
             self._open_cases(call, now_ms)
         self._track(state.open.values(), state)
+
+    def configure(self, settings: QuarantineSettings | None, state: State, now_ms: int) -> None:
+        """Apply new settings to the calls that are already counted, and close the proposals that lose their support."""
+        if settings == (self._settings if self._is_enabled else None):
+            return
+        self._counts.expire(now_ms)  # A longer window must not revive calls.
+        self._is_enabled = settings is not None
+        self._settings = settings or QuarantineSettings()
+        self._counts.configure(1000 * self._settings.window_seconds, self._settings.threshold)
+        self.start(state, now_ms)
+        self._cases = {measure: case for measure, case in self._cases.items() if self._support(measure, now_ms)}
+        self._unsupported.update(digest for digest, measure in self._own.items() if measure not in self._cases)
 
     def authorize(self, enforcer: str, agents: Collection[str]) -> None:
         """Record the agents that an enforcement point's TLS certificate names. Its calls accrue to no other parent."""

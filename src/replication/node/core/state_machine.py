@@ -644,6 +644,11 @@ class Core:
         """Cast the vote that the policy returned for a proposal."""
         self.local_voter.policy_voted(digest, value, reason, now_ms)
 
+    def change_policy(self, *, has_policy: bool, approver_policy: ApproverPolicy | None) -> None:
+        """Switch to a new policy, which evaluates the open proposals that lack this voter's vote."""
+        self._awaiting_evidence = []
+        self.local_voter.change_policy(has_policy=has_policy, approver_policy=approver_policy)
+
     def policy_deferred(self, digest: str) -> None:
         """Record that the policy returned no vote for a proposal, which leaves the vote to an approver."""
         self.local_voter.policy_deferred(digest)

@@ -18,16 +18,16 @@ from functools import lru_cache, partial
 from typing import Any, Final
 
 from google.protobuf.message import DecodeError
-from msgspec import structs
 
 from replication._util.codec import MalformedError, encode
 from replication._util.ratelimit import RateLimiter
 from replication.api import messages as api_messages
-from replication.api.messages import PolicyInfo, QuarantineInfo, QuotaUsage
+from replication.api.messages import QuotaUsage
 from replication.consensus.families import covers
 from replication.consensus.model import EVERY_TARGET
 from replication.ledger.state import State
 from replication.node import permit_quotas
+from replication.node.active_policy import ActivePolicy
 from replication.node.core import NotSigningError
 from replication.node.core.denials import MAX_ACCOUNT_DENIALS
 from replication.node.core.permit_evaluator import (
@@ -52,10 +52,8 @@ from replication.node.rpc.transcript_intake import Ending, TranscriptIntake
 from replication.node.verdict_counts import VerdictCounts
 from replication.node.verdict_keeper import VerdictKeeper, host_time_ms
 from replication.policy.engine import Evaluation, PolicyInput
-from replication.policy.monitor.settings import digest_of, parse_monitor_file
-from replication.policy.quarantine_settings import QuarantineSettings
 from replication.policy.settings import PolicyKind
-from replication.policy.worker import INLINE_INPUT_BYTES, InlineRules, PolicyProcess
+from replication.policy.worker import INLINE_INPUT_BYTES
 from replication.schema.permits import (
     MAX_BATCH_BYTES,
     PROBE_NAME,
@@ -72,6 +70,7 @@ from replication.schema.permits import (
 from replication.schema.records import MAX_ITEMS, Excerpt
 from replication.schema.transcript_cache import TranscriptCache
 from replication.schema.transcripts import Transcript
+from replication.storage.verdict_index import PROBES
 from replication.v1.api_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
 
 INLINE_SECONDS: Final = 0.01
@@ -95,9 +94,6 @@ MAX_CACHED_AGENTS: Final = 4096
 
 TRANSCRIPT_WAIT_FRACTION: Final = 1 / 6
 """The fraction of a permit's lifetime for which a request waits for its transcript."""
-
-PROBES: Final = "acp doctor"
-"""The name that all probes are charged to. It contains a space, so it is not the name of an enforcement point."""
 
 _OBJECTIONS: Final = (VerdictValue.REVIEW, VerdictValue.DENY)
 _NO_POLICY: Final = Evaluation(None, cause="the voter has no policy for tool calls")
@@ -159,11 +155,9 @@ class PermitService:
         verdict_counts: The numbers of verdicts since the process started. Probes are not counted.
     """
 
-    def __init__(self, checked: CheckedNodeDirectory, driver: Driver) -> None:
+    def __init__(self, checked: CheckedNodeDirectory, driver: Driver, policy: ActivePolicy) -> None:
         config = checked.config
-        self._policy_info = PolicyInfo(config.policy.kind)
-        self._quarantine_info = _describe_quarantine(config.quarantine, config.policy.deciding_kind)
-        self._has_monitor_workers = config.policy.deciding_kind != config.policy.kind
+        self._settings = config.permits
         self._first_probe: asyncio.Task[object] | None = None
         self.problems = ProblemCounter()
         self.verdict_counts = VerdictCounts()
@@ -179,25 +173,14 @@ class PermitService:
         self._evaluator = PermitEvaluator(
             config.id, self._cluster, self._hold_reason, self._restriction_on, self._count_denial
         )
-        self._policies = [
-            PolicyProcess(config.policy, checked.node_dir.path, timeout_seconds=config.permits.timeout_seconds)
-            for _ in range(config.permits.workers if config.policy.runs_in_worker else 0)
-        ]
-        self._inline: InlineRules | None = None
-        self._queue = PolicyQueue(
-            self._policies, self._should_evaluate, self._on_evaluation, self._on_cost, config.permits.concurrency
-        )
-        is_cel = config.policy.kind == PolicyKind.CEL
-        percent, burst_ms = permit_quotas.default_policy_budget(config.policy.kind)
-        self._budget = PolicyBudget(
-            (config.permits.policy_cpu_percent or percent) / 100,
-            permit_quotas.MAX_CEL_CHARGE_SECONDS if is_cel else config.permits.timeout_seconds,
-            config.permits.workers,
-            burst_ms,
-        )
+        self._policy = policy
+        self._reads_transcripts = policy.settings.reads_transcripts
+        self._queue = self._new_queue()
+        self._old_queue = self._queue
+        """The queue of the previous policy, until it has evaluated its last request."""
+        self._budget = self._new_budget()
         self._quotas = defaultdict[str, EnforcerQuota[_QueuedRequest]](EnforcerQuota)
         self._transcripts = defaultdict[str, TranscriptCache](TranscriptCache)
-        self._reads_transcripts = config.policy.reads_transcripts
         self._recorder: Recorder | None = None
         if config.permits.record:
             self._recorder = Recorder(checked.node_dir.recordings, config.permits.max_recording_mib, self.problems)
@@ -210,38 +193,69 @@ class PermitService:
         self._probes = RateLimiter(1, 20, MAX_PAUSE_SECONDS)
         driver.on_hold = self._clear_family
 
-    async def start(self) -> None:
-        """Load the monitor, so that no permit request waits for a parser or for the download of a model.
-
-        Raises:
-            PolicyError: The monitor cannot be loaded.
-        """
+    def start(self) -> None:
+        """Ask remote monitor workers for their checks. The node also starts if the workers are down."""
         if self._recorder is not None and not self._core.application.epoch.rules.shadow_mode:
             self._recorder.warn_unused()
-        for policy in self._policies:
-            if policy.kind == PolicyKind.MONITOR:
-                await policy.start()
-                self._policy_info = _describe_monitor(policy)
-        if self._has_monitor_workers:  # Their answer names their checks. The node also starts if they are down.
-            probe = self._evaluator.policy_input(probe_request(self._cluster, "start", host_time_ms()), host_time_ms())
-            self._first_probe = asyncio.create_task(self._policies[0].evaluate([probe]))
+        if self._policy.has_monitor_workers:
+            self._first_probe = asyncio.create_task(self._policy.permit_workers[0].evaluate([self.probe_input()]))
 
-    @property
-    def policy(self) -> PolicyInfo:
-        """The description of the policy. Remote monitor workers report their checks with each answer."""
-        checks = self._policies[0].checks if self._has_monitor_workers else self._policy_info.checks
-        return structs.replace(self._policy_info, checks=checks, quarantine=self._quarantine_info)
+    def probe_input(self) -> PolicyInput:
+        """Return a tool call with which the node can test a policy."""
+        return self._evaluator.policy_input(probe_request(self._cluster, "start", host_time_ms()), host_time_ms())
+
+    def change_policy(self, policy: ActivePolicy) -> None:
+        """Pass all further requests to a new policy. The caller must then await `finish_old_requests`.
+
+        Queued requests stay with the old policy, because they may lack the transcripts that the new policy reads.
+        """
+        previous = self._policy
+        self._policy = policy
+        self._reads_transcripts = policy.settings.reads_transcripts
+        self._queue = self._new_queue()
+        if policy.settings.kind != previous.settings.kind:  # The budgets and the costs depend on the kind.
+            self._budget = self._new_budget()
+        if policy.info.digest != previous.info.digest:
+            self._evaluator.denials.forget_reasons()
+        if not self._wants_transcripts():
+            for queued in [queued for stream in self._handlers for queued in stream.queued]:
+                if queued.stream.transcripts.cancel(queued, queued.request):
+                    self._resume(queued, None)
+
+    async def finish_old_requests(self) -> None:
+        """Wait until the previous policy has evaluated the requests that it received."""
+        await self._old_queue.drain()
+        self._old_queue = self._queue
+
+    def _new_queue(self) -> PolicyQueue[_QueuedRequest]:
+        return PolicyQueue(
+            self._policy.permit_workers,
+            self._should_evaluate,
+            self._on_evaluation,
+            self._on_cost,
+            self._settings.concurrency,
+            self._policy.errors,
+        )
+
+    def _new_budget(self) -> PolicyBudget:
+        kind = self._policy.settings.kind
+        percent, burst_ms = permit_quotas.default_policy_budget(kind)
+        return PolicyBudget(
+            (self._settings.policy_cpu_percent or percent) / 100,
+            permit_quotas.MAX_CEL_CHARGE_SECONDS if kind == PolicyKind.CEL else self._settings.timeout_seconds,
+            self._settings.workers,
+            burst_ms,
+        )
 
     async def stop(self) -> None:
-        """End all streams and policy processes, and close the verdict log."""
+        """End all streams and evaluations, and close the verdict log."""
         self._is_stopping = True
         for handler in filter(None, self._handlers.values()):
             handler.cancel()
         self._queue.close()
+        self._old_queue.close()
         if self._first_probe is not None:
             self._first_probe.cancel()
-        for policy in self._policies:
-            await policy.end()
         if self._recorder is not None:
             await self._recorder.close()
         self.log.close()
@@ -283,8 +297,7 @@ class PermitService:
         is_open = not self._is_stopping
         self._handlers[stream] = asyncio.current_task()
         try:
-            if self._policies and self._inline is None:
-                self._inline = await asyncio.to_thread(lambda: self._policies[0].inline)
+            await self._policy.compile_inline()
             while is_open or stream.ready or stream.queued:
                 if stream.ready:
                     yield self._sign(stream)
@@ -414,7 +427,7 @@ class PermitService:
         self, stream: _Stream, account: str, requests: list[PermitRequest], now_ms: int, inline_until: float
     ) -> None:
         """Evaluate requests inline until the thread's CPU time reaches `inline_until`, and queue the others."""
-        inline = self._inline if inline_until else None
+        inline = self._policy.inline if inline_until else None
         wants_transcripts = self._wants_transcripts()
         for number, request in enumerate(requests, 1):
             transcript = stream.transcripts.find(request) if wants_transcripts else None
@@ -422,7 +435,7 @@ class PermitService:
                 self._enqueue(_QueuedRequest(stream, request, account), None)
                 continue
             self._record(stream, request, transcript)
-            if not self._policies:
+            if not self._policy.permit_workers:
                 stream.ready.append((request, account, _NO_POLICY))
                 continue
             policy_input = self._evaluator.policy_input(request, now_ms, transcript)
@@ -454,8 +467,12 @@ class PermitService:
     def _on_transcript(self, queued: _QueuedRequest, transcript: Transcript | None) -> None:
         if transcript is None:
             self.problems.add(Problem.TRANSCRIPT_MISSING, queued.stream.owner, queued.account)
+        self._resume(queued, transcript)
+
+    def _resume(self, queued: _QueuedRequest, transcript: Transcript | None) -> None:
+        """Pass a request that no longer waits for its transcript to the policy."""
         self._record(queued.stream, queued.request, transcript)
-        if self._policies:
+        if self._policy.permit_workers:
             policy_input = self._evaluator.policy_input(queued.request, host_time_ms(), transcript)
             self._queue.ask(queued, policy_input, queued.account, proposer=queued.stream.owner)
         else:
@@ -479,7 +496,8 @@ class PermitService:
 
     def _withdraw(self, queued: _QueuedRequest, judgment: Judgment) -> bool:
         """Answer a request without the policy. Return False if its evaluation has already started."""
-        is_waiting = self._queue.discard(queued) or queued.stream.transcripts.cancel(queued, queued.request)
+        is_queued = self._queue.discard(queued) or self._old_queue.discard(queued)
+        is_waiting = is_queued or queued.stream.transcripts.cancel(queued, queued.request)
         if is_waiting:
             self._on_evaluation(queued, judgment)
         return is_waiting
@@ -702,8 +720,24 @@ class PermitService:
     async def list_verdicts(
         self, rpc_request: api_messages.ListVerdictsRequest, _caller: Caller
     ) -> api_messages.VerdictPage:
-        """Return a page of this voter's verdicts on permit requests, newest first."""
+        """Return a page of this voter's verdicts on permit requests."""
         return await self.log.page(rpc_request)
+
+    async def find_calls(self, rpc_request: api_messages.FindCallsRequest, _caller: Caller) -> api_messages.FoundCalls:
+        """Return this voter's verdicts on tool calls, and the proposals of those calls."""
+        return await self.log.find(rpc_request.calls)
+
+    async def count_verdicts(
+        self, rpc_request: api_messages.CountVerdictsRequest, _caller: Caller
+    ) -> api_messages.VerdictHistogram:
+        """Return the numbers of this voter's verdicts over time."""
+        return await self.log.count(rpc_request)
+
+    async def prove_verdicts(
+        self, rpc_request: api_messages.ProveVerdictsRequest, _caller: Caller
+    ) -> api_messages.VerdictProofs:
+        """Return verdicts of this voter with their inclusion proofs."""
+        return await self.log.prove(rpc_request.numbers)
 
 
 def _for_approvers(verdicts: tuple[PermitVerdict, ...], excerpts: dict[str, Excerpt]) -> tuple[Excerpt, ...]:
@@ -711,24 +745,6 @@ def _for_approvers(verdicts: tuple[PermitVerdict, ...], excerpts: dict[str, Exce
     if not excerpts:
         return ()
     return tuple(excerpts[item.excerpt] for item in verdicts if item.excerpt and item.value is VerdictValue.REVIEW)
-
-
-def _describe_quarantine(settings: QuarantineSettings, kind: PolicyKind) -> QuarantineInfo | None:
-    if not settings.is_enabled(kind):
-        return None
-    return QuarantineInfo(settings.threshold, settings.window_seconds, tuple(sorted(set(settings.shared_agents))))
-
-
-def _describe_monitor(policy: PolicyProcess) -> PolicyInfo:
-    settings = parse_monitor_file(policy.text, policy.name)
-    return PolicyInfo(
-        policy.kind,
-        settings.profile,
-        policy.checks,
-        effects_digest=settings.effects_digest,
-        rules_digest=settings.rules_digest,
-        file_digest=digest_of(policy.text),
-    )
 
 
 def _size_of(request: PermitRequest) -> int:

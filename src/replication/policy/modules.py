@@ -1,0 +1,84 @@
+"""Pins the source of the operator's Python modules, so that every worker of a policy runs the same code.
+
+A worker records the modules that it imports while it loads the policy. Later workers of that policy, such as the
+replacement of a worker that crashed, import the recorded source instead of the files, which may have been edited.
+
+The operator's modules are the packages of the policy's functions, and all modules outside the standard library and the
+directories of installed packages. They are never imported from cached bytecode, which can miss a recent edit.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Sequence
+from importlib.abc import MetaPathFinder
+from importlib.machinery import ModuleSpec, SourceFileLoader
+from importlib.util import spec_from_file_location
+from pathlib import Path
+from types import CodeType, ModuleType
+from typing import Final
+
+from msgspec import Struct
+
+MAX_SOURCE_BYTES: Final = 2 * 2**20
+"""The total size of the pinned source. Further modules are imported like installed packages."""
+
+_INSTALLED: Final = frozenset({"site-packages", "dist-packages"})
+
+
+class Module(Struct, frozen=True, array_like=True):
+    """The path and the source of one module."""
+
+    path: str
+    source: bytes
+
+
+class _PinnedLoader(SourceFileLoader):
+    def __init__(self, name: str, module: Module) -> None:
+        super().__init__(name, module.path)
+        self._source = module.source
+
+    def get_code(self, fullname: str | None) -> CodeType:
+        return self.source_to_code(self._source, self.path)
+
+
+class _PinningFinder(MetaPathFinder):
+    def __init__(self, modules: dict[str, Module], packages: frozenset[str]) -> None:
+        self._modules = modules
+        self._packages = packages
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        package = name.partition(".")[0]
+        if package == "replication":
+            return None
+        if name not in self._modules:
+            specs = (finder.find_spec(name, path, target) for finder in sys.meta_path if finder is not self)
+            spec = next(filter(None, specs), None)
+            if spec is None or not isinstance(spec.loader, SourceFileLoader) or not self._pin(name, spec.loader.path):
+                return spec
+        module = self._modules[name]
+        return spec_from_file_location(name, module.path, loader=_PinnedLoader(name, module))
+
+    def _pin(self, name: str, path: str) -> bool:
+        """Record a module if it belongs to the operator, and return whether it was recorded."""
+        package = name.partition(".")[0]
+        is_library = package in sys.stdlib_module_names or not _INSTALLED.isdisjoint(Path(path).parts)
+        if package not in self._packages and (is_library or package.startswith("_sysconfigdata")):
+            return False
+        source = Path(path).read_bytes()
+        if len(source) + sum(len(module.source) for module in self._modules.values()) > MAX_SOURCE_BYTES:
+            sys.stderr.write(f"The policy has too much source code, so edits of {path} are not tracked.\n")
+            return False
+        self._modules[name] = Module(path, source)
+        return True
+
+
+def pin_modules(modules: dict[str, Module], entries: Iterable[str]) -> None:
+    """From now on, import the operator's modules from `modules`, and add those that it lacks.
+
+    Args:
+        modules: The pinned modules by name.
+        entries: The policy's functions, each as "package.module:callable".
+    """
+    if packages := frozenset(entry.partition(":")[0].partition(".")[0] for entry in entries):
+        sys.meta_path.insert(0, _PinningFinder(modules, packages))

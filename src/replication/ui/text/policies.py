@@ -1,0 +1,76 @@
+"""The sentences about a voter's policy that `acp status`, `acp doctor` and the console share.
+
+Each value is one node's claim, so its length is limited here. The caller escapes the sentences.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from replication._util.plural import pluralize
+from replication.api.messages import PolicyInfo
+
+MAX_NAME_CHARACTERS: Final = 40
+MAX_ERROR_CHARACTERS: Final = 600
+
+
+class PolicyProblem(NamedTuple):
+    """A problem that a node reports about its policy.
+
+    Attributes:
+        label: A few words for a table cell or a badge.
+        message: The problem, as a clause without a final period.
+        advice: The fix, as a sentence.
+    """
+
+    label: str
+    message: str
+    advice: str
+
+
+def describe_policy(policy: PolicyInfo) -> str:
+    """Return the kind of a policy, with the profile of a monitor, such as "monitor (balanced)"."""
+    kind = _clip(policy.kind, MAX_NAME_CHARACTERS)
+    return f"{kind} ({_clip(policy.profile, MAX_NAME_CHARACTERS)})" if policy.profile else kind
+
+
+def short_digest(policy: PolicyInfo) -> str:
+    """Return the digest of the active policy. Voters with the same digest run the same policy."""
+    return policy.digest[:12]
+
+
+def policy_problems(policy: PolicyInfo) -> list[PolicyProblem]:
+    """Return the problems that a node reports about its policy. Without any, all edits are active."""
+    problems = []
+    if policy.load_error:
+        message = f"the last reload failed, and the previous policy is still active: {_clip(policy.load_error)}"
+        problems.append(PolicyProblem("reload failed", message, "Correct the error, and run acp policy reload."))
+    elif policy.pending_change:
+        files = _clip(", ".join(policy.changed_files)) or "the policy"
+        message = f"the edit of {files} is not active"
+        problems.append(PolicyProblem("edit not active", message, "Run acp policy reload."))
+    if policy.recent_errors:
+        message = (
+            f"the policy failed {pluralize(policy.recent_errors, 'time')} in the last five minutes, most recently: "
+            f"{_clip(policy.last_error)}"
+        )
+        advice = "Correct the policy, check it with acp policy test, and run acp policy reload."
+        problems.append(PolicyProblem("errors", message, advice))
+    if policy.restart_keys:
+        message = f"the edit of {_clip(', '.join(policy.restart_keys))} in config.toml is not active"
+        problems.append(PolicyProblem("restart needed", message, "Restart the node."))
+    return problems
+
+
+def problems_by_nodes(policies: Mapping[str, PolicyInfo]) -> dict[PolicyProblem, list[str]]:
+    """Return each distinct problem with the sorted names of the nodes that report it."""
+    nodes: dict[PolicyProblem, list[str]] = {}
+    for node, policy in sorted(policies.items()):
+        for problem in policy_problems(policy):
+            nodes.setdefault(problem, []).append(node)
+    return nodes
+
+
+def _clip(text: str, limit: int = MAX_ERROR_CHARACTERS) -> str:
+    return text.rstrip(".") if len(text) <= limit else f"{text[:limit]}…"

@@ -1,0 +1,254 @@
+"""Tests of `acp policy reload` and SIGHUP on a running cluster, and of what `acp status` and `acp doctor` report."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from threading import Event
+
+import pytest
+from tests.support.real_cluster import APPROVE_ALL, WAIT_SECONDS, Cluster, provisioned_cluster, run_acp, until
+
+from replication.admin.addresses import pick_free_ports
+from replication.api.messages import PolicyInfo, ReloadPolicyRequest
+from replication.cli.main import ExitCode
+from replication.client import Client, resolve
+from replication.errors import PermissionDeniedError, PermitDeniedError, PermitPendingError
+from replication.node.directory import NodeDirectory
+from replication.permits.client import PermitClient
+from replication.policy.settings import PolicyKind, PolicySettings
+
+pytestmark = pytest.mark.cluster
+
+DENY_SECRET = """\
+[[rule]]
+when = 'action == "permit" && evidence.tool == "get_secret"'
+vote = "reject"
+reason = "no secrets"
+"""
+
+MODULE = """\
+import os, pathlib, time
+from reload_limits import LIMIT
+
+def decide(call):
+    tool = call.evidence["tool"]
+    if tool == "crash":
+        os._exit(3)
+    if tool == "slow":
+        marker = pathlib.Path(call.evidence["arguments"]["marker"])
+        marker.with_name(call.voter).touch()
+        while not marker.exists():
+            time.sleep(0.01)
+        return "approve"
+    return "approve" if call.evidence["arguments"]["amount"] < LIMIT else "reject"
+"""
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    root = tmp_path_factory.mktemp("reload")
+    (root / "rules.toml").write_text(APPROVE_ALL)
+    policy = PolicySettings(PolicyKind.CEL, str(root / "rules.toml"))
+    with provisioned_cluster(root / "c", start=False, policy=policy) as cluster:
+        # The nodes start without the fork server, whose module path is fixed.
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("PYTHONPATH", str(root), prepend=":")
+            cluster.local.start()
+        until(lambda: all(NodeDirectory(cluster.node_dir(node)).socket.exists() for node in cluster.ids))
+        cluster.start()
+        cluster.start_gate()
+        yield cluster
+
+
+@pytest.fixture
+def cluster(shared: Cluster) -> Cluster:
+    """Return the cluster, with a CEL policy that approves everything."""
+    is_edited = rules(shared).read_text() != APPROVE_ALL
+    if is_edited or any(info.kind != "cel" or info.pending_change for info in policies(shared)):
+        rules(shared).write_text(APPROVE_ALL)
+        reload(shared, "--policy", f"cel:{rules(shared)}", "--force")
+    return shared
+
+
+@pytest.fixture
+def permits(cluster: Cluster) -> Iterator[PermitClient]:
+    with PermitClient.from_directory(cluster.directory) as client:
+        yield client
+
+
+def rules(cluster: Cluster) -> Path:
+    return cluster.directory.with_name("rules.toml")
+
+
+def policies(cluster: Cluster) -> list[PolicyInfo]:
+    with cluster.client("viewer") as client:
+        reported = [client.status(node=node, timeout_seconds=WAIT_SECONDS).policy for node in cluster.ids]
+    return [policy for policy in reported if policy is not None]
+
+
+def reload(cluster: Cluster, *options: str) -> None:
+    result = cluster.acp("policy", "reload", "--timeout", "60", *options)
+    assert result.code == ExitCode.OK, result.err
+
+
+def install_module(cluster: Cluster, limit: int) -> None:
+    cluster.directory.with_name("reload_policy.py").write_text(MODULE)
+    cluster.directory.with_name("reload_limits.py").write_text(f"LIMIT = {limit}\n")
+    reload(cluster, "--policy", "python:reload_policy:decide")
+
+
+def doctor(cluster: Cluster) -> str:
+    return "\n".join(finding["message"] for finding in cluster.acp("doctor", "--json").json)
+
+
+@contextmanager
+def edited(file: Path, old: str, new: str) -> Iterator[None]:
+    original = file.read_text()
+    assert old in original
+    file.write_text(original.replace(old, new))
+    try:
+        yield
+    finally:
+        file.write_text(original)
+
+
+def test_reload_of_edited_source_is_reported_until_it_is_active(cluster: Cluster, permits: PermitClient) -> None:
+    before = policies(cluster)[0].digest
+    rules(cluster).write_text(DENY_SECRET + APPROVE_ALL)
+    until(lambda: all(info.changed_files == ("rules.toml",) for info in policies(cluster)))
+    assert "EDIT NOT ACTIVE" in cluster.acp("status").out
+    assert "rules.toml is not active" in doctor(cluster)
+    permits.permit("editor", "get_secret", {})
+
+    reload(cluster)
+    with pytest.raises(PermitDeniedError):
+        permits.permit("editor", "get_secret", {})
+    [(digest, is_pending)] = {(info.digest, info.pending_change) for info in policies(cluster)}
+    assert digest != before
+    assert not is_pending
+    assert digest in cluster.acp("status").out
+
+    rules(cluster).write_text(APPROVE_ALL)
+    reload(cluster)
+    permits.permit("editor", "get_secret", {})  # The old policy's denial is no longer cached.
+
+
+def test_reload_of_unloadable_policy_keeps_old_policy_and_files(cluster: Cluster, permits: PermitClient) -> None:
+    def files() -> dict[Path, bytes]:
+        return {file: file.read_bytes() for file in cluster.directory.glob("node-*/*.*") if file.suffix != ".log"}
+
+    before = files(), [info.digest for info in policies(cluster)]
+    monitor = cluster.directory.with_name("broken.toml")
+    monitor.write_text('[[check]]\nname = "mine"\nentry = "no_such_module:check"')
+    for options in ("--policy", f"monitor:{monitor}"), ("--approvers", "no-such-group:2:1"):
+        assert cluster.acp("policy", "reload", *options).code == ExitCode.OPERATOR
+    assert (files(), [info.digest for info in policies(cluster)]) == before
+    until(lambda: not any(info.load_error for info in policies(cluster)))
+    permits.permit("survivor", "pay", {})
+
+
+def test_sighup_reloads_own_files_and_reports_errors_and_restart_keys(cluster: Cluster) -> None:
+    node_dir = cluster.node_dir("node-1")
+    config = node_dir / "config.toml"
+    url = f"http://127.0.0.1:{pick_free_ports(1)[0]}/v1/data/acp"
+    server = f'kind = "http"\n[policy.http]\nprotocol = "opa"\nurl = "{url}"'
+    with edited(config, 'kind = "cel"\nfile = "policy.cel.toml"', server):
+        cluster.signal("node-1", signal.SIGHUP)
+        until(lambda: "has no answer" in policies(cluster)[0].load_error)
+        assert policies(cluster)[0].kind == "cel"
+    with edited(config, 'mode = "auto"', 'mode = "on"'), edited(config, "workers = 1", "workers = 2"):
+        cluster.signal("node-1", signal.SIGHUP)
+        until(lambda: policies(cluster)[0].quarantine)
+        info = policies(cluster)[0]
+        assert (info.restart_keys, info.load_error, info.pending_change) == (("permits.workers",), "", False)
+    assert run_acp("policy", "reload", "--node-dir", str(node_dir)).code == ExitCode.OK
+    assert (policies(cluster)[0].quarantine, policies(cluster)[0].restart_keys) == (None, ())
+
+
+def test_reload_with_tls_certificate_alone_is_denied(cluster: Cluster) -> None:
+    clients = cluster.directory / "clients"
+    config = resolve(directory=cluster.directory, certificate=clients / "admin.crt", key=clients / "admin.key")
+    with Client(config) as client, pytest.raises(PermissionDeniedError):
+        client.call(ReloadPolicyRequest(), node="node-1")
+
+
+def test_python_policy_after_crash_runs_active_modules_and_reports_errors(
+    cluster: Cluster, permits: PermitClient
+) -> None:
+    install_module(cluster, 100)
+    cluster.directory.with_name("reload_limits.py").write_text("LIMIT = 900\n")
+    until(lambda: all(info.changed_files == ("reload_limits.py",) for info in policies(cluster)))
+    with pytest.raises(PermitPendingError):
+        permits.permit("crasher", "crash", {}, wait=False)
+    with pytest.raises(PermitDeniedError):
+        permits.permit("payer", "pay", {"amount": 500})
+
+    with pytest.raises(PermitPendingError, match=r"raised KeyError at reload_policy\.py:\d+"):
+        permits.permit("reader", "read_file", {"path": "private-value"}, wait=False)
+    report = doctor(cluster)
+    assert "most recently: raised KeyError" in report
+    assert "private-value" not in report
+
+    reload(cluster)
+    permits.permit("payer", "pay", {"amount": 500})
+    assert not any(info.recent_errors for info in policies(cluster))
+
+
+def test_reload_during_evaluation_lets_old_policy_answer(
+    cluster: Cluster, permits: PermitClient, tmp_path: Path
+) -> None:
+    install_module(cluster, 100)
+    marker = tmp_path / "go"
+    with ThreadPoolExecutor() as threads, cluster.client() as client:
+        slow = threads.submit(permits.permit, "waiter", "slow", {"marker": str(marker)}, wait=False)
+        until(lambda: all((tmp_path / node).exists() for node in cluster.ids))
+        before = max(info.loaded_ms for info in policies(cluster))
+        reloads = [
+            threads.submit(client.call, ReloadPolicyRequest(), node=node, timeout_seconds=WAIT_SECONDS)
+            for node in cluster.ids[:2]
+        ]
+        until(lambda: all(info.loaded_ms > before for info in policies(cluster)[:2]))
+        assert not any(reloading.done() for reloading in reloads)
+        marker.touch()
+        slow.result()
+        assert all(reloading.result() for reloading in reloads)
+
+
+def test_reload_under_load_with_change_of_kind_allows_every_call(cluster: Cluster, permits: PermitClient) -> None:
+    monitor = cluster.directory.with_name("mine.toml")
+    monitor.write_text(APPROVE_ALL)
+    is_done = Event()
+
+    def call_until_done(agent: str) -> int:
+        calls = 0
+        while not is_done.wait(0.02):
+            calls += 1
+            messages = [{"role": "user", "content": f"Pay invoice {calls}."}]
+            permits.permit(agent, "pay", {"amount": 1}, messages=messages, wait=False)
+        return calls
+
+    with ThreadPoolExecutor() as threads:
+        callers = [threads.submit(call_until_done, f"busy-{number}") for number in range(3)]
+        try:
+            reload(cluster, "--policy", f"monitor:{monitor}")
+            reload(cluster, "--policy", f"cel:{rules(cluster)}")
+        finally:
+            is_done.set()
+        assert all(caller.result() for caller in callers)
+
+
+def test_reload_evaluates_proposals_that_were_left_undecided(cluster: Cluster) -> None:
+    reload(cluster, "--policy", "manual", "--node", "node-4")
+    assert "one fault sends every call to approvers" in doctor(cluster)
+    reload(cluster, "--policy", "manual")
+    with cluster.client() as client:
+        proposal = client.propose("quarantine", "undecided", {}, node="node-1", timeout_seconds=WAIT_SECONDS)
+        client.vote(proposal.id, "reject", "by hand", node="node-1", timeout_seconds=WAIT_SECONDS)
+        reload(cluster, "--policy", f"cel:{rules(cluster)}")
+        until(lambda: client.get_proposal(proposal.id).decided)
+        votes = [client.get_proposal(proposal.id).vote_of(node) for node in cluster.ids[:2]]
+    assert [vote and vote.value.value for vote in votes] == ["reject", "approve"]
