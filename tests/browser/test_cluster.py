@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
 from typing import NamedTuple
 
 import pytest
@@ -51,10 +52,10 @@ class Divided(NamedTuple):
 
 @pytest.fixture(scope="module")
 def divided(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Divided]:
-    with (
-        bank_cluster(tmp_path_factory.mktemp("divided"), policy_text=POLICY) as cluster,
-        served_console(ClientConfig.from_directory(cluster.directory)) as console,
-    ):
+    started = bank_cluster(tmp_path_factory.mktemp("divided"), policy_text=POLICY)
+    with ExitStack() as stack, ThreadPoolExecutor(1) as thread:  # Playwright occupies this thread's event loop.
+        cluster = thread.submit(stack.enter_context, started).result()
+        console = stack.enter_context(served_console(ClientConfig.from_directory(cluster.directory)))
         result = Divided(cluster, console)
         result.call("crm-bot", *["read_customer"] * 8, *["export_customers"] * 4)
         result.call(EVIL + "w" * 200, "wipe_disk", EVIL)
@@ -83,7 +84,7 @@ def test_cluster_with_dissenting_voter_marks_it_in_the_matrix(
     expect(page.locator("#summary")).to_contain_text("All voters run the policy on disk")
     expect(page.locator("#voters .tag")).to_have_text(["Coordinator"])
     expect(page.locator("#call-agreement .outlier")).to_contain_text(["node-4 differs from the rest"])
-    expect(page.locator("#proposal-agreement")).to_contain_text("No voter stands out")
+    expect(page.locator("#proposal-agreement")).to_contain_text("The voters always agree")
     check_page(page)
 
 

@@ -31,7 +31,21 @@ TIME_STEPS: Final = (1, 2, 5, 10, 20, 60, 120, 600, 3600, 7200, 86400)
 MAX_TICKS: Final = 12
 
 NODE_COLORS: Final = 8
-"""The number of node colors in the style sheet. Larger clusters reuse the colors."""
+"""The number of node colors in `TIMELINE_STYLE`. Larger clusters reuse the colors."""
+
+TIMELINE_STYLE: Final = """
+svg.course { width: 100%; min-width: 720px; }
+svg .band { fill: var(--ink); font-weight: 600; } svg .note { fill: var(--good); }
+svg .healed { stroke: var(--good); stroke-dasharray: 4 3; } svg .fault { fill: #dd9a37; opacity: .75; }
+svg .fault.absent { fill: none; stroke: var(--odd); stroke-dasharray: 3 2; } svg .effect { stroke: var(--ink); }
+svg .decisions { fill: var(--open); opacity: .8; } svg .latency { fill: var(--open); opacity: .6; }
+svg .unknown { stroke: var(--bad); fill: none; } svg .view { fill: none; stroke-width: 1.4; }
+svg path.node0 { stroke: #2f6db5; } svg path.node1 { stroke: #c0392b; } svg path.node2 { stroke: #1a9e6b; }
+svg path.node3 { stroke: #b07d12; } svg path.node4 { stroke: #8e5bb5; } svg path.node5 { stroke: #d0679d; }
+svg path.node6 { stroke: #4aa3a2; } svg path.node7 { stroke: #7d8790; }
+svg text.node0 { fill: #2f6db5; } svg text.node1 { fill: #c0392b; } svg text.node2 { fill: #1a9e6b; }
+svg text.node3 { fill: #b07d12; } svg text.node4 { fill: #8e5bb5; }
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +81,7 @@ def write_report(path: Path, runs: Sequence[RunView]) -> None:
         *([_overview(runs)] if len(runs) > 1 else []),
         *map(_section, runs),
     ]
-    save(path, document(title, body))
+    save(path, document(title, body, TIMELINE_STYLE))
 
 
 def _overview(runs: Sequence[RunView]) -> Markup:

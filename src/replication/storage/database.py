@@ -36,6 +36,7 @@ from replication._util.files import sync_directory
 from replication._util.limits import MAX_INTEGER
 from replication.consensus.analysis import AgreementCounts
 from replication.consensus.approval import GOVERNANCE
+from replication.consensus.families import END_OF_NAMES, tree_key
 from replication.crypto.merkle import Tree, leaf_hash, merkle_root
 from replication.errors import InvariantError, OperatorError, StorageError
 from replication.ledger.apply import apply_entry, replay_block
@@ -112,6 +113,8 @@ CREATE INDEX by_status ON proposals (status, number);
 CREATE TABLE status_list (name TEXT NOT NULL, type TEXT NOT NULL, slot TEXT NOT NULL, proposal INTEGER NOT NULL,
     item BLOB NOT NULL, PRIMARY KEY (type, name, slot)) WITHOUT ROWID;
 CREATE INDEX status_list_by_proposal ON status_list (type, proposal);
+CREATE INDEX holds_by_action ON status_list (iif(slot GLOB 'prop-*', 'restrict', slot), replace(name, '/', char(1)))
+    WHERE type = 'hold';
 CREATE TABLE epochs (epoch INTEGER PRIMARY KEY, link BLOB NOT NULL);
 CREATE TABLE ballots (voter TEXT NOT NULL, entry INTEGER NOT NULL, PRIMARY KEY (voter, entry)) WITHOUT ROWID;
 CREATE TABLE hard_state (name TEXT PRIMARY KEY, value BLOB NOT NULL, hash BLOB NOT NULL) WITHOUT ROWID;
@@ -749,6 +752,13 @@ class Store:
         entries = self._read_entries(condition, *[event_type] * bool(event_type), start, limit=limit)
         return [(self.locate(entry.sequence)[0], entry) for entry in entries]
 
+    def entries_before(self, end: int, limit: int, event_type: str = "") -> list[tuple[int, Entry]]:
+        """Return up to `limit` audit entries below sequence number `end`, newest first, as `entries` does."""
+        condition = "event_type = ? AND " * bool(event_type) + "sequence < ?"
+        query = f"SELECT sequence FROM entries WHERE {condition} ORDER BY sequence DESC LIMIT ?"  # noqa: S608  # constants
+        rows = self.query(query, *[event_type] * bool(event_type), end, limit)
+        return [(self.locate(sequence)[0], self.entry(sequence)) for (sequence,) in rows]
+
     def data(self, sequence: int, kind: type[T]) -> T:
         """Return the data of an audit entry. Raise `StoreDamagedError` unless the data has the type `kind`."""
         data = self.entry(sequence).data
@@ -804,6 +814,20 @@ class Store:
         )
         return [_row(columns) for columns in self.query(query, after, permits, limit)]
 
+    def held_targets(self, action: str, prefix: str, after: str, limit: int) -> list[str]:
+        """Return up to `limit` targets of the holds with one action, in tree order (see `families.tree_key`).
+
+        The targets start with `prefix` and follow the name `after`.
+        """
+        query = (
+            "SELECT replace(name, '/', char(1)) AS position FROM status_list WHERE "
+            "type = 'hold' AND iif(slot GLOB 'prop-*', 'restrict', slot) = ? AND position >= ? AND position < ? "
+            "GROUP BY position ORDER BY position LIMIT ?"
+        )
+        start = max(tree_key(prefix), tree_key(after) + "\x01")
+        rows = self.query(query, action, start, tree_key(prefix) + END_OF_NAMES, limit)
+        return [position.replace("\x01", "/") for (position,) in rows]
+
     def check_status_list_row(self, key: Key) -> None:
         """Check that one status list item is the same in the database and in memory.
 
@@ -815,16 +839,27 @@ class Store:
         if rows != ([] if line is None else [_status_list_row(_decode_item(line))]):
             raise ValueError(f"the stored status list item {key[0]!r} of type {key[1]} does not match the audit log")
 
-    def search(self, text: str, numbers: range, limit: int) -> list[Row]:
-        """Return the finished proposals among `numbers` that match `text`, newest first.
+    def search(self, numbers: range, limit: int, *, agent: str = "", action: str = "", decision: str = "") -> list[Row]:
+        """Return up to `limit` finished proposals among `numbers`, newest first.
 
-        A proposal matches if the string " ACTION TARGET DECISION " contains `text`, ignoring case.
+        `agent` also matches its sub-agents. An empty filter matches every proposal.
         """
         query = (
             f"SELECT {_ROW_COLUMNS} FROM proposals WHERE number >= ? AND number < ? AND status != 'open' "  # noqa: S608
-            "AND instr(lower(printf(' %s %s %s ', action, target, decision)), lower(?)) ORDER BY number DESC LIMIT ?"
+            "AND (? = '' OR instr(target || '/', ? || '/') = 1) AND ? IN ('', action) AND ? IN ('', decision) "
+            "ORDER BY number DESC LIMIT ?"
         )
-        return [_row(columns) for columns in self.query(query, numbers.start, numbers.stop, text, limit)]
+        rows = self.query(query, numbers.start, numbers.stop, agent, agent, action, decision, limit)
+        return [_row(columns) for columns in rows]
+
+    def permit_proposals(self, requests: Sequence[str]) -> list[tuple[str, int, str]]:
+        """Return the request digest, the number and the decision of the proposal for each permit request with one."""
+        placeholders = ", ".join("?" * len(requests))
+        query = (
+            "SELECT request_id, number, decision FROM proposals INDEXED BY requests "  # noqa: S608  # placeholders
+            f"WHERE request_id IN ({placeholders}) AND action = 'permit'"
+        )
+        return self.query(query, *requests)
 
     def ballots_of(self, voter: str, after: int, limit: int) -> list[Entry]:
         """Return the audit entries that contain a voter's ballots.

@@ -62,7 +62,7 @@ def page_title(cluster: str) -> str:
 @cache
 def style() -> str:
     """Return the style sheet that all pages share."""
-    return files("replication.ui.report").joinpath("static/style.css").read_text(encoding="utf-8")
+    return files("replication.ui.console").joinpath("static/style.css").read_text(encoding="utf-8")
 
 
 def templates(package: str) -> Environment:
@@ -84,6 +84,7 @@ def templates(package: str) -> Environment:
         concat=concat,
         differences=differences,
         evidence=evidence,
+        moment=moment,
         outcome=outcome,
         render_agent=render_agent,
         proposal_excerpts=proposal_excerpts,
@@ -99,13 +100,13 @@ def join(parts: Iterable[object], separator: str = "") -> Markup:
     return Markup(text(separator).join(map(text, parts)))
 
 
-def document(title: str, body: Iterable[Markup]) -> str:
-    """Return a complete HTML document with inline styles."""
+def document(title: str, body: Iterable[Markup], extra_style: str = "") -> str:
+    """Return a complete HTML document that embeds the console's style sheet, followed by the trusted `extra_style`."""
     return (
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
         f'<meta http-equiv="Content-Security-Policy" content="{CONTENT_SECURITY_POLICY}">'
         '<meta name="viewport" content="width=device-width, initial-scale=1">'
-        f"<title>{text(title)}</title><style>{style()}</style></head>\n<body>{join(body)}</body></html>\n"
+        f"<title>{text(title)}</title><style>{style()}{extra_style}</style></head>\n<body>{join(body)}</body></html>\n"
     )
 
 

@@ -46,7 +46,7 @@ def test_report_from_export_writes_html_page(
     page = Page(target.read_text(encoding="utf-8"))
     assert "every signature, tally and commit was verified" in page.text
     assert "prop-0007" in page.text
-    assert "Healthy" not in page.text  # no node was queried
+    assert "Tolerates" not in page.text  # no node was queried
 
 
 def test_report_from_export_prints_text_and_json_statistics(exported: Path, capsys: pytest.CaptureFixture[str]) -> None:

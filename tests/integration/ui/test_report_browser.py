@@ -13,7 +13,7 @@ from tests.support.html_page import Page
 from tests.support.recorder import Recorder
 from tests.unit.ui.test_report_page import EVIL, report_input_of
 
-from replication.ui.report.page import render
+from replication.ui.console.report.page import render
 
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 QUIET = (

@@ -9,14 +9,15 @@ import pytest
 from tests.support.html_page import Page
 from tests.support.ledger_builder import START_MS
 from tests.support.recorder import Recorder, sample_recorder
+from tests.unit.ui.test_health import VOTERS, status_of, statuses
 from tests.unit.ui.test_report_summary import report_data_of
 
 from replication.admin.doctor import Finding, Severity
-from replication.api.messages import ClusterStatus, Counters, UnmetCondition, VoterState
-from replication.client.status import ClusterOverview
-from replication.ui.report import page as module
-from replication.ui.report.page import LiveStatus, ReportInput, render
-from replication.ui.report.summary import build_report_data
+from replication.api.messages import UnmetCondition
+from replication.ui.console.health import assess
+from replication.ui.console.report import page as module
+from replication.ui.console.report.page import LiveStatus, ReportInput, render
+from replication.ui.console.report.summary import build_report_data
 from replication.ui.text.describe import Description
 
 EVIL = "<script>alert(1)</script>"
@@ -81,31 +82,24 @@ def test_report_over_row_limit_lists_only_the_newest_proposals(monkeypatch: pyte
     assert "prop-0001" not in text
 
 
-def voter(name: str, *, reachable: bool) -> VoterState:
-    return VoterState(name, f"{name}:1", reachable, 9, 12, "ef" * 32, 1, 0)
-
-
 def test_report_of_running_cluster_shows_node_health_and_findings() -> None:
-    states = tuple(voter(name, reachable=name != "node-4") for name in ("node-1", "node-2", "node-3", "node-4"))
-    status = ClusterStatus("", "west", 2, 5, "node-1", 4, 1, 3, 3, "node-1", states, 0, Counters(), "1")
-    overview = ClusterOverview(status, states, frozenset({"node-1", "node-2"}), {"node-2": "its disk is new"})
+    reports = statuses("node-1", down="node-4")
+    reports["node-2"] = status_of("node-2", down="node-4", signing_disabled_reason=f"its disk is new {EVIL}")
     finding = Finding(Severity.CRITICAL, "cluster", f"it cannot decide {EVIL}", "Bring them back.")
     report = report_input_of(sample_recorder())
-    page = Page(render(replace(report, live=LiveStatus(overview, [finding]))))
+    page = Page(render(replace(report, live=LiveStatus(assess(VOTERS, reports), [finding]))))
     for expected in (
-        "No quorum2 of 4 voters online and signing",
-        "Quorum: 3 of 4 voters",
-        "node-1 (coordinator)online",
-        "node-2not signing: its disk is new",
-        "node-3reachable only by peers",
-        "node-4unreachable",
+        "No quorum2 of 4 voters are healthy. The quorum is 3.",
+        "node-1 Coordinator Online",
+        "node-2 Not signing its disk is new",
+        "node-3 Reachable only by peers",
+        "node-4 Unreachable",
         "cluster it cannot decide",
     ):
-        assert expected in page.text, expected
+        assert expected in " ".join(page.text.split()), expected
     assert "script" not in page.tags
-    healthy = LiveStatus(replace(overview, signing_disabled_reason={}), [])
-    page = Page(render(replace(report, live=healthy)))
-    assert "Healthy" in page.text
+    page = Page(render(replace(report, live=LiveStatus(assess(VOTERS, statuses()), []))))
+    assert "Tolerates 1 more fault" in page.text
     assert "Findings" not in page.text
 
 

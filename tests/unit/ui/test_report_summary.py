@@ -15,7 +15,7 @@ from replication.errors import ResponseError, VerificationError
 from replication.schema.epochs import Add, AddExecutor, Remove, Replace, UpdateRules
 from replication.schema.records import AuditEventType, CountedVote, Entry, Tally, TallyCause
 from replication.schema.voting_rules import ClusterRules
-from replication.ui.report.summary import BLOC_PROPOSALS, MAX_PARTICIPANTS, ReportData, build_report_data
+from replication.ui.console.report.summary import BLOC_PROPOSALS, MAX_PARTICIPANTS, ReportData, build_report_data
 from replication.ui.text.entries import ExportedEntries, read_entry
 from replication.verify import verify_export
 

@@ -369,9 +369,9 @@ class ClientService:
         """
         if not request.before and (request.agent or request.action or request.decision):
             raise field_error("before", "is required to filter by agent, action or decision")
-        before = request.before and min(
-            request.before, await self._driver.read(lambda store: store.state.proposals) + 1
-        )
+        before = request.before
+        if before:
+            before = min(before, await self._driver.read(lambda store: store.state.proposals) + 1)
         lowest = max(0, before - SEARCH_SPAN)
 
         def read(store: Store, after: int, count: int) -> list[tuple[int, ProposalInfo]]:

@@ -163,6 +163,11 @@ class AgreementMatrix:
         """Whether no two voters can be compared."""
         return not any(self.pairs.values())
 
+    @property
+    def is_unanimous(self) -> bool:
+        """Whether no two voters ever disagreed."""
+        return all(pair.agreed == pair.compared for row in self.pairs.values() for pair in row.values())
+
 
 def agreement_matrix(voters: Sequence[str], counts: Callable[[str, str], tuple[int, int]]) -> AgreementMatrix:
     """Build a matrix from a function that returns how often two voters agreed, and how often both took part."""

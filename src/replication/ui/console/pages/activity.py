@@ -35,8 +35,21 @@ CHART_BARS: Final = 60
 DEFAULT_CHART_MS: Final = 3_600_000
 """The time range of the chart if the list has none."""
 
-RANGES: Final = {"": "Any time", "15m": "15 minutes", "1h": "1 hour", "6h": "6 hours", "24h": "24 hours", "7d": "7 days"}
-OUTCOMES: Final = {"": "Any outcome", "allowed": "Allowed", "denied": "Denied", "reviewed": "Reviewed", "error": "Error"}
+RANGES: Final = {
+    "": "Any time",
+    "15m": "15 minutes",
+    "1h": "1 hour",
+    "6h": "6 hours",
+    "24h": "24 hours",
+    "7d": "7 days",
+}
+OUTCOMES: Final = {
+    "": "Any outcome",
+    "allowed": "Allowed",
+    "denied": "Denied",
+    "reviewed": "Reviewed",
+    "error": "Error",
+}
 PRESETS: Final[Mapping[str, Mapping[str, str]]] = {
     "All calls": {},
     "Denied, last hour": {"outcome": "denied", "since": "1h"},

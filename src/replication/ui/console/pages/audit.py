@@ -33,7 +33,12 @@ NEWEST: Final = 10**15
 """A position beyond every proposal and audit entry."""
 
 EVENT_TYPES: Final = {"": "Any type"} | {name.value: name.value for name in AuditEventType}
-OUTCOMES: Final = {"": "Any outcome", "approved": "Approved", "rejected": "Rejected", "no_quorum": "No quorum or expired"}
+OUTCOMES: Final = {
+    "": "Any outcome",
+    "approved": "Approved",
+    "rejected": "Rejected",
+    "no_quorum": "No quorum or expired",
+}
 REPORT_SIZES: Final = (1000, 5000, DEFAULT_ENTRIES)
 MAX_REPORT_BYTES: Final = 64 << 20
 """The size of the audit entries that the console holds in memory for one report."""

@@ -28,7 +28,7 @@ RECENT_CALLS: Final = 200
 
 REFRESH_SECONDS: Final = 5.0
 READ_SECONDS: Final = 3.0
-"""How long the page waits for data from the nodes. It matters most during an outage, so it renders without that data."""
+"""How long the page waits for the nodes before it renders without their data, as it must during an outage."""
 
 
 @dataclass(slots=True)
