@@ -38,7 +38,6 @@ from replication.policy.settings import PolicyKind
 from replication.schema.permits import PermitVerdict
 from replication.verify import verify_certificate, verify_export
 from replication.verify.genesis_file import load_genesis
-from replication.verify.permits import LogExcerpt
 
 T = TypeVar("T")
 
@@ -215,7 +214,7 @@ class Story:
     async def _verdict(self, voter: str, query: ListVerdictsRequest) -> PermitVerdict:
         async def logged() -> PermitVerdict | None:
             page = await self._client.list_verdicts(query, node=voter)
-            return next((verdict for raw in page.excerpts for verdict, _ in decode(raw, LogExcerpt).verdicts), None)
+            return next((decode(item.verdict, PermitVerdict) for item in page.verdicts), None)
 
         return await self._until(logged, f"{voter} logged no verdict on {query.tool}")
 

@@ -10,7 +10,6 @@ import pytest
 from tests.support.release import RELEASES, VOTER
 
 from replication import __version__
-from replication._util.limits import MAX_INTEGER
 from replication.crypto.keys import SigningKey
 from replication.ledger.application import VotingApplication
 from replication.node.config import read_config
@@ -18,7 +17,8 @@ from replication.node.core import Core
 from replication.schema.status_list import Approver, Hold, PendingAction
 from replication.storage.database import Store
 from replication.storage.scrubber import scrub
-from replication.storage.verdict_log import VerdictLog, VerdictQuery, search
+from replication.storage.verdict_log import VerdictLog
+from replication.storage.verdict_search import VerdictQuery, search
 from replication.verify import verify_certificate, verify_export
 from replication.verify.genesis_file import load_genesis
 
@@ -39,8 +39,8 @@ def test_current_code_opens_sample_node_directory_of_each_release(node_dir: Path
     for file in node_dir.glob("*.xz"):
         (tmp_path / file.stem).write_bytes(lzma.decompress(file.read_bytes()))
     VerdictLog(tmp_path / "verdicts.db").close()
-    page, _ = search(tmp_path / "verdicts.db", VerdictQuery(9, MAX_INTEGER, 0, MAX_INTEGER, "*", "pay"))
-    assert [answer.agent for _, answers, _ in page for answer, _ in answers] == ["agent-9"]
+    page = search(tmp_path / "verdicts.db", VerdictQuery(9, tool="pay"))
+    assert [stored.verdict.agent for stored in page.verdicts] == ["agent-9"]
     with closing(Store.open(tmp_path / "ledger.db", genesis)) as store:
         state = store.state
         votes = store.hard_state_with_prefix("vote ").values()

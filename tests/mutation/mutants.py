@@ -30,6 +30,7 @@ HOLDS: Final = "tests/unit/ledger/test_holds.py"
 VALUES: Final = "tests/unit/permits/test_values.py"
 VERDICTS: Final = "tests/unit/permits/test_verdicts.py"
 REDEMPTION: Final = "tests/unit/permits/test_redemption.py"
+CALL_LISTS: Final = "tests/unit/activity/test_calls.py"
 VERDICT_LOG: Final = "tests/unit/permits/test_verdict_log.py"
 PERMIT_QUOTAS: Final = "tests/unit/permits/test_quotas.py"
 POLICY_BUDGET: Final = "tests/unit/node/test_policy_budget.py"
@@ -44,6 +45,8 @@ POLICY_FILES: Final = "tests/integration/cli/test_up_monitor.py"
 LIFE_CYCLE: Final = "tests/system/test_life_cycle.py"
 FRESHNESS: Final = "tests/unit/ordering/test_freshness.py"
 STATUS_LIST: Final = "tests/unit/ledger/test_status_list.py"
+DECISION_LOG: Final = "tests/system/test_decision_log.py"
+OCSF: Final = "tests/integration/ui/test_ocsf.py"
 GATE: Final = "tests/integration/gate/test_gate.py"
 SYNC: Final = "tests/integration/gate/test_sync.py"
 SUPERVISOR: Final = "tests/integration/cli/test_supervise.py"
@@ -62,8 +65,31 @@ COLLECTION: Final = "tests/unit/permits/test_collection.py"
 UPLOADS: Final = "tests/unit/permits/test_uploads.py"
 TRANSCRIPT_CLUSTER: Final = "tests/system/test_transcripts.py"
 REMOTE_POLICIES: Final = "tests/system/test_remote_policies.py"
+AGENT_LIST: Final = "tests/unit/activity/test_agents.py"
+SEEN_AGENTS: Final = "tests/unit/storage/test_seen_agents.py"
 
 MUTANTS_BY_TOPIC: Final = {
+    "agents": (
+        Mutant("one-voter-inflates-counts", AGENT_LIST, "faulty_voter",
+               "activity/seen.py", "sorted(values, reverse=True)[max_faulty]", "max(values)"),
+        Mutant("one-voter-confirms-itself", AGENT_LIST, "faulty_voter",
+               "activity/seen.py", "{agent.name: agent for agent in page.items}.items()",
+               "[(agent.name, agent) for agent in page.items]"),
+        Mutant("one-voter-ends-the-page", AGENT_LIST, "faulty_voter",
+               "activity/seen.py", "ends[self._max_faulty] if len(ends) > self._max_faulty", "ends[0] if ends"),
+        Mutant("agent-at-page-end-skipped", AGENT_LIST, "uneven_tables",
+               "activity/seen.py", "        if ends:", "        if False:"),
+        Mutant("too-few-voters-give-empty-list", AGENT_LIST, "too_few_voters",
+               "activity/seen.py", "len(pages) <= self._max_faulty", "False"),
+        Mutant("proposed-holds-displace-hold-in-force", AGENT_LIST, "many_proposed_holds",
+               "node/rpc/agent_service.py", "(hold.pending, HOLD_ACTIONS", "(False, HOLD_ACTIONS"),
+        Mutant("client-poses-as-automatic", AGENT_LIST, "never_automatic",
+               "node/rpc/agent_service.py", " and not proposal.requested_by", ""),
+        Mutant("sub-agents-displace-other-agents", SEEN_AGENTS, "invented_sub_agents",
+               "storage/seen_agents.py", "(1 if is_full else MAX_SUB_AGENTS)", "MAX_SUB_AGENTS"),
+        Mutant("enforcer-has-no-row-limit", SEEN_AGENTS, "invented_agents",
+               "storage/seen_agents.py", "self._rows[enforcer] >= MAX_ENFORCER_ROWS", "False"),
+    ),
     "authority": (
         Mutant("any-key-matches-a-pin", VOTE_AUTHORITY, "certificate_alone",
                "node/pinned_keys.py", "if digest == caller.key_digest:", "if name == caller.identity.name:"),
@@ -602,6 +628,24 @@ MUTANTS_BY_TOPIC: Final = {
                "admin/node_policy.py", "if not overwrite and (edited", "if False and (edited"),
         Mutant("rejected-policy-stays-installed", POLICY_RELOAD, "",
                "admin/node_policy.py", "                backup.restore()", "                pass"),
+        Mutant("one-voter-hides-calls", CALL_LISTS, "",
+               "activity/reader.py", "(item) >= self._panel.witnesses", "(item) >= 1"),
+        Mutant("invented-calls-fill-the-page", CALL_LISTS, "",
+               "activity/reader.py", "yield item, counts", "yield item, True"),
+        Mutant("invented-calls-unlimited", CALL_LISTS, "",
+               "activity/reader.py", "self._unconfirmed[voter] >= MAX_UNCONFIRMED", "False"),
+        Mutant("one-voter-prolongs-the-list", CALL_LISTS, "",
+               "activity/reader.py", "self.lone_sources & self._productive", "self.lone_sources"),
+        Mutant("stream-omits-late-verdicts", CALL_LISTS, "",
+               "activity/calls.py", "reader.merge(must_settle=True)", "reader.merge()"),
+        Mutant("stream-loses-rejections", CALL_LISTS, "",
+               "activity/reader.py", "self._cursor.waiting.append(key_of(call.subject))", "pass"),
+        Mutant("one-voter-decides-a-review", CALL_LISTS, "",
+               "activity/outcomes.py", "count >= witnesses and decision", "decision"),
+        Mutant("one-voter-sets-the-counts", CALL_LISTS, "",
+               "activity/calls.py", "sorted(counts)[-panel.witnesses]", "max(counts)"),
+        Mutant("call-judged-by-one-page", CALL_LISTS, "",
+               "activity/reader.py", "await reports.complete(waiting)", "pass"),
         Mutant("cached-denial-ignored", VERDICTS, "",
                "node/core/denials.py", "and now_ms < denial.until_ms else", "and False else"),
         Mutant("denial-flood-displaces-denials", PERMIT_QUOTAS, "",
@@ -618,7 +662,7 @@ MUTANTS_BY_TOPIC: Final = {
         Mutant("verdict-number-outside-segment-accepted", VERDICT_LOG, "",
                "verify/permits.py", "record.first <= verdict.number < record.first + record.size", "True"),
         Mutant("policy-error-text-logged", "tests/integration/policy/test_engine.py", "never_quotes",
-               "policy/engine.py", "errors[0].summary", "errors[0].message"),
+               "policy/engine.py", "summary = errors[0].summary", "summary = errors[0].message"),
         Mutant("closed-stream-keeps-its-requests", QUOTA_CLUSTER, "spans_streams",
                "node/rpc/permit_service.py", "for queued in list(stream.queued):", "for queued in ():"),
         Mutant("policy-time-is-free", QUOTA_CLUSTER, "policy_debt",
@@ -692,6 +736,21 @@ MUTANTS_BY_TOPIC: Final = {
                "permits/collector.py", "if awaited and not batch.verifies", "if False and not batch.verifies"),
         Mutant("hold-cache-never-cleared", QUOTA_CLUSTER, "hold_answers",
                "node/rpc/permit_service.py", "self._hold_reason.cache_clear()", "pass"),
+    ),
+    "decision-log": (
+        Mutant("single-voter-orders-decisions", DECISION_LOG, "byzantine_voter",
+               "activity/decisions.py", "if len(matching) > max_faulty", "if matching"),
+        Mutant("certificate-of-other-decision-accepted", DECISION_LOG, "byzantine_voter",
+               "activity/decisions.py", "if report.entry_hash == tally.hash:", "if True:"),
+        Mutant("cursor-checksum-ignored", OCSF, "damaged",
+               "activity/stream.py", " or cursor.text != text", ""),
+        Mutant("cursor-of-other-cluster-accepted", OCSF, "another_cluster",
+               "activity/stream.py", "if cursor.cluster != cluster:", "if False:"),
+        Mutant("cursor-saved-before-events", DECISION_LOG, "cannot_write",
+               "cli/audit_stream.py", "        if self.output is None:",
+               "        self.cursor = cursor\n        self.save_cursor()\n        if self.output is None:"),
+        Mutant("evidence-in-events", OCSF, "every_kind",
+               "ui/ocsf.py", '"desc": verdict.reason,', '"desc": verdict.reason + verdict.excerpt,'),
     ),
     "status-list": (
         Mutant("attestation-signed-with-pending-commit", FRESHNESS, "commit_is_pending",

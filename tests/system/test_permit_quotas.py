@@ -153,8 +153,11 @@ def doctor(cluster: Cluster, role: str = "viewer") -> list[str]:
 def test_doctor_probe_authorizes_nothing_and_reports_crashing_policy(cluster: Cluster) -> None:
     until(lambda: not doctor(cluster), "the doctor reports no findings")
     with cluster.client() as client, stream_to(cluster) as stream:
-        [excerpt] = client.list_verdicts(messages.ListVerdictsRequest(agent="acp-doctor")).excerpts
-        assert {verdict["value"] for verdict, _ in json.loads(excerpt)["verdicts"]} == {"deny"}
+        probe = client.call(messages.ProbePermitRequest("nonce", time.time_ns() // 1_000_000))
+        [verdict] = json.loads(probe.verdicts)["verdicts"]
+        [excerpt] = client.call(messages.ProveVerdictsRequest((verdict["number"],))).excerpts
+        assert [logged["value"] for logged, _ in json.loads(excerpt)["verdicts"]] == ["deny"]
+        assert not client.list_verdicts(messages.ListVerdictsRequest(agent="acp-doctor")).verdicts
         assert (client.summary().total_proposals, used(cluster, "account_denials")) == (0, 0)
         assert stream.ask("agent", "crash_next").value == "allow"
     critical, warning = doctor(cluster)

@@ -339,6 +339,6 @@ def test_voter_stops_signing_verdicts_after_prolonged_loss_of_quorum(cluster: Cl
     until(lambda: verdict_or_error() == "allow", "node-1 signs verdicts again")
     with cluster.client() as client:
         until(
-            lambda: not client.list_verdicts(api_messages.ListVerdictsRequest(agent="many"), node="node-1").excerpts,
+            lambda: not client.list_verdicts(api_messages.ListVerdictsRequest(agent="many"), node="node-1").verdicts,
             "the old verdicts are deleted",
         )

@@ -1,44 +1,46 @@
-"""The `acp permits` command, which shows and verifies the voters' verdicts on tool calls."""
+"""The `acp permits` command, which lists, follows and verifies the voters' verdicts on tool calls."""
 
 from __future__ import annotations
 
-import asyncio
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping
-from datetime import UTC, datetime
+import time
+from collections.abc import AsyncGenerator, Iterator
+from dataclasses import replace
+from enum import StrEnum
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
-from msgspec import structs
-from rich.console import RenderableType
 
 from replication._util.codec import encode
-from replication._util.escape import concat
-from replication.api.messages import Decision, ListVerdictsRequest
+from replication._util.times import parse_time
+from replication.activity.audit import audit_calls, audit_permits
+from replication.activity.calls import Call, CallFilter, follow_calls, latest_calls
+from replication.activity.voters import VoterPanel
 from replication.cli.audit import write_lines
-from replication.cli.main import ExitCode
-from replication.cli.options import ConnectionOptions, parse_agent_name
-from replication.cli.output import CommandResult, table
-from replication.cli.permit_decisions import DecidedCall, decide_calls, summary_document, summary_lines
-from replication.cli.views import excerpt_sections
-from replication.client import Client
-from replication.errors import CallerError, ReplicationError
-from replication.permits.audit import audit_permits
-from replication.schema.genesis import Genesis
-from replication.schema.permits import Permit, PermitVerdict, VerdictValue
-from replication.schema.records import TallyCause
-from replication.ui.html import moment
-from replication.ui.text.calls import render_agent, render_excerpts, render_name
-from replication.verify import EpochChain, verify_certificate
+from replication.cli.options import ConnectionOptions, parse_agent_name, reject_options
+from replication.cli.output import CommandResult, note
+from replication.cli.permit_views import audit_report, call_document, call_line, excerpt_lines
+from replication.cli.signals import StoppableRunner, until_stopped
+from replication.client import AsyncClient
+from replication.errors import CallerError
+from replication.schema.permits import Permit
 from replication.verify.errors import read
-from replication.verify.permits import (
-    AuditedVerdict,
-    LogStatus,
-    PermitAudit,
-    epochs_of,
-    verify_audit,
-)
+from replication.verify.permits import PermitAudit
+
+DEFAULT_CALLS: Final = 20
+DEFAULT_CALLS_SINCE: Final = 1000
+MAX_CALLS: Final = 10_000
+
+_NO_VERDICTS: Final = "returned no matching verdicts: the voter was offline, received no requests, or lost its log"
+
+
+class OutcomeOption(StrEnum):
+    """The values of `--outcome`, which are the keys of `activity.calls.OUTCOME_FILTERS`."""
+
+    ALLOWED = "allowed"
+    DENIED = "denied"
+    REVIEWED = "reviewed"
+    ERROR = "error"
 
 
 def permits(
@@ -51,20 +53,27 @@ def permits(
         ),
     ] = None,
     tool: Annotated[str, "Show only calls to this tool. Default: all tools."] = "",
+    outcome: Annotated[
+        OutcomeOption | None,
+        typer.Option(help="Outcome of the calls to show. 'denied' includes rejections by approvers. Default: any."),
+    ] = None,
     since: Annotated[
-        datetime | None,
-        typer.Option(help="Start of the time range in UTC, as YYYY-MM-DD or YYYY-MM-DDTHH:MM:SS.", metavar="TIME"),
+        str | None,
+        typer.Option(
+            help="Start of the time range: an age such as 30m, 1h or 7d, or YYYY-MM-DD[THH:MM:SS] in UTC.",
+            metavar="TIME",
+        ),
     ] = None,
     until: Annotated[
-        datetime | None,
-        typer.Option(help="End of the time range in UTC, in the same format as --since.", metavar="TIME"),
+        str | None, typer.Option(help="End of the time range, in the same format as --since.", metavar="TIME")
     ] = None,
     last: Annotated[
         int | None,
-        typer.Option(
-            help="Number of recent tool calls to read. Default: 20, or 1000 with --outvoted.", min=1, max=10_000
-        ),
+        typer.Option(help="Number of matching calls to show. Default: 20, or 1000 with --since.", min=1, max=MAX_CALLS),
     ] = None,
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Show the recent calls, and then stream new calls until interrupted.")
+    ] = False,
     outvoted: Annotated[bool, "Show only the calls that a quorum allowed although a voter objected."] = False,
     excerpts: Annotated[bool, "Also show the excerpts of the conversation that explain the objections."] = False,
     check: Annotated[
@@ -74,12 +83,14 @@ def permits(
     output: Annotated[
         Path | None, typer.Option("--output", "-o", help="Save the proofs to this file for 'acp verify'.")
     ] = None,
-) -> CommandResult:
-    """Show how each voter ruled on agents' tool calls.
+) -> CommandResult | Iterator[CommandResult]:
+    """Show agents' tool calls with their outcomes and each voter's verdict.
 
-    The command fetches each voter's verdicts and verifies them against the audit log. A verdict is pending for about a
-    minute, until it is committed. The command exits with code 7 if a voter cannot prove a verdict after ten minutes or
-    has committed a different verdict.
+    The command verifies the verdicts against the audit log. A verdict is pending for about a minute, until it is
+    committed. The command exits with code 7 if a voter cannot prove a verdict after ten minutes or has committed a
+    different verdict. With --follow, it prints one line or JSON document per call, and checks no proofs.
+
+    A call that the gate refused on the agent's host never reached the voters, and is not shown.
 
     A tool call that needed human review is shown with its decision. --output also saves the decision certificate, which
     contains the call's arguments.
@@ -88,205 +99,114 @@ def permits(
     would have decided. OUTVOTED marks a call that a quorum allowed although a voter objected.
 
     Examples:
-        acp permits --agent agent-7 --last 50
+        acp permits --outcome denied --since 1h
+        acp permits --agent agent-7 --follow
         acp permits --outvoted --excerpts
         acp permits --since 2026-01-31 -o proofs.json
     """
-    config = options.client_config()
-    if config.genesis is None:
-        raise CallerError("Verifying verdicts requires the genesis file. Specify the cluster directory with --dir DIR.")
-    saved_permits = (
-        [read(line, Permit, f"{check}: ") for line in check.read_bytes().splitlines() if line] if check else []
-    )
-    if check and not saved_permits:
-        raise CallerError(
-            f"{check} contains no permits. Write the value of permit.text to the file, one permit per line."
-        )
-    last = last or (1000 if outvoted else 20)
-    # Voters log concurrent calls in different orders, so fetch extra verdicts to complete the oldest rows.
-    query = ListVerdictsRequest(2 * last, 0, _milliseconds(since), _milliseconds(until), agent or "", tool)
-    audit, problems = asyncio.run(audit_permits(config, config.genesis, query, saved_permits, options.timeout))
-    verdicts = verify_audit(audit, config.genesis)
-    waiting = dict[str, str]()
-    responding = {item.voter for item in verdicts}
-    epochs = epochs_of(audit, config.genesis, None)
-    if not saved_permits:
-        verdicts = latest_calls(verdicts, last, min(epochs.latest.max_faulty + 1, len(responding)))
-    for voter in (
-        sorted({endpoint.voter_id for endpoint in config.endpoints} - responding)
-        if responding and not saved_permits
-        else ()
-    ):
-        problems.setdefault(
-            voter, "returned no matching verdicts: the voter was offline, received no requests, or lost its verdict log"
-        )
-    if reviewed := [item.verdict for item in verdicts if item.verdict.value == VerdictValue.REVIEW]:
-        try:
-            with options.open() as client:
-                certificates, waiting = _fetch_decisions(client, reviewed)
-            audit = structs.replace(audit, certificates=certificates)
-        except ReplicationError as error:
-            problems["approver decisions"] = str(error)
-    decided = proven_decisions(audit, verdicts, config.genesis)
-    for request, text in waiting.items():  # an expired call can be submitted for review again
-        decided[request] = f"{decided[request]}; {text}" if request in decided else text
-    result = audit_report(decide_calls(verdicts, epochs), problems.items(), decided, outvoted, excerpts)
-    if output is not None:
-        write_lines(output, [encode(audit).decode()])
-    if problems.keys() >= {endpoint.voter_id for endpoint in config.endpoints} and not audit.excerpts:
-        result.code = ExitCode.UNAVAILABLE
+    if check is not None:
+        filters = {"agent": agent, "tool": tool or None, "outcome": outcome, "outvoted": outvoted or None}
+        ranges = {"since": since, "until": until, "last": last, "follow": follow or None}
+        reject_options("--check reads the calls from a file", **filters, **ranges)
+        return until_stopped(_check(options, _read_permits(check), output, excerpts))
+    if outvoted and outcome is not OutcomeOption.ALLOWED:
+        reject_options("--outvoted selects only allowed calls", outcome=outcome)
+    selection = CallFilter(agent or "", tool, outcome or "", outvoted, *_time_range(since, until))
+    if follow:
+        reject_options("--follow streams calls without an end and without proofs", until=until, output=output)
+        return _follow(options, selection, last or (0 if since else DEFAULT_CALLS), excerpts)
+    count = last or (DEFAULT_CALLS_SINCE if since else DEFAULT_CALLS)
+    return until_stopped(_list(options, selection, count, output, excerpts))
+
+
+def _time_range(since: str | None, until: str | None) -> tuple[int, int]:
+    now_ms = time.time_ns() // 1_000_000
+    since_ms = 0 if since is None else parse_time(since, now_ms)
+    until_ms = 0 if until is None else parse_time(until, now_ms)
+    if 0 < until_ms < since_ms:
+        raise CallerError(f"--until {until} is before --since {since}. Swap the two values.")
+    return since_ms, until_ms
+
+
+def _read_permits(path: Path) -> list[Permit]:
+    saved = [read(line, Permit, f"{path}: ") for line in path.read_bytes().splitlines() if line]
+    if not saved:
+        raise CallerError(f"{path} contains no permits. Write the value of permit.text to the file, one per line.")
+    return saved
+
+
+def _open(options: ConnectionOptions) -> AsyncClient:
+    """Return a client for all voters, or for the one that `--node` names."""
+    config = options.client_config() if options.node else options.cluster_config()[0]
+    return AsyncClient(config, rounds=1, timeout_seconds=options.timeout)
+
+
+async def _list(
+    options: ConnectionOptions, selection: CallFilter, count: int, output: Path | None, with_excerpts: bool
+) -> CommandResult:
+    async with _open(options) as client:
+        page = await latest_calls(client, selection, count)
+        calls = page.calls[::-1]
+        panel = VoterPanel(client, is_patient=output is not None)
+        reporting = {item.voter for call in calls for item in call.verdicts}
+        panel.problems.update({voter: text for voter, text in page.problems.items() if voter not in reporting})
+        audit = await audit_calls(panel, calls)
+    silent = dict.fromkeys(set(panel.voters) - reporting if calls else (), _NO_VERDICTS)
+    result = _report(audit, panel, list(calls), {**silent, **page.problems}, output, with_excerpts)
+    if page.next:
+        result.messages = [*result.messages, "Older calls may match. To see them, increase --last or use --until."]
     return result
 
 
-def latest_calls(verdicts: list[AuditedVerdict], count: int, min_voters: int) -> list[AuditedVerdict]:
-    """Return all verdicts on the `count` most recent tool calls.
-
-    A call that fewer than `min_voters` voters report is returned if it is recent enough, but it does not count toward
-    the limit. A Byzantine voter could otherwise hide real calls by inventing newer calls. An unproven or
-    contradicted verdict is returned regardless of its age, because it shows that its voter is faulty.
-    """
-    voters_by_call = defaultdict[object, set[str]](set)
-    for item in sorted(verdicts, key=lambda item: (item.verdict.requested_ms, item.verdict.request), reverse=True):
-        voters_by_call[item.verdict.subject].add(item.voter)
-    selected = set[object]()
-    remaining = count
-    for call, voters in voters_by_call.items():
-        if remaining == 0:
-            break
-        selected.add(call)
-        remaining -= len(voters) >= min_voters
-    faulty = (LogStatus.MISSING, LogStatus.CONTRADICTED)
-    return [item for item in verdicts if item.verdict.subject in selected or item.status in faulty]
-
-
-def _fetch_decisions(client: Client, reviewed: list[PermitVerdict]) -> tuple[tuple[str, ...], dict[str, str]]:
-    """Fetch the outcomes of tool calls that needed human review.
-
-    Returns:
-        The decision certificates of the decided calls, and a status text for each pending call by request digest.
-    """
-    requests = {verdict.request for verdict in reviewed}
-    certificates = list[str]()
-    waiting = dict[str, str]()
-    for proposal in client.list_proposals():
-        if proposal.action != "permit" or proposal.request_id not in requests:
-            continue
-        if proposal.decision is Decision.PENDING:
-            waiting[proposal.request_id] = f"{proposal.id} pending"
-        else:
-            certificates.append(client.certificate(proposal.id).text)
-    return tuple(certificates), waiting
-
-
-def proven_decisions(
-    audit: PermitAudit, verdicts: list[AuditedVerdict], genesis: Genesis, known: EpochChain | None = None
-) -> dict[str, str]:
-    """Verify and describe the decisions on tool calls that needed human review.
-
-    The decision certificates come from `audit`. The result is keyed by the digest of each permit request.
-
-    Raises:
-        VerificationError: A decision certificate is invalid.
-    """
-    decisions = dict[str, str]()
-    reviewed = {item.verdict.request for item in verdicts if item.verdict.value == VerdictValue.REVIEW}
-    epochs = epochs_of(audit, genesis, known)
-    for report in (verify_certificate(text, genesis, epochs) for text in audit.certificates):
-        if report.action != "permit":
-            continue
-        side = {"approved": "approve", "rejected": "reject"}.get(report.decision)
-        names = " ".join(
-            voter for votes in (report.votes, report.approvals) for voter in sorted(votes) if votes[voter] == side
-        )
-        is_canceled = report.cause in (TallyCause.WITHDRAWN, TallyCause.BLOCKED)
-        outcome = report.cause.value if is_canceled else report.decision.replace("_", " ")
-        if report.request_id in reviewed:
-            decisions[report.request_id] = f"{report.proposal_id} {outcome}{names and f' by {names}'}"
-    return decisions
-
-
-def audit_report(
-    calls: list[DecidedCall],
-    problems: Iterable[tuple[str, str]] = (),
-    decisions: Mapping[str, str] | None = None,
-    only_outvoted: bool = False,
-    with_excerpts: bool = False,
+async def _check(
+    options: ConnectionOptions, saved: list[Permit], output: Path | None, with_excerpts: bool
 ) -> CommandResult:
-    """Build a command result with one row per tool call, oldest first.
+    async with _open(options) as client:
+        panel = VoterPanel(client, is_patient=True)
+        audit, calls = await audit_permits(panel, saved)
+    return _report(audit, panel, calls, {}, output, with_excerpts)
 
-    Args:
-        calls: The tool calls with their verified verdicts.
-        problems: Each voter that did not return all of its verdicts, with the reason.
-        decisions: The outcome of each call that needed human review, by request digest.
-        only_outvoted: Whether to list only the calls with an outvoted objection. The summary covers all calls.
-        with_excerpts: Whether to print the excerpts after the table.
-    """
-    decided = dict(decisions or {})
-    listed = [call for call in calls if call.outvoted or not only_outvoted]
-    counts = Counter(item.status for call in calls for item in call.verdicts)
-    summary = ", ".join(f"{count} {status}" for status, count in counts.items())
-    pending_note = " Pending verdicts are committed within about a minute." if counts[LogStatus.PENDING] else ""
-    columns = (
-        "requested",
-        "tool",
-        "agent",
-        "decision",
-        "allow",
-        "review",
-        "deny",
-        "error",
-        "review result",
-        "audit status",
-        "reason",
+
+def _report(
+    audit: PermitAudit,
+    panel: VoterPanel,
+    calls: list[Call],
+    problems: dict[str, str],
+    output: Path | None,
+    with_excerpts: bool,
+) -> CommandResult:
+    result = audit_report(
+        audit, panel.epochs.genesis, reported=calls, problems=problems | panel.problems, with_excerpts=with_excerpts
     )
-    return CommandResult(
-        {
-            "verdicts": [item for call in listed for item in call.verdicts],
-            "calls": [call.document() for call in listed],
-            "summary": summary_document(calls),
-            "problems": dict(problems),
-            "decisions": decided,
-        },
-        table("", columns, [_row(call, decided) for call in listed]),
-        *(line for call in listed if with_excerpts for line in _excerpts(call)),
-        messages=[
-            *summary_lines(calls),
-            f"Verdicts: {summary or 'none'}.{pending_note}",
-            *(f"{voter}: {problem}" for voter, problem in problems),
-        ],
-        code=ExitCode.VERIFICATION if counts[LogStatus.MISSING] or counts[LogStatus.CONTRADICTED] else ExitCode.OK,
-    )
+    if output is not None:
+        write_lines(output, [encode(audit).decode()])
+    return result
 
 
-def _excerpts(decided_call: DecidedCall) -> Iterator[RenderableType]:
-    call = decided_call.call
-    if excerpts := render_excerpts((item.voter, item.excerpt) for item in decided_call.verdicts if item.excerpt):
-        yield ""
-        yield concat(f"{moment(call.requested_ms)}  ", render_name(call.tool), "  ", render_agent(call.agent))
-        yield from excerpt_sections(excerpts)
+def _follow(
+    options: ConnectionOptions, selection: CallFilter, count: int, with_excerpts: bool
+) -> Iterator[CommandResult]:
+    """Yield one result for each of the last `count` calls, or of all calls if it is 0, and then for each new call."""
+
+    async def advance() -> Call:
+        return await anext(calls)
+
+    calls = _stream(_open(options), selection, count)
+    with StoppableRunner() as runner:  # The runner closes the generator, and with it the client.
+        while True:
+            call = runner.run(advance())
+            yield CommandResult(call_document(call), call_line(call), *(excerpt_lines(call) if with_excerpts else ()))
 
 
-def _row(decided_call: DecidedCall, decided: Mapping[str, str]) -> tuple[object, ...]:
-    verdicts = decided_call.verdicts
-    call = decided_call.call
-    voters_by_value = (
-        " ".join(voter for voter, value in decided_call.values if value == column)
-        for column in (VerdictValue.ALLOW, VerdictValue.REVIEW, VerdictValue.DENY, VerdictValue.ERROR)
-    )
-    is_uniform = {item.status for item in verdicts} in ({LogStatus.COMMITTED}, {LogStatus.PENDING})
-    proof = verdicts[0].status if is_uniform else [f"{item.voter} {item.status}" for item in verdicts]
-    reasons = sorted({item.verdict.reason for item in verdicts} - {""})
-    return (
-        moment(call.requested_ms),
-        render_name(call.tool),
-        render_agent(call.agent),
-        decided_call.label,
-        *voters_by_value,
-        decided.get(call.request, ""),
-        proof,
-        reasons,
-    )
+async def _stream(client: AsyncClient, selection: CallFilter, count: int) -> AsyncGenerator[Call]:
+    def report(voter: str, problem: str) -> None:
+        note(f"{voter}: {problem}")
 
-
-def _milliseconds(when: datetime | None) -> int:
-    return 0 if when is None else max(1, round(1000 * when.replace(tzinfo=UTC).timestamp()))
+    async with client:
+        recent = (await latest_calls(client, selection, count + 1)).calls if count else ()
+        if skipped := [call for call in recent if call.is_confirmed or len(client.config.endpoints) == 1][count:]:
+            selection = replace(selection, since_ms=skipped[0].logged_ms + 1)
+        async for call, _ in follow_calls(
+            client, selection, on_problem=report, on_gap=lambda voter: report(voter, "Deleted verdicts were skipped.")
+        ):
+            yield call

@@ -215,18 +215,17 @@ class AsyncClient:
         """
         return await self._call(request, **options)
 
-    async def call_once(self, request: messages.Request[T], *, node: str, timeout_seconds: float) -> T:
+    async def call_once(self, request: messages.Request[T], *, node: str) -> T:
         """Send a low-level request to one voter, and fail at once if its node is unavailable.
 
         Args:
             request: A request from `replication.api.messages`, which is internal.
             node: The ID of the voter.
-            timeout_seconds: The time limit of the call.
 
         Returns:
             The node's response.
         """
-        response: T = await self._transport.call_voter_once(node, _checked(request), timeout_seconds)
+        response: T = await self._transport.call_voter_once(node, _checked(request), self._timeout_seconds)
         return response
 
     async def _items(self, request: Any, **options: Unpack[CallOptions]) -> AsyncIterator[Any]:

@@ -156,6 +156,7 @@ class Client:
     verify_chain = _blocking(AsyncClient.verify_chain)
     export_chain = _iterating(AsyncClient.export_chain)
     voters = _blocking(AsyncClient.voters)
+    call_once = _blocking(AsyncClient.call_once)
     call_confirmed = _blocking(AsyncClient.call_confirmed)
     approvers = _blocking(AsyncClient.approvers)
     submit_statement = _blocking(AsyncClient.submit_statement)

@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
-from typing import Final
+from pathlib import Path
+from typing import Final, TypeVar
 
 from replication._util.codec import encode
-from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_INTEGER
+from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_INTEGER, format_proposal_id
 from replication._util.ratelimit import RateLimiter
-from replication.api.messages import ListVerdictsRequest, QuotaUsage, VerdictPage
+from replication.api import messages
+from replication.api.messages import Decision, QuotaUsage
 from replication.consensus.model import EVERY_TARGET
 from replication.ledger.quotas import DAY_MS
 from replication.ledger.results import Reason
@@ -22,13 +24,19 @@ from replication.node.core.permit_evaluator import Problem
 from replication.node.directory import CheckedNodeDirectory
 from replication.node.driver import Driver
 from replication.node.permit_quotas import ProblemCounter
-from replication.node.quotas import CALLER
+from replication.node.quotas import CALLER, READ_BATCH_SIZE
 from replication.ordering.mempool import MempoolFullError
-from replication.schema.permits import MAX_UNCOMMITTED_VERDICT_MS, PermitVerdict
+from replication.schema.permits import MAX_UNCOMMITTED_VERDICT_MS, MINUTE_MS, PermitVerdict, VerdictValue
 from replication.schema.records import Excerpt, VerdictRoot
+from replication.storage import verdict_search
+from replication.storage.database import Store
 from replication.storage.proofs import root_proof
-from replication.storage.verdict_log import REJECTED_ENTRY, Segment, VerdictLog, VerdictQuery, search
+from replication.storage.seen_agents import SeenAgents, SeenRow
+from replication.storage.verdict_index import line_of, time_of
+from replication.storage.verdict_log import REJECTED_ENTRY, Segment, VerdictLog
 from replication.verify.permits import LogExcerpt
+
+T = TypeVar("T")
 
 LOG_FILE: Final = "verdicts.db"
 
@@ -114,6 +122,10 @@ class VerdictKeeper:
         used = self._file.sealed_bytes + self._file.open_bytes
         return QuotaUsage("verdict_log", used, self._max_bytes, *self._file.largest_account() or ("", ""))
 
+    def read_agents(self, read: Callable[[SeenAgents], list[SeenRow]]) -> list[SeenRow]:
+        """Run a short query on the table of the agents that this voter has seen calling."""
+        return self._file.read_agents(read) if self._path.exists() else []
+
     def uncommitted_ms(self) -> int:
         """Return the age of the oldest verdict whose Merkle root is not in the audit log, or 0."""
         since_ms = self._file.unrecorded_since_ms if self._is_open else None
@@ -186,30 +198,77 @@ class VerdictKeeper:
                 enforcer,
             )
 
-    async def page(self, rpc_request: ListVerdictsRequest) -> VerdictPage:
-        """Return a page of this voter's verdicts on permit requests, newest first.
+    # ---------------------------------------------------------------------------------------------------------- queries
 
-        A verdict comes with an inclusion proof once the Merkle root of its segment is in the audit log.
-        """
-        if not self._path.exists():
-            return VerdictPage((), 0)
-        query = VerdictQuery(
-            min(rpc_request.page_size or DEFAULT_PAGE_SIZE, DEFAULT_PAGE_SIZE),
-            rpc_request.before or MAX_INTEGER,
+    async def page(self, rpc_request: messages.ListVerdictsRequest) -> messages.VerdictPage:
+        """Return a page of this voter's verdicts on permit requests."""
+        query = verdict_search.VerdictQuery(
+            rpc_request.page_size or DEFAULT_PAGE_SIZE,
+            rpc_request.position,
+            rpc_request.is_forward,
             rpc_request.since_ms,
             rpc_request.until_ms or MAX_INTEGER,
             rpc_request.agent or EVERY_TARGET,
             rpc_request.tool,
+            rpc_request.values,
         )
-        async with CALLER.get().computing, self._searching:
-            self._file.flush()
-            searching = asyncio.ensure_future(asyncio.to_thread(search, self._path, query))
-            try:
-                page, before = await asyncio.shield(searching)
-            finally:
-                await asyncio.wait({searching})  # A canceled call must not let a second search thread start.
+        empty = verdict_search.SearchPage([], query.position, False, 0)
+        page = await self._query(partial(verdict_search.search, query=query), empty)
+        epoch = self._driver.core.application.epoch.number
+        verdicts = tuple(map(_logged, page.verdicts))
+        return messages.VerdictPage(verdicts, page.next, page.has_more, host_time_ms(), epoch, page.deleted_end)
+
+    async def find(self, calls: Sequence[messages.CallKey]) -> messages.FoundCalls:
+        """Return this voter's verdicts on tool calls, and the proposals of those calls."""
+        keys = {(call.request, call.enforcer, call.requested_ms) for call in calls}
+        verdicts = await self._query(partial(verdict_search.find, calls=keys), list[verdict_search.StoredVerdict]())
+        requests = sorted({call.request for call in calls})
+        reviews = list[messages.CallReview]()
+        for start in range(0, len(requests), READ_BATCH_SIZE):
+            reviews += await self._driver.read(partial(_reviews, requests=requests[start : start + READ_BATCH_SIZE]))
+        return messages.FoundCalls(tuple(map(_logged, verdicts)), tuple(reviews))
+
+    async def count(self, rpc_request: messages.CountVerdictsRequest) -> messages.VerdictHistogram:
+        """Return the numbers of this voter's verdicts in consecutive periods."""
+        periods = rpc_request.start_ms // MINUTE_MS, rpc_request.bucket_minutes, rpc_request.buckets
+        empty = {value: [0] * rpc_request.buckets for value in VerdictValue}
+        counts = await self._query(lambda path: verdict_search.count(path, *periods), empty)
+        return messages.VerdictHistogram(
+            tuple(counts[VerdictValue.ALLOW]),
+            tuple(counts[VerdictValue.DENY]),
+            tuple(counts[VerdictValue.REVIEW]),
+            self._driver.core.application.epoch.number,
+        )
+
+    async def prove(self, numbers: Sequence[int]) -> messages.VerdictProofs:
+        """Return verdicts, each with an inclusion proof once the Merkle root of its segment is in the audit log."""
         excerpts = []
-        for entry, verdicts, explanations in page:
+        empty = list[verdict_search.SegmentMatches]()
+        for entry, verdicts, explanations in await self._query(partial(verdict_search.prove, numbers=numbers), empty):
             root = await self._driver.read(partial(root_proof, sequence=entry)) if entry else None
             excerpts.append(encode(LogExcerpt(self._driver.core.voter, verdicts, root, explanations)))
-        return VerdictPage(tuple(excerpts), before)
+        return messages.VerdictProofs(tuple(excerpts))
+
+    async def _query(self, query: Callable[[Path], T], empty: T) -> T:
+        """Run a query in a thread, one at a time. Return `empty` if the voter has never logged a verdict."""
+        if not self._path.exists():
+            return empty
+        async with CALLER.get().computing, self._searching:
+            self._file.flush()
+            searching = asyncio.ensure_future(asyncio.to_thread(query, self._path))
+            try:
+                return await asyncio.shield(searching)
+            finally:
+                await asyncio.wait({searching})  # A canceled call must not let a second search thread start.
+
+
+def _logged(stored: verdict_search.StoredVerdict) -> messages.LoggedVerdict:
+    excerpt = stored.excerpt
+    return messages.LoggedVerdict(line_of(stored.record), time_of(stored.record), excerpt.text if excerpt else "")
+
+
+def _reviews(store: Store, requests: Sequence[str]) -> list[messages.CallReview]:
+    return [
+        messages.CallReview(request, format_proposal_id(number), Decision(decision))
+        for request, number, decision in store.permit_proposals(requests)
+    ]

@@ -68,6 +68,9 @@ MAX_BATCH_BYTES: Final = 128 * 1024
 MAX_UNCOMMITTED_VERDICT_MS: Final = 600_000
 """The age in milliseconds of an uncommitted verdict at which a voter stops signing new verdicts."""
 
+MINUTE_MS: Final = 60_000
+"""The resolution in milliseconds at which a voter counts its verdicts."""
+
 PROBE_NAME: Final = "acp-doctor"
 """The enforcement point and the agent that a probe names."""
 
@@ -90,6 +93,9 @@ class VerdictValue(StrEnum):
     """The voter defers the tool call to approvers."""
     ERROR = "error"
     """The voter could not evaluate the tool call, for example because a quota is used up."""
+
+
+_PRECEDENCE: Final = (VerdictValue.ALLOW, VerdictValue.REVIEW, VerdictValue.DENY, VerdictValue.ERROR)
 
 
 def tool_name(name: str) -> str:
@@ -277,6 +283,14 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
     def opinion(self) -> VerdictValue:
         """The value that the voter signed, or would have signed outside shadow mode."""
         return self.shadow or self.value
+
+    @property
+    def precedence(self) -> tuple[int, int]:
+        """The key that sorts one voter's verdicts on a request that was sent several times.
+
+        The most permissive verdict comes first, because the enforcement point can put any of them into a permit.
+        """
+        return _PRECEDENCE.index(self.value), self.number
 
     @property
     def subject(self) -> tuple[str, str, str, str, int]:

@@ -11,36 +11,31 @@ A verdict is written before it is sent, but is synced only when its segment is s
 nothing. A power failure can lose verdicts of the open segment, whose root is then marked as `interrupted`.
 
 New verdicts go to a plain file beside the database, the tail, and move into the database in chunks. One write to that
-file takes a tenth of the time of an SQLite transaction.
+file takes a tenth of the time of an SQLite transaction. The index (`verdict_index`) and the counts per minute
+are written with each chunk. `verdict_search` has the queries.
 """
 
 from __future__ import annotations
 
 import os
 import sqlite3
-from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+import struct
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import reduce
-from itertools import groupby, islice
-from operator import itemgetter
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from replication._util.codec import MalformedError, decode, encode
-from replication.consensus.families import covers
 from replication.consensus.model import EVERY_TARGET
 from replication.crypto.merkle import Tree, leaf_hash, node_hash
 from replication.errors import StorageError
-from replication.schema.permits import MAX_UNCOMMITTED_VERDICT_MS, MerkleStep, PermitVerdict
+from replication.schema.permits import MAX_UNCOMMITTED_VERDICT_MS, MINUTE_MS, MerkleStep, PermitVerdict
 from replication.schema.records import Excerpt
-
-MAX_VERDICTS_PER_SEARCH: Final = 200_000
-"""The number of scanned verdicts after which a search ends its page at the next segment boundary.
-
-Scanning this many verdicts takes a fraction of a second.
-"""
+from replication.storage.seen_agents import SeenAgents, SeenRow
+from replication.storage.verdict_index import PROBES, RECORD, line_of, terms_of, time_of
 
 CHUNK_BYTES: Final = 128 * 1024
 """The size of the tail at which its verdicts move into the database, which takes about a millisecond."""
@@ -56,6 +51,9 @@ Further accounts share the subtree of the account `*`, which bounds the memory o
 
 ROW_BYTES: Final = 128
 """The space that a row of verdicts is charged for its keys and index entries."""
+
+TERM_BYTES: Final = 32
+"""The space that a row is charged for each of its terms."""
 
 SUBTREE_BYTES: Final = 1024
 """The space that a subtree is charged for its Merkle path, its names and its share of the segment's row."""
@@ -73,6 +71,7 @@ PRAGMA journal_size_limit = 8388608;
 CREATE TABLE IF NOT EXISTS segments (first INTEGER PRIMARY KEY, size INTEGER, root TEXT, interrupted INTEGER,
     began_ms INTEGER, ended_ms INTEGER, entry INTEGER);
 CREATE INDEX IF NOT EXISTS unrecorded ON segments (first) WHERE entry IS NULL;
+CREATE INDEX IF NOT EXISTS segments_by_end ON segments (ended_ms);
 
 -- A subtree is identified by the number of its first verdict. `proof` is NULL while the subtree is being dropped.
 CREATE TABLE IF NOT EXISTS subtrees (first INTEGER PRIMARY KEY, segment INTEGER, enforcer TEXT, account TEXT,
@@ -81,9 +80,15 @@ CREATE INDEX IF NOT EXISTS subtrees_by_account ON subtrees (enforcer, account);
 CREATE INDEX IF NOT EXISTS dropping ON subtrees (first) WHERE proof IS NULL;
 
 -- One row has the records of one subtree in one chunk. A chunk is identified by the number of its first verdict.
-CREATE TABLE IF NOT EXISTS verdicts (first INTEGER PRIMARY KEY, chunk INTEGER, subtree INTEGER, enforcer TEXT,
-    records BLOB);
+-- `last`, `began_ms` and `ended_ms` describe the whole chunk. `terms` lists the row's entries in the index.
+CREATE TABLE IF NOT EXISTS verdicts (first INTEGER PRIMARY KEY, chunk INTEGER, last INTEGER, began_ms INTEGER,
+    ended_ms INTEGER, subtree INTEGER, enforcer TEXT, terms BLOB, records BLOB);
 CREATE INDEX IF NOT EXISTS verdicts_by_subtree ON verdicts (subtree);
+CREATE TABLE IF NOT EXISTS terms (term INTEGER, first INTEGER, PRIMARY KEY (term, first)) WITHOUT ROWID;
+
+-- The number of verdicts by minute since the Unix epoch. A full log drops verdicts, but keeps their counts.
+CREATE TABLE IF NOT EXISTS counts (minute INTEGER, value TEXT, count INTEGER, PRIMARY KEY (minute, value))
+    WITHOUT ROWID;
 
 -- The space that the sealed verdicts of each account take.
 CREATE TABLE IF NOT EXISTS usage (enforcer TEXT, account TEXT, bytes INTEGER, PRIMARY KEY (enforcer, account))
@@ -94,12 +99,9 @@ CREATE TABLE IF NOT EXISTS marks (name TEXT PRIMARY KEY, number INTEGER) WITHOUT
 """
 _SEALED_END: Final = "SELECT coalesce((SELECT number FROM marks WHERE name = 'sealed'), 0)"
 _SET_MARK: Final = "INSERT OR REPLACE INTO marks VALUES (?, ?)"
+_RAISE_MARK: Final = "INSERT INTO marks VALUES (?, ?) ON CONFLICT DO UPDATE SET number = max(number, excluded.number)"
 _ADD_USAGE: Final = "INSERT INTO usage VALUES (?, ?, ?) ON CONFLICT DO UPDATE SET bytes = bytes + excluded.bytes"
-_RECORD: Final = b"%d\t%b\t%b%b\n"
-"""The stored form of a verdict: its time, its account, its excerpt and a tab if it has one, and its canonical JSON.
-
-None of the parts contains a raw tab. The excerpt is charged to the account and is deleted with the verdict.
-"""
+_ADD_COUNT: Final = "INSERT INTO counts VALUES (?, ?, ?) ON CONFLICT DO UPDATE SET count = count + excluded.count"
 
 
 class Segment(NamedTuple):
@@ -151,6 +153,22 @@ class _OpenSubtree:
 
 
 @dataclass(slots=True)
+class _Chunk:
+    """The verdicts that are only in the tail. They were all logged in the same minute."""
+
+    began_ms: int
+    ended_ms: int
+    rows: defaultdict[_OpenSubtree, list[tuple[PermitVerdict, bytes]]] = field(
+        default_factory=lambda: defaultdict(list)
+    )
+    """The verdicts with their records, by subtree."""
+
+    def include(self, time_ms: int) -> None:
+        self.began_ms = min(self.began_ms, time_ms)  # The clock may have been set back.
+        self.ended_ms = max(self.ended_ms, time_ms)
+
+
+@dataclass(slots=True)
 class _OpenSegment:
     first: int
     end: int
@@ -182,19 +200,20 @@ class VerdictLog:
 
     Attributes:
         unrecorded: The sealed segments whose roots are not committed yet, oldest first.
+        agents: The agents that the verdicts are about, up to the last `flush`.
     """
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._open: _OpenSegment | None = None
-        self._chunk: dict[_OpenSubtree, tuple[int, list[bytes]]] = {}
-        """The records that are only in the tail, and the number of the first one, by subtree."""
+        self._chunk: _Chunk | None = None
         self._tail_bytes = 0
         self._appended_bytes = 0
-        with _guarded(path):
+        with guarded(path):
             path.touch(0o600)
             self._connection = sqlite3.connect(path)
             self._connection.executescript(_TABLES)
+            self.agents = SeenAgents(self._connection)
             query = self._connection.execute
             self._end: int = query(_SEALED_END).fetchone()[0]
             self._usage = Counter[str](dict(query("SELECT enforcer, sum(bytes) FROM usage GROUP BY enforcer")))
@@ -210,19 +229,21 @@ class VerdictLog:
     def _recover(self) -> None:
         """Rebuild the segment that was open when the process was killed."""
         rows = self._connection.execute(
-            "SELECT enforcer, records FROM verdicts WHERE first >= ? ORDER BY first", (self._end,)
+            "SELECT enforcer, terms, records FROM verdicts WHERE first >= ? ORDER BY first", (self._end,)
         )
-        for enforcer, records in rows:
+        for enforcer, terms, records in rows:
             for record in records.splitlines():
                 subtree, segment = self._recover_record(enforcer, record)
-            segment.charge(subtree, ROW_BYTES + len(records))
+            segment.charge(subtree, _row_bytes(terms, len(records)))
         end = self._end if self._open is None else self._open.end
         with suppress(ValueError, MalformedError):  # A power failure can leave any bytes at the end of the tail.
             for line in self._tail.readall().splitlines():
                 enforcer, _, record = line.partition(b"\t")
-                if (number := decode(_line_of(record), PermitVerdict).number) >= end:
+                verdict = decode(line_of(record), PermitVerdict)
+                if (number := verdict.number) >= end:
                     subtree, _ = self._recover_record(enforcer.decode(), record)
-                    self._chunk.setdefault(subtree, (number, []))[1].append(record + b"\n")
+                    self._chunk_at(time_of(record)).rows[subtree].append((verdict, record + b"\n"))
+                    self.agents.note(enforcer.decode(), [record.split(b"\t")[1].decode()], [verdict], time_of(record))
                     end = number + 1
 
     def _recover_record(self, enforcer: str, record: bytes) -> tuple[_OpenSubtree, _OpenSegment]:
@@ -305,25 +326,34 @@ class VerdictLog:
         stored = {excerpt.digest: encode(excerpt) + b"\t" for excerpt in excerpts}
         segment = self._open or self._begin_segment(verdicts[0].number, now_ms)
         records = [
-            _RECORD % (now_ms, account.encode(), stored.get(verdict.excerpt, b""), verdict.line)
+            RECORD % (now_ms, account.encode(), stored.get(verdict.excerpt, b""), verdict.line)
             for account, verdict in zip(accounts, verdicts, strict=True)
         ]
+        if self._chunk is not None and self._chunk.began_ms // MINUTE_MS != now_ms // MINUTE_MS:
+            self.flush()
         prefix = enforcer.encode() + b"\t"
         self._write_tail(prefix + prefix.join(records))
+        self.agents.note(enforcer, accounts, verdicts, now_ms)
+        chunk = self._chunk_at(now_ms)
         current = None
         for account, verdict, record in zip(accounts, verdicts, records, strict=True):
             if account != current:
                 current = account
                 subtree = segment.subtree(enforcer, account, verdict.number)
-                _, chunk_records = self._chunk.setdefault(subtree, (verdict.number, []))
+                row = chunk.rows[subtree]
             subtree.add(verdict.leaf)
-            chunk_records.append(record)
+            row.append((verdict, record))
         segment.end = verdicts[-1].number + 1
         segment.began_ms = min(segment.began_ms, now_ms)  # The clock may have been set back.
         segment.ended_ms = max(segment.ended_ms, now_ms)
         self._open = segment
         if self._tail_bytes >= CHUNK_BYTES:
             self.flush()
+
+    def _chunk_at(self, time_ms: int) -> _Chunk:
+        self._chunk = self._chunk or _Chunk(time_ms, time_ms)
+        self._chunk.include(time_ms)
+        return self._chunk
 
     def _begin_segment(self, first: int, now_ms: int) -> _OpenSegment:
         if first > 1000 * now_ms:  # The clock was set back, so it would not keep a restart from reusing these numbers.
@@ -341,23 +371,46 @@ class VerdictLog:
         self._tail_bytes += written
 
     def flush(self) -> None:
-        """Move the verdicts in the tail into the database, where `search` finds them."""
-        if self._open is None or not self._chunk:
+        """Move the verdicts in the tail into the database, where `verdict_search` finds them."""
+        segment = self._open
+        chunk = self._chunk
+        if segment is None or chunk is None:
             return
-        chunk = min(first for first, _ in self._chunk.values())
-        rows = {
-            subtree: (first, chunk, subtree.first, subtree.enforcer, b"".join(records))
-            for subtree, (first, records) in self._chunk.items()
-        }
-        with _guarded(self._path):
+        with guarded(self._path):
             with self._connection:
-                self._connection.executemany("INSERT INTO verdicts VALUES (?, ?, ?, ?, ?)", rows.values())
-            for subtree, (*_, records) in rows.items():
-                self._open.charge(subtree, ROW_BYTES + len(records))
-                self._appended_bytes += ROW_BYTES + len(records)
-            self._chunk.clear()
+                sizes = self._insert(chunk, segment.end)
+                self.agents.write()
+            for subtree, size in sizes.items():
+                segment.charge(subtree, size)
+                self._appended_bytes += size
+            self._chunk = None
             self._tail.truncate(0)
             self._tail_bytes = 0
+
+    def _insert(self, chunk: _Chunk, end: int) -> dict[_OpenSubtree, int]:
+        """Insert a chunk's rows, their index entries and their counts, and return the space by subtree."""
+        summary = min(items[0][0].number for items in chunk.rows.values()), end - 1, chunk.began_ms, chunk.ended_ms
+        rows = []
+        entries = list[tuple[int, int]]()
+        opinions = list[str]()
+        sizes = {}
+        for subtree, items in chunk.rows.items():
+            verdicts, records = zip(*items, strict=True)
+            first = verdicts[0].number
+            terms = terms_of(verdicts)
+            packed = struct.pack(f"<{len(terms)}q", *terms)
+            content = b"".join(records)
+            rows.append((first, *summary, subtree.first, subtree.enforcer, packed, content))
+            entries += [(term, first) for term in terms]
+            sizes[subtree] = _row_bytes(packed, len(content))
+            if subtree.enforcer != PROBES:
+                opinions += [verdict.shadow or verdict.value for verdict in verdicts]
+        minute = chunk.began_ms // MINUTE_MS
+        self._connection.executemany("INSERT INTO verdicts VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", rows)
+        self._connection.executemany("INSERT INTO terms VALUES (?, ?)", entries)
+        self._connection.executemany(_ADD_COUNT, [(minute, *item) for item in Counter(opinions).items()])
+        self._connection.execute(_SET_MARK, ("flushed", end))
+        return sizes
 
     def seal(self, *, interrupted: bool = False) -> None:
         """Finish the current segment of verdicts, compute its Merkle root, and sync it to disk.
@@ -391,7 +444,7 @@ class VerdictLog:
 
     @contextmanager
     def _synced_transaction(self) -> Iterator[None]:
-        with _guarded(self._path):
+        with guarded(self._path):
             self._connection.execute("PRAGMA synchronous = FULL")
             with self._connection:
                 yield
@@ -402,7 +455,7 @@ class VerdictLog:
 
         `entry` is the entry's sequence number, or `REJECTED_ENTRY` if the cluster rejected the root.
         """
-        with _guarded(self._path), self._connection:
+        with guarded(self._path), self._connection:
             self._connection.execute(
                 "UPDATE segments SET entry = ? WHERE first = ?", (entry, self.unrecorded.pop(0).first)
             )
@@ -414,7 +467,7 @@ class VerdictLog:
         if not self._usage:
             return None
         enforcer = max(self._usage, key=self._usage.__getitem__)
-        with _guarded(self._path):
+        with guarded(self._path):
             query = "SELECT account FROM usage WHERE enforcer = ? ORDER BY bytes DESC LIMIT 1"
             return enforcer, self._connection.execute(query, (enforcer,)).fetchone()[0]
 
@@ -438,7 +491,9 @@ class VerdictLog:
         dropped = Counter[tuple[str, str]]()
         budget = DROP_BYTES + 2 * self._appended_bytes
         self._appended_bytes = 0
-        with _guarded(self._path), self._connection:
+        with guarded(self._path), self._connection:
+            self.agents.expire(expired_ms)
+            self._connection.execute("DELETE FROM counts WHERE minute < ?", (expired_ms // MINUTE_MS,))
             while budget > 0:
                 subtree = self._unfinished() or self._expired(expired_ms)
                 if subtree is None and self.sealed_bytes > max_sealed_bytes and (subtree := self._oldest_of_largest()):
@@ -447,6 +502,12 @@ class VerdictLog:
                     return False, dropped
                 budget -= self._drop(subtree, budget)
         return True, dropped
+
+    def read_agents(self, read: Callable[[SeenAgents], list[SeenRow]]) -> list[SeenRow]:
+        """Flush the log, and run a short query on the table of agents."""
+        self.flush()
+        with guarded(self._path):
+            return read(self.agents)
 
     def _unfinished(self) -> _SealedSubtree | None:
         return self._first_subtree("proof IS NULL")
@@ -467,13 +528,12 @@ class VerdictLog:
         return None if row is None else _SealedSubtree(*row)
 
     def _drop(self, subtree: _SealedSubtree, budget: int) -> int:
-        """Delete about `budget` bytes of a subtree, which `search` no longer returns, and return the bytes freed."""
+        """Delete about `budget` bytes of a subtree, which can then no longer be proven, and return the bytes freed."""
         execute = self._connection.execute
         freed = 0
-        query = "SELECT first, length(records) FROM verdicts WHERE subtree = ? LIMIT 1"
+        query = "SELECT first, last, terms, length(records) FROM verdicts WHERE subtree = ? LIMIT 1"
         while (row := execute(query, (subtree.first,)).fetchone()) and freed < budget:
-            execute("DELETE FROM verdicts WHERE first = ?", row[:1])
-            freed += ROW_BYTES + row[1]
+            freed += self._delete_row(*row)
         if row:
             execute("UPDATE subtrees SET proof = NULL WHERE first = ?", (subtree.first,))
         else:
@@ -487,135 +547,22 @@ class VerdictLog:
         self._usage -= Counter({subtree.enforcer: freed})
         return freed
 
-
-class VerdictQuery(NamedTuple):
-    """The filter for one page of a verdict log search.
-
-    Attributes:
-        limit: The maximum number of verdicts to return.
-        before: The exclusive upper bound on verdict numbers.
-        since_ms: The earliest verdict time, in milliseconds since the Unix epoch.
-        until_ms: The latest verdict time, in milliseconds since the Unix epoch.
-        agent: The agent to match, including its descendants.
-        tool: The tool to match, or an empty string for any tool.
-    """
-
-    limit: int
-    before: int = 2**53
-    since_ms: int = 0
-    until_ms: int = 2**53
-    agent: str = EVERY_TARGET
-    tool: str = ""
+    def _delete_row(self, first: int, last: int, terms: bytes, length: int) -> int:
+        entries = [(term, first) for (term,) in struct.iter_unpack("<q", terms)]
+        self._connection.executemany("DELETE FROM terms WHERE term = ? AND first = ?", entries)
+        self._connection.execute("DELETE FROM verdicts WHERE first = ?", (first,))
+        self._connection.execute(_RAISE_MARK, ("deleted", last + 1))
+        return _row_bytes(terms, length)
 
 
-Matches = tuple[tuple[PermitVerdict, tuple[MerkleStep, ...]], ...]
-
-
-class _Match(NamedTuple):
-    verdict: PermitVerdict
-    subtree: int
-    record: bytes
-
-
-class SegmentMatches(NamedTuple):
-    """The verdicts that a search found in one segment.
-
-    Attributes:
-        entry: The audit sequence number of the segment's root, or None if the root is not in the audit log.
-        verdicts: The verdicts with their Merkle proofs.
-        excerpts: The excerpts that the verdicts sign.
-    """
-
-    entry: int | None
-    verdicts: Matches
-    excerpts: tuple[Excerpt, ...]
-
-
-def search(path: Path, query: VerdictQuery) -> tuple[list[SegmentMatches], int]:
-    """Return one page of matching verdicts, newest first. This function is safe to call from any thread.
-
-    The search covers the verdicts up to the last `VerdictLog.flush`.
-
-    Returns:
-        The page, and the `before` value for the next page, which is 0 after the last page.
-
-    Raises:
-        StorageError: The file cannot be read.
-    """
-    page: list[SegmentMatches] = []
-    with _guarded(path), closing(sqlite3.connect(path)) as connection:
-        connection.execute("BEGIN")  # Read from one snapshot while the node continues to write.
-        sealed_end = connection.execute(_SEALED_END).fetchone()[0]
-        scanned = 0
-        remaining = query.limit
-        sealed = connection.execute(
-            "SELECT first, size, entry FROM segments WHERE first < ? AND ended_ms >= ? AND began_ms <= ? "
-            "ORDER BY first DESC LIMIT 1000",
-            (query.before, query.since_ms, query.until_ms),
-        ).fetchall()
-        for first, size, entry in [(sealed_end, 0, None), *sealed]:
-            matches = list(islice(_matching(connection, first, first + size if size else 2**53, query), remaining))
-            if matches and entry in (None, REJECTED_ENTRY):
-                page.append(SegmentMatches(None, tuple((match.verdict, ()) for match in matches), _excerpts(matches)))
-            elif matches:
-                page.append(SegmentMatches(entry, _with_proofs(connection, matches), _excerpts(matches)))
-            remaining -= len(matches)
-            scanned += max(size, MAX_VERDICTS_PER_SEARCH // 1000)
-            if not remaining or scanned >= MAX_VERDICTS_PER_SEARCH:
-                return page, first if remaining else matches[-1].verdict.number
-    return page, 0
-
-
-def _matching(connection: sqlite3.Connection, first: int, end: int, query: VerdictQuery) -> Iterator[_Match]:
-    """Yield the matching verdicts of one segment, newest first, each with the ID of its subtree."""
-    agent = b'"agent":' + (b"" if query.agent == EVERY_TARGET else encode(query.agent)[:-1])
-    tool = b'"tool":' + (encode(query.tool) if query.tool else b"")
-    rows = connection.execute(
-        "SELECT chunk, subtree, records FROM verdicts WHERE first >= ? AND first < ? AND instr(records, ?) "
-        "AND instr(records, ?) AND subtree NOT IN (SELECT first FROM subtrees WHERE proof IS NULL) ORDER BY first DESC",
-        (first, min(end, query.before), agent, tool),
-    )
-    for _, chunk in groupby(rows, itemgetter(0)):
-        candidates = [
-            _Match(decode(_line_of(record), PermitVerdict), subtree, record)
-            for _, subtree, records in chunk
-            for record in records.splitlines()
-            if agent in record and tool in record and query.since_ms <= _time_of(record) <= query.until_ms
-        ]
-        for match in sorted(candidates, key=lambda candidate: -candidate.verdict.number):
-            if match.verdict.number < query.before and covers(query.agent, match.verdict.agent):
-                yield match
-
-
-def _excerpts(matches: Sequence[_Match]) -> tuple[Excerpt, ...]:
-    return tuple(decode(part, Excerpt) for match in matches for part in match.record.split(b"\t")[2:-1])
-
-
-def _with_proofs(connection: sqlite3.Connection, matches: Sequence[_Match]) -> Matches:
-    proofs: dict[int, tuple[MerkleStep, ...]] = {}
-    for subtree, group in groupby(sorted(matches, key=itemgetter(1)), itemgetter(1)):
-        rows = connection.execute("SELECT records FROM verdicts WHERE subtree = ? ORDER BY first", (subtree,))
-        leaves = [leaf_hash(_line_of(record)) for (records,) in rows for record in records.splitlines()]
-        tree = Tree(leaves)
-        indexes = {leaf: index for index, leaf in enumerate(leaves)}
-        (proof,) = connection.execute("SELECT proof FROM subtrees WHERE first = ?", (subtree,)).fetchone()
-        for verdict, _, _ in group:
-            index = indexes[verdict.leaf]
-            in_subtree = MerkleStep(index, len(leaves), tuple(map(bytes.hex, tree.path(index))))
-            proofs[verdict.number] = in_subtree, decode(proof, MerkleStep)
-    return tuple((verdict, proofs[verdict.number]) for verdict, _, _ in matches)
-
-
-def _line_of(record: bytes) -> bytes:
-    return record.rpartition(b"\t")[2]
-
-
-def _time_of(record: bytes) -> int:
-    return int(record.partition(b"\t")[0])
+def _row_bytes(terms: bytes, length: int) -> int:
+    """Return the space that a row is charged, from its packed terms and the length of its records."""
+    return ROW_BYTES + TERM_BYTES * (len(terms) // 8) + length
 
 
 @contextmanager
-def _guarded(path: Path) -> Iterator[None]:
+def guarded(path: Path) -> Iterator[None]:
+    """Convert a failure to use the verdict log at `path` into a `StorageError`."""
     try:
         yield
     except (sqlite3.Error, OSError, MalformedError, ValueError) as error:

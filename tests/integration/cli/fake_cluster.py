@@ -219,11 +219,18 @@ class Service:
                 return waiting.pop(0)
         return None
 
+    def _verdict(self) -> PermitVerdict:
+        text = self.state.answered
+        return PermitVerdict(1, "ab" * 32, "enforcer", "agent-7", text, 1, VerdictValue.DENY, text)
+
     def list_verdicts(self, _request: Any, _context: Any) -> messages.VerdictPage:
-        verdict = PermitVerdict(
-            1, "ab" * 32, "enforcer", self.state.answered, "pay", 1, VerdictValue.DENY, self.state.answered
-        )
-        return messages.VerdictPage((encode(LogExcerpt(self.node, ((verdict, ()),))),), 0)
+        return messages.VerdictPage((messages.LoggedVerdict(self._verdict().line, 1, "excerpt"),), 1, False, 1)
+
+    def find_calls(self, _request: Any, _context: Any) -> messages.FoundCalls:
+        return messages.FoundCalls(())
+
+    def prove_verdicts(self, _request: Any, _context: Any) -> messages.VerdictProofs:
+        return messages.VerdictProofs((encode(LogExcerpt(self.node, ((self._verdict(), ()),))),))
 
     def probe_permit(self, request: messages.ProbePermitRequest, _context: Any) -> messages.PermitProbe:
         cluster = self.state.genesis.cluster
@@ -293,6 +300,12 @@ class Service:
 
     def list_holds(self, _request: messages.ListHoldsRequest, _context: Any) -> messages.Holds:
         return messages.Holds(())
+
+    def list_held_agents(self, _request: messages.ListHeldAgentsRequest, _context: Any) -> messages.HeldAgents:
+        return messages.HeldAgents((), False)
+
+    def list_seen_agents(self, _request: messages.ListSeenAgentsRequest, _context: Any) -> messages.SeenAgents:
+        return messages.SeenAgents((messages.SeenAgent("b", 1, 1, 1, 0, 0, 0),), False)
 
     def list_approvers(self, _request: messages.ListApproversRequest, _context: Any) -> messages.Approvers:
         return messages.Approvers(
@@ -418,11 +431,8 @@ class Service:
         )
 
     def reload_policy(self, _request: messages.ReloadPolicyRequest, _context: Any) -> messages.PolicyReload:
-        return messages.PolicyReload(self.node, self._policy(), self.text)
-
-    def _policy(self) -> messages.PolicyInfo:
-        text = self.text
-        return messages.PolicyInfo(text, text, digest=text, load_error=text, recent_errors=1, last_error=text)
+        policy = messages.PolicyInfo("cel", digest="digest", recent_errors=1, last_error="raised KeyError")
+        return messages.PolicyReload(self.node, policy, "previous")
 
     def set_log_level(self, _request: messages.SetLogLevelRequest, _context: Any) -> messages.LogLevelChange:
         return messages.LogLevelChange(self.node, messages.LogLevel.INFO)

@@ -31,7 +31,8 @@ from replication.schema.permits import (
 )
 from replication.schema.records import MAX_EXCERPT, MAX_ITEMS, Disclosure, Excerpt, SaltedDigest, attachment_digest
 from replication.storage.scrubber import scrub
-from replication.storage.verdict_log import VerdictLog, VerdictQuery, search
+from replication.storage.verdict_log import VerdictLog
+from replication.storage.verdict_search import prove
 from replication.ui.text.calls import MAX_EXCERPT_LINES, MISSING_EXCERPT, excerpt_lines, proposal_excerpts
 from replication.verify import verify_certificate, verify_export
 from replication.verify.certificate import DecisionCertificate
@@ -158,7 +159,7 @@ def test_verdict_log_after_a_crash_keeps_excerpts_and_charges_their_account(tmp_
     crashed = VerdictLog(tmp_path / "log")
     crashed.append("gateway", ["agent-7"], [verdict], 1, [excerpt])
     log = VerdictLog(tmp_path / "log")
-    assert search(tmp_path / "log", VerdictQuery(9))[0] == [(None, ((verdict, ()),), (excerpt,))]
+    assert prove(tmp_path / "log", [1]) == [(None, ((verdict, ()),), (excerpt,))]
     assert log.sealed_bytes > len(verdict.line) + len(encode(excerpt)) + 1024
     log.close()
     crashed._tail.close()

@@ -13,7 +13,7 @@ from tests.support.permits import permit_for
 from tests.support.tampered_calls import TAMPERINGS
 
 from replication._util.codec import decode, encode
-from replication.cli.permits import proven_decisions
+from replication.cli.permit_views import audit_report
 from replication.consensus.approval import ApprovalRules
 from replication.errors import VerificationError
 from replication.ledger import admission, validate
@@ -34,7 +34,7 @@ from replication.ui.text.entries import summarize_entry
 from replication.verify import verify_certificate, verify_export
 from replication.verify.certificate import DecisionCertificate
 from replication.verify.export import ExportedBlock
-from replication.verify.permits import PermitAudit, verify_audit, verify_permit
+from replication.verify.permits import PermitAudit, verify_permit
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
@@ -393,7 +393,8 @@ def decisions(builder: LedgerBuilder, request: PermitRequest, certificate: str) 
     permit = permit_for(builder, request, "review review review")
     epochs = tuple(epoch_proofs(builder.store, builder.epoch.number))
     audit = PermitAudit(builder.now_ms, epochs, (), (permit,), (certificate,))
-    return [*proven_decisions(audit, verify_audit(audit, builder.genesis), builder.genesis).values()]
+    document: Any = audit_report(audit, builder.genesis).document
+    return [*document["decisions"].values()]
 
 
 def test_permit_audit_matches_decisions_to_calls_by_request_digest(builder: LedgerBuilder) -> None:

@@ -14,7 +14,7 @@ from tests.support.ledger_builder import LedgerBuilder
 from tests.support.permits import request_for, signed
 
 from replication._util.codec import MalformedError, encode
-from replication.cli.permit_decisions import decide_calls
+from replication.activity.outcomes import decide_calls
 from replication.consensus import VoteValue
 from replication.node.core.permit_evaluator import Judgment, PermitEvaluator, Problem, is_due_to_policy, is_shadow_mode
 from replication.node.core.verdict_memory import VerdictMemory
@@ -131,7 +131,9 @@ def test_check_labels_with_many_or_malformed_names_stay_bounded() -> None:
     verdict = PermitVerdict.to(call(), 1, REVIEW, "")
     counts.add(verdict, ["egress", "egress", "x" * 65, *map(str, range(500))])
     counts.add(verdict, ["egress"])
-    assert (len(counts.checks), counts.checks["egress"], "x" * 65 in counts.checks) == (MAX_CHECK_NAMES, 2, False)
+    counts.declare(f"declared-{number}" for number in range(500))
+    assert (len(counts.checks), "x" * 65 in counts.checks) == (MAX_CHECK_NAMES + 1, False)
+    assert (counts.checks["egress"], counts.checks["other"]) == ({REVIEW: 2}, {REVIEW: 1})
 
 
 # -------------------------------------------------------------------------------------------------- outvoted objections
@@ -210,11 +212,11 @@ def test_decided_call_with_one_voter_that_claims_shadow_mode_uses_the_signed_val
     verdicts = [AuditedVerdict(voter, verdict, LogStatus.COMMITTED) for voter in ("m1", "m2")]
     verdicts.append(AuditedVerdict("m3", replace(verdict, shadow=DENY), LogStatus.COMMITTED))
     [decided] = decide_calls(verdicts, EpochChain(builder.genesis))
-    assert (decided.decision, decided.is_shadow, decided.outvoted) == ("allow", False, [])
+    assert (decided.outcome, decided.is_shadow, decided.outvoted) == ("allowed", False, ())
 
 
 def test_decided_call_with_repeated_verdicts_counts_each_voter_once() -> None:
     builder = LedgerBuilder()
     request = builder.request()
     verdicts = [AuditedVerdict("m1", PermitVerdict.to(request, n, ALLOW, ""), LogStatus.PENDING) for n in range(3)]
-    assert decide_calls(verdicts, EpochChain(builder.genesis))[0].decision == "unknown"
+    assert decide_calls(verdicts, EpochChain(builder.genesis))[0].outcome == "unknown"

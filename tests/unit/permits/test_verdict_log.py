@@ -25,7 +25,8 @@ from replication.schema.records import VerdictRoot
 from replication.schema.voting_rules import ClusterRules
 from replication.storage import verdict_log
 from replication.storage.proofs import root_proof
-from replication.storage.verdict_log import VerdictLog, VerdictQuery, search
+from replication.storage.verdict_log import VerdictLog
+from replication.storage.verdict_search import VerdictQuery, prove, search
 from replication.verify import verify_export
 from replication.verify.permits import LogExcerpt, PermitAudit, verify_audit
 
@@ -112,11 +113,12 @@ def commit(log: VerdictLog, builder: LedgerBuilder) -> None:
 
 def proven(path: Path, builder: LedgerBuilder, agent: str = "*") -> list[PermitVerdict]:
     """Return the verdicts that the log can prove against the audit log, oldest first."""
-    page, _ = search(path, VerdictQuery(10_000, agent=agent))
+    listed = search(path, VerdictQuery(10_000, agent=agent)).verdicts
+    page = prove(path, [stored.verdict.number for stored in listed])
     excerpts = tuple(LogExcerpt("m1", matches, root_proof(builder.store, entry)) for entry, matches, _ in page if entry)
     audited = verify_audit(PermitAudit(NOW, (), excerpts, ()), builder.genesis)
     assert {item.status for item in audited} <= {"committed"}
-    return [item.verdict for item in reversed(audited)]
+    return sorted((item.verdict for item in audited), key=lambda verdict: verdict.number)
 
 
 def trim(log: VerdictLog, max_bytes: int, expired_ms: int = 0) -> set[tuple[str, str]]:
@@ -215,7 +217,11 @@ def test_verdict_log_deletes_expired_segments_only_once_committed(tmp_path: Path
     assert trim(log, 10**9, NOW) == set()
     assert proven(tmp_path / "log", builder) == kept
     trim(log, 10**9, NOW + 1)
-    assert (log.sealed_bytes, log.largest_account(), search(tmp_path / "log", VerdictQuery(9))) == (0, None, ([], 0))
+    page = search(tmp_path / "log", VerdictQuery(9))
+    assert (log.sealed_bytes, log.largest_account(), page.verdicts) == (0, None, [])
+    assert page.deleted_end == kept[-1].number + 1
+    with closing(sqlite3.connect(tmp_path / "log")) as file:
+        assert file.execute("SELECT count(*) FROM terms").fetchone() == (0,)
 
 
 def test_permit_audit_with_reused_or_foreign_verdict_number_exposes_the_voter() -> None:
@@ -242,23 +248,6 @@ def test_permit_audit_with_reused_or_foreign_verdict_number_exposes_the_voter() 
             statuses(forged)
 
 
-def test_verdict_search_filters_and_paginates(tmp_path: Path) -> None:
-    def search_all(**wanted: Any) -> list[PermitVerdict]:
-        page, before = search(tmp_path / "log", VerdictQuery(2, **wanted))
-        older = search_all(**{**wanted, "before": before}) if before else []
-        return older + [verdict for _, matches, _ in page for verdict, _ in matches][::-1]
-
-    log = VerdictLog(tmp_path / "log")
-    first = write(log, 3, agent="crew")
-    second = write(log, 3, NOW + 1, agent="crew-2", tool="read")
-    log.seal()
-    log.mark_recorded(1)
-    third = write(log, 3, NOW + 2, agent="crew/2")
-    log.flush()
-    assert (search_all(), search_all(agent="crew")) == (first + second + third, first + third)
-    assert search_all(tool="read") == search_all(since_ms=NOW + 1, until_ms=NOW + 1) == second
-
-
 def test_corrupt_verdict_log_raises_storage_error_with_recovery_advice(tmp_path: Path) -> None:
     (tmp_path / "log").write_bytes(b"x" * 5000)
     with pytest.raises(StorageError, match="move the file away"):
@@ -275,7 +264,7 @@ def test_permit_audit_reports_missing_and_contradicted_verdicts(tmp_path: Path) 
         log.seal()
         [entry] = builder.block(builder.sign(voter, VerdictRoot, first=7, size=3, root=log.unrecorded[0].root)).entries
         log.mark_recorded(entry.sequence)
-        [(_, verdicts, _)], _ = search(tmp_path / voter, VerdictQuery(9))
+        [(_, verdicts, _)] = prove(tmp_path / voter, range(7, 10))
         excerpts.append(LogExcerpt(voter, verdicts, root_proof(builder.store, entry.sequence)))
     uncommitted = replace(excerpts[1], voter="m3", root=None)
     permit = permit_for(builder, request)

@@ -1,0 +1,33 @@
+"""Points in time as users write them: an age such as `1h`, or a date and time."""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime
+from typing import Final
+
+from replication.errors import UsageError
+
+_UNIT_MS: Final = {"s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000, "w": 604_800_000}
+_PART: Final = re.compile(r"([0-9]{1,9})([smhdw])")
+_AGE: Final = re.compile(f"(?:{_PART.pattern})+")
+
+
+def parse_time(text: str, now_ms: int) -> int:
+    """Convert an age such as `90s` or `1h30m`, or an ISO 8601 time, to milliseconds since the Unix epoch.
+
+    A time without an offset is in UTC. The result is at least 1, because 0 means "not set" in a filter.
+
+    Raises:
+        UsageError: The text has neither form.
+    """
+    if _AGE.fullmatch(text):
+        return max(now_ms - sum(int(count) * _UNIT_MS[unit] for count, unit in _PART.findall(text)), 1)
+    try:
+        moment = datetime.fromisoformat(text)
+    except ValueError:
+        raise UsageError(
+            f"{text!r:.80} is not a time. Use an age such as 30m, 1h or 7d, or a time in UTC such as 2026-01-31 or "
+            "2026-01-31T14:00:00."
+        ) from None
+    return max(round(1000 * moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()), 1)

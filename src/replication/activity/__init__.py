@@ -1,0 +1,1 @@
+"""Views of the agents and their calls, merged from the reports of all voters."""

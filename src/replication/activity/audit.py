@@ -1,0 +1,104 @@
+"""Downloads verdicts with their Merkle proofs, and the decision certificates of reviews, for an audit of permits."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+
+from replication._util.codec import decode
+from replication._util.limits import DEFAULT_PAGE_SIZE
+from replication.activity.outcomes import BY_DECISION, Call, Outcome
+from replication.activity.reports import CallReports, key_of
+from replication.activity.voters import VoterPanel
+from replication.api.messages import ProveVerdictsRequest
+from replication.client.async_client import AsyncClient
+from replication.consensus.approval import PERMIT
+from replication.consensus.model import Decision
+from replication.errors import RemoteError, ResponseError
+from replication.schema.permits import Permit
+from replication.verify import CertificateReport, EpochChain, verify_certificate
+from replication.verify.permits import LogExcerpt, PermitAudit, check_excerpt
+
+
+async def audit_calls(panel: VoterPanel, calls: Sequence[Call]) -> PermitAudit:
+    """Download and verify the proofs of the verdicts on calls, and fetch the decision certificates of their reviews.
+
+    A voter whose proofs are invalid or late is left out, and is added to `panel.problems`.
+
+    Returns:
+        The input for `verify.permits.verify_audit`.
+
+    Raises:
+        UnavailableError: No voter responded.
+        VerificationError: A decision certificate is invalid.
+    """
+    return await _download(panel, [(item.voter, item.number) for call in calls for item in call.verdicts], calls, ())
+
+
+async def audit_permits(panel: VoterPanel, permits: Sequence[Permit]) -> tuple[PermitAudit, list[Call]]:
+    """Download what the voters have logged under the verdict numbers of permits, as `audit_calls` does.
+
+    Returns:
+        The input for `verify.permits.verify_audit`, and the calls of the permits as the voters report them.
+    """
+    reports = CallReports(panel)
+    await reports.complete([key_of(permit.request.subject) for permit in permits])
+    calls = [item.call for item in reports.calls().values()]
+    numbers = [(voter, proof.verdict.number) for permit in permits for voter, proof in permit.verdicts.items()]
+    return await _download(panel, numbers, calls, permits), calls
+
+
+async def _download(
+    panel: VoterPanel, numbers: Sequence[tuple[str, int]], calls: Iterable[Call], permits: Sequence[Permit]
+) -> PermitAudit:
+    async def prove(voter: str) -> list[LogExcerpt]:
+        await panel.client.follow_epochs(panel.epochs, node=voter)
+        wanted = sorted({number for owner, number in numbers if owner == voter})
+        excerpts = list[LogExcerpt]()
+        for start in range(0, len(wanted), DEFAULT_PAGE_SIZE):
+            excerpts += await _prove(panel, voter, tuple(wanted[start : start + DEFAULT_PAGE_SIZE]))
+        return excerpts
+
+    excerpts = tuple(excerpt for proven in (await panel.ask(prove)).values() for excerpt in proven)
+    certificates = await _certificates(panel.client, calls, panel.problems)
+    return PermitAudit(time.time_ns() // 1_000_000, tuple(panel.epochs.proofs), excerpts, tuple(permits), certificates)
+
+
+async def _prove(panel: VoterPanel, voter: str, numbers: tuple[int, ...]) -> list[LogExcerpt]:
+    excerpts = [decode(raw, LogExcerpt) for raw in (await panel.call(voter, ProveVerdictsRequest(numbers))).excerpts]
+    returned = [verdict.number for excerpt in excerpts for verdict, _ in excerpt.verdicts]
+    if len(returned) > len(numbers) or set(returned) - set(numbers) or any(item.voter != voter for item in excerpts):
+        raise ResponseError("the node returned verdicts that were not requested")
+    for excerpt in excerpts:
+        check_excerpt(excerpt, panel.epochs)
+    return excerpts
+
+
+async def _certificates(client: AsyncClient, calls: Iterable[Call], problems: dict[str, str]) -> tuple[str, ...]:
+    certificates = list[str]()
+    try:
+        for call in calls:
+            if call.proposal_id and call.outcome is not Outcome.REVIEW:
+                certificate = await client.certificate(call.proposal_id)
+                certificates.append(certificate.text)
+    except (RemoteError, ResponseError) as error:
+        problems["approver decisions"] = str(error)
+    return tuple(certificates)
+
+
+def proven_reviews(audit: PermitAudit, epochs: EpochChain) -> dict[str, CertificateReport]:
+    """Verify the decision certificates of an audit, and return those of tool calls by request digest.
+
+    Raises:
+        VerificationError: A decision certificate is invalid.
+    """
+    reports = (verify_certificate(text, epochs.genesis, epochs) for text in audit.certificates)
+    return {report.request_id: report for report in reports if report.action == PERMIT}
+
+
+def with_review(call: Call, report: CertificateReport | None) -> Call:
+    """Return a call with the outcome that a decision certificate proves, if there is one."""
+    if report is None:
+        return call
+    return replace(call, outcome=BY_DECISION[Decision(report.decision)], proposal_id=report.proposal_id, outvoted=())

@@ -1,0 +1,217 @@
+"""The outcome of a tool call, derived from the verdicts that the voters report and from the approvers' decision."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Final
+
+from replication.consensus.families import covers, is_family
+from replication.consensus.model import Decision
+from replication.errors import UsageError
+from replication.permits.objections import OBJECTIONS
+from replication.schema.epochs import Epoch
+from replication.schema.permits import PermitVerdict, VerdictValue, combined_verdict
+from replication.verify import EpochChain
+from replication.verify.permits import AuditedVerdict
+
+
+class Outcome(StrEnum):
+    """What became of a tool call."""
+
+    ALLOWED = "allowed"
+    """A quorum of voters allowed the call."""
+    DENIED = "denied"
+    """So many voters denied the call that no quorum could allow it."""
+    REVIEW = "review"
+    """The voters sent the call to review, and the approvers have not decided."""
+    APPROVED = "approved"
+    """The approvers approved the call."""
+    REJECTED = "rejected"
+    """The approvers rejected the call."""
+    EXPIRED = "expired"
+    """The review ended without a decision: the call expired, was withdrawn, or was closed by a hold."""
+    ERROR = "error"
+    """Too many voters could not evaluate the call, for example because a quota was used up."""
+    UNKNOWN = "unknown"
+    """Too few verdicts are available."""
+
+
+OUTCOME_FILTERS: Final[Mapping[str, frozenset[Outcome]]] = {
+    "allowed": frozenset({Outcome.ALLOWED}),
+    "denied": frozenset({Outcome.DENIED, Outcome.REJECTED}),
+    "reviewed": frozenset({Outcome.REVIEW, Outcome.APPROVED, Outcome.REJECTED, Outcome.EXPIRED}),
+    "error": frozenset({Outcome.ERROR}),
+}
+"""The outcomes that each value of `CallFilter.outcome` selects."""
+
+_CAUSES: Final = {
+    "allowed": (VerdictValue.ALLOW,),
+    "denied": (VerdictValue.DENY, VerdictValue.REVIEW),
+    "reviewed": (VerdictValue.REVIEW,),
+    "error": (VerdictValue.ERROR,),
+}
+"""For each filter, the verdicts of which a matching call has at least one."""
+
+_BY_VERDICT: Final = {
+    VerdictValue.ALLOW: Outcome.ALLOWED,
+    VerdictValue.DENY: Outcome.DENIED,
+    VerdictValue.REVIEW: Outcome.REVIEW,
+    VerdictValue.ERROR: Outcome.ERROR,
+    None: Outcome.UNKNOWN,
+}
+BY_DECISION: Final = {
+    Decision.PENDING: Outcome.REVIEW,
+    Decision.APPROVED: Outcome.APPROVED,
+    Decision.REJECTED: Outcome.REJECTED,
+    Decision.NO_QUORUM: Outcome.EXPIRED,
+}
+"""The outcome of a call that has a proposal, by the decision on that proposal."""
+
+
+@dataclass(frozen=True, slots=True)
+class VoterVerdict:
+    """One voter's verdict on a tool call. `reason` and `excerpt` are untrusted text.
+
+    Attributes:
+        value: The value that the voter signed. For a call in shadow mode, the value that it would have signed.
+        number: The number of the verdict in the voter's verdict log.
+    """
+
+    voter: str
+    value: VerdictValue
+    reason: str = ""
+    excerpt: str = ""
+    number: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """One tool call with its outcome. `agent` and `tool` are untrusted text.
+
+    Attributes:
+        request: The digest of the permit request.
+        requested_ms: The time of the request, by the enforcement point's clock.
+        outcome: The outcome. In shadow mode, the outcome that the call would have had.
+        verdicts: One verdict for each voter that reported the call, sorted by voter.
+        outvoted: The voters that objected although a quorum allowed the call.
+        is_shadow: Whether the voters were in shadow mode.
+        proposal_id: The proposal in which approvers decide on the call, or an empty string.
+        is_confirmed: Whether more than f voters reported the call. Otherwise it may be invented.
+        logged_ms: The median of the times at which the voters logged the call, or 0 if it is not known. Lists are
+            sorted and filtered by this time, because neither the enforcement point nor one voter can move it.
+    """
+
+    request: str
+    requested_ms: int
+    enforcer: str
+    agent: str
+    tool: str
+    outcome: Outcome
+    verdicts: tuple[VoterVerdict, ...] = ()
+    outvoted: tuple[str, ...] = ()
+    is_shadow: bool = False
+    proposal_id: str = ""
+    is_confirmed: bool = True
+    logged_ms: int = 0
+
+    @property
+    def subject(self) -> Subject:
+        """The fields that identify the call, as in `PermitVerdict.subject`."""
+        return self.request, self.enforcer, self.agent, self.tool, self.requested_ms
+
+
+Subject = tuple[str, str, str, str, int]
+
+
+@dataclass(frozen=True, slots=True)
+class CallFilter:
+    """A selection of tool calls. A field with its default value selects every call.
+
+    Attributes:
+        agent: An agent, with its sub-agents.
+        tool: The exact name of a tool.
+        outcome: A key of `OUTCOME_FILTERS`.
+        is_outvoted: Whether to select only the calls that a quorum allowed although a voter objected.
+        since_ms: The earliest time of a call, by the voters' clocks.
+        until_ms: The latest time of a call, by the voters' clocks.
+
+    Raises:
+        UsageError: The agent or the outcome is invalid.
+    """
+
+    agent: str = ""
+    tool: str = ""
+    outcome: str = ""
+    is_outvoted: bool = False
+    since_ms: int = 0
+    until_ms: int = 0
+
+    def __post_init__(self) -> None:
+        if self.outcome and self.outcome not in OUTCOME_FILTERS:
+            raise UsageError(f"Unknown outcome {self.outcome!r:.80}. Use one of: {', '.join(OUTCOME_FILTERS)}.")
+        if self.agent and not is_family(self.agent):
+            raise UsageError(f"{self.agent!r:.80} is not an agent name. Use a name such as crew or crew/researcher.")
+
+    @property
+    def values(self) -> tuple[VerdictValue, ...]:
+        """The verdicts of which a matching call has at least one, or no values if any verdict can match."""
+        return tuple(sorted(OBJECTIONS)) if self.is_outvoted else _CAUSES.get(self.outcome, ())
+
+    def covers_time(self, time_ms: int) -> bool:
+        """Return whether a time is within the filter's range."""
+        return self.since_ms <= time_ms <= (self.until_ms or time_ms)
+
+    def matches(self, call: Call) -> bool:
+        """Return whether a call matches every field other than the time range."""
+        return (
+            (not self.agent or covers(self.agent, call.agent))
+            and self.tool in ("", call.tool)
+            and (not self.outcome or call.outcome in OUTCOME_FILTERS[self.outcome])
+            and (not self.is_outvoted or bool(call.outvoted))
+        )
+
+
+def epoch_at(epochs: EpochChain, time_ms: int) -> Epoch:
+    """Return the epoch that was current at a time."""
+    return epochs.epochs[sum(end.time_ms < time_ms for end in epochs.ends)]
+
+
+def decide_call(verdicts: Mapping[str, tuple[PermitVerdict, str]], epoch: Epoch) -> Call:
+    """Apply the quorum rule to the verdicts on one call, which are given with their excerpts by voter."""
+    # Outside shadow mode, a Byzantine voter must not be able to present its `allow` as an objection.
+    in_shadow = sum(verdict.shadow is not None for verdict, _ in verdicts.values())
+    is_shadow = in_shadow > (0 if epoch.rules.shadow_mode else epoch.max_faulty)
+    shown = tuple(
+        VoterVerdict(voter, verdict.opinion if is_shadow else verdict.value, verdict.reason, excerpt, verdict.number)
+        for voter, (verdict, excerpt) in sorted(verdicts.items())
+    )
+    values = [item.value for item in shown if item.voter in epoch.ids]
+    outcome = _BY_VERDICT[combined_verdict(values, epoch.n, epoch.quorum)]
+    outvoted = tuple(item.voter for item in shown if outcome is Outcome.ALLOWED and item.value in OBJECTIONS)
+    request, enforcer, agent, tool, requested_ms = next(iter(verdicts.values()))[0].subject
+    is_confirmed = len(shown) > epoch.max_faulty
+    return Call(request, requested_ms, enforcer, agent, tool, outcome, shown, outvoted, is_shadow, "", is_confirmed)
+
+
+def decide_calls(verdicts: Iterable[AuditedVerdict], epochs: EpochChain) -> list[Call]:
+    """Group the verdicts of a permit audit by tool call, oldest first, and apply the quorum rule to each call."""
+    by_call = defaultdict[Subject, dict[str, tuple[PermitVerdict, str]]](dict)
+    for item in sorted(verdicts, key=lambda item: (item.verdict.requested_ms, item.verdict.precedence)):
+        by_call[item.verdict.subject].setdefault(item.voter, (item.verdict, item.excerpt))
+    return [decide_call(by_voter, epoch_at(epochs, subject[-1])) for subject, by_voter in by_call.items()]
+
+
+def confirmed_review(reports: Iterable[tuple[str, Decision]], witnesses: int) -> tuple[str, Outcome] | None:
+    """Return the proposal and the outcome of a review on which at least `witnesses` voters agree, or None.
+
+    `reports` has one proposal ID and decision for each voter. A decision that too few voters have yet is pending.
+    """
+    counts = Counter(reports)
+    for (proposal_id, decision), count in counts.most_common():
+        if count >= witnesses and decision is not Decision.PENDING:
+            return proposal_id, BY_DECISION[decision]
+    proposals = Counter(proposal_id for proposal_id, _ in counts.elements()).most_common(1)
+    return (proposals[0][0], Outcome.REVIEW) if proposals and proposals[0][1] >= witnesses else None

@@ -1,0 +1,136 @@
+"""The collection of what every voter reports about a set of tool calls.
+
+A reader first scans one page of each voter's verdict log. It then asks each voter for its verdicts on the calls that
+only other voters returned, so that no call is judged by the verdicts that happened to be on the same page.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from statistics import median_low
+from typing import NamedTuple
+
+from replication._util.codec import decode
+from replication._util.limits import MAX_PAGE_SIZE
+from replication.activity.outcomes import Call, Outcome, Subject, confirmed_review, decide_call, epoch_at
+from replication.activity.voters import VoterPanel
+from replication.api.messages import CallKey, FindCallsRequest, LoggedVerdict
+from replication.consensus.families import is_agent
+from replication.consensus.model import Decision
+from replication.errors import ResponseError
+from replication.schema.permits import PermitVerdict, VerdictValue
+
+
+class Report(NamedTuple):
+    """One verdict as its voter reports it, with the time at which the voter logged it."""
+
+    verdict: PermitVerdict
+    logged_ms: int
+    excerpt: str
+
+    @classmethod
+    def read(cls, logged: LoggedVerdict) -> Report:
+        """Decode a verdict from a node.
+
+        Raises:
+            MalformedError: The verdict cannot be decoded.
+            ResponseError: No correct node would have logged the verdict.
+        """
+        verdict = decode(logged.verdict, PermitVerdict)
+        if not is_agent(verdict.agent):
+            raise ResponseError("the node returned a verdict with an invalid agent name")
+        return cls(verdict, logged.logged_ms, logged.excerpt)
+
+
+@dataclass(frozen=True, slots=True)
+class ReportedCall:
+    """A call with the reports from which it was decided.
+
+    Attributes:
+        reports: Every verdict that each voter reported. A voter has several if the request was sent again.
+    """
+
+    call: Call
+    reports: dict[str, list[Report]]
+
+    @property
+    def order(self) -> tuple[int, int]:
+        """The key that sorts calls from oldest to newest."""
+        return self.call.logged_ms, self.call.requested_ms
+
+
+def key_of(subject: Subject) -> CallKey:
+    """Return the key by which a node finds a call."""
+    request, enforcer, _, _, requested_ms = subject
+    return CallKey(request, enforcer, requested_ms)
+
+
+@dataclass(slots=True)
+class CallReports:
+    """The verdicts and the reviews that the voters have reported, by call."""
+
+    panel: VoterPanel
+    _verdicts: defaultdict[Subject, dict[str, list[Report]]] = field(default_factory=lambda: defaultdict(dict))
+    _reviews: defaultdict[str, dict[str, tuple[str, Decision]]] = field(default_factory=lambda: defaultdict(dict))
+
+    def add(self, voter: str, reports: Iterable[Report]) -> None:
+        """Add verdicts that a voter has reported."""
+        for report in reports:
+            self._verdicts[report.verdict.subject].setdefault(voter, []).append(report)
+
+    async def complete(self, keys: Sequence[CallKey] = ()) -> None:
+        """Ask the voters for their missing verdicts and for reviews, on the calls added so far and on `keys`.
+
+        Raises:
+            UnavailableError: No voter responded.
+        """
+        quorum = self.panel.epochs.latest.quorum
+        allowed = {subject for subject, by_voter in self._verdicts.items() if _count_allows(by_voter) >= quorum}
+
+        async def find(voter: str) -> tuple[list[Report], dict[str, tuple[str, Decision]]]:
+            incomplete = (
+                subject for subject, known in self._verdicts.items() if voter not in known or subject not in allowed
+            )
+            wanted = tuple(dict.fromkeys((*keys, *map(key_of, incomplete))))
+            reports = list[Report]()
+            reviews = dict[str, tuple[str, Decision]]()
+            for start in range(0, len(wanted), MAX_PAGE_SIZE):
+                found = await self.panel.call(voter, FindCallsRequest(wanted[start : start + MAX_PAGE_SIZE]))
+                reports += map(Report.read, found.verdicts)
+                reviews.update((item.request, (item.proposal_id, item.decision)) for item in found.reviews)
+            return reports, reviews
+
+        for voter, (reports, reviews) in (await self.panel.ask(find)).items():
+            self.add(voter, reports)
+            for request, review in reviews.items():
+                self._reviews[request][voter] = review
+
+    def calls(self) -> dict[Subject, ReportedCall]:
+        """Decide every call from the reports so far."""
+        return {subject: self._decide(subject, reports) for subject, reports in self._verdicts.items()}
+
+    def _decide(self, subject: Subject, reports: dict[str, list[Report]]) -> ReportedCall:
+        request, *_, requested_ms = subject
+        chosen = {voter: min(items, key=lambda item: item.verdict.precedence) for voter, items in reports.items()}
+        times = [report.logged_ms for report in chosen.values()]
+        time_ms = median_low(times if len(times) % 2 else [*times, requested_ms])
+        verdicts = {voter: (report.verdict, report.excerpt) for voter, report in chosen.items()}
+        call = decide_call(verdicts, epoch_at(self.panel.epochs, time_ms))
+        witnesses = self.panel.witnesses
+        # A voter that invents a call must not be able to attach it to the approval of another call.
+        review = confirmed_review(self._reviews[request].values(), witnesses) if len(reports) >= witnesses else None
+        if review is not None:
+            call = replace(call, proposal_id=review[0], outcome=review[1], outvoted=())
+        return ReportedCall(replace(call, logged_ms=time_ms), reports)
+
+
+def with_deadline(call: Call, is_too_old: bool) -> Call:
+    """Return a call as expired if it was sent to review but can no longer reach the approvers."""
+    has_expired = is_too_old and call.outcome is Outcome.REVIEW and not call.proposal_id and not call.is_shadow
+    return replace(call, outcome=Outcome.EXPIRED) if has_expired else call
+
+
+def _count_allows(reports: dict[str, list[Report]]) -> int:
+    return sum(any(item.verdict.value is VerdictValue.ALLOW for item in items) for items in reports.values())

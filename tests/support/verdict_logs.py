@@ -1,0 +1,120 @@
+"""Four voters with real verdict logs, and a client that reads them without a network."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+from tests.support.ledger_builder import LedgerBuilder
+from tests.support.permits import request_for
+
+from replication._util.limits import MAX_INTEGER
+from replication.api import messages
+from replication.client import AsyncClient
+from replication.errors import UnavailableError
+from replication.schema.permits import MINUTE_MS, PermitRequest, PermitVerdict, VerdictValue
+from replication.storage import verdict_search
+from replication.storage.verdict_index import line_of, time_of
+from replication.storage.verdict_log import VerdictLog
+from replication.verify import EpochChain
+
+Fault = Callable[[Any, Any], Awaitable[Any]]
+"""A function from a request and the correct response to the response that a faulty voter sends."""
+
+_LETTERS = {value[0]: value for value in VerdictValue}
+
+
+class LoggedVoters:
+    """The voters m1 to m4. The object also stands in for an `AsyncClient`.
+
+    Attributes:
+        now_ms: The clock of all voters. Each call advances it by 10 ms.
+        reviews: The proposal ID and the decision of each reviewed call, by request digest.
+        faults: The behavior of each faulty voter.
+        requests: The number of requests that each voter has received.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self.now_ms = 10**12
+        self.reviews: dict[str, tuple[str, messages.Decision]] = {}
+        self.faults: dict[str, Fault] = {}
+        self.requests = Counter[str]()
+        self.config = SimpleNamespace(discover_voters=True)
+        self._epochs = EpochChain(LedgerBuilder().genesis)
+        self._directory = directory
+        self.logs = {voter: VerdictLog(directory / voter) for voter in self._epochs.latest.ids}
+
+    @property
+    def client(self) -> AsyncClient:
+        return cast("AsyncClient", self)
+
+    def close(self) -> None:
+        for log in self.logs.values():
+            log.close()
+
+    def request(self, **fields: Any) -> PermitRequest:
+        self.now_ms += 10
+        return request_for("ab" * 32, self.now_ms, **fields)
+
+    def call(self, values: str = "aaaa", **fields: Any) -> str:
+        """Log a new call, and return its digest. `values` has each voter's verdict by its initial, or `-` for none."""
+        return self.log(self.request(**fields), values)
+
+    def log(self, request: PermitRequest, values: str) -> str:
+        for log, letter in zip(self.logs.values(), values, strict=True):
+            if letter != "-":
+                verdict = PermitVerdict.to(request, log.next_number(self.now_ms, 0), _LETTERS[letter], "")
+                log.append(request.enforcer, [request.account], [verdict], self.now_ms)
+        return request.digest
+
+    def review(self, request: str, decision: str) -> str:
+        proposal_id, _ = self.reviews.get(request, (f"prop-{len(self.reviews) + 1:04}", None))
+        self.reviews[request] = proposal_id, messages.Decision(decision)
+        return request
+
+    def epoch_chain(self) -> EpochChain:
+        return self._epochs
+
+    async def follow_epochs(self, *_: object, **__: object) -> None:
+        """Do nothing, because the epoch never changes."""
+
+    async def call_once(self, request: Any, *, node: str) -> Any:
+        self.requests[node] += 1
+        self.logs[node].flush()
+        response = self._respond(request, self._directory / node)
+        return await self.faults[node](request, response) if node in self.faults else response
+
+    def _respond(self, request: Any, path: Path) -> Any:
+        if isinstance(request, messages.CountVerdictsRequest):
+            counts = verdict_search.count(path, request.start_ms // MINUTE_MS, request.bucket_minutes, request.buckets)
+            values = VerdictValue.ALLOW, VerdictValue.DENY, VerdictValue.REVIEW
+            allow, deny, review = (tuple(counts[value]) for value in values)
+            return messages.VerdictHistogram(allow, deny, review)
+        if isinstance(request, messages.FindCallsRequest):
+            found = verdict_search.find(path, [(key.request, key.enforcer, key.requested_ms) for key in request.calls])
+            reviewed = (key.request for key in request.calls if key.request in self.reviews)
+            reviews = tuple(messages.CallReview(digest, *self.reviews[digest]) for digest in reviewed)
+            return messages.FoundCalls(_logged(found), reviews)
+        times = request.since_ms, request.until_ms or MAX_INTEGER
+        filters = request.agent or "*", request.tool, request.values
+        query = verdict_search.VerdictQuery(request.page_size, request.position, request.is_forward, *times, *filters)
+        page = verdict_search.search(path, query)
+        return messages.VerdictPage(_logged(page.verdicts), page.next, page.has_more, self.now_ms, 0, page.deleted_end)
+
+
+def _logged(verdicts: list[verdict_search.StoredVerdict]) -> tuple[messages.LoggedVerdict, ...]:
+    return tuple(messages.LoggedVerdict(line_of(stored.record), time_of(stored.record)) for stored in verdicts)
+
+
+async def refuse(_request: Any, _response: Any) -> Any:
+    """Fail like a node that is not running."""
+    raise UnavailableError("the connection was refused")
+
+
+async def hang(_request: Any, _response: Any) -> Any:
+    """Never respond."""
+    await asyncio.Event().wait()
