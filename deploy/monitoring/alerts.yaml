@@ -1,8 +1,74 @@
 # Prometheus alerting rules for Agent Consensus. The `cluster` label, which prometheus.yaml sets, identifies the cluster.
 # Each `runbook` annotation is the path of a guide section in the repository.
+#
+# Every voter judges every tool call. Alerts about agents therefore use the median of the nodes, which counts each call
+# once and which a faulty minority cannot move. The inner sum gives each node one value, however many series it exports.
 groups:
   - name: agent-consensus
     rules:
+      - alert: AcpDenialSpike
+        expr: >-
+          quantile by (cluster) (0.5, sum by (cluster, instance) (increase(acp_permit_verdicts_total{value="deny"}[5m]))) > 10
+          unless
+          quantile by (cluster) (0.5, sum by (cluster, instance) (rate(acp_permit_verdicts_total{value="deny"}[5m])))
+          <= 3 * quantile by (cluster) (0.5, sum by (cluster, instance) (rate(acp_permit_verdicts_total{value="deny"}[1h] offset 5m)))
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Cluster {{ $labels.cluster }} denied about {{ $value | printf "%.0f" }} tool calls in five minutes.
+          description: The rate is more than three times that of the preceding hour. An agent may be under attack, or a new policy may be too strict.
+          runbook: deploy/docs/operate/monitoring.md#investigate-a-spike-of-denials
+      - alert: AcpReviewBacklog
+        expr: >-
+          quantile by (cluster) (0.5, sum by (cluster, instance) (acp_pending_calls)) > 20
+          or
+          quantile by (cluster) (0.5, sum by (cluster, instance) (acp_pending_call_age_seconds)) > 600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Tool calls in cluster {{ $labels.cluster }} are waiting for approvers.
+          description: More than 20 calls are pending, or one call has waited for 15 minutes. A call that gets no decision in its voting window does not run.
+          runbook: deploy/docs/operate/monitoring.md#clear-a-review-backlog
+      - alert: AcpPolicyFailing
+        expr: acp_policy_recent_errors >= 3
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The policy of node {{ $labels.instance }} failed {{ $value }} times in ten minutes.
+          description: The voter sends the affected tool calls to review. Run acp doctor to see the last error.
+          runbook: deploy/docs/operate/monitoring.md#fix-a-failing-policy
+      - alert: AcpPolicyEditNotActive
+        expr: acp_policy_change_pending + acp_policy_reload_failed > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.instance }} does not run the policy in its files.
+          description: The policy was edited but not reloaded, or the reload failed. The previous policy is still active.
+          runbook: deploy/docs/operate/monitoring.md#activate-the-same-policy-everywhere
+      - alert: AcpPoliciesDiffer
+        expr: count by (cluster) (count by (cluster, kind, digest) (acp_policy_info{kind!~"manual|approvers"})) > 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The automatic voters of cluster {{ $labels.cluster }} run {{ $value }} different policies.
+          description: A check is guaranteed only if a commit quorum of voters runs it. Run acp status to compare the policies.
+          runbook: deploy/docs/operate/monitoring.md#activate-the-same-policy-everywhere
+      - alert: AcpVoterDisagrees
+        expr: >-
+          abs(
+            sum by (cluster, instance, value) (increase(acp_permit_verdicts_total{value=~"deny|review"}[15m]))
+            - on (cluster, value) group_left
+            quantile by (cluster, value) (0.5, sum by (cluster, instance, value) (increase(acp_permit_verdicts_total[15m])))
+          )
+          > on (cluster, value) group_left
+          clamp_min(quantile by (cluster, value) (0.5, sum by (cluster, instance, value) (increase(acp_permit_verdicts_total[15m]))) / 2, 10)
+          unless on (cluster, instance) acp_policy_info{kind=~"manual|approvers"}
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.instance }} signs far more or far fewer {{ $labels.value }} verdicts than the other voters.
+          description: Its count differs from the median by about {{ $value | printf "%.0f" }} in 15 minutes. The voter runs another policy, misses calls, or is compromised.
+          runbook: deploy/docs/operate/monitoring.md#investigate-a-voter-that-disagrees
       - alert: AcpQuorumAtRisk
         expr: sum by (cluster) (acp_has_quorum * acp_signing_enabled) <= max by (cluster) (acp_commit_quorum) and max by (cluster) (acp_voters) > max by (cluster) (acp_commit_quorum)
         for: 1m
@@ -182,14 +248,6 @@ groups:
         annotations:
           summary: Node {{ $labels.instance }} answers permit requests with errors ({{ $labels.cause }}).
           description: Run acp doctor to find the affected agent and enforcement point.
-          runbook: deploy/docs/operate/troubleshooting.md#fix-refused-permit-requests
-      - alert: AcpPolicyFailing
-        expr: rate(acp_permit_problems_total{cause="policy_failed"}[5m]) > 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: The policy of node {{ $labels.instance }} fails on permit requests.
-          description: The node answers these requests with review. Its log has the type and the place of each error.
           runbook: deploy/docs/operate/troubleshooting.md#fix-refused-permit-requests
       - alert: AcpPermitQuotaNearlyFull
         expr: acp_permit_quota_used_ratio{quota!="verdict_log"} >= 0.8

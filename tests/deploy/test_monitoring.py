@@ -31,6 +31,7 @@ ADDED_BY_PROMETHEUS = {"cluster", "instance", "job"}
 FUNCTIONS = {
     *("sum", "max", "min", "count", "by", "rate", "increase", "time", "floor", "and", "or", "bool", "vector"),
     *("label_values", "histogram_quantile", "predict_linear", "ignoring", "group_left"),
+    *("quantile", "scalar", "topk", "abs", "clamp_min", "unless", "on", "offset"),
 }
 NODES = ("a", "b", "c", "d")
 
@@ -60,13 +61,14 @@ def expressions() -> dict[str, str]:
     panels = {
         f"panel {panel['title']}": "; ".join(target["expr"] for target in panel["targets"])
         for panel in dashboard["panels"]
+        if panel["type"] != "row"
     }
     return panels | {rule["alert"]: rule["expr"] for rule in rules()}
 
 
 def check(expression: str) -> None:
     """Assert that an expression has balanced brackets and uses only known metrics, labels and functions."""
-    bare = re.sub(r'"[^"]*"|\[[0-9]+[smhd]\]', "", expression)
+    bare = re.sub(r'"[^"]*"|\[(?:[0-9]+[smhd]|\$__\w+)\]|(?<=offset )[0-9]+m', "", expression)
     for opening, closing in ("()", "{}", "[]"):
         assert bare.count(opening) == bare.count(closing), expression
     metrics = exported_labels()
@@ -141,6 +143,16 @@ def node_status_list_age_series(seconds: str) -> Series:
     }
 
 
+def denials(values: str, nodes: tuple[str, ...] = NODES, **labels: str) -> Series:
+    return per_node("acp_permit_verdicts_total", values, nodes, value="deny", **labels)
+
+
+def policies(kind: str, digest: str, nodes: tuple[str, ...], values: str = "1x60") -> Series:
+    return per_node("acp_policy_info", values, nodes, kind=kind, digest=digest)
+
+
+MAJORITY: Final = NODES[:3]
+MINORITY: Final = NODES[3:]
 DAY: Final = 86_400
 
 # Each alert has two sets of time series. After 30 minutes, the alert must fire on the first set and not on the second.
@@ -176,9 +188,30 @@ CASES: Final[dict[str, tuple[Series, Series]]] = {
         per_node("acp_permit_problems_total", "0+5x60", cause="queue_quota"),
         per_node("acp_permit_problems_total", "0+5x60", cause="invalid_request"),
     ),
+    "AcpDenialSpike": (  # One node can neither hide a spike nor invent one, even with many series.
+        denials("0+1x26 46+20x30", MAJORITY) | denials("0x60", MINORITY),
+        denials("0+1x60", MAJORITY)
+        | {name: values for copy in "12345" for name, values in denials("0x26 0+900x30", MINORITY, copy=copy).items()},
+    ),
+    "AcpReviewBacklog": (
+        per_node("acp_pending_calls", "0x20 30x40", MAJORITY) | per_node("acp_pending_calls", "0x60", MINORITY),
+        per_node("acp_pending_calls", "3x60", MAJORITY) | per_node("acp_pending_calls", "900x60", MINORITY),
+    ),
     "AcpPolicyFailing": (
-        per_node("acp_permit_problems_total", "0+5x60", cause="policy_failed"),
-        per_node("acp_permit_problems_total", "0x10 1x50", cause="policy_failed"),
+        per_node("acp_policy_recent_errors", "0x26 5x30", MINORITY),
+        per_node("acp_policy_recent_errors", "1x60"),
+    ),
+    "AcpPolicyEditNotActive": (
+        per_node("acp_policy_change_pending", "0x10 1x50") | per_node("acp_policy_reload_failed", "0x60"),
+        per_node("acp_policy_change_pending", "0x20 1x40") | per_node("acp_policy_reload_failed", "0x60"),
+    ),
+    "AcpPoliciesDiffer": (
+        policies("monitor", "aa", MAJORITY) | policies("monitor", "bb", MINORITY),
+        policies("monitor", "aa", MAJORITY) | policies("manual", "bb", MINORITY),
+    ),
+    "AcpVoterDisagrees": (  # One voter allows everything. The silent case has a node that was down for five minutes.
+        denials("0+2x60", MAJORITY) | denials("0x60", MINORITY),
+        denials("0+9x60", MAJORITY) | denials("0+9x15 _x5 0+9x40", MINORITY),
     ),
     "AcpPermitQuotaNearlyFull": (
         per_node("acp_permit_quota_used_ratio", "0.9x60", quota="account_pending_calls"),
@@ -244,6 +277,20 @@ CASES: Final[dict[str, tuple[Series, Series]]] = {
 }
 
 
+MORE_CASES: Final[dict[str, tuple[str, bool, Series]]] = {
+    "steady denials": ("AcpDenialSpike", False, denials("0+50x60")),
+    "first denials": ("AcpDenialSpike", True, denials("_x26 0+20x30")),
+    "one old call": ("AcpReviewBacklog", True, per_node("acp_pending_call_age_seconds", "0+60x60")),
+    "stricter voter": ("AcpVoterDisagrees", True, denials("0x60", MAJORITY) | denials("0+2x60", MINORITY)),
+    "manual voter": (
+        "AcpVoterDisagrees",
+        False,
+        denials("0+2x60", MAJORITY) | denials("0x60", MINORITY) | policies("manual", "", MINORITY),
+    ),
+}
+"""Further time series for the alerts that have several conditions, each with its alert and whether the alert fires."""
+
+
 def test_every_alert_has_severity_summary_description_and_runbook() -> None:
     assert {rule["alert"] for rule in rules()} == set(CASES)
     for rule in rules():
@@ -251,13 +298,20 @@ def test_every_alert_has_severity_summary_description_and_runbook() -> None:
         assert rule["labels"]["severity"] in ("warning", "critical")
 
 
-@pytest.mark.parametrize("fires", [True, False], ids=["fires", "is silent"])
-@pytest.mark.parametrize("alert", sorted(CASES))
-def test_alert_fires_only_on_unhealthy_time_series(alert: str, fires: bool, tmp_path: Path, not_run: Any) -> None:
+@pytest.mark.parametrize(
+    ("alert", "fires", "series"),
+    [
+        *(pytest.param(alert, True, cases[0], id=f"{alert}-fires") for alert, cases in CASES.items()),
+        *(pytest.param(alert, False, cases[1], id=f"{alert}-is silent") for alert, cases in CASES.items()),
+        *(pytest.param(*case, id=name) for name, case in MORE_CASES.items()),
+    ],
+)
+def test_alert_fires_only_on_unhealthy_time_series(
+    alert: str, fires: bool, series: Series, tmp_path: Path, not_run: Any
+) -> None:
     promtool = shutil.which("promtool")
     if promtool is None:
         not_run("promtool is not installed")
-    series = CASES[alert][0 if fires else 1]
     firing = f'max(ALERTS{{alertname="{alert}", alertstate="firing"}})'
     case = {
         "rule_files": [str(ALERTS)],

@@ -8,6 +8,9 @@ end of its line, where it cannot be mistaken for the program's own output.
 from __future__ import annotations
 
 import json
+import os
+import select
+import stat
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -31,6 +34,11 @@ _STYLES: Final = {
     **dict.fromkeys(("rejected", "reject", "failed"), "red"),
     **dict.fromkeys(("no_quorum", "no quorum", "expired", "abstain", "approved, not executed"), "yellow"),
     **dict.fromkeys(("pending", "open"), "cyan"),
+    **dict.fromkeys(("quarantined", "terminated"), "red"),
+    "restricted": "yellow",
+    "allowed": "green",
+    "denied": "red",
+    "review": "cyan",
 }
 
 GAP: Final = 2
@@ -100,6 +108,30 @@ def print_verbatim(lines: Iterable[str]) -> None:
         else:
             sys.stdout.buffer.write(f"{line}\n".encode())
     sys.stdout.flush()
+
+
+async def stream_to_stdout(lines: bytes) -> None:
+    """Write escaped lines to stdout without blocking the event loop, and sync them to disk if stdout is a file.
+
+    Raises:
+        BrokenPipeError: The reader has closed the pipe, even if `lines` is empty.
+    """
+    import asyncio
+
+    descriptor = sys.stdout.fileno()
+    is_file = stat.S_ISREG(os.fstat(descriptor).st_mode)
+    readiness = select.poll()
+    readiness.register(descriptor, select.POLLOUT)
+    if any(events & (select.POLLERR | select.POLLHUP) for _, events in readiness.poll(0)):
+        raise BrokenPipeError
+    remaining = memoryview(lines)
+    while remaining:
+        if readiness.poll(0):
+            remaining = remaining[os.write(descriptor, remaining if is_file else remaining[: select.PIPE_BUF]) :]
+        else:
+            await asyncio.sleep(0.01)
+    if lines and is_file:
+        os.fsync(descriptor)
 
 
 def show(*items: RenderableType, stream: TextIO | None = None) -> None:

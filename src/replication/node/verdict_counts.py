@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Final
 
 from replication.schema.permits import PermitVerdict
@@ -23,19 +23,32 @@ class VerdictCounts:
     Attributes:
         signed: The verdicts by value.
         shadow: The verdicts in shadow mode, by the value that the voter would have signed otherwise.
-        checks: The verdicts by each check that fired.
+        checks: For each check, the verdicts on which it fired, by `PermitVerdict.opinion`.
     """
 
     def __init__(self) -> None:
         self.signed = Counter[str]()
         self.shadow = Counter[str]()
-        self.checks = Counter[str]()
+        self.checks = {OTHER_CHECKS: Counter[str]()}
+
+    def declare(self, checks: Iterable[str]) -> None:
+        """Start the counts of a policy's checks at zero. Prometheus misses the increase that creates a series."""
+        for name in checks:
+            self._label(name)
 
     def add(self, verdict: PermitVerdict, checks: Collection[str]) -> None:
         """Count a verdict, and the checks that fired in its evaluation."""
         self.signed[verdict.value] += 1
         if verdict.shadow is not None:
             self.shadow[verdict.shadow] += 1
-        for name in dict.fromkeys(checks):
-            is_new_label = len(self.checks) < MAX_CHECK_NAMES and _CHECK_NAME.fullmatch(name)
-            self.checks[name if name in self.checks or is_new_label else OTHER_CHECKS] += 1
+        if checks:
+            for label in {self._label(name) for name in checks}:
+                self.checks[label][verdict.opinion] += 1
+
+    def _label(self, name: str) -> str:
+        """Return the key of a check in `checks`, and add the key if the name is valid and there is room."""
+        if name not in self.checks:
+            if len(self.checks) > MAX_CHECK_NAMES or not _CHECK_NAME.fullmatch(name):
+                return OTHER_CHECKS
+            self.checks[name] = Counter()
+        return name

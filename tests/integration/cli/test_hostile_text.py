@@ -49,9 +49,11 @@ KEPT = FIXED
 
 NO_UNTRUSTED_TEXT = "prints no untrusted text"
 ROWS = {
+    "agents": "",
     "audit equivocations": "",
     "audit export": "",
     "audit log": "",
+    "audit stream": NO_UNTRUSTED_TEXT,  # Its JSON is printable ASCII. tests/system/test_decision_log.py checks that.
     "proposal certificate": "prop-0001",
     "admin certs revoke": NO_UNTRUSTED_TEXT,
     "admin certs renew": NO_UNTRUSTED_TEXT,
@@ -97,7 +99,7 @@ ROWS = {
     "node restore": "{directory}/evil --node-dir {directory}/node_dir",
     "node run": NO_UNTRUSTED_TEXT,
     "service notify": NO_UNTRUSTED_TEXT,
-    "permits": "",
+    "permits": "--excerpts",
     "admin approvers add-device": "{directory}/evil --device {directory}/evil",
     "admin approvers remove": "anna",
     "admin approvers enroll": "{directory}/evil",

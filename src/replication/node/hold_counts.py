@@ -1,0 +1,40 @@
+"""The counts of the agents that have holds, for a node's metrics."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final
+
+from replication._util.codec import type_tag
+from replication.schema.status_list import Bucket, Hold, StatusList
+
+HELD_STATUSES: Final = ("restricted", "quarantined", "terminated")
+"""The statuses that holds cause, from the mildest to the strictest."""
+
+_STRICTNESS: Final = {"quarantine": 1, "terminate": 2}
+"""The index in `HELD_STATUSES` for each `Hold.slot`. Every other slot is a restriction."""
+
+
+class HoldCounts:
+    """A counter of held agents that reads only the buckets of the status list that changed since its last use."""
+
+    def __init__(self) -> None:
+        self._by_bucket: dict[Bucket, Counter[str]] = {}
+
+    def count(self, status_list: StatusList) -> Counter[str]:
+        """Return the number of targets of holds, by the status that the strictest hold on each target causes."""
+        known = self._by_bucket
+        self._by_bucket = {
+            bucket: known[bucket] if bucket in known else _count_bucket(bucket) for bucket in status_list.walk()
+        }
+        return sum(self._by_bucket.values(), Counter())
+
+
+def _count_bucket(bucket: Bucket) -> Counter[str]:
+    """Count the targets in one bucket. All holds on a target are in the same bucket."""
+    hold_tag = type_tag(Hold)
+    strictness: dict[str, int] = {}
+    for target, tag, slot in bucket.lines:
+        if tag == hold_tag:
+            strictness[target] = max(strictness.get(target, 0), _STRICTNESS.get(slot, 0))
+    return Counter(HELD_STATUSES[index] for index in strictness.values())

@@ -1,0 +1,312 @@
+"""The records of the decision log as events of the Open Cybersecurity Schema Framework (OCSF).
+
+`deploy/docs/operate/decision-logs.md` documents the mapping. Events contain no arguments, excerpts or evidence, except
+for governance changes, which the audit log stores permanently.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from enum import IntEnum
+from hashlib import sha256
+from typing import Any, Final, NamedTuple
+
+from replication._util.codec import encode
+from replication._util.version import package_version
+from replication.activity.calls import Call, Outcome, VoterVerdict
+from replication.activity.decisions import VerifiedDecision
+from replication.activity.outcomes import OUTCOME_FILTERS
+from replication.activity.stream import Gap, Record
+from replication.consensus.approval import GOVERNANCE
+from replication.consensus.families import decode_name
+from replication.consensus.model import Decision
+from replication.permits.objections import OBJECTIONS
+from replication.schema.genesis import Genesis
+from replication.ui.text.calls import render_agent, render_call
+from replication.ui.text.describe import describe
+
+OCSF_VERSION: Final = "1.8.0"
+
+Event = dict[str, Any]
+
+_OTHER: Final = 99
+"""The value of an OCSF enumeration for which the event supplies its own caption."""
+
+
+class _Class(NamedTuple):
+    uid: int
+    name: str
+    category: str
+
+
+_API_ACTIVITY: Final = _Class(6003, "API Activity", "Application Activity")
+_APPLICATION_ERROR: Final = _Class(6008, "Application Error", "Application Activity")
+_ENTITY_MANAGEMENT: Final = _Class(3004, "Entity Management", "Identity & Access Management")
+
+
+class _Enumeration(IntEnum):
+    """An OCSF enumeration whose captions are the names of its members in title case."""
+
+    def attributes(self, name: str) -> Event:
+        return {f"{name}_id": self.value, name: self.name.replace("_", " ").title()}
+
+
+class _Severity(_Enumeration):
+    INFORMATIONAL = 1
+    LOW = 2
+    MEDIUM = 3
+    HIGH = 4
+
+
+class _Status(_Enumeration):
+    UNKNOWN = 0
+    SUCCESS = 1
+    FAILURE = 2
+    PENDING = _OTHER
+
+
+class _Confidence(_Enumeration):
+    LOW = 1
+    HIGH = 3
+
+
+class _Action(_Enumeration):
+    UNKNOWN = 0
+    ALLOWED = 1
+    DENIED = 2
+    OBSERVED = 3
+    MODIFIED = 4
+
+
+class _Disposition(_Enumeration):
+    UNKNOWN = 0
+    ALLOWED = 1
+    BLOCKED = 2
+    QUARANTINED = 3
+    APPROVED = 8
+    RESTORED = 9
+    DELAYED = 14
+    DETECTED = 15
+    NO_ACTION = 16
+    LOGGED = 17
+    ACCESS_REVOKED = 24
+    REJECTED = 25
+    ERROR = 27
+
+
+class _Result(NamedTuple):
+    """The attributes of the `security_control` profile and of the base event that an outcome determines."""
+
+    action: _Action
+    disposition: _Disposition
+    status: _Status
+    severity: _Severity = _Severity.INFORMATIONAL
+
+    def attributes(self) -> Event:
+        event: Event = {"is_alert": self.severity >= _Severity.MEDIUM}
+        for name, member in self._asdict().items():
+            event |= member.attributes(name)
+        return event
+
+
+_CALL_RESULTS: Final = {
+    Outcome.ALLOWED: _Result(_Action.ALLOWED, _Disposition.ALLOWED, _Status.SUCCESS),
+    Outcome.DENIED: _Result(_Action.DENIED, _Disposition.BLOCKED, _Status.FAILURE, _Severity.MEDIUM),
+    Outcome.REVIEW: _Result(_Action.MODIFIED, _Disposition.DELAYED, _Status.PENDING, _Severity.LOW),
+    Outcome.ERROR: _Result(_Action.DENIED, _Disposition.ERROR, _Status.FAILURE, _Severity.LOW),
+    Outcome.UNKNOWN: _Result(_Action.UNKNOWN, _Disposition.UNKNOWN, _Status.UNKNOWN),
+}
+_SHADOW_LOGGED: Final = _Result(_Action.OBSERVED, _Disposition.LOGGED, _Status.SUCCESS)
+_SHADOW_DETECTED: Final = _Result(_Action.OBSERVED, _Disposition.DETECTED, _Status.SUCCESS, _Severity.LOW)
+
+_DECISION_RESULTS: Final[dict[str, _Result]] = {
+    Decision.APPROVED: _Result(_Action.ALLOWED, _Disposition.APPROVED, _Status.SUCCESS, _Severity.LOW),
+    Decision.REJECTED: _Result(_Action.DENIED, _Disposition.REJECTED, _Status.FAILURE, _Severity.LOW),
+    Decision.NO_QUORUM: _Result(_Action.DENIED, _Disposition.NO_ACTION, _Status.FAILURE, _Severity.LOW),
+}
+_APPROVED_RESULTS: Final = {
+    "quarantine": _Result(_Action.DENIED, _Disposition.QUARANTINED, _Status.SUCCESS, _Severity.HIGH),
+    "terminate": _Result(_Action.DENIED, _Disposition.ACCESS_REVOKED, _Status.SUCCESS, _Severity.HIGH),
+    "restrict": _Result(_Action.DENIED, _Disposition.ACCESS_REVOKED, _Status.SUCCESS, _Severity.MEDIUM),
+    "release": _Result(_Action.MODIFIED, _Disposition.RESTORED, _Status.SUCCESS, _Severity.MEDIUM),
+    GOVERNANCE: _Result(_Action.ALLOWED, _Disposition.APPROVED, _Status.SUCCESS, _Severity.MEDIUM),
+}
+"""The results of the approved actions that differ from the general case."""
+
+_ENTITY_ACTIVITIES: Final = {
+    "quarantine": (12, "Suspend"),
+    "terminate": (11, "Deactivate"),
+    "restrict": (3, "Update"),
+    "release": (13, "Resume"),
+    GOVERNANCE: (3, "Update"),
+}
+
+_CHECK: Final = re.compile(r"(?:\A|; )([A-Za-z0-9_.-]{1,64}): ")
+"""The name of a check in a reason of the form `check: why; check: why`, which the monitor writes."""
+
+
+def ocsf_event(record: Record, genesis: Genesis, now_ms: int) -> Event:
+    """Return the OCSF event for a record of the decision log of the cluster `genesis`."""
+    if isinstance(record, Call):
+        event = _call_event(record, genesis)
+    elif isinstance(record, Gap):
+        event = _gap_event(record, genesis, now_ms)
+    else:
+        event = _decision_event(record, genesis)
+    event["metadata"]["logged_time"] = now_ms
+    return event
+
+
+def _call_event(call: Call, genesis: Genesis) -> Event:
+    # The approvers' decision is a separate event, so this event is the same before and after that decision.
+    outcome = Outcome.REVIEW if call.outcome in OUTCOME_FILTERS["reviewed"] else call.outcome
+    identity = call.subject, call.is_confirmed
+    checks = {check for verdict in call.verdicts for check in _checks(verdict)}
+    confidence = _Confidence.HIGH if call.is_confirmed else _Confidence.LOW
+    mode = " in shadow mode" if call.is_shadow else ""
+    return {
+        **_classification(_API_ACTIVITY, _OTHER, "Tool Call"),
+        "time": call.requested_ms,
+        "message": f"{render_agent(call.agent)} called {render_call(call.tool, None)}: {outcome}{mode}",
+        **_call_result(call, outcome).attributes(),
+        **confidence.attributes("confidence"),
+        "status_code": outcome.value,
+        **_call_attributes(call.agent, call.tool, call.enforcer, call.request),
+        "authorizations": [_verdict_authorization(verdict) for verdict in call.verdicts],
+        "unmapped": {"checks": sorted(checks), "outvoted": list(call.outvoted), "is_shadow": call.is_shadow},
+        "metadata": _metadata(genesis, "call", identity) | {"correlation_uid": call.request},
+    }
+
+
+def _call_result(call: Call, outcome: Outcome) -> _Result:
+    if call.is_shadow and outcome is not Outcome.UNKNOWN:
+        return _SHADOW_DETECTED if outcome in (Outcome.DENIED, Outcome.REVIEW) else _SHADOW_LOGGED
+    result = _CALL_RESULTS[outcome]
+    return result._replace(severity=_Severity.LOW) if call.outvoted else result
+
+
+def _call_attributes(agent: str, tool: str, enforcer: str, request: str) -> Event:
+    return {
+        "actor": {"app_name": decode_name(agent)},
+        "api": {"operation": tool, "request": {"uid": request}},
+        "src_endpoint": {"name": enforcer},
+    }
+
+
+def _checks(verdict: VoterVerdict) -> list[str]:
+    return _CHECK.findall(verdict.reason) if verdict.value in OBJECTIONS else []
+
+
+def _verdict_authorization(verdict: VoterVerdict) -> Event:
+    policy = {"type": "voter", "name": verdict.voter, "desc": verdict.reason, "data": {"checks": _checks(verdict)}}
+    return {"decision": verdict.value.value, "policy": policy}
+
+
+def _vote_authorizations(kind: str, votes: Iterable[tuple[str, str]]) -> list[Event]:
+    return [{"decision": value, "policy": {"type": kind, "name": name}} for name, value in sorted(votes)]
+
+
+def _decision_event(decision: VerifiedDecision, genesis: Genesis) -> Event:
+    report = decision.report
+    result = _DECISION_RESULTS[report.decision]
+    if report.authorizes:
+        result = _APPROVED_RESULTS.get(report.action, result)
+    is_call = decision.proposal.call is not None
+    return {
+        **_decision_subject(decision, genesis),
+        "time": report.time_ms,
+        **result.attributes(),
+        **_Confidence.HIGH.attributes("confidence"),
+        "status_code": report.decision,
+        "status_detail": report.cause.value,
+        "authorizations": [
+            *_vote_authorizations("voter", report.votes.items()),
+            *_vote_authorizations("approver", report.approvals.items()),
+        ],
+        "unmapped": _decision_details(decision),
+        "metadata": _metadata(genesis, "decision", report.entry_hash)
+        | {"correlation_uid": report.request_id if is_call else report.digest, "sequence": report.sequence},
+    }
+
+
+def _decision_subject(decision: VerifiedDecision, genesis: Genesis) -> Event:
+    """Return the class, the message and the attributes that name what a decision is about."""
+    report = decision.report
+    call = decision.proposal.call
+    if call is not None:
+        title = f"allow {render_call(call.tool, None)} once for {render_agent(report.target)}"
+        attributes = _classification(_API_ACTIVITY, _OTHER, "Tool Call Review")
+        attributes |= _call_attributes(report.target, call.tool, report.requested_by, report.request_id)
+    else:
+        change = report.evidence if report.action == GOVERNANCE else None
+        title = describe(report.action, report.target, change, restriction=report.restriction).headline
+        attributes = _classification(
+            _ENTITY_MANAGEMENT, *_ENTITY_ACTIVITIES.get(report.action, (_OTHER, report.action))
+        )
+        attributes["entity"] = _entity(report.target, genesis) | ({} if change is None else {"data": change})
+        attributes["actor"] = {"app_name": report.proposer}
+        if report.requested_by:
+            attributes["actor"]["user"] = {"name": report.requested_by}
+    return attributes | {"message": f"{report.proposal_id} {report.decision}: {title}"}
+
+
+def _entity(target: str, genesis: Genesis) -> Event:
+    if target:
+        return {"type_id": _OTHER, "type": "Agent", "name": decode_name(target)}
+    return {"type_id": _OTHER, "type": "Cluster", "name": genesis.name, "uid": genesis.cluster}
+
+
+def _decision_details(decision: VerifiedDecision) -> Event:
+    report = decision.report
+    details: Event = {"proposal_id": report.proposal_id, "proposal_action": report.action}
+    if report.restriction is not None:
+        details["restriction"] = {"deny": list(report.restriction.deny), "review": list(report.restriction.review)}
+    if report.seen:
+        details["seen"] = report.seen
+    if report.excluded:
+        details["excluded_voters"] = list(report.excluded)
+    return details
+
+
+def _gap_event(gap: Gap, genesis: Genesis, now_ms: int) -> Event:
+    return {
+        **_classification(_APPLICATION_ERROR, 1, "General Error"),
+        "time": now_ms,
+        "message": f"{gap.voter} reports that it deleted verdicts before they were read. Tool calls may be missing.",
+        **_Severity.MEDIUM.attributes("severity"),
+        **_Status.FAILURE.attributes("status"),
+        "status_code": "verdicts_deleted",
+        "unmapped": {"voter": gap.voter},
+        "metadata": _metadata(genesis, "gap", (gap.voter, gap.position)) | {"profiles": []},
+    }
+
+
+def _classification(kind: _Class, activity_id: int, activity_name: str) -> Event:
+    return {
+        "category_uid": kind.uid // 1000,
+        "category_name": kind.category,
+        "class_uid": kind.uid,
+        "class_name": kind.name,
+        "activity_id": activity_id,
+        "activity_name": activity_name,
+        "type_uid": 100 * kind.uid + activity_id,
+        "type_name": f"{kind.name}: {'Other' if activity_id == _OTHER else activity_name}",
+    }
+
+
+def _metadata(genesis: Genesis, code: str, identity: object) -> Event:
+    """Return the metadata of an event.
+
+    The ID of a call covers its whole subject and whether it is confirmed. A Byzantine voter's report that arrives
+    first therefore cannot make the receiver drop the true event as a duplicate.
+    """
+    return {
+        "uid": sha256(encode((genesis.cluster, code, identity))).hexdigest()[:32],
+        "event_code": code,
+        "version": OCSF_VERSION,
+        "profiles": ["security_control"],
+        "product": {"name": "Agent Consensus", "vendor_name": "Agent Consensus", "version": package_version()},
+        "log_name": genesis.name,
+        "tenant_uid": genesis.cluster,
+    }
