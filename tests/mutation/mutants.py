@@ -10,6 +10,8 @@ from typing import Final
 from tests.mutation.runner import Mutant
 
 APPROVERS: Final = "tests/unit/ledger/test_approvers.py"
+DEV: Final = "tests/system/test_dev.py"
+DEV_DIRECTORY: Final = "tests/integration/cli/test_dev.py"
 RULES: Final = "tests/unit/ledger/test_rules.py"
 MONITOR: Final = "tests/unit/policy/test_monitor.py"
 ARGUMENT_CHECKS: Final = "tests/unit/policy/monitor/test_argument_checks.py"
@@ -811,6 +813,22 @@ MUTANTS_BY_TOPIC: Final = {
                "executor/executor.py", " and pending in self.status_sync.due() and", " and"),
         Mutant("executor-accepts-certificate-for-other-proposal", EXECUTOR, "retired_keys",
                "executor/executor.py", "report.digest != pending.proposal", "False"),
+    ),
+    "dev": (
+        Mutant("other-cluster-adopted", DEV_DIRECTORY, "other_cluster",
+               "admin/dev_directory.py", "load_genesis(genesis).name != CLUSTER_NAME", "False"),
+        Mutant("cloned-cluster-started", DEV_DIRECTORY, "from_a_repository",
+               "admin/dev_directory.py", " or status.st_mode & 0o077", ""),
+        Mutant("running-cluster-adopted", DEV_DIRECTORY, "running_node",
+               "admin/dev_directory.py", "running_pid(process_dir) is not None", "False"),
+        Mutant("directory-not-locked", DEV_DIRECTORY, "another_run",
+               "admin/dev_directory.py", "fcntl.LOCK_EX", "fcntl.LOCK_SH"),
+        Mutant("keys-not-ignored-by-git", DEV, "ignored_by_git",
+               "cli/dev.py", "exclude_from_git(directory)", "pass"),
+        Mutant("link-in-command-line", DEV, "out_of_command_line",
+               "cli/sign_in.py", "webbrowser.open(file.resolve().as_uri())", "webbrowser.open(link)"),
+        Mutant("nodes-survive-sigkill", DEV, "after_sigkill",
+               "cli/dev.py", "is_attached=True", "is_attached=False"),
     ),
 }  # fmt: skip
 

@@ -13,6 +13,7 @@ import stat
 import subprocess
 import termios
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
@@ -47,6 +48,15 @@ def sign_in(link: str) -> int:
     origin = "/".join(url.split("/")[:3])
     with httpx.Client(trust_env=False, follow_redirects=True, timeout=WAIT_SECONDS) as browser:
         return browser.post(url, data={"link": secret}, headers={"origin": origin}).status_code
+
+
+@pytest.fixture(autouse=True)
+def kill_survivors(tmp_path: Path) -> Iterator[None]:
+    """Kill the processes that a failed test has left in its own directory."""
+    yield
+    for pid in processes_in(tmp_path):
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
 
 
 @pytest.fixture(scope="module")

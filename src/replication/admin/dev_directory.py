@@ -78,7 +78,7 @@ def _require_usable(directory: Path) -> None:
     if load_genesis(genesis).name != CLUSTER_NAME:
         raise CallerError(
             f"The cluster in {directory} is not a development cluster, because acp dev did not create it. Start it "
-            f"with acp up --dir {shell_quote(directory)}, or specify a different --dir."
+            f"with acp up --dir {shell_quote(directory)}, or specify a different --dir or ACP_DIR."
         )
     # A cloned repository could contain a cluster whose policy runs code. Git does not create private directories.
     status = directory.stat()

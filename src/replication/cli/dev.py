@@ -34,10 +34,12 @@ from replication.cli.options import (
 from replication.cli.output import CommandResult, note, print_results, show
 from replication.cli.sidecar import parse_listeners
 from replication.cli.sidecar_hook import is_listening
-from replication.cli.signals import StoppableRunner, until_first_ends
+from replication.cli.signals import StoppableRunner, interruptible, until_first_ends
 from replication.cli.up import keep_running, prepare_cluster, wait_for_cluster
 from replication.client import ClientConfig
 from replication.errors import CallerError, OperatorError
+from replication.ui.console.server import OPERATOR, serve_local
+from replication.ui.console.sessions import SessionStore
 
 SOCKET_FILE: Final = "agent.sock"
 """The sidecar's socket in the cluster directory."""
@@ -101,7 +103,7 @@ def dev(
     sidecar = _sidecar_address(directory)
     parse_listeners(listen, [f"{agent}={sidecar}"], None)
     monitor = MonitorOptions.read(profile, effects)
-    with claim(directory):
+    with interruptible(), claim(directory):
         try:
             prepare_cluster(directory, policy, approvers, monitor, rules, name=CLUSTER_NAME)
         finally:
@@ -109,6 +111,7 @@ def dev(
         options = [f"--agent={agent}={sidecar}", *([] if listen is None else [f"--listen={listen}"])]
         cluster = LocalCluster(list_process_dirs(directory), is_attached=True, sidecar_options=options)
         with StoppableRunner() as runner, cluster:
+            note("Starting the voters …")
             cluster.start()
             status = runner.run(wait_for_cluster(directory, cluster, timeout))
             runner.run(_wait_for_sidecar(sidecar, cluster, timeout))
@@ -137,9 +140,6 @@ def dev(
 
 async def _serve_console(directory: Path, port: int, announce: Callable[[str, bool], None]) -> None:
     """Serve the console. Pass `announce` the first sign-in link, and a new link whenever the user presses Enter."""
-    from replication.ui.console.server import OPERATOR, serve_local
-    from replication.ui.console.sessions import SessionStore
-
     first_link = asyncio.get_running_loop().create_future()
 
     async def issue_links(links: SessionStore) -> None:
@@ -212,7 +212,9 @@ def _next_steps(directory: Path, sidecar: str) -> Iterator[str]:
 
 
 def _print_link(link: str, introduction: Sequence[str]) -> None:
-    note(*introduction, *sign_in.forwarding_advice(link))
-    note("Sign in to the console:" if introduction else "The previous link or session has ended. Sign in again:")
+    if introduction:
+        note(*introduction, *sign_in.forwarding_advice(link), "Sign in to the console:")
+    else:
+        note("The previous link or session has ended. Sign in again:")
     show(f"  {link}")
     note("The link works once. Press Enter for a new link, or Ctrl-C to stop.")

@@ -47,6 +47,7 @@ def forwarding_advice(link: str) -> Iterator[str]:
         address = urlsplit(link).netloc
         yield "You are connected over SSH. Before you open the link, forward its port from your own computer:"
         yield f"  ssh -N -L {address}:{address} USER@HOST"
+        yield ""
 
 
 async def wait_for_enter() -> None:

@@ -29,7 +29,7 @@ def installed() -> set[str]:
 
 @pytest.fixture(autouse=True)
 def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def start(_node_dirs: object) -> None:
+    def start(_node_dirs: object, **_options: object) -> None:
         raise UnavailableError("This test starts no nodes.")
 
     monkeypatch.setattr(up, "LocalCluster", start)
