@@ -43,6 +43,7 @@ def decide(call):
         marker.with_name(call.voter).touch()
         while not marker.exists():
             time.sleep(0.01)
+        time.sleep(1)  # Outlast the time that a stopped worker gets to exit.
         return "approve"
     return "approve" if call.evidence["arguments"]["amount"] < LIMIT else "reject"
 """
@@ -160,6 +161,8 @@ def test_sighup_reloads_own_files_and_reports_errors_and_restart_keys(cluster: C
         cluster.signal("node-1", signal.SIGHUP)
         until(lambda: "has no answer" in policies(cluster)[0].load_error)
         assert policies(cluster)[0].kind == "cel"
+        with edited(config, "/v1/data/acp", "/v1/data/corrected"):
+            until(lambda: policies(cluster)[0].pending_change and not policies(cluster)[0].load_error)
     with edited(config, 'mode = "auto"', 'mode = "on"'), edited(config, "workers = 1", "workers = 2"):
         cluster.signal("node-1", signal.SIGHUP)
         until(lambda: policies(cluster)[0].quarantine)

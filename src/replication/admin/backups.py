@@ -54,6 +54,7 @@ from replication.node.directory import (
 from replication.node.peers import FETCH_BYTES, fetching
 from replication.ordering.replica import Replica
 from replication.ordering.safety_rules import SafetyState
+from replication.policy.source_record import RECORD_FILE
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis, parse_genesis
 from replication.schema.records import Block, QuorumCertificate
@@ -286,7 +287,9 @@ def _files_to_encrypt(checked: CheckedNodeDirectory) -> dict[str, str]:
     node_dir = checked.node_dir
     policy = checked.config.policy.file
     paths = {*node_dir.required, *node_dir.ca_certificate_file.parent.glob("[!.]*")}
-    paths.update(path for name in (node_dir.notify.name, "*.join.json") for path in node_dir.path.glob(name))
+    paths.update(
+        path for name in (node_dir.notify.name, RECORD_FILE, "*.join.json") for path in node_dir.path.glob(name)
+    )
     if policy is not None and _is_inside(policy):
         paths.add(node_dir.path / policy)
     return {str(path.relative_to(node_dir.path)): path.read_text(encoding="utf-8") for path in sorted(paths)}

@@ -379,10 +379,6 @@ def _install_and_reload(plan: _Plan, client: Client | None) -> NodeReload:
         finally:
             if result.policy is None:
                 backup.restore()
-    if isinstance(result.error, PolicyError) and plan.source is not None:  # The user edits the source, not the copy.
-        result = replace(
-            result, error=PolicyError(str(result.error).replace(str(plan.copy.resolve()), str(plan.source)))
-        )
     is_stopped = result.error is not None and _is_unanswered(result.error) and running_pid(plan.node_dir) is None
     return replace(result, source=plan.source, error=None if is_stopped else result.error)
 

@@ -119,6 +119,15 @@ class ActivePolicy:
             if content is None or not (content == worker.text.encode() or record.has_installed(record.copy, content)):
                 yield source
 
+    def in_terms_of_source(self, error: str) -> str:
+        """Return a load error with the path of the source file, if the node's policy file is a copy of that file."""
+        record = read_record(self._node_dir)
+        source = record.source_of(self._node_dir, record.copy)
+        copy = self._node_dir / record.copy
+        if source is None or _content_of(source, MAX_POLICY_BYTES) != _content_of(copy, MAX_POLICY_BYTES):
+            return error
+        return error.replace(str(copy), str(source))
+
     def _describe(self) -> PolicyInfo:
         info = PolicyInfo(self.settings.kind, digest=self._digest())
         if (counting := self.quarantine) is not None:

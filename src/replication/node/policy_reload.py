@@ -18,6 +18,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import fields, is_dataclass, replace
 from functools import lru_cache
+from pathlib import Path
 from typing import Any, Final
 
 from msgspec import structs
@@ -71,6 +72,8 @@ class PolicyReloader:
         self._load_error = ""
         self._has_failed_edit = False
         """Whether edits were pending when the last reload failed. Undoing them then clears the error."""
+        self._failed_ns = 0
+        """The time of the last failed reload. A later edit makes its error obsolete."""
         self._checked_at = -math.inf
         self._changed_files: tuple[str, ...] = ()
         self._restart_keys: tuple[str, ...] = ()
@@ -144,8 +147,9 @@ class PolicyReloader:
                 config = self._read_tables()
                 policy = await self._load(config)
             except OperatorError as error:
-                self._on_failure(error)
-                raise PolicyError(str(error)) from error
+                problem = self._policy.in_terms_of_source(str(error))
+                self._on_failure(problem)
+                raise PolicyError(problem) from error
             await self._switch(config, policy)
             self._compare_files()
             info = self.info
@@ -210,15 +214,16 @@ class PolicyReloader:
         finally:
             await retired.end()
 
-    def _on_failure(self, error: OperatorError) -> None:
-        _log.warning("failed to reload the policy, keeping the previous one: %s", error)
+    def _on_failure(self, problem: str) -> None:
+        _log.warning("failed to reload the policy, keeping the previous one: %s", problem)
         self._compare_files()
-        self._load_error = truncate_text(str(error))
+        self._load_error = truncate_text(problem)
         self._has_failed_edit = bool(self._changed_files)
+        self._failed_ns = time.time_ns()
 
     def _compare_files(self) -> None:
         self._checked_at = time.monotonic()
-        names = [path.name for path in self._policy.edited_files()]
+        files = list(self._policy.edited_files())
         try:
             # Pinned keys apply without a reload.
             keys = [key for key in _changed_keys(self._config, self._read_config()) if key != "pinned_keys"]
@@ -226,10 +231,18 @@ class PolicyReloader:
             keys = list(_RELOADED_KEYS)
         self._restart_keys = tuple(key for key in keys if key.partition(".")[0] not in _RELOADED_KEYS)
         if len(keys) > len(self._restart_keys):
-            names.insert(0, self._files.config.name)
-        self._changed_files = tuple(dict.fromkeys(names))[:MAX_CHANGED_FILES]
-        if self._has_failed_edit and not self._changed_files:
+            files.insert(0, self._files.config)
+        self._changed_files = tuple(dict.fromkeys(file.name for file in files))[:MAX_CHANGED_FILES]
+        is_undone = self._has_failed_edit and not files
+        if self._load_error and (is_undone or any(_modified_ns(file) > self._failed_ns for file in files)):
             self._load_error = ""
+
+
+def _modified_ns(file: Path) -> int:
+    try:
+        return file.stat().st_mtime_ns
+    except OSError:
+        return 0
 
 
 def _changed_keys(old: Any, new: Any) -> Iterator[str]:

@@ -35,7 +35,10 @@ def render() -> Iterator[str]:
     yield "# Configuration"
     yield "All configuration files use TOML. An unknown key or an invalid value is an error."
     yield "## Node configuration"
-    yield "Each node reads `config.toml` from its node directory. Restart the node to apply a change."
+    yield (
+        "Each node reads `config.toml` from its node directory. [`acp policy reload`](../operate/change-a-policy.md) "
+        "applies `[policy]` and `[quarantine]`, and `[pinned_keys]` applies at once. Other changes need a restart."
+    )
     yield _keys_table(NodeConfig)
     yield "## Voting rules"
     yield (

@@ -44,9 +44,8 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_up_with_edited_policy_on_stopped_cluster_installs_it() -> None:
     Path("policy.toml").write_text(NEW)
     assert run_up() == STARTED
-    assert installed() == {OLD}
-    assert run_up("--policy", "cel:policy.toml") == STARTED
     assert installed() == {NEW}
+    assert run_up("--policy", "cel:policy.toml") == STARTED
     check_node_dir(Path("cluster/node-2"))
     assert run_up("--policy", "manual") == STARTED
     assert read_config("cluster/node-2/config.toml").policy.kind == "manual"
@@ -64,7 +63,7 @@ def test_up_on_running_cluster_accepts_only_the_same_options(monkeypatch: pytest
     assert run_up("--policy", "cel:policy.toml", "--rules", "rules.toml", "--base-port", "7001") == STARTED
     Path("policy.toml").write_text(NEW)
     Path("rules.toml").write_text("default_window_ms = 60000")
-    for option in ("--policy=cel:policy.toml", "--rules=rules.toml", "--base-port=7002", "--approvers=oncall:2:1"):
+    for option in ("--rules=rules.toml", "--base-port=7002", "--approvers=oncall:2:1"):
         assert run_up(option) == ExitCode.USAGE
     assert installed() == {OLD}
 

@@ -575,4 +575,5 @@ def test_cel_policy_without_a_result_names_the_cause(amount: object, last_rule: 
 
 def test_python_policy_without_a_result_names_the_cause_but_no_value() -> None:
     assert evaluation_of(PythonPolicy(lambda _: ("none", "new payee"))).cause.endswith("review: new payee")
-    assert evaluation_of(PythonPolicy(lambda _: int("secret"))).cause == "the policy failed"
+    cause = evaluation_of(PythonPolicy(lambda _: int("secret"))).cause
+    assert cause.rstrip("0123456789") == "the policy failed: raised ValueError at test_engine.py:"
