@@ -19,10 +19,12 @@ import grpc
 import pytest
 from tests.support.real_cluster import Cluster, error_details, provisioned_cluster, run_acp, wait_for_proposal
 
+from replication.admin.pins import pin
 from replication.admin.provision import provision_cluster
 from replication.api.methods import CALLS
 from replication.cli.main import ExitCode
 from replication.client import Client, ClientConfig
+from replication.crypto.pki import key_digest
 from replication.crypto.roles import Role
 from replication.errors import RemoteError
 
@@ -60,7 +62,10 @@ def audit_logs(cluster: Cluster) -> dict[str, list[tuple[str, str, str, str]]]:
 
 @pytest.fixture(scope="module")
 def channel(manual_cluster: Cluster) -> Iterator[grpc.Channel]:
-    with manual_cluster.channel(manual_cluster.issue(Role.ADMIN, "me")) as opened:
+    pair = manual_cluster.issue(Role.ADMIN, "me")
+    digest = key_digest(pair[0])
+    pin(manual_cluster.node_dir("node-1"), digest[:8], digest)
+    with manual_cluster.channel(pair) as opened:
         yield opened
 
 

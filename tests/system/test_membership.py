@@ -76,6 +76,7 @@ class GrowingCluster:
             base.private_key,
             base.ca_certificate,
             base.genesis,
+            sockets=base.sockets,
         )
 
     def state(self, node: str) -> ClusterStatus | None:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from itertools import count
+from typing import Any
 
 import grpc
 import pytest
@@ -101,8 +102,10 @@ def test_vote_with_tls_certificate_alone_is_rejected(cluster: Cluster, proposal:
 
 def test_tcp_caller_that_claims_to_be_local_is_rejected(cluster: Cluster) -> None:
     claims = (("transport_security_type", "local"), ("x-forwarded-for", "unix:"))
-    with cluster.channel(cluster.issue(Role.ADMIN, "mallory")) as channel, pytest.raises(grpc.RpcError) as error:
-        channel.unary_unary(CAST_VOTE)(b"", timeout=30, metadata=claims)
+    with cluster.channel(cluster.issue(Role.ADMIN, "mallory")) as channel:
+        cast_vote: Any = channel.unary_unary(CAST_VOTE)
+        with pytest.raises(grpc.RpcError) as error:
+            cast_vote(b"", timeout=30, metadata=claims)
     assert error.value.code() is grpc.StatusCode.PERMISSION_DENIED
 
 

@@ -12,10 +12,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from replication._util.files import MAX_PEM_BYTES, read_file, write_file
+from replication._util.toml import ConfigError
 from replication.api.methods import OPERATORS
 from replication.crypto.pki import identity_from_certificate, key_digest
 from replication.errors import CallerError, prefix_errors
-from replication.node.config import ConfigError, NodeConfig, format_config, parse_config
+from replication.node.config import NodeConfig, format_config, parse_config
 from replication.node.directory import NodeDirAccess, check_access
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from replication._util.toml import ConfigError
 from replication.admin import ca, enrollment, pins
 from replication.admin.provision import provision_cluster
 from replication.api import local_socket
@@ -17,7 +18,7 @@ from replication.client import ClientConfig, resolve
 from replication.crypto.pki import key_digest, load_key
 from replication.crypto.roles import Role
 from replication.errors import CallerError
-from replication.node.config import ConfigError, read_config
+from replication.node.config import read_config
 
 
 @pytest.fixture
