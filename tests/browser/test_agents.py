@@ -44,7 +44,7 @@ def post(page: Page, dev: Office, name: str, **fields: str) -> tuple[int, str]:
     }
     response = page.request.post(
         f"{dev.url}/agent?name={name}",
-        form=form | fields,
+        form={**form, **fields},
         headers={"origin": page.evaluate("location.origin")},
         max_redirects=0,
     )

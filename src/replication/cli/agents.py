@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal
 import typer
 from rich.console import RenderableType
 
-from replication._util.escape import Escaped, concat, shell_quote
+from replication._util.escape import Escaped, concat
 from replication._util.limits import MAX_PAGE_SIZE
 from replication.activity.agents import Agent, AgentDetails, AgentFilter, AgentPage, get_agent, list_agents
 from replication.activity.calls import CallFilter, CallPage, list_calls
@@ -50,8 +50,9 @@ class _Query:
             "--limit": self.limit != DEFAULT_LIMIT and self.limit,
             "--cursor": cursor,
         }
-        options = "".join(f" {option} {shell_quote(str(value))}" for option, value in values.items() if value) + flags
-        return text.command("agents", self.name, options) if self.name else f"acp agents{options}"
+        words = (concat(f" {option} ", text.shell_word(str(value))) for option, value in values.items() if value)
+        options = concat(*words, flags)
+        return text.command("agents", self.name, options) if self.name else concat("acp agents", options)
 
 
 def agents(
@@ -139,8 +140,7 @@ def _agent_tables(page: AgentPage, noun: str) -> Iterator[RenderableType]:
 
 def _held_row(agent: Agent) -> tuple[object, ...]:
     hold = agent.holds[0]
-    more = [f"and {count} more"] if (count := text.other_holds(agent)) else []
-    labels = [hold.proposal_id + (" (automatic)" if hold.is_automatic else ""), *more]
+    labels = [hold.proposal_id + " (automatic)" * hold.is_automatic, *filter(None, [text.other_holds(agent)])]
     labels += map(hold_label, agent.pending_holds)
     return text.agent_label(agent.name), _status(agent), ago(hold.since_ms), labels, _explanation(hold)
 
@@ -164,10 +164,10 @@ def _explanation(hold: HoldDetail) -> list[Escaped]:
 def _page_notes(page: AgentPage, query: _Query, flags: str) -> Iterator[str]:
     if page.folded:
         yield "Some sub-agents are not shown. To list them:"
-        yield from (f"  {text.command('agents', name, flags)}" for name in page.folded)
+        yield from (concat("  ", text.command("agents", name, flags)) for name in page.folded)
     if page.next:
         yield "For the next page:"
-        yield f"  {query.next_command(page.next, flags)}"
+        yield concat("  ", query.next_command(page.next, flags))
 
 
 def _problem_notes(problems: Mapping[str, str]) -> Iterator[str]:
@@ -201,7 +201,7 @@ def _agent_result(details: AgentDetails, page: AgentPage, calls: CallPage, query
         _pending_table(details),
         _calls_table(calls),
         *(["", "To release the agent:"] if commands else []),
-        *(f"  {line}" for line in commands),
+        *(concat("  ", line) for line in commands),
         messages=[*[text.NEVER_SEEN] * is_unknown, *_page_notes(page, query, flags), *_problem_notes(problems)],
     )
 

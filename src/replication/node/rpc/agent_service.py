@@ -36,9 +36,6 @@ MAX_LISTED_HOLDS: Final = 4
 MAX_LISTED_CALLS: Final = 20
 """The number of pending calls that are described for one agent."""
 
-REASON_KEYS: Final = ("reason", "summary")
-"""The keys of a proposal's evidence that explain a hold. Automatic proposals have a `summary`."""
-
 
 class AgentService:
     """The gRPC handlers for the agents that one node knows of."""
@@ -52,10 +49,11 @@ class AgentService:
         """Return a page of the agents that have one kind of hold, or the holds on the agents that the request names."""
         _require_one_selection(request.names, request.action or request.prefix or request.after or request.page_size)
         self._require_current()
+        if request.names:
+            return messages.HeldAgents(await self._describe(request.names, MAX_LISTED_HOLDS), has_more=False)
         size = _page_size(request.page_size)
-        names = request.names or await self._driver.read(lambda store: _held_names(store, request, size + 1))
-        listed = request.names or names[:size]
-        return messages.HeldAgents(await self._describe(listed, MAX_LISTED_HOLDS), len(names) > len(listed))
+        names = await self._driver.read(lambda store: _held_names(store, request, size + 1))
+        return messages.HeldAgents(await self._describe(names[:size], MAX_LISTED_HOLDS), len(names) > size)
 
     async def get_agent(self, request: messages.GetAgentRequest, _caller: Caller) -> messages.AgentRecord:
         """Return all holds on an agent and on its parents, and the pending calls of the agent and its sub-agents."""
@@ -69,18 +67,15 @@ class AgentService:
         return messages.AgentRecord(holds, tuple(calls[:MAX_LISTED_CALLS]), len(calls))
 
     async def list_seen_agents(self, request: messages.ListSeenAgentsRequest, _caller: Caller) -> messages.SeenAgents:
-        """Return a page of the agents on whose calls this voter has signed verdicts, or those that the request names."""
+        """Return a page of the agents that this voter has seen calling, or those that the request names."""
         _require_one_selection(request.names, request.prefixes or request.after or request.page_size)
-        size = _page_size(request.page_size)
-        rows = self._log.read_agents(
-            lambda table: (
-                table.find(request.names)
-                if request.names
-                else table.page(request.prefixes or ("",), request.after, size + 1)
-            )
-        )
-        listed = rows if request.names else rows[:size]
-        return messages.SeenAgents(tuple(messages.SeenAgent(*row) for row in listed), len(rows) > len(listed))
+        if request.names:
+            size = len(request.names)
+            rows = self._log.read_agents(lambda table: table.find(request.names))
+        else:
+            size = _page_size(request.page_size)
+            rows = self._log.read_agents(lambda table: table.page(request.prefixes or ("",), request.after, size + 1))
+        return messages.SeenAgents(tuple(messages.SeenAgent(*row) for row in rows[:size]), len(rows) > size)
 
     def _require_current(self) -> None:
         if problem := not_ready_reason(self._status()):
@@ -156,8 +151,14 @@ def _reason(evidence: bytes) -> str:
         fields = msgspec.json.decode(evidence, type=dict[str, object])
     except (ValueError, RecursionError):  # One proposal must not make the whole list fail.
         return ""
-    reasons = (fields.get(key) for key in REASON_KEYS)
-    return next((text for text in reasons if text and isinstance(text, str)), evidence.decode() if fields else "")
+    match fields:
+        case {"reason": str(reason)} if reason:
+            return reason
+        case {"summary": str(summary), "calls": [*_, str(call)]}:  # An automatic proposal lists the counted calls.
+            return f"{summary}. Latest: {call}"
+        case {"summary": str(summary)} if summary:
+            return summary
+    return evidence.decode() if fields else ""
 
 
 def _pending_calls(state: State, family: str) -> list[messages.PendingCallInfo]:

@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from replication._util.escape import Escaped, concat, shell_quote
+from replication._util.plural import pluralize
 from replication.activity.agents import Agent
 from replication.activity.calls import Call
 from replication.api.messages import MAX_REASON_LENGTH, HoldDetail
@@ -48,9 +49,10 @@ def hold_proposer(hold: HoldDetail) -> str:
     return f"{hold.proposer} (automatic)" if hold.is_automatic else on_behalf(hold.proposer, hold.requested_by)
 
 
-def other_holds(agent: Agent) -> int:
-    """Count the holds that a list does not describe: it shows the strictest hold in force and the pending holds."""
-    return len(agent.holds[1:]) + agent.omitted_holds
+def other_holds(agent: Agent) -> str:
+    """Count the holds besides the strictest one in force and the listed pending ones, or return an empty string."""
+    count = len(agent.holds[1:]) + agent.omitted_holds
+    return f"and {pluralize(count, 'more hold')}" if count else ""
 
 
 def call_outcome(call: Call) -> str:
@@ -69,7 +71,7 @@ def with_depths(agents: Sequence[Agent]) -> list[tuple[Agent, int]]:
     return rows
 
 
-def release_commands(agent: Agent, flags: str = "") -> list[str]:
+def release_commands(agent: Agent, flags: str = "") -> list[Escaped]:
     """Return the commands that together make an agent active. Each ends only holds that are not newer than these."""
     newest: dict[str, int] = {}
     for hold in agent.holds:
@@ -77,8 +79,14 @@ def release_commands(agent: Agent, flags: str = "") -> list[str]:
     return [command("propose release", target, f" --seen {seen}{flags}") for target, seen in newest.items()]
 
 
-def command(words: str, name: str, options: str = "") -> str:
-    """Return an `acp` command line that ends its arguments with an agent's name, which may resemble an option."""
+def command(words: str, name: str, options: str = "") -> Escaped:
+    """Return an `acp` command line whose argument is an agent's name, which may resemble an option."""
     if name.startswith("-"):
-        return f"acp {words}{options} -- {shell_quote(name)}"
-    return f"acp {words} {shell_quote(name)}{options}"
+        return concat(f"acp {words}", options, " -- ", shell_word(name))
+    return concat(f"acp {words} ", shell_word(name), options)
+
+
+def shell_word(text: str) -> str:
+    """Quote a name for a shell. Its backslashes are not escaped, because the command would then name another agent."""
+    word = shell_quote(text)
+    return Escaped(word) if word.isascii() and word.isprintable() else word

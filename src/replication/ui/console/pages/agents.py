@@ -159,5 +159,5 @@ def _read_proposal(form: Mapping[str, str]) -> tuple[str, dict[str, str], dict[s
 
 
 def _patterns(text: str) -> list[str]:
-    """Split a list of tool patterns at commas and white space, so that `a b` is not one pattern that matches nothing."""
+    """Split tool patterns at commas and white space, so that `a b` is not one pattern that matches nothing."""
     return list(dict.fromkeys(text.replace(",", " ").split()))
