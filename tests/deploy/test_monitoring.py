@@ -50,6 +50,7 @@ def exported_labels() -> dict[str, set[str]]:
     return {sample.name: set(sample.labels) for sample in samples} | {"up": set()}
 
 
+@cache
 def rules() -> list[dict[str, Any]]:
     (group,) = yaml.safe_load(ALERTS.read_text())["groups"]
     return list(group["rules"])
@@ -313,8 +314,11 @@ def test_alert_fires_only_on_unhealthy_time_series(
     if promtool is None:
         not_run("promtool is not installed")
     firing = f'max(ALERTS{{alertname="{alert}", alertstate="firing"}})'
+    rule_file = tmp_path / "rule.yaml"  # Evaluating the other rules too would take most of the test's time.
+    group = {"name": "test", "rules": [rule for rule in rules() if rule["alert"] == alert]}
+    rule_file.write_text(json.dumps({"groups": [group]}))
     case = {
-        "rule_files": [str(ALERTS)],
+        "rule_files": [str(rule_file)],
         "evaluation_interval": "15s",
         "tests": [
             {

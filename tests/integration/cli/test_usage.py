@@ -19,6 +19,7 @@ from replication.gate import supervisor
 ENTRIES = {name: entry for commands in COMMANDS.values() for name, entry in commands.items()}
 COMMAND_NAMES = [name for name, (function, _) in ENTRIES.items() if function]
 WITHOUT_JSON = (
+    "audit stream",
     "node run",
     "policy serve",
     "service execute",
@@ -28,7 +29,7 @@ WITHOUT_JSON = (
     "mcp voter",
     "mcp proxy",
 )
-"""The commands that have no machine-readable output."""
+"""The commands that have no machine-readable output, or no other output."""
 
 
 @pytest.fixture(autouse=True)
