@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final, Literal
 from urllib.parse import urlsplit
 
-from playwright.sync_api import ConsoleMessage, Page, ViewportSize
+from playwright.sync_api import ConsoleMessage, Dialog, Page, ViewportSize
 
 DESKTOP: Final = ViewportSize(width=1280, height=800)
 PHONE: Final = ViewportSize(width=390, height=700)
@@ -34,7 +34,11 @@ class PageErrors:
         page.on("pageerror", lambda error: self._errors.append(f"exception: {error}"))
         page.on("console", self._on_message)
         page.on("request", lambda request: None if request.is_navigation_request() else self._on_request(request.url))
-        page.on("dialog", lambda dialog: (self._errors.append(f"dialog: {dialog.message}"), dialog.dismiss())[1])
+        page.on("dialog", self._on_dialog)
+
+    def _on_dialog(self, dialog: Dialog) -> None:
+        self._errors.append(f"dialog: {dialog.message}")
+        dialog.dismiss()
 
     def _on_message(self, message: ConsoleMessage) -> None:
         # Chromium logs the status of an error page, which tests check themselves.

@@ -25,7 +25,7 @@ SECRET_PATH = re.compile(r"^/[\w-]{22}(?=/)")
 def get_routes() -> list[Route]:
     """Return the GET routes of the console, with both ways to sign in."""
     routes = [*page_routes(MagicMock()), *LinkSignIn.routes(MagicMock()), *DeviceSignIn.routes(MagicMock())]
-    return [route for route in routes if "GET" in (route.methods or ())]
+    return [route for route in routes if route.methods is None or "GET" in route.methods]
 
 
 def unchecked_pages(urls: Iterable[str]) -> set[str]:
@@ -37,7 +37,7 @@ def unchecked_pages(urls: Iterable[str]) -> set[str]:
 def test_unchecked_pages_with_some_urls_returns_the_other_routes() -> None:
     console = f"http://127.0.0.1:8000/{'s' * 22}"
     unchecked = unchecked_pages([f"{console}/", f"{console}/proposals/prop-0001", f"{console}/agent?name=a"])
-    assert {"/agents", "/activity", "/cluster", "/audit", "/enter"} <= unchecked
+    assert {"/agents", "/activity", "/cluster", "/audit", "/enter", "/devices"} <= unchecked
     assert not {"/", "/proposals/{name}", "/agent"} & unchecked
     assert {route.path for route in get_routes()} >= DOWNLOADS
 
