@@ -58,6 +58,9 @@ MCP_WAITER: Final = "tests/unit/integrations/test_mcp_waiter.py"
 SIDECAR: Final = "tests/integration/sidecar/test_listeners.py"
 SIDECAR_ISOLATION: Final = "tests/integration/sidecar/test_isolation.py"
 EXECUTOR: Final = "tests/unit/executor/test_executor.py"
+CLUSTER_HEALTH: Final = "tests/unit/ui/test_health.py"
+CLUSTER_PAGE: Final = "tests/unit/ui/test_cluster_page.py"
+LOG_VERIFICATION: Final = "tests/system/test_console_verification.py"
 
 VOTE_AUTHORITY: Final = "tests/system/test_vote_authority.py"
 SHADOW: Final = "tests/unit/permits/test_shadow_mode.py"
@@ -829,6 +832,26 @@ MUTANTS_BY_TOPIC: Final = {
                "cli/sign_in.py", "webbrowser.open(file.resolve().as_uri())", "webbrowser.open(link)"),
         Mutant("nodes-survive-sigkill", DEV, "after_sigkill",
                "cli/dev.py", "is_attached=True", "is_attached=False"),
+    ),
+    "pages": (
+        Mutant("one-node-sets-height-and-reachability", CLUSTER_HEALTH, "",
+               "ui/console/health.py", "heights[self.max_faulty] if len(heights) > self.max_faulty",
+               "heights[0] if heights"),
+        Mutant("one-node-names-the-coordinator", CLUSTER_HEALTH, "",
+               "ui/console/health.py", " if count > reports.max_faulty", ""),
+        Mutant("one-node-marks-others-as-diverged", CLUSTER_HEALTH, "",
+               "ui/console/health.py", "default=0) > self.max_faulty", "default=0) > 0"),
+        Mutant("one-node-marks-others-as-faulty", CLUSTER_PAGE, "",
+               "ui/console/pages/cluster.py", " if count > max_faulty", ""),
+        Mutant("unconfirmed-call-shown-with-outcome", CLUSTER_PAGE, "",
+               "ui/console/pages/activity.py", ' if call.is_confirmed else "Unconfirmed"', ""),
+        Mutant("conflicting-head-not-noticed", LOG_VERIFICATION, "compares_every",
+               "ui/console/verification.py", "prefixes[head.height] != (head.audit_size, head.audit_head)", "False"),
+        Mutant("truncated-export-confirmed", LOG_VERIFICATION, "truncated",
+               "ui/console/verification.py", "Comparison.SAME, Comparison.BEHIND)",
+               "Comparison.SAME, Comparison.AHEAD)"),
+        Mutant("report-reads-unlimited-bytes", LOG_VERIFICATION, "floods",
+               "ui/console/report/sources.py", "self._bytes > self._max_bytes", "False"),
     ),
 }  # fmt: skip
 

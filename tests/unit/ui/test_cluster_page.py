@@ -18,7 +18,8 @@ def accusing(*voters: str) -> Membership:
 
 
 def test_faulty_voters_with_one_accuser_are_not_confirmed() -> None:
-    assert confirmed_faulty([accusing("node-1", "node-1", "node-4"), accusing("node-4"), accusing()], 1) == {"node-4"}
+    reports = [accusing("node-1", "node-1", "node-4"), accusing("node-4"), accusing()]
+    assert confirmed_faulty(reports, 1) == frozenset({"node-4"})
     assert confirmed_faulty([accusing()], 1) is None
 
 

@@ -6,7 +6,7 @@ import asyncio
 import re
 import time
 from collections.abc import Collection, Mapping
-from typing import Final
+from typing import Any, Final
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
@@ -160,7 +160,7 @@ class _AuditPages:
             rules=None if cache.epochs is None else cache.rules,
         )
 
-    def _render(self, request: Request, template: str, **context: object) -> Response:
+    def _render(self, request: Request, template: str, **context: Any) -> Response:
         cache = self._console.cache
         voters = voter_ids(self._console)
         return self._console.render(

@@ -59,7 +59,7 @@ async def load_from_cluster(
     for event_type in HISTORY_EVENT_TYPES:
         await reader.read(range(start), event_type, MAX_HISTORY_ENTRIES)
     await reader.read(range(start, head.audit_size), "", last)
-    data = await asyncio.to_thread(_summarize, reader.entries, genesis and genesis.epoch, start)
+    data = await asyncio.to_thread(_summarize, reader.entries, None if genesis is None else genesis.epoch, start)
     open_ids = [proposal.id for proposal in data.proposals if proposal.state == "open"][-MAX_OPEN:]
     missing = {name: (await client.get_proposal(name, node=node)).missing for name in open_ids}
     epoch = None if genesis is None else await client.epoch(node=node)
