@@ -156,6 +156,16 @@ class Cluster:
         with grpc.secure_channel(voter.address, credentials, options=options) as channel:
             yield channel
 
+    def health(self, pair: tuple[bytes, bytes], node: str) -> str:
+        """Check a node's health on a new TLS connection, and return the name of the gRPC status."""
+        with self.channel(pair, node) as channel:
+            check: Any = channel.unary_unary("/grpc.health.v1.Health/Check")
+            try:
+                check(b"", timeout=5)
+            except grpc.RpcError as error:
+                return error_details(error)[0]
+        return "OK"
+
     def issue(self, role: Role, name: str, *, cluster: str = "", **more: Any) -> tuple[bytes, bytes]:
         """Issue a TLS certificate from the cluster's CA, and return the certificate and its private key."""
         files = (self.directory / "ca" / "ca.crt", self.directory / "ca" / "ca.key")

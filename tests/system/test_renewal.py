@@ -16,12 +16,13 @@ from tests.support.real_cluster import Cluster, until
 from replication._util.files import read_private, write_private
 from replication.admin.ca import renew_clients, rotate, trust
 from replication.admin.enrollment import install, renew, sign
-from replication.admin.health import check_health
+from replication.admin.pins import pin
 from replication.cli.main import ExitCode
 from replication.client import Client, ClientConfig
+from replication.crypto.pki import key_digest
 from replication.crypto.roles import Role
 from replication.errors import UnauthenticatedError, UnavailableError
-from replication.node.directory import check_node_dir
+from replication.node.directory import NodeDirectory
 
 pytestmark = pytest.mark.cluster
 
@@ -76,10 +77,9 @@ def test_tls_certificates_are_renewed_without_downtime(make_cluster: MakeCluster
         assert "level=error" not in cluster.log(voter)
         assert (cluster.node_dir(voter) / "tls" / "node.crt").read_bytes() != old[voter]
     # Other nodes reject the expired certificate, and its own node does not start with it.
-    other = check_node_dir(cluster.node_dir("node-2"))
-    assert check_health(other, "", 5.0) == "SERVING"
-    stale = replace(other, tls=replace(other.tls, certificate=old["node-1"], key=old_key))
-    assert check_health(stale, "", 2.0) in ("UNAVAILABLE", "DEADLINE_EXCEEDED", "UNAUTHENTICATED")
+    files = NodeDirectory(cluster.node_dir("node-1"))
+    assert cluster.health((files.tls_certificate.read_bytes(), read_private(files.tls_key)), "node-2") == "OK"
+    assert cluster.health((old["node-1"], old_key), "node-2") in ("UNAVAILABLE", "DEADLINE_EXCEEDED", "UNAUTHENTICATED")
     cluster.stop("node-1")
     (cluster.node_dir("node-1") / "tls" / "node.crt").write_bytes(old["node-1"])
     cluster.start_node("node-1")
@@ -126,7 +126,9 @@ def test_revoked_tls_certificate_is_rejected_and_its_streams_end(make_cluster: M
     """An attacker has stolen an operator's key. Other clients keep their TLS certificates."""
     cluster = make_cluster()
     stolen = str(cluster.directory / "clients" / "operator.crt")
-    with cluster.client("operator") as thief, cluster.client() as admin:
+    remote = replace(ClientConfig.from_directory(cluster.directory, "operator"), sockets={})
+    pin(cluster.node_dir("node-1"), "operator", key_digest(remote.certificate))  # Revocation overrides a pin.
+    with Client(remote) as thief, cluster.client() as admin:
         proposal = thief.propose("release", "agent-7")
         watching = [thief.watch(node=voter) for voter in cluster.ids]
         assert [next(entries).sequence for entries in watching] == [0] * 4
