@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -13,7 +12,8 @@ from tests.e2e.conftest import MakeCluster
 from tests.support.real_cluster import Cluster, until
 
 from replication.api import messages
-from replication.client import ClientConfig, ClusterSession, connect
+from replication.cli.options import ConnectionOptions
+from replication.client import ClusterSession, connect
 from replication.client.transport import Transport
 from replication.consensus import (
     AuditEntry,
@@ -34,7 +34,6 @@ from replication.errors import (
     UnknownProposalError,
     UnknownVoterError,
 )
-from replication.node.directory import NodeDirectory
 
 pytestmark = pytest.mark.cluster
 
@@ -245,17 +244,12 @@ def test_cluster_session_with_viewer_role_cannot_vote_or_propose(manual_cluster:
             session.propose("node-1", "quarantine")
 
 
-def test_cluster_session_with_node_certificate_votes_only_for_that_node(manual_cluster: Cluster) -> None:
-    node_dir = NodeDirectory(manual_cluster.node_dir("node-2"))
-    certificate = node_dir.tls_certificate.read_bytes()
-    private_key = node_dir.tls_key.read_bytes()
-    config = replace(
-        ClientConfig.from_directory(manual_cluster.directory), certificate=certificate, private_key=private_key
-    )
+def test_cluster_session_with_node_directory_votes_only_for_that_node(manual_cluster: Cluster) -> None:
+    config, _ = ConnectionOptions(node_dir=manual_cluster.node_dir("node-2")).cluster_config()
     with ClusterSession(config) as session:
         proposal_id = session.propose("node-2", "quarantine", next(TARGETS))
         assert session.vote(proposal_id, "node-2", "approve").value is VoteValue.APPROVE
-        with pytest.raises(PermissionDeniedError, match="only on that node"):
+        with pytest.raises(PermissionDeniedError, match="has the role node"):
             session.vote(proposal_id, "node-1", "approve")
 
 
