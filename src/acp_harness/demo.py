@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import sys
+import sysconfig
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
@@ -85,7 +85,7 @@ def report(chapters: Sequence[Chapter], voters: Sequence[str], seconds: float) -
         document,
         *_lines(chapters, voters),
         f"{summary} ({seconds:.0f} s). All processes have stopped.",
-        messages=f"Next, try it yourself in the browser: {Path(sys.executable).with_name('acp')} dev" * passed,
+        messages=f"Next, try it yourself in the browser: {Path(sysconfig.get_path('scripts'), 'acp')} dev" * passed,
         code=ExitCode.OK if passed else ExitCode.INTERNAL,
     )
 

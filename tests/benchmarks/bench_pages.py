@@ -17,22 +17,29 @@ import shutil
 import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager, closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager, closing, suppress
 from dataclasses import dataclass
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from statistics import median
 
-from tests.support.real_cluster import Cluster, provisioned_cluster
+from tests.support.real_cluster import Cluster, provisioned_cluster, until
+from tests.support.served_console import served_console
 
+from replication import PermitClient
 from replication.activity.agents import AgentFilter, get_agent, list_agents
 from replication.activity.calls import CallFilter, count_calls, follow_calls, list_calls
-from replication.client import AsyncClient
+from replication.client import AsyncClient, ClientConfig
+from replication.errors import PermitPendingError
 from replication.gate.gate import AgentStatus
 from replication.node.directory import NodeDirectory
 from replication.node.verdict_keeper import LOG_FILE, host_time_ms
 from replication.schema.permits import MINUTE_MS, PermitVerdict, VerdictValue
+from replication.schema.voting_rules import ClusterRules
 from replication.storage.verdict_log import REJECTED_ENTRY, VerdictLog
+from replication.ui.console.cache import INBOX_PAGE_SIZE
 
 CALL_INTERVAL_MS = 50
 RARE_CALLS = 200
@@ -42,6 +49,9 @@ PAGE_SIZE = 50
 AGENT_PAGE_SIZE = 20
 HELD_AGENTS = 5000
 """The number of agents that have a hold in the long history."""
+PENDING_CALLS = 1000
+"""The number of calls that wait for approval in the long history."""
+RULES = ClusterRules(max_pending_calls=4096, max_pending_calls_per_enforcer=2048, max_pending_calls_per_account=1024)
 HOUR_MS = 60 * MINUTE_MS
 
 
@@ -180,6 +190,44 @@ async def one_agent(bench: Bench) -> AsyncIterator[Operation]:
     yield lambda: get_agent(bench.client, RARE_AGENT)
 
 
+def request_approvals(bench: Bench) -> str:
+    """Leave calls pending, unless an earlier case did, and return the ID of the newest."""
+    with bench.cluster.client() as client:
+        if client.summary().open == 0:
+            client.propose("restrict", "clerk", review=["*"], wait_for_decision=True)
+            bench.cluster.settle()
+            # Even the short history fills a page of the Inbox.
+            count = max(bench.scaled(PENDING_CALLS), INBOX_PAGE_SIZE)
+            with PermitClient.from_directory(bench.cluster.directory) as permits, ThreadPoolExecutor(8) as threads:
+                list(threads.map(partial(request_approval, permits), range(count)))
+            until(lambda: client.summary().open == count)
+        return f"prop-{client.summary().total_proposals:04d}"
+
+
+def request_approval(permits: PermitClient, number: int) -> None:
+    with suppress(PermitPendingError):
+        permits.permit("clerk", "transfer_funds", {"amount": number}, idempotency_key=str(number), wait=False)
+
+
+async def console_page(path: str, bench: Bench) -> AsyncIterator[Operation]:
+    """Fetch a page over HTTP from a console that requires f + 1 matching responses."""
+    await place_holds(bench)
+    newest = await asyncio.to_thread(request_approvals, bench)
+    with served_console(ClientConfig.from_directory(bench.cluster.directory)) as served:
+        visitor = served.visitor()
+        await asyncio.to_thread(until, lambda: "transfer_funds(amount=" in visitor.request("/").text)
+
+        def read() -> None:
+            response = visitor.request(path.format(newest))
+            assert response.status == 200, response.text
+
+        yield lambda: asyncio.to_thread(read)
+
+
+for console_path in ("/", "/proposals/{}", "/agents", "/activity", "/activity?outcome=denied", "/cluster", "/audit"):
+    case(f"console: {console_path.format('ID')}")(partial(console_page, console_path))
+
+
 # The history
 
 
@@ -249,7 +297,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
         clusters = []
         for name, size in (("small", options.small), ("large", options.large)):
-            cluster = stack.enter_context(provisioned_cluster(Path(directory) / name, start=False, approving=True))
+            provisioned = provisioned_cluster(Path(directory) / name, start=False, approving=True, rules=RULES)
+            cluster = stack.enter_context(provisioned)
             fill(cluster, size, max(options.agents * size // options.large, 1), end_ms)
             cluster.start()
             clusters.append((cluster, size))

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import io
 import os
-import struct
 from pathlib import Path
 
 import pytest
+from PIL import Image
 from playwright.sync_api import Page
 
 PICTURES = Path(__file__).parents[2] / "deploy" / "docs" / "images"
@@ -21,6 +22,8 @@ def check_screenshot(page: Page, name: str) -> None:
     path = PICTURES / f"{name}.png"
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), f"{name} is wider than the window"
     if RENEW:
-        page.screenshot(path=path)
-    size = struct.unpack(">II", path.read_bytes()[16:24])
+        # A palette makes the file less than half as large.
+        Image.open(io.BytesIO(page.screenshot())).quantize(method=Image.Quantize.MAXCOVERAGE).save(path, optimize=True)
+    with Image.open(path) as image:
+        size = image.size
     assert size == pytest.approx([SCALE * length for length in page.evaluate("[innerWidth, innerHeight]")], abs=1)

@@ -9,8 +9,8 @@ from tests.browser.checks import PHONE
 from tests.browser.office import Office
 from tests.browser.screenshots import PICTURES, SCALE, check_screenshot
 
-MAX_BYTES = 900_000
-WINDOW = ViewportSize(width=1100, height=720)
+MAX_BYTES = 600_000
+WINDOW = ViewportSize(width=1100, height=760)
 
 
 def test_screenshots_match_the_pages(dev: Office, open_page: Any) -> None:

@@ -161,7 +161,7 @@ def team(browser: Browser, tmp_path_factory: pytest.TempPathFactory) -> Iterator
         yield team
 
 
-def test_device_pages_pass_the_page_checks(team: Team, axe_source: str) -> None:
+def test_device_pages_pass_the_page_checks(team: Team, axe_source: str, checked_urls: set[str]) -> None:
     link = ConsoleDirectory(team.viewer / "console").invitations.invite("dora")
     proposal = team.propose("terminate", "agent-3", {"summary": "It ignored a stop request."})
     until(partial(signs_in, team.phones["bob"], team.origin))
@@ -174,6 +174,7 @@ def test_device_pages_pass_the_page_checks(team: Team, axe_source: str) -> None:
                 for path in paths:
                     page.goto(team.origin + path)
                     assert page_problems(page, axe_source) == [], path
+                    checked_urls.add(page.url)
     team.phones["bob"].context.clear_cookies()
 
 

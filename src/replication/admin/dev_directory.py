@@ -63,7 +63,7 @@ def _lock(descriptor: int, directory: Path) -> None:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         raise CallerError(
-            f"acp dev is already running in {directory}. For a new sign-in link, press Enter in its terminal. For a "
+            f"{directory} is in use, because acp dev is already running. For a new sign-in link, press Enter in its terminal. For a "
             "second cluster, specify a different --dir."
         ) from None
 

@@ -55,7 +55,7 @@ def console(
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Serve the web console, which shows agents, tool calls and the cluster, and takes votes.
+    """Serve the web console for watching agents and voting.
 
     By default, the console is reachable only from this host, and you sign in with a link. You can then propose, and
     vote for the voter that --node or --node-dir selects.

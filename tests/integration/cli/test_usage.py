@@ -171,9 +171,9 @@ def test_top_level_commands_match_expected_list() -> None:
     top_level = {name for name in ENTRIES if " " not in name}
     assert top_level == {
         *("up", "down", "init", "status", "doctor", "propose", "vote", "show", "verify", "gate", "permits", "console"),
-        *("dev", "proposal", "policy", "audit", "node", "service", "mcp", "admin", "sidecar", "eval"),
+        *("dev", "agents", "proposal", "policy", "audit", "node", "service", "mcp", "admin", "sidecar", "eval"),
     }
-    assert len(top_level | {"dev", "agents", "join"}) <= 24
+    assert len(top_level | {"join"}) <= 24
     assert max(len(name.split()) for name in ENTRIES) == 3
 
 
