@@ -15,7 +15,7 @@ COPY src ./src
 ARG WITH_MODELS=false
 RUN /opt/acp/bin/pip install --no-deps --no-build-isolation --no-index . \
     && /opt/acp/bin/pip uninstall --yes hypothesis import-linter kubernetes-validate mypy mypy-protobuf \
-       playwright pytest pytest-timeout pytest-xdist ruff types-grpcio types-protobuf types-pyyaml z3-solver grpcio-tools \
+       pillow playwright pytest pytest-timeout pytest-xdist ruff types-grpcio types-protobuf types-pyyaml z3-solver grpcio-tools \
        griffelib ml-dtypes ocsf-json-schema onnx pymdown-extensions zensical zensical-ui \
     && if [ "$WITH_MODELS" != true ]; then /opt/acp/bin/pip uninstall --yes \
        filelock flatbuffers fsspec hf-xet huggingface-hub numpy onnxruntime tokenizers tqdm; fi \

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable
 from typing import Any
+from urllib.parse import urlsplit
 
 import pytest
 from playwright.sync_api import Locator, Page, expect
 from tests.browser.checks import PHONE
 from tests.browser.office import Office
+
+from replication.errors import PermitPendingError
 
 CALL = 'transfer_funds(amount=4200, to="ACME Ltd")'
 
@@ -96,6 +100,38 @@ def test_call_that_is_too_long_for_a_heading_needs_confirmation_of_the_whole_cal
     assert decision(dev, proposal_id) == "pending"
     button(page, "Yes, approve").click()
     expect(page.locator("#decided")).to_contain_text("approved")
+
+
+def test_context_of_a_call_is_visible_wherever_it_can_be_approved(dev: Office, page: Page) -> None:
+    def pending(directory: str) -> str:
+        with dev.permits() as permits, pytest.raises(PermitPendingError) as raised:
+            permits.permit("shell-bot", "clean", {"pattern": "*"}, context={"cwd": directory}, wait=False)
+        return raised.value.proposal_id
+
+    short = pending("/var/lib")
+    long = pending("/deep" * 100)
+    expect(page.locator(f"#case-{short}").get_by_text('cwd="/var/lib"')).to_be_visible()
+    expect(page.locator(f"#case-{long}").get_by_role("link", name="Review")).to_be_visible()
+    page.goto(f"{dev.url}/proposals/{long}")
+    expect(page.locator("#subject")).to_contain_text("/deep" * 100)
+    button(page, "Deny").click()
+    expect(page.get_by_role("alertdialog")).to_contain_text("/deep" * 100)
+    for proposal_id in (short, long):
+        dev.decide(proposal_id, "reject")
+
+
+def test_buttons_ignore_the_pointer_when_the_inbox_has_just_loaded(dev: Office, open_page: Any) -> None:
+    page = open_page()
+    style = f"getComputedStyle(document.getElementById('approve-{dev.transfer}')).pointerEvents"
+    page.add_init_script(f"addEventListener('load', () => {{ window.atLoad = {style}; }})")
+    page.goto(f"{dev.url}/")
+    assert page.evaluate("window.atLoad") == "none"
+
+
+def test_development_console_reserves_its_port_on_the_ipv6_loopback(dev: Office) -> None:
+    """Browsers try ::1 first, so a program that listened there would receive the sign-in link."""
+    with pytest.raises(OSError, match=r"in use|not supported|Cannot assign"):
+        socket.create_server(("::1", urlsplit(dev.url).port), family=socket.AF_INET6).close()
 
 
 WATCH_BUTTON = """id => new Promise((resolve) => {

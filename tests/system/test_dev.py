@@ -44,10 +44,13 @@ def processes_in(project: Path) -> list[int]:
 
 def sign_in(link: str) -> int:
     """Submit a sign-in link as a new browser would, and return the HTTP status of the resulting page."""
-    url, _, secret = link.partition("?link=")
-    origin = "/".join(url.split("/")[:3])
-    with httpx.Client(trust_env=False, follow_redirects=True, timeout=WAIT_SECONDS) as browser:
-        return browser.post(url, data={"link": secret}, headers={"origin": origin}).status_code
+    url = httpx.URL(link)
+    host = url.netloc.decode()
+    headers = {"host": host, "origin": f"http://{host}"}
+    # Browsers resolve names under .localhost themselves, but the system's resolver may not.
+    target = url.copy_with(host="127.0.0.1", query=None)
+    with httpx.Client(trust_env=False, follow_redirects=True, timeout=WAIT_SECONDS, headers=headers) as browser:
+        return browser.post(target, data={"link": url.params["link"]}).status_code
 
 
 @pytest.fixture(autouse=True)
@@ -81,7 +84,7 @@ def test_dev_open_option_keeps_link_out_of_command_line(dev: DevCluster) -> None
 def test_dev_enter_key_replaces_link(dev: DevCluster) -> None:
     unused = dev.link
     link = dev.new_link()
-    assert link.startswith("http://127.0.0.1:")
+    assert re.match(r"http://acp-[0-9a-f]{12}\.localhost:", link)
     assert [sign_in(unused), sign_in(link), sign_in(link), sign_in(dev.new_link())] == [403, 200, 403, 200]
 
 
@@ -171,7 +174,7 @@ def test_dev_in_ssh_terminal_prints_warning_and_forwarding_and_stops_on_ctrl_c(t
     ) as process:
         os.close(terminal)
         try:
-            wait_for(rb"cannot contain an agent .* ssh -N -L \S*:(\d+) .* http://127.0.0.1:\1/")
+            wait_for(rb"cannot contain an agent .* ssh -N -L \S*:(\d+) .* http://\S+\.localhost:\1/")
             os.write(keyboard, b"\n")
             wait_for(rb"\?link=.*\?link=")
             os.write(keyboard, b"\x03")

@@ -63,8 +63,8 @@ def _lock(descriptor: int, directory: Path) -> None:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         raise CallerError(
-            f"{directory} is in use, because acp dev is already running. For a new sign-in link, press Enter in its terminal. For a "
-            "second cluster, specify a different --dir."
+            f"{directory} is in use, because acp dev is already running. For a new sign-in link, press Enter in its "
+            "terminal. For a second cluster, specify a different --dir."
         ) from None
 
 

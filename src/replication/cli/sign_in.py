@@ -44,9 +44,9 @@ def open_in_browser(link: str, file: Path) -> None:
 def forwarding_advice(link: str) -> Iterator[str]:
     """Yield the instructions for reaching a loopback console if this is an SSH session."""
     if "SSH_CONNECTION" in os.environ:
-        address = urlsplit(link).netloc
+        port = urlsplit(link).port
         yield "You are connected over SSH. Before you open the link, forward its port from your own computer:"
-        yield f"  ssh -N -L {address}:{address} USER@HOST"
+        yield f"  ssh -N -L {port}:127.0.0.1:{port} USER@HOST"
         yield ""
 
 

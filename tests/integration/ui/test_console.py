@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 import socket
@@ -9,6 +10,7 @@ import ssl
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import closing, suppress
 from dataclasses import replace
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
@@ -20,6 +22,7 @@ from urllib.request import HTTPCookieProcessor, Request, build_opener
 import grpc
 import pytest
 import segno
+from starlette.requests import Request as StarletteRequest
 from starlette.responses import PlainTextResponse
 from starlette.routing import Route
 from tests.integration.cli.fake_cluster import FakeCluster
@@ -32,6 +35,7 @@ from replication.admin.addresses import pick_free_ports
 from replication.cli.main import ExitCode, main
 from replication.client import Client, ClientConfig
 from replication.errors import OperatorError
+from replication.ui.console.app import MAX_PAGES_PER_USER, MAX_WAITING_PAGES
 from replication.ui.console.devices import ConsoleDirectory
 from replication.ui.console.middleware import MAX_BODY_BYTES
 from replication.ui.console.server import ConsoleAddress
@@ -324,6 +328,27 @@ def test_console_page_without_its_own_check_still_requires_a_session(
     with served_console(ClientConfig.from_directory(cluster.directory), "node-1") as served:
         assert Visitor(served.url).request("/careless").status == 403
         assert served.visitor().request("/careless").text == "agent-7"
+
+
+def test_user_who_requests_many_pages_delays_no_other_user(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    finished = asyncio.Event()
+
+    async def page(request: StarletteRequest) -> PlainTextResponse:
+        if request.url.query == "finish":
+            finished.set()
+        await finished.wait()
+        return PlainTextResponse("")
+
+    monkeypatch.setattr("replication.ui.console.app.page_routes", lambda _: [Route("/slow", page)])
+    admitted = MAX_PAGES_PER_USER + MAX_WAITING_PAGES
+    with served_console(ClientConfig.from_directory(cluster.directory)) as served, ThreadPoolExecutor(16) as threads:
+        greedy = served.visitor()
+        requests = [threads.submit(greedy.request, "/slow") for _ in range(admitted + 1)]
+        assert next(as_completed(requests)).result().status == 429
+        assert served.visitor().request("/slow?finish").status == 200
+        assert [request.result().status for request in requests].count(200) == admitted
 
 
 def test_console_without_a_voter_rejects_a_vote(cluster: FakeCluster) -> None:

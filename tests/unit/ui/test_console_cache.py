@@ -57,3 +57,12 @@ def test_open_page_with_flood_of_tool_calls_starts_with_the_holds() -> None:
     )
     waiting, others, _ = cache.open_page(lambda proposal: proposal.action != "quarantine", 0)
     assert [waiting[0].action, waiting[1].action, others[0].action] == ["terminate", "permit", "quarantine"]
+
+
+def test_shadow_mode_claimed_by_another_node_is_not_shown() -> None:
+    cache = ConsoleCache(CancellationSwallowingClient(), "node-1")  # type: ignore[arg-type]  # a stand-in
+    claim: Any = SimpleNamespace(shadow_mode=True)
+    cache.statuses = {"node-4": claim}
+    assert not cache.is_shadow_mode
+    cache.statuses = {"node-1": claim}
+    assert cache.is_shadow_mode

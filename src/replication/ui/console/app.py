@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+from dataclasses import dataclass, field
 from functools import partial
+from typing import Final
+from weakref import WeakValueDictionary
 
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
@@ -18,6 +22,11 @@ from replication._util.listener import ANONYMOUS
 from replication.errors import ConflictError, InvalidArgumentError, ReplicationError, UsageError
 from replication.ui.console.context import Console, NotSignedInError
 from replication.ui.console.pages import activity, agents, audit, cluster, inbox, proposal
+
+MAX_PAGES_PER_USER: Final = 2
+"""The number of pages that the console renders for one user at the same time."""
+
+MAX_WAITING_PAGES: Final = 8
 
 
 def page_routes(console: Console) -> list[Route]:
@@ -42,10 +51,36 @@ def application(console: Console) -> Starlette:
     )
 
 
+@dataclass
+class _PageQuota:
+    """The requests for pages that one user has in progress."""
+
+    slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(MAX_PAGES_PER_USER))
+    requests: int = 0
+
+
 def _require_user(app: ASGIApp, console: Console) -> ASGIApp:
+    """Wrap an ASGI application so that it serves only signed-in users, each within a quota of concurrent pages.
+
+    All users share the console's quota at the nodes, so one viewer could otherwise delay every approver. Forms are
+    exempt, so that a user's own open tabs never delay a vote.
+    """
+    quotas: WeakValueDictionary[tuple[str, bytes], _PageQuota] = WeakValueDictionary()
+
     async def check(scope: Scope, receive: Receive, send: Send) -> None:
-        console.require_user(Request(scope))
-        await app(scope, receive, send)
+        user = console.require_user(Request(scope))
+        quota = quotas.setdefault((user.name, user.key), _PageQuota())
+        if scope["method"] == "POST":
+            await app(scope, receive, send)
+            return
+        if quota.requests >= MAX_PAGES_PER_USER + MAX_WAITING_PAGES:
+            raise HTTPException(429, "You have requested too many pages at once. Close some tabs, and reload.")
+        quota.requests += 1
+        try:
+            async with quota.slots:
+                await app(scope, receive, send)
+        finally:
+            quota.requests -= 1
 
     return check
 

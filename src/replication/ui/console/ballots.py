@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from replication.api.messages import ProposalInfo
-from replication.consensus.approval import PERMIT
 from replication.schema.records import Approval
 from replication.ui.console import views
 from replication.ui.console.cache import ConsoleCache
@@ -25,7 +24,7 @@ class Ballot:
         approval: For an approver, the record that the device completes and signs.
         needs_reason: Whether the voting rules require a reason.
         is_final: Whether the vote cannot be changed later.
-        is_quick: Whether the heading shows everything that the vote decides, so that a list can offer the buttons.
+        is_quick: Whether a card in the Inbox shows everything that the vote decides, and so can offer the buttons.
         needs_confirmation: Whether a button opens a dialog before it votes.
     """
 
@@ -62,7 +61,7 @@ def ballot_for(console: Console, user: ConsoleUser, proposal: ProposalInfo) -> B
     voters = tuple(name for name, reason in reasons.items() if not reason)
     description = cache.description(proposal)
     needs_reason = cache.rules.approval.needs_reason(proposal.action)
-    is_quick = proposal.action == PERMIT and views.shows_whole_call(description) and not needs_reason
+    is_quick = views.fits_on_card(description) and not needs_reason
     return Ballot(
         proposal=proposal,
         description=description,
@@ -70,7 +69,7 @@ def ballot_for(console: Console, user: ConsoleUser, proposal: ProposalInfo) -> B
         disabled_reason="" if voters else next(iter(reasons.values()), "Your sign-in does not allow votes."),
         problem="" if submitted is None else submitted.problem,
         # The digest comes from the same response as the displayed content. The device adds the vote, reason and time.
-        approval=user.approver and Approval(cache.cluster, user.name, proposal.digest, "reject", "", 0),
+        approval=Approval(cache.cluster, user.name, proposal.digest, "reject", "", 0) if user.approver else None,
         needs_reason=needs_reason,
         is_final=not may_change,
         is_quick=is_quick,

@@ -119,6 +119,12 @@ class ConsoleCache:
         """The current voting rules, or the default rules if there is no genesis file to verify them."""
         return ClusterRules() if self.epochs is None else self.epochs.latest.rules
 
+    @property
+    def is_shadow_mode(self) -> bool:
+        """Whether the verified voting rules or the operator's own node report shadow mode."""
+        own_status = self.statuses.get(self.own_node or "")
+        return self.rules.shadow_mode or (own_status is not None and own_status.shadow_mode)
+
     def description(self, proposal: ProposalInfo) -> Description:
         return describe_proposal(proposal, self.epochs)
 

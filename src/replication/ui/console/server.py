@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import errno
 import secrets
 import socket
 import ssl
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from replication._util.addresses import unix_socket_path
+from replication._util.addresses import split_address, unix_socket_path
 from replication._util.http import serve_http
-from replication._util.listener import listen_at
+from replication._util.listener import ListenError, listen_at
 from replication.admin.addresses import pick_free_ports
 from replication.client import AsyncClient, ClientConfig
 from replication.errors import CallerError, OperatorError
@@ -72,16 +74,37 @@ class ConsoleAddress:
 
 
 def random_loopback_address(port: int = 0, *, is_forwardable: bool = False) -> ConsoleAddress:
-    """Return a console address with a random loopback IP address and a secret path, on a free port by default.
+    """Return a console address with a random loopback host and a secret path, on a free port by default.
 
-    Browsers send cookies to every port of a host, including ports on which an agent listens. A dedicated address in
-    127.0.0.0/8 prevents this, except for servers bound to 0.0.0.0. Scoping the cookie to a secret path covers those
-    servers. With `is_forwardable`, the address is 127.0.0.1, which WSL and SSH clients on every system can forward,
-    and only the path protects the cookie.
+    The host is new for each run, because a page that the browser opened earlier at the same origin could have left a
+    service worker, which would read the sign-in link. Browsers also send cookies to every port of a host, including
+    ports on which an agent listens. Scoping the cookie to a secret path covers an agent that has learned the host.
+
+    By default, the host is an address in 127.0.0.0/8. With `is_forwardable`, it is a name under `.localhost` (RFC 6761)
+    and the console listens on 127.0.0.1, which WSL and SSH clients on every system can forward.
     """
-    host = "127.0.0.1" if is_forwardable else ".".join(("127", *(str(1 + secrets.randbelow(254)) for _ in range(3))))
-    listen = f"{host}:{port or pick_free_ports(1)[0]}"
-    return ConsoleAddress(listen, f"http://{listen}/{secrets.token_urlsafe(16)}")
+    port = port or pick_free_ports(1)[0]
+    if is_forwardable:
+        address = "127.0.0.1"
+        host = f"acp-{secrets.token_hex(6)}.localhost"
+    else:
+        address = ".".join(("127", *(str(1 + secrets.randbelow(254)) for _ in range(3))))
+        host = address
+    return ConsoleAddress(f"{address}:{port}", f"http://{host}:{port}/{secrets.token_urlsafe(16)}")
+
+
+@contextmanager
+def _reserve_ipv6_port(port: int) -> Iterator[None]:
+    """Keep other programs from listening on a port of ::1, which browsers try first for a name under `.localhost`."""
+    with ExitStack() as stack:
+        try:
+            stack.enter_context(socket.socket(socket.AF_INET6)).bind(("::1", port))
+        except OSError as error:
+            if error.errno not in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL):  # Without IPv6, no program can listen.
+                raise ListenError(
+                    f"Cannot reserve [::1]:{port}: {error.strerror}. Choose another port with --port."
+                ) from error
+        yield
 
 
 async def serve_local(
@@ -107,7 +130,8 @@ async def serve_local(
         OperatorError: The port cannot be used.
     """
     address = random_loopback_address(port, is_forwardable=is_development)
-    with tempfile.TemporaryDirectory(prefix="acp-console-") as scratch:
+    reservation = _reserve_ipv6_port(split_address(address.listen)[1]) if is_development else nullcontext()
+    with reservation, tempfile.TemporaryDirectory(prefix="acp-console-") as scratch:
         sessions = links or SessionStore(Path(scratch))
         await _serve(
             config,

@@ -11,7 +11,6 @@ from replication._util.escape import Escaped
 from replication.api.messages import ApproverInfo, ApproverPolicyInfo, Decision, Membership, ProposalInfo
 from replication.client import ClusterOverview
 from replication.consensus.approval import PERMIT
-from replication.schema.permits import VerdictValue
 from replication.schema.voting_rules import ClusterRules
 from replication.ui.console.cache import SubmittedVote
 from replication.ui.html import OUTCOME_CLASSES, VOTE_PAST_TENSE, Markup, join
@@ -29,6 +28,9 @@ from replication.ui.text.status import (
 
 MAX_HEADING: Final = 160
 """The length above which a heading omits the arguments of a call. Such a heading takes six lines on a phone."""
+
+MAX_CONTEXT: Final = 300
+"""The length above which the context of a call is shown only on the call's own page."""
 
 CALL_STYLES: Final = {"allowed": "good", "approved": "good", "denied": "bad", "rejected": "bad", "review": "open"}
 """The CSS class for each outcome of a tool call. Other outcomes get the class "odd"."""
@@ -90,11 +92,20 @@ def shows_whole_call(description: Description) -> bool:
     return len(render_call(call.tool, call.arguments)) <= MAX_HEADING
 
 
+def fits_on_card(description: Description) -> bool:
+    """Return whether a card in the Inbox can show a tool call in full, including its context.
+
+    The context can change the meaning of the arguments, as a working directory or the target of a link does.
+    """
+    call = description.call
+    return call is not None and shows_whole_call(description) and len(call.fields.get("context", "")) <= MAX_CONTEXT
+
+
 def escalations(proposal: ProposalInfo) -> list[tuple[str, list[str]]]:
     """Return each distinct reason for a `review` verdict with the voters that signed it, most common reason first."""
     signers: dict[str, list[str]] = {}
     for verdict in proposal.verdicts:
-        if verdict.value == VerdictValue.REVIEW:
+        if verdict.value == "review":
             signers.setdefault(verdict.reason, []).append(verdict.voter_id)
     return sorted(signers.items(), key=lambda item: -len(item[1]))
 

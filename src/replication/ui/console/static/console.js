@@ -58,16 +58,19 @@ const SETTLE_MS = 1000;
 const settling = new WeakMap();
 const placeOf = (button) => `${Math.round(button.getBoundingClientRect().x)} ${Math.round(button.getBoundingClientRect().y)}`;
 
-function show(fresh) {
+function show(fresh, isLive) {
   const buttons = () => [...document.querySelectorAll("form .buttons")];
   const places = new Map(buttons().map((group) => [group, placeOf(group)]));
-  readClock(fresh);
-  document.title = fresh.title;
-  for (const part of fresh.querySelectorAll("[data-live]")) {
-    const old = document.getElementById(part.id);
-    if (old) patch(old, part);
+  document.getElementById("lost").hidden = isLive;
+  if (fresh) {
+    readClock(fresh);
+    document.title = fresh.title;
+    for (const part of fresh.querySelectorAll("[data-live]")) {
+      const old = document.getElementById(part.id);
+      if (old) patch(old, part);
+    }
+    countDown();
   }
-  countDown();
   for (const group of buttons()) {
     if (places.get(group) === placeOf(group)) continue;
     settling.get(group)?.cancel();
@@ -81,16 +84,13 @@ const TIMEOUT_MS = 20000;
 async function refresh() {
   const started = Date.now();
   if (!document.hidden) {
-    let isLive = false;
     try {
       const response = await fetch(location.href, { headers: { "x-live-update": "1" }, signal: AbortSignal.timeout(TIMEOUT_MS) });
       const fresh = new DOMParser().parseFromString(await response.text(), "text/html");
-      show(fresh); // An error page also has the alarms about the cluster's health.
-      isLive = response.ok;
+      show(fresh, response.ok); // An error page also has the alarms about the cluster's health.
     } catch {
-      // The notice below tells the user, and the next attempt may succeed.
+      show(null, false); // The next attempt may succeed.
     }
-    document.getElementById("lost").hidden = isLive;
   }
   // A slow page is refreshed less often, so that open tabs do not overload the nodes.
   setTimeout(refresh, Math.max(POLL_MS, 3 * Math.min(Date.now() - started, POLL_MS * 2)));
