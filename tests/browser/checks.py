@@ -57,6 +57,13 @@ class PageErrors:
         return errors
 
 
+def status_of(page: Page, url: str) -> int:
+    """Open a URL and return its HTTP status. Unlike the browser, `page.request` may not resolve `.localhost` names."""
+    response = page.goto(url)
+    assert response is not None
+    return response.status
+
+
 def page_problems(page: Page, axe_source: str) -> list[str]:
     """Check the loaded page at both widths and in both color schemes. The page no longer refreshes afterwards."""
     page.evaluate(STOP_POLLING)

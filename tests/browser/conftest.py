@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 from playwright.sync_api import Browser, Page, StorageState, expect, sync_playwright
-from tests.browser.checks import DESKTOP, PageErrors, page_problems
+from tests.browser.checks import DESKTOP, PageErrors, page_problems, status_of
 from tests.browser.office import EFFECTS, Office
 from tests.conftest import NOT_RUN
 from tests.support.dev_cluster import dev_process
@@ -70,8 +70,8 @@ def sign_in(browser: Browser, dev: Office) -> Callable[[], StorageState]:
     def cookies() -> StorageState:
         nonlocal state
         with browser.new_context(storage_state=state, java_script_enabled=False) as context:
-            if context.request.get(f"{dev.url}/", max_redirects=0).status != 200:
-                page = context.new_page()
+            page = context.new_page()
+            if status_of(page, f"{dev.url}/") != 200:
                 page.goto(dev.new_link())
                 page.get_by_role("button").click()
                 page.wait_for_url(f"{dev.url}/")

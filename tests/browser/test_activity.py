@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import pytest
 from playwright.sync_api import Page, expect
+from tests.browser.checks import status_of
 from tests.browser.conftest import OpenPage
 from tests.browser.office import Conversation, Office
 
@@ -75,4 +76,4 @@ def test_activity_with_new_calls_updates_in_place_and_pages_without_gaps(page: P
     ["outcome=maybe", "since=soon", "since=0s", "since=9999-01-01", "until=x", "outvoted=no", "cursor=x", "agent=a//b"],
 )
 def test_activity_with_invalid_filter_is_an_error_instead_of_a_wider_list(page: Page, dev: Office, query: str) -> None:
-    assert page.request.get(f"{dev.url}/activity?{query}").status == 400
+    assert status_of(page, f"{dev.url}/activity?{query}") == 400

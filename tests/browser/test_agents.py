@@ -8,7 +8,7 @@ from urllib.parse import quote
 
 import pytest
 from playwright.sync_api import Page, expect
-from tests.browser.checks import PageErrors
+from tests.browser.checks import PageErrors, status_of
 from tests.browser.office import Conversation, Office
 from tests.support.dev_cluster import until
 
@@ -145,7 +145,7 @@ def test_tampered_form_creates_no_proposal(page: Page, dev: Office) -> None:
 
 @pytest.mark.parametrize("path", ["/agents?cursor=x", "/agents?status=unverifiable", "/agent?name=a//b", "/agent"])
 def test_invalid_query_is_a_bad_request(page: Page, dev: Office, path: str) -> None:
-    assert page.request.get(dev.url + path).status == 400
+    assert status_of(page, dev.url + path) == 400
 
 
 def test_hostile_name_and_reason_are_shown_as_text(page: Page, dev: Office, check_page: CheckPage) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from playwright.sync_api import Page, expect
-from tests.browser.checks import page_problems
+from tests.browser.checks import page_problems, status_of
 from tests.browser.conftest import OpenPage
 from tests.browser.office import Office
 
@@ -62,7 +62,7 @@ def test_audit_entries_page_back_to_the_genesis_entry_without_gaps(page: Page, d
 
 @pytest.mark.parametrize("query", ["?outcome=x", "?proposal=x", "?before=0", "?agent=a//b", "/entries?type=x"])
 def test_audit_with_invalid_filter_is_an_error(page: Page, dev: Office, query: str) -> None:
-    assert page.request.get(f"{dev.url}/audit{query}").status == 400
+    assert status_of(page, f"{dev.url}/audit{query}") == 400
 
 
 @pytest.mark.parametrize("path", ["verification", "report"])
