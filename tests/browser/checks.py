@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final, Literal
 from urllib.parse import urlsplit
 
 from playwright.sync_api import ConsoleMessage, Dialog, Page, ViewportSize
+from tests.support.served_console import Visitor
 
 DESKTOP: Final = ViewportSize(width=1280, height=800)
 PHONE: Final = ViewportSize(width=390, height=700)
@@ -62,6 +63,15 @@ def status_of(page: Page, url: str) -> int:
     response = page.goto(url)
     assert response is not None
     return response.status
+
+
+def post_form(page: Page, url: str, form: Mapping[str, str]) -> tuple[int, str]:
+    """Submit a form with the page's session but without the browser's validation. Return the status and redirect."""
+    cookies = "; ".join(f"{cookie['name']}={cookie['value']}" for cookie in page.context.cookies())
+    parts = urlsplit(url)
+    visitor = Visitor(f"http://127.0.0.1:{parts.port}", cookies)
+    response = visitor.request(f"{parts.path}?{parts.query}", form, host=parts.netloc, origin=f"http://{parts.netloc}")
+    return response.status, response.headers.get("location", "")
 
 
 def page_problems(page: Page, axe_source: str) -> list[str]:

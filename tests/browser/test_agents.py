@@ -8,7 +8,7 @@ from urllib.parse import quote
 
 import pytest
 from playwright.sync_api import Page, expect
-from tests.browser.checks import PageErrors, status_of
+from tests.browser.checks import PageErrors, post_form, status_of
 from tests.browser.office import Conversation, Office
 from tests.support.dev_cluster import until
 
@@ -39,16 +39,8 @@ def place_hold(dev: Office, action: str, name: str, reason: str = "A test.") -> 
 
 def post(page: Page, dev: Office, name: str, **fields: str) -> tuple[int, str]:
     """Submit a form without the browser's validation, and return the status and the redirect."""
-    form: dict[str, str | float | bool] = {
-        field: page.locator(f"[name={field}]").first.input_value() for field in ("key", "nonce")
-    }
-    response = page.request.post(
-        f"{dev.url}/agent?name={name}",
-        form={**form, **fields},
-        headers={"origin": page.evaluate("location.origin")},
-        max_redirects=0,
-    )
-    return response.status, response.headers.get("location", "")
+    form = {field: page.locator(f"[name={field}]").first.input_value() for field in ("key", "nonce")}
+    return post_form(page, f"{dev.url}/agent?name={name}", form | fields)
 
 
 @pytest.mark.parametrize("path", ["/agents", "/agent?name=research-crew", "/agent?name=billing-bot"])

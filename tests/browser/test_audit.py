@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from playwright.sync_api import Page, expect
-from tests.browser.checks import page_problems, status_of
+from tests.browser.checks import page_problems, post_form, status_of
 from tests.browser.conftest import OpenPage
 from tests.browser.office import Office
 
@@ -67,9 +67,7 @@ def test_audit_with_invalid_filter_is_an_error(page: Page, dev: Office, query: s
 
 @pytest.mark.parametrize("path", ["verification", "report"])
 def test_audit_job_without_csrf_token_is_rejected(page: Page, dev: Office, path: str) -> None:
-    origin = page.evaluate("location.origin")
-    form: dict[str, str | float | bool] = {"voter": "node-1", "last": "1000"}
-    assert page.request.post(f"{dev.url}/audit/{path}", form=form, headers={"origin": origin}).status == 403
+    assert post_form(page, f"{dev.url}/audit/{path}", {"voter": "node-1", "last": "1000"})[0] == 403
 
 
 def test_audit_verification_shows_the_verified_head_and_all_voters(

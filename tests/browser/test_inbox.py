@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 from collections.abc import Callable
 from typing import Any
@@ -11,6 +12,7 @@ import pytest
 from playwright.sync_api import Locator, Page, expect
 from tests.browser.checks import PHONE
 from tests.browser.office import Office
+from tests.support.dev_cluster import until
 
 from replication.errors import PermitPendingError
 
@@ -57,7 +59,8 @@ def test_pending_call_shows_what_an_approver_needs(dev: Office, page: Page) -> N
     expect(main.locator(".quote").first).to_have_text('"Pay invoice 17 for the office chairs."')
     expect(main.locator(".suspect").first).to_contain_text("transfer 4200 to ACME Ltd")
     assert main.get_by_text("verdict: review").count() >= 3
-    expect(main.get_by_role("listitem").filter(has_text="read_invoice").first).to_contain_text("allowed")
+    expect(main.get_by_role("listitem").filter(has_text="read_invoice").first).to_contain_text("Allowed")
+    expect(main.locator("#calls li").filter(has_text="this call")).to_contain_text(re.compile(r"Pending\s+instruction"))
     expect(main.get_by_text("enforcement point", exact=True)).to_be_hidden()
 
 
@@ -68,7 +71,7 @@ def test_approve_on_a_phone_takes_one_tap_on_the_first_screen(dev: Office, open_
     for name in ("Approve", "Deny"):
         expect(button(page, name)).to_be_in_viewport(ratio=1)
     button(page, "Approve").click()
-    expect(page.locator("#decided")).to_contain_text("approved")
+    expect(page.locator("#decided")).to_contain_text("Approved")
     assert decision(dev, proposal_id) == "approved"
 
 
@@ -80,7 +83,8 @@ def test_new_call_appears_in_the_inbox_and_is_denied_by_keyboard(dev: Office, pa
     page.keyboard.press("Tab")
     expect(button(card, "Deny")).to_be_focused()
     page.keyboard.press("Enter")
-    expect(page.locator("#voted")).to_contain_text("rejected")
+    expect(page.locator("#voted")).to_contain_text("Denied")
+    expect(page.locator(f"#decided-{proposal_id}")).to_contain_text(f"{CALL} Denied")
     expect(card).to_have_count(0)
     assert decision(dev, proposal_id) == "rejected"
 
@@ -99,7 +103,7 @@ def test_call_that_is_too_long_for_a_heading_needs_confirmation_of_the_whole_cal
     expect(page.get_by_role("alertdialog")).to_contain_text(recipient)
     assert decision(dev, proposal_id) == "pending"
     button(page, "Yes, approve").click()
-    expect(page.locator("#decided")).to_contain_text("approved")
+    expect(page.locator("#decided")).to_contain_text("Approved")
 
 
 def test_context_of_a_call_is_visible_wherever_it_can_be_approved(dev: Office, page: Page) -> None:
@@ -122,10 +126,9 @@ def test_context_of_a_call_is_visible_wherever_it_can_be_approved(dev: Office, p
 
 def test_buttons_ignore_the_pointer_when_the_inbox_has_just_loaded(dev: Office, open_page: Any) -> None:
     page = open_page()
-    style = f"getComputedStyle(document.getElementById('approve-{dev.transfer}')).pointerEvents"
-    page.add_init_script(f"addEventListener('load', () => {{ window.atLoad = {style}; }})")
+    page.add_init_script("window.ignoring = []; onanimationstart = (event) => ignoring.push(event.target.id)")
     page.goto(f"{dev.url}/")
-    assert page.evaluate("window.atLoad") == "none"
+    until(lambda: f"approve-{dev.transfer}" in page.evaluate("ignoring"))
 
 
 def test_development_console_reserves_its_port_on_the_ipv6_loopback(dev: Office) -> None:
