@@ -182,7 +182,7 @@ def test_dockerfile_uninstalls_development_tools() -> None:
     assert dropped is not None
     project = tomllib.loads((DEPLOY.parent / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     tools = {re.split("[=<>]", name)[0] for name in project["optional-dependencies"]["dev"]}
-    tools -= {"markdown-it-py"}  # rich needs it at run time.
+    tools -= {"markdown-it-py", "jsonschema"}  # rich and mcp need them at run time.
     tools |= {re.split("[=<>]", name)[0] for name in project["optional-dependencies"]["models"]}
     assert tools <= {word.rstrip(";") for word in dropped[1].split()}
 

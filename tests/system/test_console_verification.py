@@ -88,7 +88,9 @@ def test_verification_of_valid_export_compares_every_voters_head() -> None:
 
 
 @pytest.mark.parametrize(
-    ("entry_hash", "comparison"), [(HEAD.audit_head, Comparison.AHEAD), ("0" * 64, Comparison.DIFFERENT)]
+    ("entry_hash", "comparison"),
+    [(HEAD.audit_head, Comparison.AHEAD), ("0" * 64, Comparison.DIFFERENT)],
+    ids=["ahead", "different"],
 )
 def test_verification_of_truncated_export_is_not_confirmed(entry_hash: str, comparison: Comparison) -> None:
     later = replace(HEAD, height=HEAD.height + 5, audit_size=HEAD.audit_size + 9, audit_head="1" * 64)

@@ -145,7 +145,8 @@ def test_read_and_write_rpcs_allow_expected_roles() -> None:
         if call.method == "GetStatusListFile":  # Every agent host needs the status list.
             assert call.roles == set(Role)
             continue
-        writes = call.method.startswith(("Propose", "Cast", "Close", "Record", "Report", "Set", "Request", "Withdraw"))
+        verbs = ("Propose", "Cast", "Close", "Record", "Report", "Set", "Reload", "Request", "Withdraw")
+        writes = call.method.startswith(verbs)
         assert (Role.ENFORCER in call.roles) == (call.method in ("RequestApproval", "WithdrawApproval"))
         assert writes != (call.roles == set(Role) - {Role.ENFORCER}), (
             f"{call.method}: reads are open to every role except enforcer, and writes are restricted"

@@ -46,7 +46,7 @@ from replication.node.pinned_keys import PinnedKeys
 from replication.node.quotas import CALLER, PAGE_BYTES, READ_BATCH_SIZE, create_node_task
 from replication.node.rpc import responses
 from replication.node.rpc.caller import Caller
-from replication.node.rpc.status import RequestRejectedError, RpcReason, field_error, reason_for_field
+from replication.node.rpc.status import RequestRejectedError, RpcReason, field_error
 from replication.node.rpc.status_list_service import StatusListService
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
@@ -121,7 +121,7 @@ class ClientService:
         if request.request_id.startswith(REQUEST_PREFIX):
             # The voter would take a rejection of this proposal as a reason not to propose the hold itself.
             problem = f"cannot start with {REQUEST_PREFIX}, which marks automatic proposals. Use another ID."
-            raise field_error("request_id", problem, reason_for_field("request_id"))
+            raise field_error("request_id", problem)
         if request.action == PERMIT:
             raise field_error(
                 "action", "cannot be permit. Request permits with PermitClient instead.", RpcReason.INVALID_ACTION
