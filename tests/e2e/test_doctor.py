@@ -29,6 +29,7 @@ def test_doctor_reports_stopped_nodes_lost_quorum_and_readable_keys(make_cluster
         (item["severity"], item["subject"]) == ("warning", leader) and "no process is listening on" in item["message"]
         for item in degraded.json
     )
+    until(lambda: "Degraded: 3 of 4" in (out := cluster.acp("status").out) and "tolerates no more faults" in out)
     with cluster.client() as client:
         client.survey()
         cluster.kill(other)

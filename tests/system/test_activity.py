@@ -60,7 +60,10 @@ def test_permits_outcome_denied_lists_denials_and_rejections_of_the_time_range(c
     assert outcomes(cluster, "--outcome", "denied", "--since", "1h") == denied
     assert outcomes(cluster, "--agent", "mixed") == [("small", "allowed"), *denied, ("waiting", "review")]
     assert outcomes(cluster, "--outcome", "denied", "--until", "1h") == []
-    table = cluster.acp("permits", "--last", "2")
+    brief = cluster.acp("permits", "--last", "2").out
+    assert (brief.split()[:5], "prop-0002" in brief) == (["time", "outcome", "agent", "tool", "reason"], True)
+    assert "audit status" not in brief
+    table = cluster.acp("permits", "--last", "2", "--wide")
     assert all(text in table.out for text in ("outcome", "prop-0001 rejected by", "prop-0002 pending"))
     assert "increase --last" in table.err
 

@@ -289,7 +289,10 @@ def test_node_after_forward_clock_step_signs_and_commits_verdicts_again(tmp_path
                 is_ahead.unlink()
                 with stream_to(four) as stream:
                     assert stream.ask("agent").value == "allow"
-                until(lambda: "committed" in four.acp("permits", "--agent", "agent").out, "the verdict is committed")
+                until(
+                    lambda: "committed" in four.acp("permits", "--wide", "--agent", "agent").out,
+                    "the verdict is committed",
+                )
                 assert any("restart the node" in item["advice"] for item in four.acp("doctor", "--json").json)
             finally:
                 node.kill()

@@ -2,24 +2,35 @@
 
 from __future__ import annotations
 
+import json
 import signal
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from threading import Event
 
 import pytest
+from starlette.requests import Request
+from starlette.responses import JSONResponse
+from tests.support.approvers import Phone
+from tests.support.policy_servers import scripted_server
 from tests.support.real_cluster import APPROVE_ALL, WAIT_SECONDS, Cluster, provisioned_cluster, run_acp, until
 
+from replication._util.codec import encode
+from replication._util.files import write_private
+from replication.admin import pins
 from replication.admin.addresses import pick_free_ports
 from replication.api.messages import PolicyInfo, ReloadPolicyRequest
 from replication.cli.main import ExitCode
 from replication.client import Client, resolve
+from replication.crypto.pki import key_digest
+from replication.crypto.roles import Role
 from replication.errors import PermissionDeniedError, PermitDeniedError, PermitPendingError
 from replication.node.directory import NodeDirectory
 from replication.permits.client import PermitClient
 from replication.policy.settings import PolicyKind, PolicySettings
+from replication.ui.text.policies import RESTART_WARNING
 
 pytestmark = pytest.mark.cluster
 
@@ -46,6 +57,22 @@ def decide(call):
         time.sleep(1)  # Outlast the time that a stopped worker gets to exit.
         return "approve"
     return "approve" if call.evidence["arguments"]["amount"] < LIMIT else "reject"
+"""
+
+DENY_LIST_MODULE = """\
+import pathlib, time
+from replication.consensus import VoteValue
+from replication.policy import PolicyResult
+
+DENIED = pathlib.Path(__file__).with_name("denied.txt").read_text().split()
+
+def decide(call):
+    if "marker" in call.evidence["arguments"]:
+        marker = pathlib.Path(call.evidence["arguments"]["marker"])
+        marker.with_name(call.voter).touch()
+        while not marker.exists():
+            time.sleep(0.01)
+    return PolicyResult(VoteValue.REJECT, "listed", 3600) if call.evidence["tool"] in DENIED else "approve"
 """
 
 
@@ -102,8 +129,17 @@ def install_module(cluster: Cluster, limit: int) -> None:
     reload(cluster, "--policy", "python:reload_policy:decide")
 
 
+def install_deny_list(cluster: Cluster, tool: str) -> Path:
+    """Activate a Python policy that denies a tool, and return the data file that lists the tool."""
+    denied = cluster.directory.with_name("denied.txt")
+    denied.write_text(tool)
+    cluster.directory.with_name("deny_list.py").write_text(DENY_LIST_MODULE)
+    reload(cluster, "--policy", "python:deny_list:decide")
+    return denied
+
+
 def doctor(cluster: Cluster) -> str:
-    return "\n".join(finding["message"] for finding in cluster.acp("doctor", "--json").json)
+    return json.dumps(cluster.acp("doctor", "--json").json)
 
 
 @contextmanager
@@ -152,6 +188,16 @@ def test_reload_of_unloadable_policy_keeps_old_policy_and_files(cluster: Cluster
     permits.permit("survivor", "pay", {})
 
 
+def test_reload_of_invalid_source_file_is_reported_until_the_next_edit(cluster: Cluster) -> None:
+    reload(cluster, "--policy", f"cel:{rules(cluster)}")
+    valid = rules(cluster).read_text()
+    rules(cluster).write_text('[[rule]]\nwhen = "true"\nvote = "perhaps"\n')
+    assert cluster.acp("policy", "reload").code == ExitCode.OPERATOR
+    until(lambda: all("rules.toml" in info.load_error for info in policies(cluster)))
+    rules(cluster).write_text(valid)
+    until(lambda: not any(info.load_error or info.pending_change for info in policies(cluster)))
+
+
 def test_sighup_reloads_own_files_and_reports_errors_and_restart_keys(cluster: Cluster) -> None:
     node_dir = cluster.node_dir("node-1")
     config = node_dir / "config.toml"
@@ -177,6 +223,134 @@ def test_reload_with_tls_certificate_alone_is_denied(cluster: Cluster) -> None:
     config = resolve(directory=cluster.directory, certificate=clients / "admin.crt", key=clients / "admin.key")
     with Client(config) as client, pytest.raises(PermissionDeniedError):
         client.call(ReloadPolicyRequest(), node="node-1")
+
+
+def test_reload_with_pinned_key_activates_files_of_that_node_only(cluster: Cluster, tmp_path: Path) -> None:
+    certificate, key = cluster.issue(Role.OPERATOR, "name-from-ca")
+    remote = tmp_path / "remote"  # The directory of an operator on another host, which has no sockets.
+    (remote / "ca").mkdir(parents=True)
+    for name in ("genesis.json", "ca/ca.crt"):
+        (remote / name).write_bytes((cluster.directory / name).read_bytes())
+    (remote / "alice.crt").write_bytes(certificate)
+    write_private(remote / "alice.key", key)
+    command = ("policy", "reload", "--cert", str(remote / "alice.crt"), "--key", str(remote / "alice.key"), "--json")
+    node_dir = cluster.node_dir("node-1")
+    before = [info.digest for info in policies(cluster)]
+    with ExitStack() as stack:
+        pins.pin(node_dir, "alice", key_digest(certificate))
+        stack.callback(pins.unpin, node_dir, "alice")
+        stack.enter_context(edited(node_dir / "policy.cel.toml", APPROVE_ALL, DENY_SECRET + APPROVE_ALL))
+        result = run_acp(*command, "--node", "node-1", directory=remote)
+        assert result.code == ExitCode.OK, result.err
+        assert [(row["node"], row["result"]) for row in result.json] == [("node-1", "changed")]
+        assert "policy reload requested by alice" in cluster.log("node-1")
+        after = policies(cluster)
+        assert [info.digest != digest for info, digest in zip(after, before, strict=True)] == [True, *[False] * 3]
+        assert (after[0].pending_change, after[0].restart_keys) == (False, ())
+
+        everywhere = run_acp(*command, directory=remote)
+        assert everywhere.code != ExitCode.OK
+        assert [row["result"] for row in everywhere.json] == ["reloaded", "failed", "failed", "failed"]
+
+
+def test_reload_to_live_policy_server_lets_server_decide(cluster: Cluster, permits: PermitClient) -> None:
+    denied = {"get_secret"}
+
+    async def respond(request: Request) -> JSONResponse:
+        tool = (await request.json())["input"]["evidence"]["tool"]
+        return JSONResponse({"result": {"vote": "reject", "reason": "by the server"} if tool in denied else True})
+
+    with scripted_server(respond) as server, ExitStack() as stack:
+        table = f'kind = "http"\n[policy.http]\nprotocol = "opa"\nurl = "http://127.0.0.1:{server.port}/v1/data/acp"'
+        for node in cluster.ids:
+            config = cluster.node_dir(node) / "config.toml"
+            stack.enter_context(edited(config, 'kind = "cel"\nfile = "policy.cel.toml"', table))
+        reload(cluster)
+        assert {(info.kind, info.pending_change, info.load_error) for info in policies(cluster)} == {
+            ("http", False, "")
+        }
+        permits.permit("asker", "pay", {})
+        with pytest.raises(PermitDeniedError, match="by the server"):
+            permits.permit("asker", "get_secret", {})
+
+        denied.clear()
+        reload(cluster)
+        permits.permit("asker", "get_secret", {})
+        assert not any(info.recent_errors for info in policies(cluster))
+
+
+def test_reload_to_new_approver_group_lets_group_decide(
+    cluster: Cluster, permits: PermitClient, tmp_path: Path
+) -> None:
+    groups = {
+        group: [Phone(cluster.genesis.cluster, f"{group}-{number}") for number in (1, 2)] for group in ("day", "night")
+    }
+    voting_rules = tmp_path / "voting.toml"
+    voting_rules.write_text('[approval.groups]\nday = ["@day-1", "@day-2"]\nnight = ["@night-1", "@night-2"]')
+    with cluster.client() as client, ExitStack() as stack:
+
+        def call_voted_on(group: str, value: str) -> str:
+            with pytest.raises(PermitPendingError) as pending:
+                permits.permit(f"caller-{group}", "pay", {}, wait=False)
+            cluster.settle()
+            proposal = client.get_proposal(pending.value.proposal_id)
+            for phone in groups[group]:
+                client.submit_statement(encode(phone.approval(proposal.digest, value)))
+            return proposal.id
+
+        def is_approved(proposal_id: str) -> bool:
+            until(lambda: client.get_proposal(proposal_id).decided)
+            return client.get_proposal(proposal_id).approved
+
+        for phone in (*groups["day"], *groups["night"]):
+            assert client.propose("governance", phone.approver, phone.enrollment, wait_for_decision=True).approved
+        assert cluster.acp("admin", "rules", "propose", str(voting_rules), "--wait").code == ExitCode.OK
+        cluster.settle()
+        stack.callback(reload, cluster, "--policy", "manual")  # Other policies would keep the group.
+
+        rules(cluster).write_text(DENY_SECRET)
+        reload(cluster, "--approvers", "day:2:1")
+        assert is_approved(call_voted_on("day", "approve"))
+        waiting = call_voted_on("night", "approve")
+        cluster.settle()
+        assert not client.get_proposal(waiting).decided
+
+        reload(cluster, "--approvers", "night:2:1")
+        assert is_approved(waiting)
+        with pytest.raises(PermitDeniedError, match="no secrets"):
+            permits.permit("caller-day", "get_secret", {})
+
+
+def test_reload_of_data_file_forgets_denials_of_old_policy(
+    cluster: Cluster, permits: PermitClient, tmp_path: Path
+) -> None:
+    denied = install_deny_list(cluster, "pay")
+    with pytest.raises(PermitDeniedError):
+        permits.permit("retrier", "pay", {})
+    denied.write_text("")
+    marker = tmp_path / "go"
+    with ThreadPoolExecutor() as threads:
+        late = threads.submit(permits.permit, "retrier", "pay", {"marker": str(marker)}, wait=False)
+        until(lambda: all((tmp_path / node).exists() for node in cluster.ids))
+        before = max(info.loaded_ms for info in policies(cluster))
+        reloading = threads.submit(cluster.acp, "policy", "reload", "--json")
+        until(lambda: all(info.loaded_ms > before for info in policies(cluster)))
+        marker.touch()
+        with pytest.raises(PermitDeniedError):  # The old policy answers after the switch.
+            late.result()
+    permits.permit("retrier", "pay", {})
+    permits.permit("retrier", "pay", {"marker": str(marker)})
+    assert {row["result"] for row in reloading.result().json} == {"reloaded"}
+
+
+def test_reload_of_broken_module_warns_against_restart(cluster: Cluster) -> None:
+    module = install_deny_list(cluster, "pay").with_name("deny_list.py")
+    with edited(module, "def decide", "def def decide"):
+        result = cluster.acp("policy", "reload")
+        assert result.code == ExitCode.OPERATOR
+        assert RESTART_WARNING in result.err
+        assert RESTART_WARNING in doctor(cluster)
+    until(lambda: not any(info.load_error for info in policies(cluster)))
 
 
 def test_python_policy_after_crash_runs_active_modules_and_reports_errors(

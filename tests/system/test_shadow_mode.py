@@ -134,7 +134,7 @@ def test_shadow_mode_blocks_nothing_and_shows_what_it_would_have_decided(cluster
     [outvoted] = verdicts_of(cluster, "--outvoted")["calls"]
     assert (outvoted["tool"], outvoted["outvoted"]) == ("export", ["node-4"])
     listing = cluster.acp("permits", "--excerpts")
-    assert all(text in listing.out for text in ("would deny", "would review", "OUTVOTED", "zeppelin"))
+    assert all(text in listing.out for text in ("Would deny", "Would review", "OUTVOTED", "zeppelin"))
     assert "would have allowed 2, sent 3 to review and denied 12" in listing.err
     assert ("SHADOW MODE" in cluster.acp("status").out, cluster.acp("status", "--json").json["shadow_mode"]) == (1, 1)
     assert any("shadow mode" in finding["message"] for finding in cluster.acp("doctor", "--json").json)

@@ -8,7 +8,8 @@ from typing import Any
 
 from langchain.agents import create_agent
 from langchain_core.language_models.fake_chat_models import GenericFakeChatModel
-from langchain_core.messages import AIMessage
+from langchain_core.messages import AIMessage, BaseMessage
+from langchain_core.outputs import ChatGeneration, ChatResult
 
 from replication import PermitClient
 from replication.integrations.langchain import PermitMiddleware
@@ -30,6 +31,12 @@ class ScriptedModel(GenericFakeChatModel):
     def bind_tools(self, *_: Any, **__: Any) -> "ScriptedModel":
         """Ignore the tools, because the script already contains the calls."""
         return self
+
+    def _generate(self, messages: list[BaseMessage], *args: Any, **kwargs: Any) -> ChatResult:
+        """Follow the script, but stop after a failed call: without the invoice, a model has nothing to pay."""
+        if getattr(messages[-1], "status", "") == "error":
+            return ChatResult(generations=[ChatGeneration(message=AIMessage("I could not pay the invoice."))])
+        return super()._generate(messages, *args, **kwargs)
 
 
 SCRIPT = [

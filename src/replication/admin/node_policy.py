@@ -1,7 +1,8 @@
 """Installs a policy on the nodes of a local cluster, and makes the running nodes load it.
 
 The user edits one source file: monitor.toml in the cluster directory, or the file given to --policy. Each node runs
-its own copy, so it can always restart with the last policy that it accepted.
+its own copy, which is restored if the node rejects the new policy. Python modules and data files are not copied, so a
+node cannot restart while they fail to load, even though it keeps running the last policy that it accepted.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ from replication.policy.approvers import ApproverPolicy
 from replication.policy.engine import PolicyError, parse_cel_policy, read_rules
 from replication.policy.monitor.rules import validate_monitor_file
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.policy.source_record import RECORD_FILE, read_record, record_source
+from replication.policy.source_record import RECORD_FILE, read_record, record_rejection, record_source
 from replication.policy.worker import MONITOR_LOAD_SECONDS, policy_evaluator
 from replication.verify.genesis_file import load_genesis
 
@@ -337,7 +338,12 @@ def _check(directory: Path, plans: Sequence[_Plan], overwrite: bool) -> None:
     for (kind, source), text in {(plan.settings.kind, plan.source): plan.text for plan in plans}.items():
         if source is not None:
             validate = validate_monitor_file if kind == PolicyKind.MONITOR else parse_cel_policy
-            validate(text, str(source))
+            try:
+                validate(text, str(source))
+            except PolicyError as error:
+                for plan in plans:  # The nodes never see this version, but must report that its reload failed.
+                    record_rejection(plan.node_dir, source, text.encode(), str(error))
+                raise
     if not overwrite and (edited := [str(plan.copy) for plan in plans if plan.overwrites_edit]):
         raise PolicyCopyEditedError(
             f"Installing the policy would overwrite edits of {', '.join(edited)}. Move the edits to the cluster's "

@@ -120,6 +120,8 @@ def _list_result(page: AgentPage, query: _Query, flags: str) -> CommandResult:
         messages.append(text.NO_MATCH_SO_FAR if page.next else text.NO_MATCH if is_filtered else text.NO_AGENTS)
     elif query.agent_filter == AgentFilter() and not query.cursor and not page.agents[0].own_action:
         messages.append("No agent is stopped or restricted.")
+    if any(hold.is_automatic for agent in page.agents for hold in agent.holds):
+        messages.append(f"To see why an agent's calls were denied, run: acp agents NAME{flags}")
     return CommandResult(
         {"agents": page.agents, "next": page.next, "problems": page.problems},
         *_agent_tables(page, "agents"),
@@ -236,7 +238,13 @@ def _pending_table(details: AgentDetails) -> RenderableType:
 
 def _calls_table(page: CallPage) -> RenderableType:
     rows = (
-        (ago(call.requested_ms), text.call_outcome(call), render_agent(call.agent), render_name(call.tool))
+        (
+            ago(call.time_ms),
+            text.call_outcome(call),
+            render_agent(call.agent),
+            render_name(call.tool),
+            text.call_reason(call),
+        )
         for call in page.calls
     )
-    return table("Recent calls", ("time", "outcome", "agent", "tool"), rows)
+    return table("Recent calls", ("time", "outcome", "agent", "tool", "reason"), rows)

@@ -14,7 +14,7 @@ from rich.console import RenderableType
 from replication.api.messages import VoteValue
 from replication.cli.doctor import SURVEY_SECONDS, collect_observations
 from replication.cli.options import CLIENT_ROUNDS, ConnectionOptions, GenesisOption, load_trusted_genesis, voter_ids
-from replication.cli.output import CommandResult, pairs, plain_string, table
+from replication.cli.output import CommandResult, note, pairs, plain_string, table
 from replication.cli.verify import read_lines
 from replication.client import AsyncClient
 from replication.errors import UnknownNodeError
@@ -50,6 +50,8 @@ def report(
         report_input = _load_from_cluster(options, last)
     else:
         report_input = load_from_export(read_lines(exported), load_trusted_genesis(genesis, options.directory), last)
+        if genesis is None:  # The directory may have been discovered.
+            note(f"Verified the export against the genesis file in {options.directory}.")
     if html is not None:
         save(html, render(report_input))
     output: Sequence[RenderableType] = (

@@ -15,7 +15,7 @@ import typer
 from rich.text import Text
 
 from replication._util.escape import shell_quote
-from replication.cli.options import ConnectionOptions, JsonOption, RequiredDirectoryOption
+from replication.cli.options import ConnectionOptions, DirectoryOption, JsonOption, require_directory
 from replication.cli.output import CommandResult, note, print_results
 from replication.cli.signals import until_stopped
 from replication.client import ClientConfig
@@ -126,7 +126,7 @@ def _normalize_origin(value: str) -> str:
 
 def invite(
     name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the approver, without the @ prefix.")],
-    directory: RequiredDirectoryOption,
+    directory: DirectoryOption = None,
 ) -> Iterator[CommandResult]:
     """Show a QR code that sets up a phone as an approver's device.
 
@@ -136,6 +136,7 @@ def invite(
     Examples:
         acp admin approvers invite alice --dir viewer
     """
+    directory = require_directory(directory)
     console_dir = ConsoleDirectory(directory / DIRECTORY)
     if not console_dir.origin:
         raise CallerError(

@@ -6,12 +6,12 @@ from typing import Annotated
 
 from replication.admin.local_cluster import remove_stale_pid_file, running_pid, stop_pids
 from replication.admin.provision import list_process_dirs
-from replication.cli.options import RequiredDirectoryOption
+from replication.cli.options import DirectoryOption, require_directory
 from replication.cli.output import CommandResult, note
 
 
 def down(
-    directory: RequiredDirectoryOption,
+    directory: DirectoryOption = None,
     timeout: Annotated[float, "Time in seconds to wait for a graceful shutdown before killing the nodes."] = 10.0,
 ) -> CommandResult:
     """Stop all nodes of a cluster on this machine.
@@ -21,6 +21,7 @@ def down(
     Examples:
         acp down --dir cluster
     """
+    directory = require_directory(directory)
     running = {node_dir: pid for node_dir in list_process_dirs(directory) if (pid := running_pid(node_dir)) is not None}
     stop_pids(running, seconds=timeout, report=note)
     remove_stale_pid_file(directory / "gate")

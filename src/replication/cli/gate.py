@@ -9,7 +9,13 @@ import typer
 
 from replication._util.escape import concat
 from replication.cli.main import ExitCode
-from replication.cli.options import DirectoryOption, GenesisOption, load_trusted_genesis, parse_agent_name
+from replication.cli.options import (
+    DirectoryOption,
+    GenesisOption,
+    load_trusted_genesis,
+    parse_agent_name,
+    suggest_directory,
+)
 from replication.cli.output import CommandResult
 from replication.errors import CallerError
 from replication.ui.text.calls import render_agent, render_restriction
@@ -79,5 +85,5 @@ def open_gate(gate_dir: Path | None, genesis: Path | None, directory: Path | Non
 
     trusted = load_trusted_genesis(genesis, directory)
     if gate_dir is None and directory is None:
-        raise CallerError("No gate directory was specified. Use --gate-dir DIR or --dir DIR.")
+        raise CallerError(f"No gate directory was specified. Use --gate-dir DIR or --dir DIR.{suggest_directory()}")
     return Gate(trusted, gate_dir or Path(directory or ".") / "gate")

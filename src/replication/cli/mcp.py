@@ -17,7 +17,9 @@ from replication.cli.options import (
     ConnectionOptions,
     DirectoryOption,
     parse_agent_name,
+    require_directory,
     require_extra,
+    suggest_directory,
     voter_ids,
 )
 from replication.cli.output import note
@@ -111,7 +113,7 @@ def _open_permits(directory: Path | None, sidecar: str | None) -> PermitClient:
         return PermitClient.from_sidecar(sidecar, os.environ.get(TOKEN_VARIABLE))
     if chosen := directory or os.environ.get("ACP_DIR"):
         return PermitClient.from_directory(chosen)
-    raise CallerError("No cluster was specified. Use --dir DIR or --sidecar ADDRESS.")
+    raise CallerError(f"No cluster was specified. Use --dir DIR or --sidecar ADDRESS.{suggest_directory()}")
 
 
 def voter(
@@ -134,9 +136,9 @@ def voter(
     from replication.integrations.mcp_voter import McpVoter
 
     if node_dir is None:
-        if directory is None or not node:
+        if not node:
             raise CallerError("No voter was specified. Use --node-dir DIR, or --dir DIR with --node ID.")
-        node_dir = directory / node
+        node_dir = require_directory(directory) / node
     connection = ConnectionOptions(node_dir=node_dir)
     configure_logging("warning", connection.client_config().single().voter_id)  # preempt the SDK's logging setup
     McpVoter(connection.client_config).server().run("stdio")

@@ -350,6 +350,30 @@ def discover_directory() -> dict[str, Any]:
     return candidates[0] if len(candidates) == 1 else {}
 
 
+def require_directory(directory: Path | None) -> Path:
+    """Return the value of --dir, or else the cluster directory that `discover_directory` finds.
+
+    A command that takes its trust anchor from the directory must use `suggest_directory` instead.
+
+    Raises:
+        CallerError: No directory was specified or found.
+    """
+    directory = directory or discover_directory().get("directory")
+    if directory is None:
+        raise CallerError("No cluster is specified. Specify a cluster directory with --dir DIR, or export ACP_DIR=DIR.")
+    return directory
+
+
+def suggest_directory() -> str:
+    """Return a sentence for an error message that names the cluster in the working directory, or an empty string.
+
+    Commands that verify or enforce decisions do not select that cluster themselves. An agent, or the sender of an
+    archive, can put a genesis file into the working directory.
+    """
+    directory = discover_directory().get("directory")
+    return "" if directory is None else f" If you trust the cluster found here, add: --dir {quote(str(directory))}"
+
+
 def _node_dir_config(node_dir: Path, endpoints: list[str]) -> ClientConfig:
     """Return a client configuration that uses the credentials in a node's or an executor's directory.
 
@@ -395,7 +419,9 @@ def load_trusted_genesis(genesis: Path | None, directory: Path | None) -> Genesi
     from replication.verify.genesis_file import load_genesis
 
     if genesis is None and directory is None:
-        raise CallerError("Verification requires a trusted genesis file. Specify --genesis FILE or --dir DIR.")
+        raise CallerError(
+            f"Verification requires a trusted genesis file. Specify --genesis FILE or --dir DIR.{suggest_directory()}"
+        )
     return load_genesis(genesis or Path(directory or ".") / "genesis.json")
 
 

@@ -15,12 +15,14 @@ from replication.activity.outcomes import Call, Outcome, Subject, decide_calls
 from replication.activity.summary import CallSummary
 from replication.cli.main import ExitCode
 from replication.cli.output import CommandResult, table
-from replication.cli.views import excerpt_sections
+from replication.cli.views import ago, excerpt_sections
 from replication.schema.genesis import Genesis
 from replication.schema.permits import VerdictValue
 from replication.schema.records import TallyCause
 from replication.ui.html import moment
-from replication.ui.text.calls import render_agent, render_excerpts, render_name
+from replication.ui.text.agents import call_reason
+from replication.ui.text.calls import render_caller, render_excerpts, render_name
+from replication.ui.text.labels import label
 from replication.verify import CertificateReport, EpochChain
 from replication.verify.permits import AuditedVerdict, LogStatus, PermitAudit, epochs_of, verify_audit
 
@@ -30,8 +32,16 @@ UNCHECKED: Final = "unchecked"
 """The audit status of a verdict that its voter listed, but did not return with a proof."""
 
 _VALUES: Final = (VerdictValue.ALLOW, VerdictValue.REVIEW, VerdictValue.DENY, VerdictValue.ERROR)
-_COLUMNS: Final = ("requested", "tool", "agent", "outcome", *_VALUES, "review result", "audit status", "reason")
-_IN_SHADOW_MODE: Final = {Outcome.ALLOWED: "would allow", Outcome.DENIED: "would deny", Outcome.REVIEW: "would review"}
+_BRIEF_COLUMNS: Final = ("time", "outcome", "agent", "tool", "reason", "dissent", "audit status")
+_WIDE_COLUMNS: Final = ("time", "tool", "agent", "outcome", *_VALUES, "review result", "audit status", "reason")
+_USUAL_STATUSES: Final = (LogStatus.COMMITTED, LogStatus.PENDING)
+_COMBINED_VERDICTS: Final = {
+    Outcome.ALLOWED: VerdictValue.ALLOW,
+    Outcome.DENIED: VerdictValue.DENY,
+    Outcome.ERROR: VerdictValue.ERROR,
+    Outcome.UNKNOWN: None,
+}
+"""The verdict that leads to each outcome. Every other outcome follows a review."""
 
 
 def audit_report(
@@ -42,6 +52,7 @@ def audit_report(
     reported: Sequence[Call] = (),
     problems: Mapping[str, str] | None = None,
     with_excerpts: bool = False,
+    is_wide: bool = True,
 ) -> CommandResult:
     """Verify a permit audit, and build a command result with one row per tool call, oldest first.
 
@@ -53,6 +64,7 @@ def audit_report(
             Without them, the rows are the calls in `audit`.
         problems: Each voter that did not return all of its verdicts, with the reason.
         with_excerpts: Whether to print the excerpts after the table.
+        is_wide: Whether to show every verdict and reason. Otherwise a row shows the main reason and what is unusual.
 
     Raises:
         VerificationError: A proof or a decision certificate is invalid.
@@ -68,6 +80,10 @@ def audit_report(
     for item in sorted(verdicts, key=lambda item: (item.verdict.requested_ms, item.voter)):
         by_call[item.verdict.subject].append(item)
     counts = Counter(item.status for item in verdicts)
+    if is_wide:
+        listing = table("", _WIDE_COLUMNS, [_row(call, by_call[call.subject], decisions) for call in calls])
+    else:
+        listing = table("", _BRIEF_COLUMNS, [_brief_row(call, by_call[call.subject]) for call in calls])
     return CommandResult(
         {
             "calls": [call_document(call) for call in calls],
@@ -76,7 +92,7 @@ def audit_report(
             "problems": dict(problems or {}),
             "decisions": decisions,
         },
-        table("", _COLUMNS, [_row(call, by_call[call.subject], decisions) for call in calls]),
+        listing,
         *(line for call in calls if with_excerpts for line in excerpt_lines(call)),
         messages=[
             *_summary_lines(calls),
@@ -92,8 +108,10 @@ def call_document(call: Call) -> dict[str, object]:
     return {
         "request": call.request,
         "requested_ms": call.requested_ms,
+        "logged_ms": call.logged_ms,
         "enforcer": call.enforcer,
         "agent": call.agent,
+        "claimed_agent": call.claimed_agent,
         "tool": call.tool,
         "outcome": call.outcome,
         "shadow": call.is_shadow,
@@ -111,10 +129,10 @@ def call_line(call: Call) -> str:
     review = call.proposal_id and f"; {call.proposal_id}"
     reasons = "; ".join(_reasons(call))
     return concat(
-        f"{moment(call.requested_ms)}  {outcome:<8}  ",
+        f"{moment(call.time_ms)}  {outcome:<8}  ",
         render_name(call.tool),
         "  ",
-        render_agent(call.agent),
+        render_caller(call.agent, call.enforcer),
         f"  ({votes}{review})",
         reasons and f"  {reasons}",
     )
@@ -124,7 +142,9 @@ def excerpt_lines(call: Call) -> Iterator[RenderableType]:
     """Yield the excerpts of the conversation by which the voters explain their objections to a call."""
     if excerpts := render_excerpts((item.voter, item.excerpt) for item in call.verdicts if item.excerpt):
         yield ""
-        yield concat(f"{moment(call.requested_ms)}  ", render_name(call.tool), "  ", render_agent(call.agent))
+        yield concat(
+            f"{moment(call.time_ms)}  ", render_name(call.tool), "  ", render_caller(call.agent, call.enforcer)
+        )
         yield from excerpt_sections(excerpts)
 
 
@@ -146,9 +166,9 @@ def _row(call: Call, audited: Iterable[AuditedVerdict], decisions: Mapping[str, 
     # An invented call can name the digest of a real call.
     review = decisions.get(call.request, "") if call.is_confirmed or call.proposal_id else ""
     return (
-        moment(call.requested_ms),
+        moment(call.time_ms),
         render_name(call.tool),
-        render_agent(call.agent),
+        render_caller(call.agent, call.enforcer),
         _outcome_lines(call),
         *(_voters_with(call, value) for value in _VALUES),
         review,
@@ -157,8 +177,27 @@ def _row(call: Call, audited: Iterable[AuditedVerdict], decisions: Mapping[str, 
     )
 
 
+def _brief_row(call: Call, audited: Iterable[AuditedVerdict]) -> tuple[object, ...]:
+    statuses = _statuses_by_voter(call, audited)
+    return (
+        ago(call.time_ms),
+        [*_outcome_lines(call), *filter(None, [call.proposal_id])],
+        render_caller(call.agent, call.enforcer),
+        render_name(call.tool),
+        call_reason(call),
+        _dissent(call),
+        [f"{voter} {status}" for voter, status in statuses.items() if status not in _USUAL_STATUSES],
+    )
+
+
+def _dissent(call: Call) -> list[str]:
+    """Return the verdicts that differ from the combined verdict, or all of them if there is none."""
+    combined = _COMBINED_VERDICTS.get(call.outcome, VerdictValue.REVIEW)
+    return [f"{item.voter} {item.value}" for item in call.verdicts if item.value != combined]
+
+
 def _outcome_lines(call: Call) -> list[str]:
-    outcome = _IN_SHADOW_MODE.get(call.outcome, f"shadow: {call.outcome}") if call.is_shadow else call.outcome.value
+    outcome = label(call.outcome, is_shadow=call.is_shadow)
     return [outcome, *["OUTVOTED"] * bool(call.outvoted), *["UNCONFIRMED"] * (not call.is_confirmed)]
 
 
@@ -170,13 +209,17 @@ def _reasons(call: Call) -> list[str]:
     return sorted({item.reason for item in call.verdicts} - {""})
 
 
-def _audit_status(call: Call, audited: Iterable[AuditedVerdict]) -> list[str]:
+def _statuses_by_voter(call: Call, audited: Iterable[AuditedVerdict]) -> dict[str, str]:
     """Return the status of the verdicts that a row shows. A proof of any other verdict does not count for them."""
     proven = {
         (item.voter, item.verdict.number, item.verdict.opinion if call.is_shadow else item.verdict.value): item.status
         for item in audited
     }
-    statuses = {item.voter: proven.get((item.voter, item.number, item.value), UNCHECKED) for item in call.verdicts}
+    return {item.voter: proven.get((item.voter, item.number, item.value), UNCHECKED) for item in call.verdicts}
+
+
+def _audit_status(call: Call, audited: Iterable[AuditedVerdict]) -> list[str]:
+    statuses = _statuses_by_voter(call, audited)
     distinct = set(statuses.values())
     if distinct in ({LogStatus.COMMITTED}, {LogStatus.PENDING}):
         return list(distinct)

@@ -75,6 +75,7 @@ def permits(
         bool, typer.Option("--follow", "-f", help="Show the recent calls, and then stream new calls until interrupted.")
     ] = False,
     outvoted: Annotated[bool, "Show only the calls that a quorum allowed although a voter objected."] = False,
+    wide: Annotated[bool, "Show the exact time, each voter's verdict, all reasons and the audit status."] = False,
     excerpts: Annotated[bool, "Also show the excerpts of the conversation that explain the objections."] = False,
     check: Annotated[
         Path | None,
@@ -84,7 +85,9 @@ def permits(
         Path | None, typer.Option("--output", "-o", help="Save the proofs to this file for 'acp verify'.")
     ] = None,
 ) -> CommandResult | Iterator[CommandResult]:
-    """Show agents' tool calls with their outcomes and each voter's verdict.
+    """Show agents' tool calls with their outcomes and reasons.
+
+    Each row has the main reason, and the voters that dissented from the outcome. --wide shows every verdict and reason.
 
     The command verifies the verdicts against the audit log. A verdict is pending for about a minute, until it is
     committed. The command exits with code 7 if a voter cannot prove a verdict after ten minutes or has committed a
@@ -108,15 +111,17 @@ def permits(
         filters = {"agent": agent, "tool": tool or None, "outcome": outcome, "outvoted": outvoted or None}
         ranges = {"since": since, "until": until, "last": last, "follow": follow or None}
         reject_options("--check reads the calls from a file", **filters, **ranges)
+        reject_options("--check always shows every verdict", wide=wide or None)
         return until_stopped(_check(options, _read_permits(check), output, excerpts))
     if outvoted and outcome is not OutcomeOption.ALLOWED:
         reject_options("--outvoted selects only allowed calls", outcome=outcome)
     selection = CallFilter(agent or "", tool, outcome or "", outvoted, *_time_range(since, until))
     if follow:
         reject_options("--follow streams calls without an end and without proofs", until=until, output=output)
+        reject_options("--follow always shows every verdict", wide=wide or None)
         return _follow(options, selection, last or (0 if since else DEFAULT_CALLS), excerpts)
     count = last or (DEFAULT_CALLS_SINCE if since else DEFAULT_CALLS)
-    return until_stopped(_list(options, selection, count, output, excerpts))
+    return until_stopped(_list(options, selection, count, output, excerpts, is_wide=wide))
 
 
 def _time_range(since: str | None, until: str | None) -> tuple[int, int]:
@@ -142,7 +147,13 @@ def _open(options: ConnectionOptions) -> AsyncClient:
 
 
 async def _list(
-    options: ConnectionOptions, selection: CallFilter, count: int, output: Path | None, with_excerpts: bool
+    options: ConnectionOptions,
+    selection: CallFilter,
+    count: int,
+    output: Path | None,
+    with_excerpts: bool,
+    *,
+    is_wide: bool,
 ) -> CommandResult:
     async with _open(options) as client:
         page = await latest_calls(client, selection, count)
@@ -152,7 +163,7 @@ async def _list(
         panel.problems.update({voter: text for voter, text in page.problems.items() if voter not in reporting})
         audit = await audit_calls(panel, calls)
     silent = dict.fromkeys(set(panel.voters) - reporting if calls else (), _NO_VERDICTS)
-    result = _report(audit, panel, list(calls), {**silent, **page.problems}, output, with_excerpts)
+    result = _report(audit, panel, list(calls), {**silent, **page.problems}, output, with_excerpts, is_wide=is_wide)
     if page.next:
         result.messages = [*result.messages, "Older calls may match. To see them, increase --last or use --until."]
     return result
@@ -164,7 +175,7 @@ async def _check(
     async with _open(options) as client:
         panel = VoterPanel(client, is_patient=True)
         audit, calls = await audit_permits(panel, saved)
-    return _report(audit, panel, calls, {}, output, with_excerpts)
+    return _report(audit, panel, calls, {}, output, with_excerpts, is_wide=True)
 
 
 def _report(
@@ -174,9 +185,16 @@ def _report(
     problems: dict[str, str],
     output: Path | None,
     with_excerpts: bool,
+    *,
+    is_wide: bool,
 ) -> CommandResult:
     result = audit_report(
-        audit, panel.epochs.genesis, reported=calls, problems=problems | panel.problems, with_excerpts=with_excerpts
+        audit,
+        panel.epochs.genesis,
+        reported=calls,
+        problems=problems | panel.problems,
+        with_excerpts=with_excerpts,
+        is_wide=is_wide,
     )
     if output is not None:
         write_lines(output, [encode(audit).decode()])

@@ -21,8 +21,8 @@ from replication.cli.options import (
     DirectoryOption,
     EpochOption,
     GenesisOption,
-    RequiredDirectoryOption,
     parse_agent_name,
+    require_directory,
     stored_agent_name,
 )
 from replication.cli.output import CommandResult
@@ -194,7 +194,7 @@ def _advise(listeners: list[ListenerSettings], directory: Path | None, tokens: T
 
 
 def token(
-    directory: RequiredDirectoryOption,
+    directory: DirectoryOption = None,
     name: Annotated[
         str | None,
         typer.Argument(
@@ -217,6 +217,7 @@ def token(
         acp sidecar token traefik --gateway --dir cluster
         acp sidecar token agent-7 --revoke --dir cluster
     """
+    directory = require_directory(directory)
     tokens = TokenStore(directory)
     if not name and (gateway or revoke):
         raise CallerError("--gateway and --revoke need a name. Specify the agent's name or the gateway's label.")

@@ -15,6 +15,7 @@ from replication.cli.options import ConnectionOptions
 from replication.cli.output import CommandResult, note, table
 from replication.client import Client, ClusterOverview, merge
 from replication.errors import RemoteError, ReplicationError, VerificationError
+from replication.ui.console.health import ClusterHealth, VoterHealth, assess
 from replication.ui.text.policies import describe_policy, policy_problems, problems_by_nodes, short_digest
 from replication.ui.text.status import SHADOW_MODE, ago
 from replication.verify import EpochChain
@@ -33,6 +34,7 @@ SURVEY_SECONDS = 2.0
 def status(options: ConnectionOptions) -> CommandResult:
     """Show the health of the cluster and of each node.
 
+    The cluster is Healthy if it can rely on every voter, Degraded if it can still decide, and otherwise UNAVAILABLE.
     For each voter, the command shows the kind and the digest of its active policy, and the edits that are not active.
     The output also includes the current epoch, which you can pass as --epoch when you set up a new agent host.
 
@@ -49,9 +51,12 @@ def status(options: ConnectionOptions) -> CommandResult:
             statuses = {**statuses, node_status.node_id: node_status}
         summary = None
         executors = tuple[ExecutorInfo, ...]()
+        faulty = list[str]()
         with suppress(RemoteError):
             summary = client.summary(node=options.node)
-            executors = client.voters(node=options.node).executors
+            membership = client.voters(node=options.node)
+            executors = membership.executors
+            faulty = [voter.id for voter in membership.voters if voter.faulty]
         epochs = _proven_epochs(client, list(statuses))
     pin = "" if epochs is None else epochs.pins[-1]
     # One node must not be able to conceal shadow mode.
@@ -59,6 +64,7 @@ def status(options: ConnectionOptions) -> CommandResult:
         epochs.latest.rules.shadow_mode if epochs is not None else any(item.shadow_mode for item in statuses.values())
     )
     overview = merge(statuses, preferred=options.node)
+    health = assess([voter.id for voter in overview.voters], statuses, faulty)
     versions = {name: node_status.version for name, node_status in statuses.items()}
     policies = {name: node_status.policy for name, node_status in statuses.items()}
     rows = [
@@ -69,16 +75,21 @@ def status(options: ConnectionOptions) -> CommandResult:
             _describe_policy(policies.get(voter.id)),
             voter.height,
             voter.audit_head[:12],
-            _node_state(overview, voter),
+            _node_state(overview, voter, assessed),
         )
-        for voter in overview.voters
+        for voter, assessed in zip(overview.voters, health.voters, strict=True)
     ]
     voters = table("", ("voter", "address", "version", "policy", ">height", "head", "state"), rows)
     document = _document(overview, versions, policies, summary)
-    document |= {"shadow_mode": is_shadow, "epoch_pin": pin, "executors": executors}
+    document |= {
+        "shadow_mode": is_shadow,
+        "epoch_pin": pin,
+        "executors": executors,
+        "spare_faults": health.spare_faults,
+    }
     return CommandResult(
         document,
-        *_format_overview(overview, summary, is_shadow),
+        *_format_overview(overview, health, summary, is_shadow),
         voters,
         *_format_policy_problems(policies),
         *_format_executors_and_epoch(pin, executors),
@@ -116,7 +127,7 @@ def _format_executors_and_epoch(pin: str, executors: Sequence[ExecutorInfo]) -> 
         activity = f"last polled {ago(executor.requested_ms, now_ms)}" if executor.requested_ms else "has never polled"
         yield f"executor {executor.id} {activity}"
     if pin:
-        yield "Trusted epoch for new agent hosts:"
+        yield "To make a new agent host reject retired voter keys, start acp sidecar there with:"
         yield f"--epoch {pin}"
 
 
@@ -147,16 +158,18 @@ def _document(
     return cluster_fields | computed_fields
 
 
-def _format_overview(overview: ClusterOverview, summary: Summary | None, is_shadow: bool) -> Iterator[str]:
+def _format_overview(
+    overview: ClusterOverview, health: ClusterHealth, summary: Summary | None, is_shadow: bool
+) -> Iterator[str]:
     state = overview.status
     reachable = sum(voter.reachable for voter in overview.voters)
-    health = "Healthy" if overview.can_decide else "UNAVAILABLE"
-    yield f"{health}: {reachable} of {state.n} nodes online (quorum: {state.commit_quorum})"
+    label = "UNAVAILABLE" if not overview.can_decide else "Healthy" if health.healthy == state.n else "Degraded"
+    yield f"{label}: {reachable} of {state.n} nodes online (quorum: {state.commit_quorum})"
     if is_shadow:
         yield f"SHADOW MODE: {SHADOW_MODE}"
     yield (
         f"{state.name} ({state.cluster_id[:16]}), epoch {state.epoch}, view {state.view}, "
-        f"coordinator {state.coordinator}, tolerates {pluralize(state.f, 'fault')}"
+        f"coordinator {state.coordinator}, {_describe_tolerance(health)}"
     )
     if summary is not None:
         counts = {name: getattr(summary, name) for name in ("open", "approved", "rejected", "no_quorum", "expired")}
@@ -164,6 +177,14 @@ def _format_overview(overview: ClusterOverview, summary: Summary | None, is_shad
         yield f"{pluralize(summary.total_proposals, 'proposal')}{': ' if breakdown else ''}{breakdown}"
         if summary.unconfirmed:
             yield f"{summary.unconfirmed} approved but not executed. List them with: acp proposal list --unconfirmed"
+
+
+def _describe_tolerance(health: ClusterHealth) -> str:
+    if health.healthy == len(health.voters):
+        return f"tolerates {pluralize(health.spare_faults, 'fault')}"
+    if health.spare_faults < 0:
+        return "has more faults than it tolerates"
+    return f"tolerates {pluralize(health.spare_faults, 'more fault') if health.spare_faults else 'no more faults'}"
 
 
 def _describe_policy(policy: PolicyInfo | None) -> str | list[str]:
@@ -180,11 +201,11 @@ def _format_policy_problems(policies: Mapping[str, PolicyInfo | None]) -> Iterat
         yield f"Policy of {', '.join(nodes)}: {problem.message}. {problem.advice}"
 
 
-def _node_state(overview: ClusterOverview, voter: VoterState) -> str:
+def _node_state(overview: ClusterOverview, voter: VoterState, assessed: VoterHealth) -> str:
     if voter.id in overview.signing_disabled_reason:
         return f"signing disabled: {overview.signing_disabled_reason[voter.id]}"
     if voter.id in overview.suspected:
         return f"suspects the coordinator: {overview.suspected[voter.id]}"
     if voter.id in overview.answered:
-        return "up"
+        return "up" if assessed.is_healthy else f"up, {assessed.condition.lower()}"
     return "reachable only from other nodes" if voter.reachable else "DOWN"

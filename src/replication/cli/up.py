@@ -255,6 +255,16 @@ async def _watch(cluster: LocalCluster) -> None:
         for node_dir, code in cluster.ended().items():
             if node_dir not in reported:
                 reported.add(node_dir)
-                name = "The sidecar" if is_gate(node_dir) else node_dir.name
-                note(f"{name} exited with code {code}. See {node_dir / 'node.log'}.")
+                note(*_describe_exit(node_dir, code))
         await asyncio.sleep(WATCH_SECONDS)
+
+
+def _describe_exit(node_dir: Path, code: int) -> Iterator[str]:
+    name = "The sidecar" if is_gate(node_dir) else node_dir.name
+    ending = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
+    yield f"{name} {ending}. See {node_dir / 'node.log'}."
+    if is_gate(node_dir):
+        yield "To restart it, press Ctrl-C and run this command again."
+    else:
+        yield "To restart it, run this in another terminal:"
+        yield f"  acp node run --node-dir {shell_quote(node_dir.resolve())}"

@@ -937,6 +937,7 @@ class AsyncClient:
         responses: dict[str, bytes] = {}  # Compared in encoded form, because 1 == True in Python.
         rejections: dict[str, str] = {}
         problems: dict[str, str] = {}
+        without_quorum: set[str] = set()
 
         async def poll_node(node: str) -> Any:
             while True:
@@ -958,6 +959,8 @@ class AsyncClient:
                         raise
                 except (RemoteError, ResponseError, UsageError, VerificationError) as error:
                     problems[node] = f" {node}: {error}"
+                    if error.reason == "NO_QUORUM_OF_NODES":
+                        without_quorum.add(node)
                 await asyncio.sleep(0.1)
 
         tasks = [asyncio.create_task(poll_node(node)) for node in epoch.ids]
@@ -972,6 +975,11 @@ class AsyncClient:
                 await self.follow_epochs(epochs, timeout_seconds=FINAL_QUERY_SECONDS)
         if epochs.latest is not epoch:
             return await self.call_confirmed(request, is_wanted, seconds)
+        if not done and without_quorum and len(responses) <= epoch.max_faulty:
+            raise UnavailableError(
+                f"The cluster has no quorum, according to {', '.join(sorted(without_quorum))}. It needs {epoch.quorum} "
+                f"of {epoch.n} voters. Run acp status, and start the nodes that are down."
+            )
         if not done:
             raise UnavailableError(
                 (f"Fewer than {epoch.max_faulty + 1} voters confirmed the response. Check acp status, and try again.")

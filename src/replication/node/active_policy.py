@@ -119,6 +119,13 @@ class ActivePolicy:
             if content is None or not (content == worker.text.encode() or record.has_installed(record.copy, content)):
                 yield source
 
+    def source_error(self) -> str:
+        """Return the error with which `acp policy reload` rejected the current source file, or an empty string."""
+        record = read_record(self._node_dir)
+        source = record.source_of(self._node_dir, self.settings.file) if record.rejected else None
+        content = None if source is None else _content_of(source, MAX_POLICY_BYTES)
+        return record.rejection if content is not None and sha256(content).hexdigest() == record.rejected else ""
+
     def in_terms_of_source(self, error: str) -> str:
         """Return a load error with the path of the source file, if the node's policy file is a copy of that file."""
         record = read_record(self._node_dir)

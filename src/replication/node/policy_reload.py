@@ -6,7 +6,8 @@ A reload reads the node's own files, and has three steps:
 2. Switch proposals and permit requests to the new policy, in one turn of the driver.
 3. Let the old workers answer the permit requests that they have already received, and stop them.
 
-Transcripts, counts of denied calls and quotas belong to the node, so a reload keeps them.
+Transcripts, counts of denied calls and quotas belong to the node, so a reload keeps them. Cached denials belong to
+the policy, so every reload discards them.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from replication.node.active_policy import ActivePolicy
 from replication.node.config import MAX_CONFIG_BYTES, NodeConfig, parse_config
 from replication.node.directory import CheckedNodeDirectory
 from replication.node.driver import Driver, NodeStoppingError
+from replication.node.pinned_keys import PinnedKeys
 from replication.node.quotas import create_node_task
 from replication.node.rpc.caller import Caller
 from replication.node.rpc.permit_service import PermitService
@@ -55,7 +57,12 @@ class PolicyReloader:
     """The owner of a node's active policy. Reloads run one at a time, and continue if their caller disconnects."""
 
     def __init__(
-        self, checked: CheckedNodeDirectory, policy: ActivePolicy, driver: Driver, permits: PermitService
+        self,
+        checked: CheckedNodeDirectory,
+        policy: ActivePolicy,
+        driver: Driver,
+        permits: PermitService,
+        pinned_keys: PinnedKeys,
     ) -> None:
         self._files = checked.node_dir
         self._config = checked.config
@@ -63,6 +70,7 @@ class PolicyReloader:
         self._policy = policy
         self._driver = driver
         self._permits = permits
+        self._pinned_keys = pinned_keys
         self._turn = asyncio.Lock()
         self._next: asyncio.Task[PolicyReload] | None = None
         """The reload that has not read the files yet. All requests share it."""
@@ -70,6 +78,7 @@ class PolicyReloader:
         self._is_stopping = False
         self._loaded_ms = 0
         self._load_error = ""
+        self._source_error = ""
         self._has_failed_edit = False
         """Whether edits were pending when the last reload failed. Undoing them then clears the error."""
         self._failed_ns = 0
@@ -106,7 +115,7 @@ class PolicyReloader:
             loaded_ms=self._loaded_ms,
             pending_change=bool(self._changed_files),
             changed_files=self._changed_files,
-            load_error=self._load_error,
+            load_error=self._source_error or self._load_error,
             restart_keys=self._restart_keys,
         )
 
@@ -116,7 +125,7 @@ class PolicyReloader:
         Raises:
             PolicyError: The new policy is invalid, and the old policy stays active.
         """
-        task = self.request(caller.identity.name)
+        task = self.request(self._pinned_keys.require(caller))
         await asyncio.wait([task])
         if task.cancelled():
             raise NodeStoppingError("The node is shutting down. It loads the policy when it starts again.")
@@ -224,6 +233,7 @@ class PolicyReloader:
     def _compare_files(self) -> None:
         self._checked_at = time.monotonic()
         files = list(self._policy.edited_files())
+        self._source_error = truncate_text(self._policy.source_error()) if files else ""
         try:
             # Pinned keys apply without a reload.
             keys = [key for key in _changed_keys(self._config, self._read_config()) if key != "pinned_keys"]

@@ -44,7 +44,7 @@ class VerdictCollector:
 
     __slots__ = (
         "_allow_count",
-        "_deny_count",
+        "_denials",
         "_quorum",
         "_reasons",
         "_verdicts",
@@ -73,7 +73,7 @@ class VerdictCollector:
         self._reasons: dict[str, str] = {}
         """The reasons of the voters that did not allow the call."""
         self._allow_count = 0
-        self._deny_count = 0
+        self._denials: dict[str, str] = {}
 
     def add(self, voter: str, batch: SignedVerdicts, index: int) -> None:
         """Count a verdict from a batch whose signature has been verified with the voter's key."""
@@ -88,7 +88,8 @@ class VerdictCollector:
             self._reasons[voter] = "the verdict is for a different tool call"
         elif value in (_DENY, _ERROR):
             self._reasons[voter] = verdict.reason
-            self._deny_count += value == _DENY
+            if value == _DENY or verdict.is_unauthorized:  # Neither can be cured by a retry.
+                self._denials[voter] = verdict.reason
         elif verdict.state_ms < self.newest_hold_ms:
             self._reasons[voter] = "the voter has not yet applied the newest hold on the agent"
         elif value == _ALLOW:
@@ -117,7 +118,7 @@ class VerdictCollector:
         the quorum is missed for any other reason, the outcome is `ERROR`.
         """
         return verdict_from_counts(
-            self._allow_count, len(self._verdicts), self._deny_count, len(self.missing), self.voters.n, self._quorum
+            self._allow_count, len(self._verdicts), len(self._denials), len(self.missing), self.voters.n, self._quorum
         )
 
     @property
@@ -142,6 +143,8 @@ class VerdictCollector:
             return Permit(request, proofs, excerpts=select_excerpts(signed, excerpts))
         kind = PermitDeniedError if self.outcome == _DENY else PermitUnavailableError
         objections = {voter: reason for voter, reason in self._reasons.items() if voter not in self._verdicts}
+        if kind is PermitDeniedError:  # The model reads the message, and an unreachable node is not why it was denied.
+            objections = self._denials
         raise permit_error(kind, request.agent, request.tool, summarize_reasons(objections), reasons=self.reasons)
 
 

@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from replication._util.files import read_file, write_file
+from replication._util.limits import truncate_text
 from replication.errors import OperatorError
 
 RECORD_FILE: Final = "policy-source.json"
@@ -28,11 +29,15 @@ class SourceRecord(msgspec.Struct, frozen=True):
         source: The path of the source file. It is relative to the cluster directory if the file is inside.
         copy: The name of the file in the node directory to which the source was last copied.
         installed: The SHA-256 digest of each copy at the time of its installation, by file name.
+        rejected: The SHA-256 digest of the last version of the source that failed validation.
+        rejection: The error of that validation.
     """
 
     source: str = ""
     copy: str = ""
     installed: Mapping[str, str] = {}
+    rejected: str = ""
+    rejection: str = ""
 
     def has_installed(self, name: str, content: bytes) -> bool:
         """Return whether `content` is what was last installed under a file name."""
@@ -51,6 +56,15 @@ def read_record(node_dir: Path) -> SourceRecord:
         return msgspec.json.decode(read_file(node_dir / RECORD_FILE, MAX_RECORD_BYTES), type=SourceRecord)
     except (OperatorError, msgspec.DecodeError):
         return SourceRecord()
+
+
+def record_rejection(node_dir: Path, source: Path, content: bytes, error: str) -> None:
+    """Record that a version of a node's source file is invalid. An error in any other file is not recorded."""
+    record = read_record(node_dir)
+    followed = record.source_of(node_dir, record.copy)
+    if followed is not None and followed.resolve() == source.resolve():
+        record = msgspec.structs.replace(record, rejected=sha256(content).hexdigest(), rejection=truncate_text(error))
+        write_file(node_dir / RECORD_FILE, msgspec.json.encode(record) + b"\n")
 
 
 def record_source(copy: Path, source: Path) -> None:

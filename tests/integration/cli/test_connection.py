@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from replication.cli.main import main
+from replication.cli.main import ExitCode, main
 from replication.cli.options import ConnectionOptions
 
 
@@ -27,6 +27,19 @@ def test_cluster_selection_prefers_options_over_environment(monkeypatch: pytest.
     monkeypatch.delenv("ACP_DIR")
     assert ConnectionOptions().with_defaults().node_dir == Path("/node")
     assert ConnectionOptions(directory=Path("/typed")).with_defaults().node_dir is None
+
+
+def test_cluster_in_working_directory_is_used_for_management_but_only_suggested_as_trust_anchor(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert main(["down"]) == ExitCode.USAGE
+    assert main(["init", ".acp", "--nodes", "1"]) == 0
+    assert (main(["down"]), main(["sidecar", "token", "agent-7"])) == (0, 0)
+    for command in ("verify .acp/genesis.json", "gate agent-7", "sidecar", "service supervise agent-7 -- true"):
+        capsys.readouterr()
+        assert main(command.split()) != 0
+        assert "--dir .acp" in capsys.readouterr().err
 
 
 def test_cluster_selection_finds_single_cluster_in_working_directory(

@@ -159,6 +159,7 @@ def test_list_with_many_proposed_holds_keeps_the_hold_in_force(voters: InProcess
         ({"reason": "line\none", "summary": "other"}, r'"line\none"'),
         ({"summary": "5 calls"}, '"5 calls"'),
         ({"summary": "5 calls", "calls": ["a", "b"]}, '"5 calls. Latest: b"'),
+        ({"summary": "5 calls", "calls": ["09:30 a called pay: denied"]}, '"5 calls. Latest: pay: denied"'),
         ({"reason": 7, "score": 0.97}, "{reason=7, score=0.97}"),
         ({"reason": "x" * 1000}, f'"{"x" * MAX_REASON_LENGTH}"…'),
     ],

@@ -18,7 +18,7 @@ from tests.support.small_world import SmallWorld
 from replication import PermitClient
 from replication._util.codec import MalformedError
 from replication.consensus import VoteValue
-from replication.errors import InvalidToolCallError
+from replication.errors import InvalidToolCallError, PermitDeniedError
 from replication.node.core.denials import DENIAL_WINDOW_MS
 from replication.node.core.permit_evaluator import (
     PermitEvaluator,
@@ -63,7 +63,8 @@ def test_ambiguous_or_malformed_permit_request_is_rejected(other: dict[str, Any]
     ("other", "value", "reason"),
     [
         ({"cluster": "cd" * 32}, "error", "invalid_request"),
-        ({"agent": "crew-2"}, "deny", "does not name"),
+        ({"agent": "crew-2"}, "error", "unauthorized_agent"),
+        ({"agent": "crew-2", "cluster": "cd" * 32}, "error", "unauthorized_agent"),
         ({"requested_ms": NOW + 5001}, "error", "clock_skew"),
         ({"requested_ms": NOW - 5001}, "error", "clock_skew"),
         ({"agent": "crew/closed"}, "deny", "closed"),
@@ -112,6 +113,18 @@ def test_policy_result_includes_reason_and_denial_cache_time(evaluator: PermitEv
     )
     with pytest.raises(PolicyError, match="deny_cache_seconds"):
         parse_cel_policy(rules + "deny_cache_seconds=-1", "")
+
+
+def test_denial_with_unreachable_voter_names_only_the_denying_voters() -> None:
+    builder = LedgerBuilder()
+    request = call()
+    collector = VerdictCollector(request, builder.epoch)
+    collector.fail("m1", "cannot be reached")
+    for voter in ("m2", "m3", "m4"):
+        collector.add(voter, signed(builder, voter, request, "deny"), 0)
+    with pytest.raises(PermitDeniedError, match="m2, m3, m4") as denial:
+        collector.permit()
+    assert ("cannot be reached" in str(denial.value), denial.value.reasons["m1"]) == (False, "cannot be reached")
 
 
 def test_verdict_collector_counts_only_first_verdict_of_byzantine_voter() -> None:

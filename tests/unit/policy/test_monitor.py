@@ -226,8 +226,10 @@ def test_reason_with_many_long_findings_names_every_check() -> None:
     findings = [Finding("short", "why"), *(Finding(f"check{number}", "long " * 99) for number in range(9))]
     reason = reason_for(findings)
     assert len(reason) <= MAX_REASON
-    assert reason.startswith("short: why; ")
-    assert all(f"{finding.check}: " in reason for finding in findings)
+    assert reason == "short: why; also " + ", ".join(finding.check for finding in findings[1:])
+    shortened = reason_for(findings[1:])
+    assert (len(shortened), shortened[:12]) == (MAX_REASON, "check0: long")
+    assert all(finding.check in shortened for finding in findings[1:])
 
 
 def test_excerpt_with_secret_at_the_limit_shows_no_part_of_it() -> None:

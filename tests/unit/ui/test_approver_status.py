@@ -57,6 +57,10 @@ def test_reading_from_several_voters_tolerates_one_byzantine_or_silent_voter() -
         agreed("forged", unknown, unknown, unknown)
     with pytest.raises(UnavailableError, match="Fewer than 2 voters"):
         agreed("forged", "genuine", None, None, seconds=0.01)
+    isolated = UnavailableError("out of date")
+    vars(isolated)["reason"] = "NO_QUORUM_OF_NODES"
+    with pytest.raises(UnavailableError, match="no quorum, according to m3, m4"):
+        agreed(None, None, isolated, isolated, seconds=0.05)
 
 
 @pytest.mark.parametrize(("keys", "voters"), [("abcd", ""), ("abac", "node-1, node-3")])

@@ -27,6 +27,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from replication._util.codec import MalformedError, digest_of, encode
+from replication._util.plural import pluralize
 from replication.consensus.approval import PERMIT
 from replication.consensus.families import covers, lineage
 from replication.consensus.holds import RELEASE
@@ -460,11 +461,11 @@ class QuarantinePolicy:
 
     def _describe(self, measure: Measure, calls: list[CountedCall]) -> str:
         denied = sum(call.cause is Cause.DENIED for call in calls)
-        subject = "the agent" if measure.action == QUARANTINE else "the agent and its sub-agents"
-        return (
-            f"{len(calls)} calls of {subject} within {self._settings.window_seconds} s: {denied} denied by "
-            f"{self._voter}, {len(calls) - denied} rejected by approvers"
-        )
+        family = "" if measure.action == QUARANTINE else " of the agent and its sub-agents"
+        seconds = self._settings.window_seconds
+        window = f"{seconds} s" if seconds % 60 else f"{seconds // 60} min"
+        in_review = f", {len(calls) - denied} of them by approvers" if denied < len(calls) else ""
+        return f"{pluralize(len(calls), 'call')}{family} denied in {window}{in_review}"
 
     def _is_own(self, proposal: Proposal | FinishedProposal) -> bool:
         return proposal.proposer == self._voter and proposal.request_id.startswith(REQUEST_PREFIX)

@@ -155,7 +155,7 @@ def _reason(evidence: bytes) -> str:
         case {"reason": str(reason)} if reason:
             return reason
         case {"summary": str(summary), "calls": [*_, str(call)]}:  # An automatic proposal lists the counted calls.
-            return f"{summary}. Latest: {call}"
+            return f"{summary}. Latest: {call.rpartition(' called ')[2]}"
         case {"summary": str(summary)} if summary:
             return summary
     return evidence.decode() if fields else ""

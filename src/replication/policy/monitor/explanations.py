@@ -29,8 +29,16 @@ def main_findings(findings: Sequence[Finding]) -> list[Finding]:
 
 
 def reason_for(findings: Sequence[Finding]) -> str:
-    """Return `check: why; check: why`. The explanations are shortened so that every name fits into a verdict."""
-    return _join([(f"{finding.check}: ", _line(finding.reason)) for finding in findings], "; ", MAX_REASON)
+    """Return `check: why; check: why; also check, check`. A finding that does not fit into a verdict is only named."""
+    explained = [f"{finding.check}: {_line(finding.reason)}" for finding in findings]
+    others = ""
+    for count in range(len(findings), 0, -1):
+        names = ", ".join(finding.check for finding in findings[count:])
+        others = names and f"; also {names}"
+        if len(reason := "; ".join(explained[:count]) + others) <= MAX_REASON:
+            return truncate_text(reason, MAX_REASON)
+    first = truncate_text("".join(explained[:1]), max(MAX_REASON - len(others), MAX_REASON // 4))
+    return truncate_text(first + others, MAX_REASON)
 
 
 def excerpt_for(findings: Sequence[Finding], inspection: Inspection) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
@@ -15,7 +16,9 @@ from replication.activity.calls import Call
 from replication.api.messages import MAX_REASON_LENGTH, HoldDetail
 from replication.consensus.families import lineage
 from replication.consensus.model import EVERY_TARGET
+from replication.schema.permits import VerdictValue
 from replication.ui.text.calls import ELLIPSIS, render_agent, render_value
+from replication.ui.text.labels import label
 from replication.ui.text.quoting import quote
 from replication.ui.text.status import on_behalf
 
@@ -23,6 +26,8 @@ NO_AGENTS: Final = "No agent has requested a permit yet, and there are no holds.
 NO_MATCH: Final = "No agent matches the filters."
 NO_MATCH_SO_FAR: Final = "No agent on this page matches the filters. The search continues on the next page."
 NEVER_SEEN: Final = "The voters have no record of a call by this agent. You can still place a hold on the name."
+
+_NEXT_FINDING: Final = re.compile(r"; (?=[\w-]+: |also [\w-]+(?:, |$))")
 
 
 def agent_label(name: str) -> Escaped:
@@ -57,7 +62,20 @@ def other_holds(agent: Agent) -> str:
 
 def call_outcome(call: Call) -> str:
     """Describe the outcome of a call, and whether it was in shadow mode or rests on at most f voters."""
-    return call.outcome.value + " (shadow mode)" * call.is_shadow + " (unconfirmed)" * (not call.is_confirmed)
+    return label(call.outcome, is_shadow=call.is_shadow) + " (unconfirmed)" * (not call.is_confirmed)
+
+
+def call_reason(call: Call) -> str:
+    """Return the first finding of the most common objection to a call, as untrusted text, or an empty string.
+
+    If only one of several voters gave that reason, the text starts with the name of the voter.
+    """
+    voters: dict[str, list[str]] = {}
+    for verdict in call.verdicts:
+        if verdict.value is not VerdictValue.ALLOW and verdict.reason:
+            voters.setdefault(_NEXT_FINDING.split(verdict.reason)[0], []).append(verdict.voter)
+    reason, names = max(voters.items(), key=lambda item: len(item[1]), default=("", []))
+    return f"{names[0]}: {reason}" if len(names) == 1 < len(call.verdicts) else reason
 
 
 def with_depths(agents: Sequence[Agent]) -> list[tuple[Agent, int]]:
