@@ -58,6 +58,7 @@ MCP_WAITER: Final = "tests/unit/integrations/test_mcp_waiter.py"
 SIDECAR: Final = "tests/integration/sidecar/test_listeners.py"
 SIDECAR_ISOLATION: Final = "tests/integration/sidecar/test_isolation.py"
 EXECUTOR: Final = "tests/unit/executor/test_executor.py"
+CONSOLE: Final = "tests/integration/ui/test_console.py"
 CLUSTER_HEALTH: Final = "tests/unit/ui/test_health.py"
 CLUSTER_PAGE: Final = "tests/unit/ui/test_cluster_page.py"
 LOG_VERIFICATION: Final = "tests/system/test_console_verification.py"
@@ -606,7 +607,7 @@ MUTANTS_BY_TOPIC: Final = {
                "if voter not in self.missing:\n            return\n        self.missing.remove(",
                "self.missing.discard("),
         Mutant("outage-reported-as-denial", VERDICTS, "",
-               "permits/collector.py", "self._deny_count += value == _DENY", "self._deny_count += 1"),
+               "permits/collector.py", "value == _DENY or verdict.is_unauthorized", "True"),
         Mutant("verdict-older-than-hold-counted", VERDICTS, "",
                "permits/collector.py", "verdict.state_ms < self.newest_hold_ms", "False"),
         Mutant("verdict-for-other-call-counted", VERDICTS, "",
@@ -627,6 +628,10 @@ MUTANTS_BY_TOPIC: Final = {
                "node/core/local_voter.py", "self._known.items() if tracked.vote is None]", "self._known.items()]"),
         Mutant("reload-drops-running-evaluations", POLICY_RELOAD, "",
                "node/policy_reload.py", "await self._permits.finish_old_requests()", "pass"),
+        Mutant("reload-keeps-cached-denials", POLICY_RELOAD, "",
+               "node/rpc/permit_service.py", "self._evaluator.denials.forget_cached()", "pass"),
+        Mutant("late-denial-of-old-policy-is-cached", POLICY_RELOAD, "",
+               "node/rpc/permit_service.py", "if policy is self._policy else", "if True else"),
         Mutant("restarted-worker-imports-edited-modules", POLICY_RELOAD, "",
                "policy/modules.py", "if name not in self._modules:", "if True:"),
         Mutant("reload-overwrites-edited-copy", POLICY_FILES, "",
@@ -649,6 +654,10 @@ MUTANTS_BY_TOPIC: Final = {
                "activity/outcomes.py", "count >= witnesses and decision", "decision"),
         Mutant("one-voter-sets-the-counts", CALL_LISTS, "",
                "activity/calls.py", "sorted(counts)[-panel.witnesses]", "max(counts)"),
+        Mutant("resent-request-hides-permit", CALL_LISTS, "several_polls",
+               "activity/reader.py", " and not item.has_improved(cursor.has_passed)", ""),
+        Mutant("enforcer-forges-agents", CALL_LISTS, "unauthorized_agent",
+               "storage/seen_agents.py", "if verdict.is_unauthorized:", "if False:"),
         Mutant("call-judged-by-one-page", CALL_LISTS, "",
                "activity/reader.py", "await reports.complete(waiting)", "pass"),
         Mutant("cached-denial-ignored", VERDICTS, "",
@@ -852,6 +861,16 @@ MUTANTS_BY_TOPIC: Final = {
                "Comparison.SAME, Comparison.AHEAD)"),
         Mutant("report-reads-unlimited-bytes", LOG_VERIFICATION, "floods",
                "ui/console/report/sources.py", "self._bytes > self._max_bytes", "False"),
+    ),
+    "console": (
+        Mutant("page-served-without-session", CONSOLE, "without_its_own_check",
+               "ui/console/app.py", "routes=page_routes(console), middleware=signed_in", "routes=page_routes(console)"),
+        Mutant("csrf-token-not-checked", CONSOLE, "csrf",
+               "ui/console/context.py", "user.csrf_token.encode()", 'form.get("key", "").encode()'),
+        Mutant("unlimited-pages-per-user", CONSOLE, "many_pages",
+               "ui/console/app.py", "(user.name, user.key), _PageQuota()", '("", b""), _PageQuota()'),
+        Mutant("vote-without-voter", CONSOLE, "without_a_voter",
+               "ui/console/pages/proposal.py", "if not user.voters:", "if False:"),
     ),
 }  # fmt: skip
 
