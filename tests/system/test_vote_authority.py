@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import datetime as dt
+import errno
+import os
 import signal
 import stat
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from itertools import count
-from typing import Any
+from pathlib import Path
+from typing import Any, NoReturn
 
 import grpc
 import pytest
@@ -33,6 +38,15 @@ pytestmark = pytest.mark.cluster
 
 TARGETS = (f"agent-{number}" for number in count())
 CAST_VOTE = "/replication.v1.VotingService/CastVote"
+
+CONNECT_AS_OTHER_USER = """\
+import os, socket, sys
+os.setgroups([])
+os.setgid(54321)
+os.setuid(54321)
+print(socket.socket(socket.AF_UNIX).connect_ex(sys.argv[1]))
+"""
+"""A script that prints the error number of a connection. It starts as root, which can always read the interpreter."""
 
 
 @pytest.fixture(scope="module")
@@ -199,6 +213,26 @@ def test_socket_left_by_killed_node_is_replaced_with_private_one(cluster: Cluste
         assert [stat.S_IMODE(path.stat().st_mode) for path in (files.data, files.socket)] == [0o700, 0o600]
         created = wait_for_proposal(client, client.propose("quarantine", next(TARGETS)), "node-4")
         assert requester(client.vote(created.id, "approve", node="node-4"), "node-4") == "local-operator"
+
+
+def test_local_socket_refuses_another_unix_user(cluster: Cluster, not_run: Callable[[str], NoReturn]) -> None:
+    if os.geteuid() != 0:
+        not_run("only root can switch to a second user")
+    files = NodeDirectory(cluster.node_dir("node-1"))
+
+    def connect_with_open(*paths: Path) -> int:
+        """Connect while `paths` are open to all users. The relative path bypasses pytest's private directories."""
+        with ExitStack() as stack:
+            for path in paths:
+                stack.callback(path.chmod, stat.S_IMODE(path.stat().st_mode))
+                path.chmod(0o777)
+            command = [sys.executable, "-c", CONNECT_AS_OTHER_USER, str(files.socket.relative_to(files.path))]
+            return int(subprocess.check_output(command, cwd=files.path, timeout=60))
+
+    assert connect_with_open() == errno.EACCES
+    assert connect_with_open(files.path, files.data) == errno.EACCES, "the socket's mode suffices"
+    assert connect_with_open(files.path, files.socket) == errno.EACCES, "the data directory's mode suffices"
+    assert connect_with_open(files.path, files.data, files.socket) == 0, "nothing else refuses the connection"
 
 
 def test_local_socket_works_after_tls_certificate_expires(make_cluster: MakeCluster) -> None:

@@ -15,7 +15,7 @@ from replication.cli.options import ApproversOption, ConnectionOptions, EffectsO
 from replication.cli.output import CommandResult, note, table
 from replication.errors import CallerError
 from replication.policy.engine import PolicyError
-from replication.ui.text.policies import describe_policy, policy_problems, short_digest
+from replication.ui.text.policies import RESTART_WARNING, describe_policy, policy_problems, short_digest
 
 
 def reload(
@@ -66,6 +66,8 @@ def reload(
     if len(errors) == len(results):
         if all(isinstance(error, PolicyError) for error in errors):
             errors[0].add_note("The previous policy stays active.")
+        if _has_rejected_policy(results):
+            errors[0].add_note(RESTART_WARNING)
         raise errors[0]
     return _report(results)
 
@@ -108,10 +110,14 @@ def _report(results: Sequence[NodeReload]) -> CommandResult:
     )
 
 
+def _has_rejected_policy(results: Sequence[NodeReload]) -> bool:
+    return any(isinstance(result.error, PolicyError) for result in results)
+
+
 def _outcome(result: NodeReload) -> str:
     if result.policy is None:
         return "not running" if result.error is None else "failed"
-    return "unchanged" if result.policy.digest == result.previous_digest else "changed"
+    return "reloaded" if result.policy.digest == result.previous_digest else "changed"
 
 
 def _describe(results: Sequence[NodeReload]) -> Iterator[str]:
@@ -127,3 +133,5 @@ def _describe(results: Sequence[NodeReload]) -> Iterator[str]:
                 is_source_edit = result.policy.pending_change and problem.label == "edit not active"
                 advice = "Run acp policy reload with --dir." if is_source_edit else problem.advice
                 yield f"{result.node}: {problem.message}. {advice}"
+    if _has_rejected_policy(results):
+        yield RESTART_WARNING

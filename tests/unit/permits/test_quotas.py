@@ -105,6 +105,16 @@ def test_hold_clears_denials_of_its_family_only(evaluator: PermitEvaluator, fami
     assert judge(evaluator, "crew/b", 0) == ("deny" if family == "crew/a" else "allow")
 
 
+def test_forget_cached_ends_denials_and_suspensions_but_keeps_counts(evaluator: PermitEvaluator) -> None:
+    judge(evaluator, "quiet", 0, REJECT)
+    for number in range(100):
+        judge(evaluator, "flooder", number, REJECT)
+    assert [judge(evaluator, "quiet", 0), judge(evaluator, "flooder", 0)] == ["deny", "error"]
+    evaluator.denials.forget_cached()
+    assert [judge(evaluator, "quiet", 0), judge(evaluator, "flooder", 0)] == ["allow", "allow"]
+    assert evaluator.denials.count(request_for(CLUSTER, NOW, agent="quiet"), NOW) == 2
+
+
 def test_enforcer_quota_when_full_names_newest_request_of_largest_account() -> None:
     quota = EnforcerQuota[tuple[str, int]]()
     queued = [("largest", number) for number in range(40) if quota.enqueue("largest", ("largest", number), 60_000)]

@@ -183,11 +183,12 @@ class DenialMemory:
                         item: end_ms for item, end_ms in account.suspensions.items() if not covers(family, item.name)
                     }
 
-    def forget_reasons(self) -> None:
-        """Let a new policy evaluate the calls that the old policy denied. Counts and suspensions stay."""
+    def forget_cached(self) -> None:
+        """Forget the cached denials, and the suspensions that replace some of them. The counts stay."""
         for accounts in self._accounts.values():
             for account in accounts.values():
                 account.cached.clear()
+                account.suspensions.clear()
 
     def usage(self, now_ms: int) -> Iterator[tuple[str, str, int]]:
         """Yield the enforcement point, the name and the number of cached denials of each account.

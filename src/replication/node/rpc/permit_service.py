@@ -13,7 +13,7 @@ import time
 from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Sequence
 from contextlib import aclosing, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from typing import Any, Final
 
@@ -208,6 +208,8 @@ class PermitService:
         """Pass all further requests to a new policy. The caller must then await `finish_old_requests`.
 
         Queued requests stay with the old policy, because they may lack the transcripts that the new policy reads.
+        No denial of the old policy stays cached, even if the digests are equal: a digest covers neither data files nor
+        a policy server.
         """
         previous = self._policy
         self._policy = policy
@@ -215,8 +217,9 @@ class PermitService:
         self._queue = self._new_queue()
         if policy.settings.kind != previous.settings.kind:  # The budgets and the costs depend on the kind.
             self._budget = self._new_budget()
-        if policy.info.digest != previous.info.digest:
-            self._evaluator.denials.forget_reasons()
+        self._evaluator.denials.forget_cached()
+        for stream in self._handlers:
+            stream.ready[:] = [(request, account, _uncached(outcome)) for request, account, outcome in stream.ready]
         if not self._wants_transcripts():
             for queued in [queued for stream in self._handlers for queued in stream.queued]:
                 if queued.stream.transcripts.cancel(queued, queued.request):
@@ -228,13 +231,18 @@ class PermitService:
         self._old_queue = self._queue
 
     def _new_queue(self) -> PolicyQueue[_QueuedRequest]:
+        policy = self._policy
+
+        def on_evaluation(queued: _QueuedRequest, evaluation: Evaluation) -> None:
+            self._on_evaluation(queued, evaluation if policy is self._policy else _uncached(evaluation))
+
         return PolicyQueue(
-            self._policy.permit_workers,
+            policy.permit_workers,
             self._should_evaluate,
-            self._on_evaluation,
+            on_evaluation,
             self._on_cost,
             self._settings.concurrency,
-            self._policy.errors,
+            policy.errors,
         )
 
     def _new_budget(self) -> PolicyBudget:
@@ -745,6 +753,13 @@ def _for_approvers(verdicts: tuple[PermitVerdict, ...], excerpts: dict[str, Exce
     if not excerpts:
         return ()
     return tuple(excerpts[item.excerpt] for item in verdicts if item.excerpt and item.value is VerdictValue.REVIEW)
+
+
+def _uncached(outcome: Evaluation | Judgment) -> Evaluation | Judgment:
+    """Return an outcome of a replaced policy, which decides its own request but not a retry."""
+    if isinstance(outcome, Evaluation) and outcome.result is not None:
+        return replace(outcome, result=replace(outcome.result, deny_cache_seconds=0))
+    return outcome
 
 
 def _size_of(request: PermitRequest) -> int:

@@ -14,6 +14,11 @@ from replication.api.messages import PolicyInfo
 MAX_NAME_CHARACTERS: Final = 40
 MAX_ERROR_CHARACTERS: Final = 600
 
+RESTART_WARNING: Final = (
+    "Do not restart a node before the error is corrected: a node cannot start while its policy files or Python modules "
+    "fail to load."
+)
+
 
 class PolicyProblem(NamedTuple):
     """A problem that a node reports about its policy.
@@ -21,7 +26,7 @@ class PolicyProblem(NamedTuple):
     Attributes:
         label: A few words for a table cell or a badge.
         message: The problem, as a clause without a final period.
-        advice: The fix, as a sentence.
+        advice: The fix, in complete sentences.
     """
 
     label: str
@@ -45,7 +50,8 @@ def policy_problems(policy: PolicyInfo) -> list[PolicyProblem]:
     problems = []
     if policy.load_error:
         message = f"the last reload failed, and the previous policy is still active: {_clip(policy.load_error)}"
-        problems.append(PolicyProblem("reload failed", message, "Correct the error, and run acp policy reload."))
+        advice = f"Correct the error, and run acp policy reload. {RESTART_WARNING}"
+        problems.append(PolicyProblem("reload failed", message, advice))
     elif policy.pending_change:
         files = _clip(", ".join(policy.changed_files)) or "the policy"
         message = f"the edit of {files} is not active"
