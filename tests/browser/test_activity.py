@@ -29,7 +29,7 @@ def test_activity_preset_without_javascript_lists_denied_calls_with_reasons(open
     page = open_page(java_script_enabled=False)
     page.goto(f"{dev.url}/activity")
     page.get_by_role("link", name="Denied, last hour").click()
-    assert set(page.locator(f"{ROWS} > summary > .outcome").all_inner_texts()) == {"Denied", "Denied in review"}
+    assert set(page.locator(f"{ROWS} > summary > .outcome").all_inner_texts()) == {"Denied"}
     row = page.locator(ROWS, has_text="research-crew/reader")
     expect(row.locator(".why")).to_contain_text("secret")
     row.locator("summary").click()
@@ -44,7 +44,7 @@ def test_activity_filter_form_selects_calls_and_links_to_the_proposal(page: Page
     page.get_by_label("Agent", exact=True).fill("billing-bot")
     page.get_by_label("Tool", exact=True).fill("transfer_funds")
     page.get_by_role("button", name="Apply filters").click()
-    expect(page.locator(f"{ROWS} > summary > .outcome")).to_have_text(["Pending", "Denied in review", "Approved"])
+    expect(page.locator(f"{ROWS} > summary > .outcome")).to_have_text(["Pending", "Denied", "Approved"])
     page.locator(f"{ROWS} > summary").first.click()
     expect(page.locator(ROWS).first).to_contain_text("Pay invoice 17")
     page.get_by_role("link", name=f"Proposal {dev.transfer}").click()

@@ -254,7 +254,7 @@ def test_voting_rules_change_has_same_description_in_console_and_cli(team: Team)
         "the change must still be compared with the previous rules"
     )
     page.get_by_role("link", name="Inbox").click()
-    expect(page.get_by_role("listitem").filter(has_text=headline)).to_contain_text("approved")
+    expect(page.get_by_role("listitem").filter(has_text=headline)).to_contain_text("Approved")
 
 
 def test_console_rejects_misused_invitations_and_invalid_sign_ins(team: Team) -> None:

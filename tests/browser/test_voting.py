@@ -82,13 +82,13 @@ def test_console_accepts_votes_by_mouse_and_by_keyboard(
     with first.expect_response(lambda response: "x-live-update" in response.request.headers):
         pass  # A live update must keep the typed text.
     first.get_by_role("button", name="Approve", exact=True).click()
-    expect(first.get_by_role("alertdialog")).to_contain_text("cannot be undone")
+    expect(first.get_by_role("alertdialog")).to_contain_text("cannot change your vote")
     expect(first.get_by_role("button", name="Cancel")).to_be_focused()
     assert not first.get_by_text("audit entry").is_visible()
     first.get_by_role("button", name="Yes, approve").click()
     steps = first.get_by_role("status").get_by_role("listitem")
     expect(steps.nth(1)).to_contain_text("audit entry")
-    expect(steps.nth(2)).to_contain_text("decided")
+    expect(steps.nth(2)).to_contain_text("Decided")
 
     def press_until(page: Page, name: str) -> None:
         for _ in range(40):
@@ -98,7 +98,7 @@ def test_console_accepts_votes_by_mouse_and_by_keyboard(
         pytest.fail(f"{name} is not reachable by keyboard")
 
     proposal_id = first.url.rpartition("/")[2]
-    expect(second.get_by_role("main")).to_contain_text("node-2 approved")  # The page updates live.
+    expect(second.get_by_role("main")).to_contain_text("node-2 Approved")  # The page updates live.
     press_until(second, proposal_id)
     second.keyboard.press("Enter")
     second.wait_for_url(f"**/{proposal_id}")
@@ -110,7 +110,7 @@ def test_console_accepts_votes_by_mouse_and_by_keyboard(
     press_until(second, "confirm-approve")
     second.keyboard.press("Enter")
     for page in (first, second):
-        expect(page.get_by_role("status").get_by_role("listitem").nth(2)).to_contain_text("approved")
+        expect(page.get_by_role("status").get_by_role("listitem").nth(2)).to_contain_text("Approved")
         expect(page.get_by_role("main")).to_contain_text("The owners confirmed that there was no restart.")
         expect(page.get_by_role("main")).to_contain_text("No job was restarted.")
         expect(page.get_by_role("button")).to_have_count(0)
@@ -155,4 +155,4 @@ def test_console_escapes_malicious_evidence_and_works_without_javascript(
     plain.get_by_role("button", name="Abstain", exact=True).click()
     plain.get_by_role("button", name="Yes, abstain").click()
     expect(plain.get_by_role("status")).to_contain_text("node-3 votes abstain")
-    expect(page.get_by_role("main")).to_contain_text("abstained")
+    expect(page.get_by_role("main")).to_contain_text("Abstained")

@@ -200,10 +200,10 @@ def test_full_account_queues_only_its_own_calls_until_a_quarantine_closes_them(c
     for status in closed, rpc(cluster, calls[10]):
         assert status.decision is Decision.NO_QUORUM
         assert hold.id in status.reason
-    assert f"closed by {hold.id}" in " ".join(cluster.acp("show", closed.proposal_id).out.split())
+    assert f"Closed by {hold.id}" in " ".join(cluster.acp("show", closed.proposal_id).out.split())
     listed = " ".join(cluster.acp("proposal", "list").out.split())
-    assert f"closed by {hold.id}" in listed
-    assert "withdrawn" in listed
+    assert f"Closed by {hold.id}" in listed
+    assert "Withdrawn" in listed
     assert not get(cluster, bystander).decided
 
 

@@ -22,6 +22,7 @@ from replication.ui.console.report.page import ReportInput, render
 from replication.ui.console.report.sources import DEFAULT_ENTRIES, load_from_cluster, load_from_export
 from replication.ui.console.report.summary import PROPOSAL_STATES, ReportData
 from replication.ui.html import milliseconds, moment, save
+from replication.ui.text.labels import label
 
 
 def report(
@@ -77,7 +78,8 @@ def _voter_table(data: ReportData, voter: str) -> RenderableType:
         raise UnknownNodeError(f"{voter!r:.80} has never been a voter. Specify one of: {', '.join(voter_names)}.")
     proposals = [proposal for proposal in data.proposals if voter in proposal.votes]
     rows = [
-        (proposal.id, proposal.action, proposal.target, proposal.votes[voter], proposal.state) for proposal in proposals
+        (proposal.id, proposal.action, proposal.target, proposal.votes[voter], label(proposal.state))
+        for proposal in proposals
     ]
     return table(f"Votes of {voter}", ("proposal", "action", "target", "vote", "decision"), rows)
 
@@ -90,7 +92,7 @@ def _render_summary(report_input: ReportInput) -> Sequence[RenderableType]:
         "entries": f"{data.first} to {data.size - 1}",
         "from": moment(data.begin_ms),
         "to": moment(data.end_ms),
-        **{state: data.count(state) for state in PROPOSAL_STATES},
+        **{label(state).lower(): data.count(state) for state in PROPOSAL_STATES},
         "not executed": len(data.unconfirmed),
         "median time": milliseconds(data.median_ms),
         "coordinator changes": len(data.view_changes),

@@ -20,6 +20,7 @@ from textwrap import fill
 from typing import TYPE_CHECKING, Final, TextIO
 
 from replication._util.escape import RESULT_MARKER, printable, printable_json
+from replication.ui.text.labels import TONES
 
 if TYPE_CHECKING:
     from rich.console import Console, ConsoleOptions, RenderableType
@@ -29,10 +30,12 @@ if TYPE_CHECKING:
     from rich.text import Text
 
 
+_COLORS: Final = {"good": "green", "bad": "red", "odd": "yellow", "open": "cyan"}
 _STYLES: Final = {
+    **{label: _COLORS[tone] for label, tone in TONES.items()},
     **dict.fromkeys(("approved", "approve", "executed", "succeeded"), "green"),
     **dict.fromkeys(("rejected", "reject", "failed"), "red"),
-    **dict.fromkeys(("no_quorum", "no quorum", "expired", "abstain", "approved, not executed"), "yellow"),
+    **dict.fromkeys(("no_quorum", "no quorum", "expired", "abstain"), "yellow"),
     **dict.fromkeys(("pending", "open"), "cyan"),
     **dict.fromkeys(("quarantined", "terminated"), "red"),
     "restricted": "yellow",

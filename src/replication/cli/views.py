@@ -24,6 +24,7 @@ from replication.ui.text import status
 from replication.ui.text.calls import Call, ShownExcerpt, proposal_excerpts, render_agent, render_call
 from replication.ui.text.describe import describe_proposal
 from replication.ui.text.holds import ended_holds, hold_line
+from replication.ui.text.labels import label
 from replication.verify import EpochChain
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ def _proposal_fields(
         "remaining holds": [hold_line(hold, with_target=True) for hold in proposal.remaining],
         "evidence": "" if description.differences or (description.call and proposal.evidence) else evidence,
         "proposed": f"{ago(proposal.created_ms)}, by {status.on_behalf(proposal.proposer_id, proposal.requested_by)}",
-        "result": "open" if is_open else f"{proposal.decision.value.replace('_', ' ')}, {ago(proposal.decided_ms)}",
+        "result": label("pending") if is_open else f"{label(status.state(proposal))}, {ago(proposal.decided_ms)}",
         "closed by": status.on_behalf(proposal.proposer_id, tally.requested_by) if tally and tally.requested_by else "",
         "reason": "" if tally is None else status.no_quorum_reason(tally),
         "tally": "" if tally is None else _format_tally(proposal, tally, membership),
@@ -69,7 +70,7 @@ def call_fields(call: Call) -> dict[str, object]:
     fields: dict[str, object] = {"call": Verbatim(call.lines)}
     if call.previous:
         fields["repeats"] = f"{call.previous}, an earlier call with the same tool and arguments"
-    return fields | {label: Verbatim([text]) for label, text in call.fields.items()}
+    return fields | {name: Verbatim([text]) for name, text in call.fields.items()}
 
 
 def awaited_approvals(client: Client, proposal: ProposalInfo) -> str:
@@ -91,14 +92,14 @@ def render_proposal(
     lines = {**_proposal_fields(proposal, membership, epochs), "approvers": followers}
     not_voted = [voter.id for voter in membership.voters if proposal.vote_of(voter.id) is None]
     votes = [
-        (f"@{item.approver} (device key)", item.value.value, ago(item.signed_ms), item.reason)
+        (f"@{item.approver} (device key)", label(item.value), ago(item.signed_ms), item.reason)
         for item in proposal.approvals
     ]
     votes += [
-        (status.on_behalf(vote.voter_id, vote.requested_by), vote.value.value, ago(vote.voted_ms), vote.reason)
+        (status.on_behalf(vote.voter_id, vote.requested_by), label(vote.value), ago(vote.voted_ms), vote.reason)
         for vote in proposal.votes
     ]
-    votes += [(name, "did not vote" if proposal.decided else "pending", "", "") for name in not_voted]
+    votes += [(name, "Did not vote" if proposal.decided else label("pending"), "", "") for name in not_voted]
     verdicts = [(verdict.voter_id, verdict.value, verdict.reason) for verdict in proposal.verdicts]
     receipts = [
         (
@@ -130,7 +131,7 @@ def describe_update(
     operation: str, proposal: ProposalInfo, membership: Membership, epochs: EpochChain | None = None
 ) -> list[str]:
     """Return the two lines that confirm a change to a proposal: the operation and the proposal's new state."""
-    decided = f"is decided: {proposal.decision.value.replace('_', ' ')}"
+    decided = f"is decided: {label(proposal.decision).lower()}"
     state = status.outlook(proposal, now_ms(), membership) or decided
     receipt = status.execution_status(proposal, membership)
     return [

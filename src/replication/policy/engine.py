@@ -254,6 +254,8 @@ class _RuleVote:
     def __post_init__(self) -> None:
         if self.allow_opaque and self.vote != "approve":
             raise ValueError(f'allow_opaque applies only to vote = "approve", not to {self.vote!r:.80}')
+        if self.vote == "deny":
+            raise ValueError('vote = "deny" is not valid; to deny a call or a proposal, write vote = "reject"')
         if self.vote not in _VOTES:
             raise ValueError(f"vote must be one of {', '.join(_VOTES)}, not {self.vote!r:.80}")
         if len(self.reason) > MAX_TEXT:

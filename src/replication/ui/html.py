@@ -18,21 +18,15 @@ from replication._util.escape import concat, printable
 from replication._util.files import write_file
 from replication.consensus.families import lineage
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
-from replication.ui.text.calls import Call, proposal_excerpts, render_agent, render_restriction
+from replication.ui.text.calls import Call, proposal_excerpts, render_agent, render_caller, render_restriction
 from replication.ui.text.holds import release_scope
+from replication.ui.text.labels import label, tone
 
 if TYPE_CHECKING:
     from jinja2 import Environment
 
 CONTENT_SECURITY_POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'; base-uri 'none'; form-action 'none'"
 """The Content Security Policy of self-contained pages. It stops injected markup from running or loading anything."""
-
-
-OUTCOME_CLASSES: Final = {"approved": "good", "rejected": "bad", "open": "open"}
-"""The CSS class for each outcome or vote. Values that are not listed get the class "odd"."""
-
-VOTE_PAST_TENSE: Final = {"approve": "approved", "reject": "rejected", "abstain": "abstained"}
-"""The past-tense label for each vote value."""
 
 MAX_DEPTH: Final = 4
 """The number of nesting levels of evidence that are indented. Deeper values are shown as JSON to fit on a phone."""
@@ -78,7 +72,6 @@ def templates(package: str) -> Environment:
         finalize=lambda value: value if isinstance(value, markupsafe.Markup) else printable(str(value)),
     )
     environment.globals.update(
-        VOTE_PAST_TENSE=VOTE_PAST_TENSE,
         call_details=call_details,
         call_text=call_text,
         concat=concat,
@@ -87,6 +80,7 @@ def templates(package: str) -> Environment:
         moment=moment,
         outcome=outcome,
         render_agent=render_agent,
+        render_caller=render_caller,
         proposal_excerpts=proposal_excerpts,
         render_restriction=render_restriction,
         scope_note=scope_note,
@@ -127,8 +121,7 @@ def verdict(word: str, style: str = "") -> Markup:
 
 def outcome(word: str) -> Markup:
     """Render a proposal's outcome or a vote as a badge with a color and a symbol."""
-    label = "pending" if word == "open" else word.replace("_", " ")
-    return Markup(f'<span class="outcome {OUTCOME_CLASSES.get(word, "odd")}">{text(label)}</span>')
+    return Markup(f'<span class="outcome {tone(word)}">{text(label(word))}</span>')
 
 
 def scope_note(action: str, target: str, seen: int) -> Markup:

@@ -328,6 +328,7 @@ GOOD = rule("true")
             "rule 1: unknown key `resaon`; valid keys are allow_opaque, deny_cache_seconds, reason, vote, when",
         ),
         ("[[rule]]\nwhen = 'true'\n", "rule 1: Object missing required field `vote`"),
+        ("[[rule]]\nwhen = 'true'\nvote = 'deny'\n", 'write vote = "reject"'),
         ("[[rule]]\nwhen = 'true'\nvote = 'Approve'\n", "rule 1: vote must be one of"),
         ("[[rule]]\nwhen = 'true'\nvote = ['approve']\n", "rule 1: Expected `str`, got `array` - at `vote`"),
         ("[[rule]]\nwhen = 'true'\nvote = 'approve'\n", "rule 1: reason must not be empty"),

@@ -1,13 +1,19 @@
-"""Tests for the order of proposals in the console's cache, and for its shutdown."""
+"""Tests for the console's cache: the order of proposals, cached calls, votes and the shutdown."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from types import SimpleNamespace
 from typing import Any
 
-from replication.api.messages import AuditHead, Decision, ProposalInfo, ProposalStatus
+import pytest
+from msgspec import structs
+
+from replication.api.messages import AuditHead, Decision, ProposalInfo, ProposalStatus, VoteValue
+from replication.errors import UnavailableError
+from replication.ui.console import cache as cache_module
 from replication.ui.console.cache import ConsoleCache
 
 
@@ -66,3 +72,53 @@ def test_shadow_mode_claimed_by_another_node_is_not_shown() -> None:
     assert not cache.is_shadow_mode
     cache.statuses = {"node-1": claim}
     assert cache.is_shadow_mode
+
+
+CALL = ProposalInfo("prop-0001", "node-1", "permit", "a", {}, ProposalStatus.OPEN, Decision.PENDING, "", "", 0, 0, 0, 0)
+
+
+def test_with_calls_after_erasure_omits_the_arguments(monkeypatch: pytest.MonkeyPatch) -> None:
+    approved = structs.replace(CALL, status=ProposalStatus.DECIDED, decision=Decision.APPROVED)
+    listed = structs.replace(approved, evidence=None, created_ms=time.time_ns() // 10**6)
+    stored = [structs.replace(listed, evidence={"to": "ACME"})]
+
+    async def call(*_: object, **__: object) -> ProposalInfo:
+        return stored[-1]
+
+    client: Any = SimpleNamespace(config=SimpleNamespace(genesis=None), call=call)
+    cache = ConsoleCache(client, "node-1")
+    assert asyncio.run(cache.with_calls([listed]))[0].evidence == {"to": "ACME"}
+    stored.append(listed)
+    a_day_later = time.time_ns() + 86_400 * 10**9
+    monkeypatch.setattr(time, "time_ns", lambda: a_day_later)
+    assert asyncio.run(cache.with_calls([listed]))[0].evidence is None
+
+
+def test_submit_vote_for_a_node_that_returns_casts_only_the_latest_vote(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cache_module, "RETRY_SECONDS", 0)
+    monkeypatch.setattr(cache_module, "VOTE_WAIT_SECONDS", 0.01)
+    down = {"node-2"}
+    cast = list[VoteValue]()
+
+    async def vote(_id: str, value: VoteValue, _reason: str, node: str) -> ProposalInfo:
+        if node in down:
+            raise UnavailableError("down")
+        cast.append(value)
+        return CALL
+
+    async def work() -> None:
+        client: Any = SimpleNamespace(config=SimpleNamespace(genesis=None), vote=vote)
+        cache = ConsoleCache(client, None)
+        cache.open = (CALL,)
+        for value in (VoteValue.APPROVE, VoteValue.REJECT):
+            await cache.submit_vote(CALL.id, ["node-2"], value, "")
+        submitted = cache.submitted_vote(CALL.id)
+        assert submitted is not None
+        assert list(submitted.problems) == ["node-2"]
+        down.clear()
+        async with asyncio.timeout(60):
+            while not submitted.is_signed:
+                await asyncio.sleep(0)
+        assert (cast, submitted.problem) == ([VoteValue.REJECT], "")
+
+    asyncio.run(work())

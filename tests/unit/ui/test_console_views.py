@@ -56,7 +56,7 @@ def steps(proposal: ProposalInfo, submitted_vote: SubmittedVote | None = None) -
 def test_approved_tool_call_is_never_shown_as_executed() -> None:
     call = decided(Decision.APPROVED, action="permit", status=ProposalStatus.EXECUTED)
     assert steps(call) == ["signed done", "committed done", "decided done"]
-    assert (result_label(call), execution_status(call)) == ("approved", "")
+    assert (result_label(call), execution_status(call)) == ("Approved", "")
 
 
 def test_vote_progress_marks_a_step_done_only_after_it_happened() -> None:
@@ -64,7 +64,7 @@ def test_vote_progress_marks_a_step_done_only_after_it_happened() -> None:
     rest = ["decided waiting", "executed waiting"]
     assert steps(OPEN, SubmittedVote(VoteValue.APPROVE)) == ["signed waiting", "committed waiting", *rest]
     assert steps(OPEN, SubmittedVote(VoteValue.APPROVE, is_signed=True)) == ["signed done", "committed waiting", *rest]
-    assert steps(OPEN, SubmittedVote(VoteValue.APPROVE, problem="no")) == []
+    assert steps(OPEN, SubmittedVote(VoteValue.APPROVE, problems={"node-2": "no"})) == []
     assert steps(replace(OPEN, votes=(OWN_VOTE,))) == ["signed done", "committed done", *rest]
     begun = ["signed done", "committed done", "decided done"]
     assert steps(decided(Decision.REJECTED)) == begun
@@ -82,7 +82,7 @@ def test_vote_progress_marks_a_step_done_only_after_it_happened() -> None:
     [
         (OPEN, None, "", False, ""),
         (replace(OPEN, evidence=None), None, "", False, "has not arrived"),
-        (OPEN, SubmittedVote(VoteValue.APPROVE, problem="no"), "", False, ""),
+        (OPEN, SubmittedVote(VoteValue.APPROVE, problems={"node-2": "no"}), "", False, ""),
         (OPEN, SubmittedVote(VoteValue.APPROVE), "", False, "being submitted"),
         (OPEN, None, "its disk is new", False, "its disk is new"),
         (replace(OPEN, votes=(OWN_VOTE,)), None, "", False, "already voted"),

@@ -44,8 +44,8 @@ def test_report_shows_proposals_votes_and_receipts() -> None:
         "Execution reported by node-2 (not an executor): failed it does not answer",
         "prop-0001, proposed by node-1, decided after 1.00 s",
         "score0.97",
-        "node-1approved",
-        "no quorum",
+        "node-1Approved",
+        "No quorum",
         "75%",
     ):
         assert expected in page.text, expected
@@ -89,7 +89,7 @@ def test_report_of_running_cluster_shows_node_health_and_findings() -> None:
     report = report_input_of(sample_recorder())
     page = Page(render(replace(report, live=LiveStatus(assess(VOTERS, reports), [finding]))))
     for expected in (
-        "No quorum2 of 4 voters are healthy. The quorum is 3.",
+        "No quorum2 of 4 voters are online and signing. The quorum is 3.",
         "node-1 Coordinator Online",
         "node-2 Not signing its disk is new",
         "node-3 Reachable only by peers",

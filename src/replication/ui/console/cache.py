@@ -5,7 +5,8 @@ because a single Byzantine voter could show a harmless proposal with the digest 
 node policies are self-reported and cannot be verified.
 
 A vote stays uncommitted while the cluster has no quorum. Each vote is therefore submitted by its own task, and the page
-shows whether the vote is pending, signed or rejected.
+shows whether the vote is pending, signed or rejected. A node that is down cannot sign, so the task retries until the
+node returns or the proposal ends.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import contextlib
 import logging
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
 from msgspec import structs
@@ -40,12 +41,18 @@ RECENT_DECISIONS: Final = 8
 INBOX_PAGE_SIZE: Final = 20
 
 MAX_REMEMBERED: Final = 500
-"""The number of pending calls, and of submitted votes, that the cache keeps."""
+"""The number of calls, and of submitted votes, that the cache keeps."""
 
 MAX_CONCURRENT_READS: Final = 4
 """The number of pending calls that are read at once, which keeps the console within its quota at the nodes."""
 
+MAX_CONCURRENT_DECIDED_READS: Final = 2
+"""The same for decided calls. They have their own limit, so that a page of history cannot delay the Inbox."""
+
 CALL_READ_SECONDS: Final = 3.0
+
+KEEP_CALL_MS: Final = 3_600_000
+"""The age up to which the arguments of a decided call are cached. Nodes erase evidence after a day at the earliest."""
 
 SURVEY_SECONDS: Final = 2.0
 MIN_REFRESH_SECONDS: Final = 0.1
@@ -61,6 +68,9 @@ VOTE_WAIT_SECONDS: Final = 2.0
 SIGNED_REASONS: Final = frozenset({"NO_QUORUM_OF_NODES"})
 """The error codes that mean the vote was signed and will be committed once the cluster has a quorum."""
 
+RETRIED_REASONS: Final = frozenset({"DEADLINE_EXCEEDED", "SHUTTING_DOWN", "NOT_SIGNING", "EVIDENCE_MISSING"})
+"""The error codes of a node that is stopping or starting. Like an unreachable node, it can sign the vote later."""
+
 FORBIDDEN_REASONS: Final = frozenset({"VOTE_NOT_ALLOWED", "ROLE_NOT_ALLOWED"})
 """The error codes that mean the console is not allowed to cast the voter's vote."""
 
@@ -69,11 +79,16 @@ _log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class SubmittedVote:
-    """A vote submitted through the console. `problem` explains why it failed or why its result is unknown."""
+    """A vote submitted through the console. `problems` explains, by voter, why it failed or is not yet confirmed."""
 
     value: VoteValue
     is_signed: bool = False
-    problem: str = ""
+    problems: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def problem(self) -> str:
+        """The problems of all voters, or an empty string."""
+        return " ".join(dict.fromkeys(self.problems[voter] for voter in sorted(self.problems)))
 
 
 class ConsoleCache:
@@ -109,10 +124,13 @@ class ConsoleCache:
         self.forbidden_reason = ""
         """The node's error message if this console is not allowed to vote, otherwise an empty string."""
         self._submitted_votes: dict[str, SubmittedVote] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._casts: dict[tuple[str, str], asyncio.Task[None]] = {}
+        """The votes in progress, by proposal ID and voter."""
+        self._surveyed_at = 0.0
         self._calls: dict[str, ProposalInfo] = {}
-        """The pending calls that a page has shown, with the arguments and verdicts that lists omit, by digest."""
+        """The calls that a page has shown, with the arguments and verdicts that lists omit, by digest."""
         self._call_reads = asyncio.Semaphore(MAX_CONCURRENT_READS)
+        self._decided_call_reads = asyncio.Semaphore(MAX_CONCURRENT_DECIDED_READS)
 
     @property
     def rules(self) -> ClusterRules:
@@ -161,12 +179,12 @@ class ConsoleCache:
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Keep the cache current with the audit log and node health while the context is open."""
-        tasks = {
-            asyncio.create_task(work) for work in (self._watch_audit_log(), self._refresh_forever(), self._survey())
-        }
+        loops = (self._watch_audit_log(), self._refresh_forever(), self._survey_forever())
+        tasks = {asyncio.create_task(work) for work in loops}
         try:
             yield
         finally:
+            tasks.update(self._casts.values())
             while tasks:  # Cancel repeatedly: before Python 3.12, `asyncio.wait_for` can swallow a cancellation.
                 for task in tasks:
                     task.cancel()
@@ -190,27 +208,37 @@ class ConsoleCache:
         return own, [proposal for proposal in page if proposal.id not in awaiting], len(awaiting)
 
     async def with_calls(self, proposals: Sequence[ProposalInfo]) -> list[ProposalInfo]:
-        """Add the arguments and the verdicts to the pending calls among some listed proposals.
+        """Add the arguments and the verdicts to the calls among some listed proposals.
 
-        A call that cannot be read within `CALL_READ_SECONDS` is returned without them.
+        A call that was erased, or cannot be read within `CALL_READ_SECONDS`, is returned without them.
         """
-        missing = [item for item in proposals if item.action == PERMIT and item.digest not in self._calls]
+        self._forget_old_calls()
+        calls = {item.digest: self._calls[item.digest] for item in proposals if item.digest in self._calls}
+        missing = [item for item in proposals if item.action == PERMIT and item.digest not in calls]
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CALL_READ_SECONDS):
-                await asyncio.gather(*map(self._read_call, missing))
+                await asyncio.gather(*(self._read_call(item, calls) for item in missing))
         return [
             structs.replace(item, evidence=call.evidence, verdicts=call.verdicts)
-            if (call := self._calls.get(item.digest))
+            if (call := calls.get(item.digest))
             else item
             for item in proposals
         ]
 
-    async def _read_call(self, listed: ProposalInfo) -> None:
-        async with self._call_reads:
+    async def _read_call(self, listed: ProposalInfo, calls: dict[str, ProposalInfo]) -> None:
+        async with self._decided_call_reads if listed.decided else self._call_reads:
             with contextlib.suppress(ReplicationError):
                 proposal = await self.ask(messages.GetProposalRequest(listed.id))
-                if proposal.evidence is not None:
+                if proposal.evidence is None:
+                    return
+                calls[proposal.digest] = proposal
+                if not proposal.decided or _is_recent(proposal):
                     _remember(self._calls, proposal.digest, proposal)
+
+    def _forget_old_calls(self) -> None:
+        """Drop the arguments of decided calls long before the nodes can erase them."""
+        pending = {item.digest for item in self.open}
+        self._calls = {digest: call for digest, call in self._calls.items() if digest in pending or _is_recent(call)}
 
     def submitted_vote(self, proposal_id: str) -> SubmittedVote | None:
         """Return the latest vote that was submitted through this console for a proposal, or None."""
@@ -220,26 +248,37 @@ class ConsoleCache:
         """Submit the same vote for several voters in the background, and wait up to `VOTE_WAIT_SECONDS` for them."""
         vote = SubmittedVote(value)
         _remember(self._submitted_votes, proposal_id, vote)
-        tasks = [asyncio.create_task(self._cast(proposal_id, voter, vote, reason)) for voter in voters]
-        self._tasks.update(tasks)
-        for task in tasks:
-            task.add_done_callback(self._tasks.discard)
-        await asyncio.wait(tasks, timeout=VOTE_WAIT_SECONDS)
+        self._casts = {key: task for key, task in self._casts.items() if not task.done()}
+        for voter in voters:
+            if earlier := self._casts.get((proposal_id, voter)):
+                earlier.cancel()  # A retry of an earlier vote must not overtake this one.
+            self._casts[proposal_id, voter] = asyncio.create_task(self._cast(proposal_id, voter, vote, reason))
+        await asyncio.wait([self._casts[proposal_id, voter] for voter in voters], timeout=VOTE_WAIT_SECONDS)
 
     async def _cast(self, proposal_id: str, voter: str, vote: SubmittedVote, reason: str) -> None:
-        try:
-            proposal = await self.client.vote(proposal_id, vote.value, reason, node=voter)
-        except ReplicationError as error:
+        """Cast one voter's vote, and retry while its node is down and the proposal is open."""
+        while error := await self._try_cast(proposal_id, voter, vote.value, reason):
             if error.reason in SIGNED_REASONS:
-                vote.is_signed = True
-            else:
-                vote.problem = _problem(error)
+                break
             if error.reason in FORBIDDEN_REASONS:
                 self.forbidden_reason = str(error)
-            return
+            is_transient = isinstance(error, UnavailableError) or error.reason in RETRIED_REASONS
+            if not (is_transient and any(item.id == proposal_id for item in self.open)):
+                vote.problems[voter] = f"{error} It is safe to repeat the vote." if is_transient else str(error)
+                return
+            vote.problems[voter] = f"{voter} is unavailable. This console submits its vote when it returns."
+            await asyncio.sleep(RETRY_SECONDS)
+        vote.problems.pop(voter, None)
         vote.is_signed = True
+
+    async def _try_cast(self, proposal_id: str, voter: str, value: VoteValue, reason: str) -> ReplicationError | None:
+        try:
+            proposal = await self.client.vote(proposal_id, value, reason, node=voter)
+        except ReplicationError as error:
+            return error
         if proposal.decided:  # The next page must not offer the proposal again, even if the refresh is slow.
             self.open = tuple(item for item in self.open if item.id != proposal_id)
+        return None
 
     async def _watch_audit_log(self) -> None:
         """Mark the cache stale at each committed entry, reconnecting when the stream ends."""
@@ -290,14 +329,23 @@ class ConsoleCache:
         _log.info("%s is unreachable: %s", self.own_node or "the cluster", error)
         self.read_error = str(error)
 
-    async def _survey(self) -> None:
-        """Poll the status of all nodes."""
+    async def _survey_forever(self) -> None:
         while True:
-            try:
-                self._set_statuses(await self.client.survey(timeout_seconds=SURVEY_SECONDS))
-            except ReplicationError as error:  # For example, the TLS certificate expired.
-                self._set_read_error(error)
+            await self.survey()
+            self._forget_old_calls()
             await asyncio.sleep(SURVEY_SECONDS)
+
+    async def survey(self) -> None:
+        """Read the status of all nodes now. The result of a slow survey never replaces that of a later one."""
+        started = time.monotonic()
+        try:
+            statuses = await self.client.survey(timeout_seconds=SURVEY_SECONDS)
+        except ReplicationError as error:  # For example, the TLS certificate expired.
+            self._set_read_error(error)
+            return
+        if started >= self._surveyed_at:
+            self._surveyed_at = started
+            self._set_statuses(statuses)
 
     def _set_statuses(self, reported: Mapping[str, messages.ClusterStatus]) -> None:
         statuses = {
@@ -346,6 +394,5 @@ def _matches_epoch(status: messages.ClusterStatus, epoch: Epoch) -> bool:
     return status.node_id in epoch and reported == (epoch.n, epoch.quorum, sorted(epoch.ids))
 
 
-def _problem(error: ReplicationError) -> str:
-    unknown = isinstance(error, UnavailableError) or error.reason == "DEADLINE_EXCEEDED"
-    return f"{error} It is safe to submit the same vote again." if unknown else str(error)
+def _is_recent(call: ProposalInfo) -> bool:
+    return time.time_ns() // 1_000_000 - call.created_ms < KEEP_CALL_MS

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import hmac
+import os
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol, TypeVar
 from urllib.parse import parse_qs, urlencode, urlsplit
 
@@ -16,13 +17,16 @@ from starlette.routing import Route
 
 from replication._util.codec import encode
 from replication.api import messages
+from replication.client import AsyncClient
 from replication.errors import NotFoundError, UsageError
 from replication.ui.console import views
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.sessions import SESSION_SECONDS
 from replication.ui.html import templates
 from replication.ui.text import status
+from replication.ui.text.agents import call_outcome
 from replication.ui.text.calls import render_name
+from replication.ui.text.labels import tone
 
 T = TypeVar("T")
 
@@ -104,6 +108,8 @@ class Console:
             cache=cache,
             encode=encode,
             render_name=render_name,
+            call_outcome=call_outcome,
+            tone=tone,
             is_development=is_development,
             uses_devices=False,
         )
@@ -168,7 +174,15 @@ class Console:
         """Create a proposal for an operator. `options` are those of `AsyncClient.propose`."""
         if not user.may_propose:
             raise HTTPException(403, "Your sign-in does not allow proposals. Ask an operator to run acp propose.")
-        return await self.client.propose(action, target, evidence, node=self.cache.own_node, **options)
+        config = self.client.config
+        sockets = {
+            voter: path for voter, path in config.sockets.items() if voter in user.voters and os.access(path, os.W_OK)
+        }
+        if not sockets:
+            return await self.client.propose(action, target, evidence, node=self.cache.own_node, **options)
+        # The operator's votes go through these sockets too, so the audit log records one name for both.
+        async with AsyncClient(replace(config, sockets=sockets, prefer_sockets=True)) as client:
+            return await client.propose(action, target, evidence, node=self.cache.own_node, **options)
 
     def render(self, request: Request, template: str, *, status_code: int = 200, **context: Any) -> HTMLResponse:
         """Render a page. Templates also receive `user`, `now_ms` and `path`, which is relative to the console."""

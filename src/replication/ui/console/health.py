@@ -72,7 +72,7 @@ class VoterHealth:
 
 @dataclass(frozen=True, slots=True)
 class ClusterHealth:
-    """The condition of a cluster. `coordinator` is empty unless more than f nodes report the same coordinator."""
+    """The condition of a cluster. `coordinator` is empty unless more than f nodes report the same, reachable one."""
 
     voters: tuple[VoterHealth, ...]
     coordinator: str
@@ -93,6 +93,11 @@ class ClusterHealth:
     def healthy(self) -> int:
         """The number of healthy voters."""
         return sum(voter.is_healthy for voter in self.voters)
+
+    @property
+    def signing(self) -> int:
+        """The number of voters that are reachable and able to sign, whether or not they have a quorum."""
+        return sum(voter.condition not in (Condition.UNREACHABLE, Condition.NOT_SIGNING) for voter in self.voters)
 
     @property
     def is_confirmed(self) -> bool:
@@ -145,6 +150,8 @@ def assess(voters: Sequence[str], statuses: Mapping[str, ClusterStatus], faulty:
     views = Counter((status.view, status.coordinator) for status in reports.statuses.values())
     view, coordinator = max((key for key, count in views.items() if count > reports.max_faulty), default=(0, ""))
     conditions = tuple(reports.health_of(voter, is_faulty=voter in faulty) for voter in voters)
+    if any(voter.id == coordinator and voter.condition is Condition.UNREACHABLE for voter in conditions):
+        coordinator = ""
     return ClusterHealth(conditions, coordinator, view, reports.height)
 
 

@@ -5,25 +5,28 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from replication._util.escape import Escaped
-from replication.api.messages import ApproverInfo, ApproverPolicyInfo, Decision, Membership, ProposalInfo
+from replication.activity.outcomes import Call
+from replication.api.messages import ApproverInfo, ApproverPolicyInfo, Membership, ProposalInfo
 from replication.client import ClusterOverview
 from replication.consensus.approval import PERMIT
+from replication.schema.permits import VerdictValue
 from replication.schema.voting_rules import ClusterRules
 from replication.ui.console.cache import SubmittedVote
-from replication.ui.html import OUTCOME_CLASSES, VOTE_PAST_TENSE, Markup, join
+from replication.ui.html import Markup, join
 from replication.ui.text.calls import ShownExcerpt, call_parts, proposal_excerpts, render_call
 from replication.ui.text.describe import Description
+from replication.ui.text.labels import label, tone
 from replication.ui.text.status import (
-    cancellation_label,
     describe_missing,
     execution_status,
     find_vote,
     is_superseded,
     no_quorum_reason,
     pending_voters,
+    state,
 )
 
 MAX_HEADING: Final = 160
@@ -31,9 +34,6 @@ MAX_HEADING: Final = 160
 
 MAX_CONTEXT: Final = 300
 """The length above which the context of a call is shown only on the call's own page."""
-
-CALL_STYLES: Final = {"allowed": "good", "approved": "good", "denied": "bad", "rejected": "bad", "review": "open"}
-"""The CSS class for each outcome of a tool call. Other outcomes get the class "odd"."""
 
 _EXCERPT_LABELS: Final = {
     "Request: ": "User's request",
@@ -65,6 +65,23 @@ class Step:
     name: str
     state: str
     detail: str = ""
+
+
+class Reason(NamedTuple):
+    """A reason that one or more voters gave for the same verdict. `text` is untrusted."""
+
+    voters: list[str]
+    text: str
+
+
+def main_reason(call: Call) -> Reason | None:
+    """Return the most common reason for the objections to a call, or None if no voter objected."""
+    voters: dict[str, list[str]] = {}
+    for verdict in call.verdicts:
+        if verdict.value is not VerdictValue.ALLOW:
+            voters.setdefault(verdict.reason, []).append(verdict.voter)
+    reasons = (Reason(names, text) for text, names in voters.items())
+    return max(reasons, key=lambda reason: len(reason.voters), default=None)
 
 
 def heading(description: Description) -> str:
@@ -131,9 +148,9 @@ def label_excerpts(shown: Iterable[ShownExcerpt]) -> list[tuple[list[str], list[
 
 
 def _labeled(line: str) -> tuple[str, str]:
-    for prefix, label in _EXCERPT_LABELS.items():
+    for prefix, name in _EXCERPT_LABELS.items():
         if line.startswith(f'"{prefix}'):
-            return label, Escaped(f'"{line[len(prefix) + 1 :]}')
+            return name, Escaped(f'"{line[len(prefix) + 1 :]}')
     return "", line
 
 
@@ -191,23 +208,20 @@ def rows(
     voted = {vote.voter_id: vote for vote in proposal.votes}
     voter_rows = []
     for approval in proposal.approvals:
-        label = VOTE_PAST_TENSE[approval.value]
+        value = approval.value
         source = "signed on their own device"
         voter_rows.append(
-            VoterRow(
-                f"@{approval.approver}", label, OUTCOME_CLASSES[label], approval.reason, approval.signed_ms, source
-            )
+            VoterRow(f"@{approval.approver}", label(value), tone(value), approval.reason, approval.signed_ms, source)
         )
     for voter_id in dict.fromkeys((*voters, *voted)):
         vote = voted.get(voter_id)
         if vote is not None:
-            label = VOTE_PAST_TENSE[vote.value]
             source = vote.requested_by and f"on behalf of {vote.requested_by}"
             voter_rows.append(
-                VoterRow(voter_id, label, OUTCOME_CLASSES.get(label, "odd"), vote.reason, vote.voted_ms, source)
+                VoterRow(voter_id, label(vote.value), tone(vote.value), vote.reason, vote.voted_ms, source)
             )
         elif proposal.decided:
-            voter_rows.append(VoterRow(voter_id, "did not vote", "faint"))
+            voter_rows.append(VoterRow(voter_id, "Did not vote", "faint"))
         else:
             policy = approver_policies.get(voter_id)
             voter_rows.append(
@@ -219,10 +233,10 @@ def rows(
 def _pending_row(voter_id: str, overview: ClusterOverview | None, policy: ApproverPolicyInfo | None) -> VoterRow:
     if overview is not None:
         if voter_id in overview.signing_disabled_reason:
-            return VoterRow(voter_id, "not signing", "odd", overview.signing_disabled_reason[voter_id])
+            return VoterRow(voter_id, "Not signing", "odd", overview.signing_disabled_reason[voter_id])
         if any(voter.id == voter_id and not voter.reachable for voter in overview.voters):
-            return VoterRow(voter_id, "node down", "odd")
-    return VoterRow(voter_id, f"waiting for {policy.group:.20}" if policy else "pending", "open")
+            return VoterRow(voter_id, "Node down", "odd")
+    return VoterRow(voter_id, f"Waiting for {policy.group:.20}" if policy else label("pending"), "open")
 
 
 def steps(
@@ -242,23 +256,11 @@ def steps(
     if proposal.tally is None:
         yield Step("decided", "waiting", describe_missing(proposal.missing))
     else:
-        yield Step(
-            "decided", "done", " ".join((state(proposal).replace("_", " "), no_quorum_reason(proposal.tally))).strip()
-        )
+        yield Step("decided", "done", " ".join((label(state(proposal)), no_quorum_reason(proposal.tally))).strip())
     if proposal.action != PERMIT and (proposal.approved or not proposal.decided):
         has_failed = proposal.receipts or is_superseded(proposal)
         progress = "done" if proposal.status == "executed" else "failed" if has_failed else "waiting"
         yield Step("executed", progress, execution_status(proposal, membership))
-
-
-def state(proposal: ProposalInfo) -> str:
-    """Return the label for a proposal's outcome badge: "open", "expired", how a call was canceled, or the decision.
-
-    `replication.ui.html.outcome` renders the badge.
-    """
-    if proposal.decision is Decision.PENDING:
-        return "open"
-    return cancellation_label(proposal) or ("expired" if proposal.status == "expired" else proposal.decision.value)
 
 
 def vote_disabled_reason(

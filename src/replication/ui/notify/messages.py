@@ -27,6 +27,7 @@ from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.ui.text.calls import Call, render_call, render_restriction
 from replication.ui.text.describe import describe_proposal, describe_target
+from replication.ui.text.labels import label
 from replication.ui.text.status import execution_status, is_superseded, no_quorum_reason, on_behalf, outlook, priority
 from replication.verify import EpochChain
 
@@ -254,7 +255,7 @@ class NotificationBuilder:
                 if notification.event is EventType.EXECUTION_OVERDUE or is_superseded(proposal)
                 else ""
             )
-            return f"{headline}: {proposal.decision.replace('_', ' ')}{late}"
+            return f"{headline}: {label(proposal.decision).lower()}{late}"
         end = self.settings.local(proposal.ends_ms)
         day = "" if end.date() == self.settings.local(now_ms).date() else f" on {end.day} {end:%B}"
         still = "still " if notification.event is EventType.VOTE_REMINDER else ""

@@ -4,6 +4,7 @@
 * `calls`: the one renderer of tool calls, agent names and restrictions.
 * `quoting`: the quoting of untrusted strings, so that different strings look different.
 * `status`: the progress of a vote and the execution status of an approved proposal.
+* `labels`: the labels of outcomes and votes.
 * `holds`: holds and releases.
 * `entries`: parsing and summarizing audit entries.
 """

@@ -37,6 +37,7 @@ from replication.schema.records import (
 )
 from replication.ui.text.calls import render_restriction
 from replication.ui.text.describe import describe_change, describe_target, device_text, fingerprint
+from replication.ui.text.labels import label
 from replication.verify.export import Export, ExportedBlock
 
 HISTORY_EVENT_TYPES = ("governance", "equivocation")
@@ -109,11 +110,11 @@ def summarize_entry(entry: Entry) -> str:
         case CommittedBallot() as ballot:
             return _summarize_votes(ballot)
         case Tally(decision=decision, blocked_by=hold) if hold:
-            return f"{decision} (closed by {hold})"
+            return f"{label(decision)} (closed by {hold})"
         case Tally(decision=decision, cause=cause):
-            return f"{decision} ({cause})"
+            return f"{label(decision)} ({cause})"
         case Signed(record=Receipt(outcome=outcome, detail=detail)):
-            return f"{outcome} {detail}".strip()
+            return f"{outcome}: {detail}" if detail else outcome
         case Signed(record=Relay(statement=statement)):
             return _summarize_statement(statement)
         case Signed(record=NewView(view=view)):
@@ -129,10 +130,14 @@ def summarize_entry(entry: Entry) -> str:
     return ""
 
 
+def _with_reason(vote: str, reason: str) -> str:
+    return f"{vote}, reason: {reason}" if reason else vote
+
+
 def _summarize_statement(statement: DeviceStatement) -> str:
     record = statement.record
     if isinstance(record, Approval):
-        return f"{record.value} {record.reason}".strip()
+        return _with_reason(record.value, record.reason)
     return (
         f"adds the device {device_text(record.device)}"
         if isinstance(record, AddDevice)
@@ -148,7 +153,7 @@ def _summarize_votes(ballot: CommittedBallot) -> str:
         if proposal_id
     ]
     if len(votes) == 1:
-        return f"{votes[0][0].value} {votes[0][0].reason}".strip()
+        return _with_reason(votes[0][0].value, votes[0][0].reason)
     return ", ".join(f"{proposal_id} {vote.value}" for vote, proposal_id in votes)
 
 

@@ -27,6 +27,7 @@ from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.schema.records import TallyCause
 from replication.schema.status_list import count_trust_domains
+from replication.ui.text.labels import label
 
 SHADOW_MODE: Final = "Tool calls are allowed regardless of the voters' policies. Holds and restrictions still apply."
 """The explanation that follows the words "shadow mode" wherever the status of the cluster is shown."""
@@ -217,14 +218,21 @@ def cancellation_label(proposal: ProposalInfo) -> str:
     return "withdrawn" if tally is not None and tally.cause == TallyCause.WITHDRAWN else ""
 
 
+def state(proposal: ProposalInfo) -> str:
+    """Return a proposal's state for `labels.label`: "open", "expired", how a call was canceled, or the decision."""
+    if proposal.decision is Decision.PENDING:
+        return "open"
+    return cancellation_label(proposal) or ("expired" if proposal.status == "expired" else proposal.decision.value)
+
+
 def result_label(proposal: ProposalInfo) -> str:
-    """Return a short label for a proposal's outcome, such as "pending", "rejected" or "executed"."""
+    """Return a short label for a proposal's outcome, such as "Pending", "Denied" or "Executed"."""
     if not proposal.decided:
-        return "pending"
+        return label("pending")
     executed = is_executed(proposal)
     if executed is None:
-        return cancellation_label(proposal) or proposal.decision.value.replace("_", " ")
-    return "executed" if executed else "approved, not executed"
+        return label(state(proposal))
+    return label("executed" if executed else "not_executed")
 
 
 def execution_status(proposal: ProposalInfo, membership: Membership | None = None) -> str:

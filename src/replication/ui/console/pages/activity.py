@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -18,16 +17,16 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from replication._util.times import parse_time
-from replication.activity.calls import Call, CallCounts, CallFilter, Outcome, count_calls, list_calls
+from replication.activity.calls import Call, CallCounts, CallFilter, count_calls, list_calls
 from replication.activity.outcomes import epoch_at
 from replication.consensus.families import encode_name
 from replication.errors import ReplicationError, UsageError
-from replication.schema.permits import VerdictValue
 from replication.ui.console import views
 from replication.ui.console.charts import Series, StackedChart, stacked_chart
 from replication.ui.console.context import Console
 from replication.ui.html import moment
 from replication.ui.text.calls import render_excerpts
+from replication.ui.text.labels import label, tone
 from replication.verify import EpochChain
 
 PAGE_SIZE: Final = 50
@@ -59,8 +58,6 @@ PRESETS: Final[Mapping[str, Mapping[str, str]]] = {
 }
 
 _FIELDS: Final = ("agent", "tool", "outcome", "since", "until", "outvoted")
-_LABELS: Final = {Outcome.REVIEW: "Pending", Outcome.REJECTED: "Denied in review"}
-_SHADOW_LABELS: Final = {Outcome.DENIED: "Would deny", Outcome.REVIEW: "Would review"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,13 +76,6 @@ class ActivityQuery:
     range_ms: int
 
 
-class Reason(NamedTuple):
-    """A reason that one or more voters gave for the same verdict. `text` is untrusted."""
-
-    voters: list[str]
-    text: str
-
-
 class CallRow(NamedTuple):
     """A call as the list shows it.
 
@@ -100,7 +90,7 @@ class CallRow(NamedTuple):
     call: Call
     label: str
     style: str
-    reason: Reason | None
+    reason: views.Reason | None
     silent: list[str]
     excerpts: list[tuple[list[str], list[tuple[str, str]]]]
 
@@ -172,7 +162,7 @@ async def _counts(console: Console, query: ActivityQuery) -> CallCounts | None:
 
 def _chart(counts: CallCounts) -> StackedChart:
     series = (
-        Series("Denied", "striped", counts.denied),
+        Series("Denied by voters", "striped", counts.denied),
         Series("Reviewed", "dotted", counts.reviewed),
         Series("Allowed", "solid", counts.allowed),
     )
@@ -182,23 +172,13 @@ def _chart(counts: CallCounts) -> StackedChart:
 def call_row(call: Call, epochs: EpochChain) -> CallRow:
     """Prepare a call for the list. An unconfirmed call does not get the label or the color of any outcome."""
     reported = {verdict.voter for verdict in call.verdicts}
-    labels = _LABELS | _SHADOW_LABELS if call.is_shadow else _LABELS
     excerpts = render_excerpts((verdict.voter, verdict.excerpt) for verdict in call.verdicts if verdict.excerpt)
     return CallRow(
         id=f"call-{sha256(ascii(call.subject).encode()).hexdigest()[:20]}",
         call=call,
-        label=labels.get(call.outcome, call.outcome.capitalize()) if call.is_confirmed else "Unconfirmed",
-        style=views.CALL_STYLES.get(call.outcome, "odd") if call.is_confirmed else "odd",
-        reason=_main_reason(call),
-        silent=[voter for voter in epoch_at(epochs, call.requested_ms).ids if voter not in reported],
+        label=label(call.outcome, is_shadow=call.is_shadow) if call.is_confirmed else "Unconfirmed",
+        style=tone(call.outcome) if call.is_confirmed else "odd",
+        reason=views.main_reason(call),
+        silent=[voter for voter in epoch_at(epochs, call.time_ms).ids if voter not in reported],
         excerpts=views.label_excerpts(excerpts),
     )
-
-
-def _main_reason(call: Call) -> Reason | None:
-    voters = defaultdict[str, list[str]](list)
-    for verdict in call.verdicts:
-        if verdict.value is not VerdictValue.ALLOW:
-            voters[verdict.reason].append(verdict.voter)
-    reasons = (Reason(names, text) for text, names in voters.items())
-    return max(reasons, key=lambda reason: len(reason.voters), default=None)

@@ -8,6 +8,7 @@ import time
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
+from msgspec import structs
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, Response
@@ -27,6 +28,7 @@ from replication.ui.console.report.sources import DEFAULT_ENTRIES, load_from_clu
 from replication.ui.console.verification import Verifier
 from replication.ui.html import moment
 from replication.ui.text.entries import read_entry, summarize_entry
+from replication.ui.text.labels import label
 
 PAGE_SIZE: Final = 50
 NEWEST: Final = 10**15
@@ -35,8 +37,8 @@ NEWEST: Final = 10**15
 EVENT_TYPES: Final = {"": "Any type"} | {name.value: name.value for name in AuditEventType}
 OUTCOMES: Final = {
     "": "Any outcome",
-    "approved": "Approved",
-    "rejected": "Rejected",
+    "approved": label("approved"),
+    "rejected": label("rejected"),
     "no_quorum": "No quorum or expired",
 }
 REPORT_SIZES: Final = (1000, 5000, DEFAULT_ENTRIES)
@@ -73,6 +75,7 @@ class _AuditPages:
             page = await self._find(fields["proposal"], search)
         else:
             page = await self._console.ask(search)
+        page = structs.replace(page, items=tuple(await self._console.cache.with_calls(page.items)))
         names = sorted({*self._console.cache.rules.actions, search.action})  # Earlier rules may have had other actions.
         actions = {"": "Any action"} | {name: name for name in names if name}
         return self._render(request, "audit.html", fields=fields, page=page, actions=actions, outcomes=OUTCOMES)

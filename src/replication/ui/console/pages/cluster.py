@@ -57,7 +57,9 @@ class _ClusterPage:
     async def show(self, request: Request) -> Response:
         cache = self._console.cache
         voters = voter_ids(self._console)
-        comparison = await self._compare(voters)
+        # An operator who has just edited a policy must not see the result of an earlier survey.
+        survey = asyncio.sleep(0) if "x-live-update" in request.headers else cache.survey()
+        comparison, _ = await asyncio.gather(self._compare(voters), survey)
         if comparison.faulty is not None:  # An outage must not clear a proven fault.
             self._faulty = comparison.faulty
         return self._console.render(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from contextlib import suppress
 from functools import partial
@@ -29,12 +30,16 @@ async def _inbox(console: Console, request: Request) -> Response:
     position = re.fullmatch(r"[0-9]{1,9}", request.query_params.get("from", ""))
     start = int(position[0]) if position else 0
     waiting, others, count = cache.open_page(partial(awaits_vote, cache, user), start)
-    ballots = [ballot_for(console, user, proposal) for proposal in await cache.with_calls([*waiting, *others])]
+    shown, decisions = await asyncio.gather(
+        cache.with_calls([*waiting, *others]), cache.with_calls(cache.recent_decisions)
+    )
+    ballots = [ballot_for(console, user, proposal) for proposal in shown]
     return console.render(
         request,
         "inbox.html",
         waiting=ballots[: len(waiting)],
         others=ballots[len(waiting) :],
+        decisions=decisions,
         count=count,
         start=start,
         voted=await _find(console, request.query_params.get("voted", "")),

@@ -7,6 +7,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from msgspec import structs
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
@@ -60,7 +61,8 @@ async def _page(console: Console, request: Request) -> Response:
 
 
 async def _earlier_decisions(console: Console, proposal: ProposalInfo) -> ProposalPage:
-    return await console.cache.decisions(proposal.target, RECENT_DECISIONS)
+    page = await console.cache.decisions(proposal.target, RECENT_DECISIONS)
+    return structs.replace(page, items=tuple(await console.cache.with_calls(page.items)))
 
 
 async def _recent_calls(console: Console, proposal: ProposalInfo) -> CallPage | None:

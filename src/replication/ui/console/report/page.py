@@ -13,6 +13,7 @@ from replication.ui.console.health import ClusterHealth
 from replication.ui.console.report.summary import ProposalHistory, ReportData
 from replication.ui.html import Markup, document, milliseconds, page_title, templates
 from replication.ui.text import status
+from replication.ui.text.labels import label
 
 MAX_ROWS: Final = 500
 """The maximum number of proposals or events that a section lists. Totals still include all of them."""
@@ -91,8 +92,8 @@ def _chart(decided: Sequence[ProposalHistory]) -> StackedChart | None:
     for at_ms, state in times:
         counts.get(state, counts["no_quorum"])[(at_ms - start_ms) // interval_ms] += 1
     series = (
-        Series("Rejected", "striped", counts["rejected"]),
+        Series(label("rejected"), "striped", counts["rejected"]),
         Series("No quorum or expired", "dotted", counts["no_quorum"]),
-        Series("Approved", "solid", counts["approved"]),
+        Series(label("approved"), "solid", counts["approved"]),
     )
     return stacked_chart(start_ms, interval_ms, series)

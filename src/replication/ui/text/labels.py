@@ -1,0 +1,41 @@
+"""The labels of outcomes and votes, which all pages and the CLI's human output share.
+
+Stored values and JSON keep their own names. A rejection is labeled "Denied", to match the Deny button.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+Tone = Literal["good", "bad", "open", "odd"]
+"""The kind of an outcome, which selects its color. The values are also CSS classes."""
+
+_LABELS: Final[dict[str, tuple[str, Tone]]] = {
+    "allowed": ("Allowed", "good"),
+    "executed": ("Executed", "good"),
+    **dict.fromkeys(("approved", "approve"), ("Approved", "good")),
+    **dict.fromkeys(("denied", "rejected", "reject"), ("Denied", "bad")),
+    **dict.fromkeys(("pending", "open", "review"), ("Pending", "open")),
+    "abstain": ("Abstained", "odd"),
+    "expired": ("Expired", "odd"),
+    "withdrawn": ("Withdrawn", "odd"),
+    "no_quorum": ("No quorum", "odd"),
+    "not_executed": ("Approved, not executed", "odd"),
+    "error": ("Error", "odd"),
+    "unknown": ("Unknown", "odd"),
+}
+_SHADOW_LABELS: Final = {"allowed": "Would allow", "denied": "Would deny", "review": "Would review"}
+
+TONES: Final[dict[str, Tone]] = dict(_LABELS.values())
+"""The tone of each label."""
+
+
+def label(value: str, *, is_shadow: bool = False) -> str:
+    """Return the label of a call's outcome, a proposal's state or a vote. Any other phrase is only capitalized."""
+    text = _LABELS[value][0] if value in _LABELS else value[:1].upper() + value[1:]
+    return _SHADOW_LABELS.get(value, f"{text} (shadow mode)") if is_shadow else text
+
+
+def tone(value: str) -> Tone:
+    """Return the tone of a call's outcome, a proposal's state or a vote."""
+    return TONES.get(label(value), "odd")
