@@ -16,6 +16,7 @@ from replication.cli.output import CommandResult, note, table
 from replication.client import Client, ClusterOverview, merge
 from replication.errors import RemoteError, ReplicationError, VerificationError
 from replication.ui.console.health import ClusterHealth, VoterHealth, assess
+from replication.ui.text.labels import label
 from replication.ui.text.policies import describe_policy, policy_problems, problems_by_nodes, short_digest
 from replication.ui.text.status import SHADOW_MODE, ago
 from replication.verify import EpochChain
@@ -163,8 +164,8 @@ def _format_overview(
 ) -> Iterator[str]:
     state = overview.status
     reachable = sum(voter.reachable for voter in overview.voters)
-    label = "UNAVAILABLE" if not overview.can_decide else "Healthy" if health.healthy == state.n else "Degraded"
-    yield f"{label}: {reachable} of {state.n} nodes online (quorum: {state.commit_quorum})"
+    condition = "UNAVAILABLE" if not overview.can_decide else "Healthy" if health.healthy == state.n else "Degraded"
+    yield f"{condition}: {reachable} of {state.n} nodes online (quorum: {state.commit_quorum})"
     if is_shadow:
         yield f"SHADOW MODE: {SHADOW_MODE}"
     yield (
@@ -173,7 +174,7 @@ def _format_overview(
     )
     if summary is not None:
         counts = {name: getattr(summary, name) for name in ("open", "approved", "rejected", "no_quorum", "expired")}
-        breakdown = ", ".join(f"{count} {name.replace('_', ' ')}" for name, count in counts.items() if count)
+        breakdown = ", ".join(f"{count} {label(name).lower()}" for name, count in counts.items() if count)
         yield f"{pluralize(summary.total_proposals, 'proposal')}{': ' if breakdown else ''}{breakdown}"
         if summary.unconfirmed:
             yield f"{summary.unconfirmed} approved but not executed. List them with: acp proposal list --unconfirmed"
