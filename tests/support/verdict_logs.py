@@ -1,4 +1,4 @@
-"""Four voters with real verdict logs, and a client that reads them without a network."""
+"""Voters with real verdict logs, and a client that reads them without a network."""
 
 from __future__ import annotations
 
@@ -9,15 +9,17 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
-from tests.support.ledger_builder import LedgerBuilder
+from tests.support.ledger_builder import START_MS, LedgerBuilder
 from tests.support.permits import request_for
 
 from replication._util.limits import MAX_INTEGER
 from replication.api import messages
 from replication.client import AsyncClient
 from replication.errors import UnavailableError
+from replication.schema.epochs import Add, Replace
 from replication.schema.permits import MINUTE_MS, PermitRequest, PermitVerdict, VerdictValue
 from replication.storage import verdict_search
+from replication.storage.proofs import epoch_proofs
 from replication.storage.verdict_index import line_of, time_of
 from replication.storage.verdict_log import VerdictLog
 from replication.verify import EpochChain
@@ -29,7 +31,7 @@ _LETTERS = {value[0]: value for value in VerdictValue}
 
 
 class LoggedVoters:
-    """The voters m1 to m4. The object also stands in for an `AsyncClient`.
+    """The voters m1, m2 and so on. The object also stands in for an `AsyncClient`.
 
     Attributes:
         now_ms: The clock of all voters. Each call advances it by 10 ms.
@@ -38,13 +40,14 @@ class LoggedVoters:
         requests: The number of requests that each voter has received.
     """
 
-    def __init__(self, directory: Path) -> None:
-        self.now_ms = 10**12
+    def __init__(self, directory: Path, count: int = 4) -> None:
+        self.now_ms = START_MS
         self.reviews: dict[str, tuple[str, messages.Decision]] = {}
         self.faults: dict[str, Fault] = {}
         self.requests = Counter[str]()
         self.config = SimpleNamespace(discover_voters=True)
-        self._epochs = EpochChain(LedgerBuilder().genesis)
+        self.ledger = LedgerBuilder(count)
+        self._epochs = EpochChain(self.ledger.genesis)
         self._directory = directory
         self.logs = {voter: VerdictLog(directory / voter) for voter in self._epochs.latest.ids}
 
@@ -64,26 +67,51 @@ class LoggedVoters:
         """Log a new call, and return its digest. `values` has each voter's verdict by its initial, or `-` for none."""
         return self.log(self.request(**fields), values)
 
-    def log(self, request: PermitRequest, values: str) -> str:
+    def log(self, request: PermitRequest, values: str, reason: str = "") -> str:
         for log, letter in zip(self.logs.values(), values, strict=True):
             if letter != "-":
-                verdict = PermitVerdict.to(request, log.next_number(self.now_ms, 0), _LETTERS[letter], "")
+                verdict = PermitVerdict.to(request, log.next_number(self.now_ms, 0), _LETTERS[letter], reason)
                 log.append(request.enforcer, [request.account], [verdict], self.now_ms)
         return request.digest
+
+    def expire(self, *voters: str) -> None:
+        """Let the retention period of all verdicts so far end on some voters."""
+        for log in (self.logs[voter] for voter in voters):
+            log.seal()
+            log.mark_recorded(1)
+            while log.trim(10**9, self.now_ms)[0]:
+                pass
 
     def review(self, request: str, decision: str) -> str:
         proposal_id, _ = self.reviews.get(request, (f"prop-{len(self.reviews) + 1:04}", None))
         self.reviews[request] = proposal_id, messages.Decision(decision)
         return request
 
+    def change(self, change: Add | Replace) -> None:
+        """Commit a membership change, which the client does not know yet. New voters come last in `logs`."""
+        self.now_ms += 10
+        self.ledger.now_ms = self.now_ms
+        self.ledger.change(change)
+        if change.voter.id not in self.ledger.epoch.ids:
+            self.ledger.block(self.ledger.rejoin(change.voter.id))
+        self.now_ms = self.ledger.now_ms + 10
+        for voter in self.logs.keys() - set(self.ledger.epoch.ids):
+            self.logs.pop(voter).close()
+        for voter in set(self.ledger.epoch.ids) - self.logs.keys():
+            self.logs[voter] = VerdictLog(self._directory / voter)
+
     def epoch_chain(self) -> EpochChain:
         return self._epochs
 
     async def follow_epochs(self, *_: object, **__: object) -> None:
-        """Do nothing, because the epoch never changes."""
+        self._epochs.follow(
+            tuple(epoch_proofs(self.ledger.store, self.ledger.epoch.number, self._epochs.latest.number))
+        )
 
     async def call_once(self, request: Any, *, node: str) -> Any:
         self.requests[node] += 1
+        if node not in self.logs:
+            await refuse(request, None)
         self.logs[node].flush()
         response = self._respond(request, self._directory / node)
         return await self.faults[node](request, response) if node in self.faults else response
@@ -103,7 +131,10 @@ class LoggedVoters:
         filters = request.agent or "*", request.tool, request.values
         query = verdict_search.VerdictQuery(request.page_size, request.position, request.is_forward, *times, *filters)
         page = verdict_search.search(path, query)
-        return messages.VerdictPage(_logged(page.verdicts), page.next, page.has_more, self.now_ms, 0, page.deleted_end)
+        epoch = self.ledger.epoch.number
+        return messages.VerdictPage(
+            _logged(page.verdicts), page.next, page.has_more, self.now_ms, epoch, page.deleted_end
+        )
 
 
 def _logged(verdicts: list[verdict_search.StoredVerdict]) -> tuple[messages.LoggedVerdict, ...]:

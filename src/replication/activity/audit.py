@@ -57,7 +57,14 @@ async def _download(
         wanted = sorted({number for owner, number in numbers if owner == voter})
         excerpts = list[LogExcerpt]()
         for start in range(0, len(wanted), DEFAULT_PAGE_SIZE):
-            excerpts += await _prove(panel, voter, tuple(wanted[start : start + DEFAULT_PAGE_SIZE]))
+            missing = set(wanted[start : start + DEFAULT_PAGE_SIZE])
+            while missing:  # A node limits the work for one response.
+                proven = await _prove(panel, voter, tuple(sorted(missing)))
+                returned = {verdict.number for excerpt in proven for verdict, _ in excerpt.verdicts}
+                if not returned:
+                    break
+                excerpts += proven
+                missing -= returned
         return excerpts
 
     excerpts = tuple(excerpt for proven in (await panel.ask(prove)).values() for excerpt in proven)

@@ -161,7 +161,9 @@ async def follow_calls(
       most f correct voters have delivered under the filter. `Call.request` identifies a duplicate.
     * **Verdicts are as complete as possible.** A call is held back until every available voter has reported it. The
       wait ends after `SETTLE_MS` if the outcome is known, and otherwise when no permit can result any more. A later
-      verdict does not repeat the call.
+      first verdict of a voter need not repeat the call.
+    * **A more permissive outcome is yielded too.** If a request is sent again and is then allowed, for example, the
+      call is yielded again as `ALLOWED`.
 
     A call has the outcome that it had when it was yielded, which can be `REVIEW`. With the outcome filter `denied`, a
     call under review is yielded when the approvers reject it. Concurrent calls can be out of order.

@@ -39,15 +39,16 @@ class Cursor(Struct, array_like=True):
         is_forward: Whether the reader moves from older to newer calls.
         positions: The position in each voter's log.
         time_ms: The time of the furthest confirmed call that was emitted, or 0.
-        emitted: The `fingerprint` of each emitted call that too few positions have passed yet. Voters log concurrent
-            calls in different orders, so the positions alone cannot separate emitted calls from the others.
+        emitted: The `Outcome.rank` of each emitted call that too few positions have passed yet, by `fingerprint`,
+            oldest first. Voters log concurrent calls in different orders, so the positions alone cannot separate
+            emitted calls from the others.
         waiting: The calls under review that a stream has passed, and must emit if the approvers reject them.
     """
 
     is_forward: bool
     positions: Annotated[dict[Name, Position], Meta(max_length=MAX_VOTERS)] = {}
     time_ms: Number = 0
-    emitted: Annotated[list[bytes], Meta(max_length=MAX_REMEMBERED)] = []
+    emitted: Annotated[dict[bytes, Number], Meta(max_length=MAX_REMEMBERED)] = {}
     waiting: Annotated[list[CallKey], Meta(max_length=MAX_REMEMBERED)] = []
 
     @classmethod

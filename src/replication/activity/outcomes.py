@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final
 
@@ -37,6 +37,19 @@ class Outcome(StrEnum):
     """Too many voters could not evaluate the call, for example because a quota was used up."""
     UNKNOWN = "unknown"
     """Too few verdicts are available."""
+
+    @property
+    def by_voters(self) -> Outcome:
+        """The outcome without the approvers' decision."""
+        return Outcome.REVIEW if self in OUTCOME_FILTERS["reviewed"] else self
+
+    @property
+    def rank(self) -> int:
+        """The place of `by_voters` in the order from the most permissive outcome to `UNKNOWN`."""
+        return _RANKS.index(self.by_voters)
+
+
+_RANKS: Final = (Outcome.ALLOWED, Outcome.REVIEW, Outcome.DENIED, Outcome.ERROR, Outcome.UNKNOWN)
 
 
 OUTCOME_FILTERS: Final[Mapping[str, frozenset[Outcome]]] = {
@@ -94,6 +107,7 @@ class Call:
     Attributes:
         request: The digest of the permit request.
         requested_ms: The time of the request, by the enforcement point's clock.
+        agent: The agent, or an empty string if the enforcement point named an agent without authorization.
         outcome: The outcome. In shadow mode, the outcome that the call would have had.
         verdicts: One verdict for each voter that reported the call, sorted by voter.
         outvoted: The voters that objected although a quorum allowed the call.
@@ -102,6 +116,7 @@ class Call:
         is_confirmed: Whether more than f voters reported the call. Otherwise it may be invented.
         logged_ms: The median of the times at which the voters logged the call, or 0 if it is not known. Lists are
             sorted and filtered by this time, because neither the enforcement point nor one voter can move it.
+        claimed_agent: The name in the request if `agent` is empty. It is not evidence about that agent.
     """
 
     request: str
@@ -116,11 +131,17 @@ class Call:
     proposal_id: str = ""
     is_confirmed: bool = True
     logged_ms: int = 0
+    claimed_agent: str = ""
+
+    @property
+    def time_ms(self) -> int:
+        """The time to show: `logged_ms` if it is known, and bounded so that it formats as a date."""
+        return min(self.logged_ms or self.requested_ms, 2**47)
 
     @property
     def subject(self) -> Subject:
         """The fields that identify the call, as in `PermitVerdict.subject`."""
-        return self.request, self.enforcer, self.agent, self.tool, self.requested_ms
+        return self.request, self.enforcer, self.agent or self.claimed_agent, self.tool, self.requested_ms
 
 
 Subject = tuple[str, str, str, str, int]
@@ -167,7 +188,7 @@ class CallFilter:
     def matches(self, call: Call) -> bool:
         """Return whether a call matches every field other than the time range."""
         return (
-            (not self.agent or covers(self.agent, call.agent))
+            (not self.agent or (bool(call.agent) and covers(self.agent, call.agent)))
             and self.tool in ("", call.tool)
             and (not self.outcome or call.outcome in OUTCOME_FILTERS[self.outcome])
             and (not self.is_outvoted or bool(call.outvoted))
@@ -193,7 +214,11 @@ def decide_call(verdicts: Mapping[str, tuple[PermitVerdict, str]], epoch: Epoch)
     outvoted = tuple(item.voter for item in shown if outcome is Outcome.ALLOWED and item.value in OBJECTIONS)
     request, enforcer, agent, tool, requested_ms = next(iter(verdicts.values()))[0].subject
     is_confirmed = len(shown) > epoch.max_faulty
-    return Call(request, requested_ms, enforcer, agent, tool, outcome, shown, outvoted, is_shadow, "", is_confirmed)
+    call = Call(request, requested_ms, enforcer, agent, tool, outcome, shown, outvoted, is_shadow, "", is_confirmed)
+    # Byzantine voters alone can neither attribute a refused request to an agent, nor take a call away from its agent.
+    authorized = sum(not verdict.is_unauthorized for verdict, _ in verdicts.values())
+    is_attributed = authorized == len(verdicts) or authorized > epoch.max_faulty
+    return call if is_attributed else replace(call, agent="", claimed_agent=agent)
 
 
 def decide_calls(verdicts: Iterable[AuditedVerdict], epochs: EpochChain) -> list[Call]:

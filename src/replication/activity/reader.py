@@ -8,6 +8,9 @@ A call appears in several logs. The reader emits it at its first appearance, and
 
 * The cursor remembers the call until 2f + 1 positions have passed it.
 * After that, more than f voters report a verdict number that their position has passed. One of them is correct.
+
+An enforcement point can send a request again and get other verdicts. A call therefore counts as emitted only with the
+outcome that it had then, and is emitted again if its outcome becomes more permissive.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from typing import Final
 
 from replication._util.limits import MAX_INTEGER
 from replication._util.plural import pluralize
-from replication.activity.cursor import MAX_REMEMBERED, Cursor, fingerprint
+from replication.activity.cursor import MAX_REMEMBERED, Cursor, Position, fingerprint
 from replication.activity.outcomes import Call, CallFilter, Outcome, Subject
 from replication.activity.reports import CallReports, Report, ReportedCall, key_of, with_deadline
 from replication.activity.voters import VoterPanel
@@ -82,6 +85,9 @@ class CallReader:
 
     async def _scan(self, voter: str, page_size: int) -> tuple[VerdictPage, list[Report]]:
         selection = self._filter
+        if not self._cursor.is_forward and self._cursor.time_ms:
+            # A voter that joined after the list began has only newer calls.
+            self._cursor.positions.setdefault(voter, Position(1, is_finished=True))
         position = self._cursor.position(voter)
         request = ListVerdictsRequest(
             page_size=page_size,
@@ -168,8 +174,9 @@ class CallReader:
                 self._unconfirmed[voter] += 1
             elif is_beyond:
                 cursor.time_ms = item.call.logged_ms
-            cursor.emitted.append(fingerprint(item.call.subject))
-            del cursor.emitted[:-MAX_REMEMBERED]
+            cursor.emitted[fingerprint(item.call.subject)] = item.call.outcome.rank
+            if len(cursor.emitted) > MAX_REMEMBERED:
+                del cursor.emitted[next(iter(cursor.emitted))]
             self._advance(voter)
             self._skip(must_settle)
             yield item, counts
@@ -211,7 +218,8 @@ class CallReader:
                 self._advance(voter)
             if not queue:
                 position = self._cursor.position(voter)
-                position.number = self.pages[voter].next
+                # In a stream, 0 means that the log was never read. Deletions before that are not gaps.
+                position.number = max(self.pages[voter].next, int(self._cursor.is_forward))
                 position.is_finished = not (self._cursor.is_forward or self.pages[voter].has_more)
 
     def _discard(self, voter: str, item: ReportedCall, must_settle: bool) -> bool:
@@ -250,9 +258,10 @@ class CallReader:
             self._productive.add(voter)
         mark = fingerprint(item.call.subject)
         if mark in cursor.emitted:
-            carriers = sum(any(map(self._is_scanned, reports)) for reports in item.reports.values())
-            if self._passed_by(item) >= min(carriers, 2 * self._panel.tolerated + 1):
-                cursor.emitted.remove(mark)
+            carriers = sum(any(map(self._is_scanned, reports)) for reports in item.deciding.values())
+            is_final = not item.has_improved(cursor.has_passed)
+            if self._passed_by(item) >= min(carriers, 2 * self._panel.tolerated + 1) and is_final:
+                del cursor.emitted[mark]
 
     def _is_scanned(self, report: Report) -> bool:
         """Return whether a scan of its voter's log returns a verdict."""
@@ -261,19 +270,21 @@ class CallReader:
         return has_value and self._filter.covers_time(report.logged_ms)
 
     def _passed_by(self, item: ReportedCall) -> int:
-        """Return the number of voters whose scan has delivered a call, according to those voters."""
+        """Return the number of voters whose scan has delivered their deciding verdict, according to those voters."""
         return sum(
             any(
                 self._is_scanned(report) and self._cursor.has_passed(voter, report.verdict.number) for report in reports
             )
-            for voter, reports in item.reports.items()
+            for voter, reports in item.deciding.items()
         )
 
     def _is_emitted(self, item: ReportedCall) -> bool:
+        cursor = self._cursor
+        rank = cursor.emitted.get(fingerprint(item.call.subject))
         return (
-            fingerprint(item.call.subject) in self._cursor.emitted
-            or key_of(item.call.subject) in self._cursor.waiting
-            or self._passed_by(item) >= self._panel.witnesses
+            (rank is not None and rank <= item.call.outcome.rank)
+            or key_of(item.call.subject) in cursor.waiting
+            or (self._passed_by(item) >= self._panel.witnesses and not item.has_improved(cursor.has_passed))
         )
 
     def _is_witnessed(self, item: ReportedCall) -> bool:
@@ -283,8 +294,8 @@ class CallReader:
         """Return whether waiting longer for verdicts on a call is pointless."""
         rules = self._panel.epochs.latest.rules
         age_ms = self.now_ms - item.call.requested_ms
-        if not -rules.max_clock_skew_ms <= age_ms <= rules.permit_ttl_ms + rules.max_clock_skew_ms:
-            return True  # No voter can still allow the call.
+        if not -2 * rules.max_clock_skew_ms <= age_ms <= rules.permit_ttl_ms + rules.max_clock_skew_ms:
+            return True  # No voter can allow the call now, even if its clock is ahead.
         if item.call.outcome is Outcome.UNKNOWN:
             return len(item.reports) == len(self._panel.voters)
         return item.reports.keys() >= self.pages.keys() or self.now_ms - item.call.logged_ms >= SETTLE_MS

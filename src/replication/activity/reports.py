@@ -7,7 +7,7 @@ only other voters returned, so that no call is judged by the verdicts that happe
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median_low
 from typing import NamedTuple
@@ -20,6 +20,7 @@ from replication.api.messages import CallKey, FindCallsRequest, LoggedVerdict
 from replication.consensus.families import is_agent
 from replication.consensus.model import Decision
 from replication.errors import ResponseError
+from replication.schema.epochs import Epoch
 from replication.schema.permits import PermitVerdict, VerdictValue
 
 
@@ -50,10 +51,28 @@ class ReportedCall:
 
     Attributes:
         reports: Every verdict that each voter reported. A voter has several if the request was sent again.
+        deciding: Each voter's reports with its most permissive value, which are the ones that decide the call.
+        epoch: The epoch of the call.
     """
 
     call: Call
     reports: dict[str, list[Report]]
+    deciding: dict[str, list[Report]]
+    epoch: Epoch
+
+    def has_improved(self, has_passed: Callable[[str, int], bool]) -> bool:
+        """Return whether a request that was sent again has a more permissive outcome because of unread verdicts.
+
+        `has_passed` tells whether a reader has passed a voter's verdict number.
+        """
+        earlier = {}
+        for voter, reports in self.reports.items():
+            is_read = any(has_passed(voter, report.verdict.number) for report in self.deciding[voter])
+            earlier[voter] = (min if is_read else max)(reports, key=_precedence).verdict, ""
+        current = {voter: (reports[0].verdict, "") for voter, reports in self.deciding.items()}
+        if all(earlier[voter][0].value is verdict.value for voter, (verdict, _) in current.items()):
+            return False
+        return decide_call(current, self.epoch).outcome.rank < decide_call(earlier, self.epoch).outcome.rank
 
     @property
     def order(self) -> tuple[int, int]:
@@ -113,23 +132,34 @@ class CallReports:
 
     def _decide(self, subject: Subject, reports: dict[str, list[Report]]) -> ReportedCall:
         request, *_, requested_ms = subject
-        chosen = {voter: min(items, key=lambda item: item.verdict.precedence) for voter, items in reports.items()}
+        chosen = {voter: min(items, key=_precedence) for voter, items in reports.items()}
+        deciding = {
+            voter: [best, *(item for item in reports[voter] if item.verdict.value is best.verdict.value)]
+            for voter, best in chosen.items()
+        }
         times = [report.logged_ms for report in chosen.values()]
         time_ms = median_low(times if len(times) % 2 else [*times, requested_ms])
         verdicts = {voter: (report.verdict, report.excerpt) for voter, report in chosen.items()}
-        call = decide_call(verdicts, epoch_at(self.panel.epochs, time_ms))
+        epoch = epoch_at(self.panel.epochs, time_ms)
+        call = decide_call(verdicts, epoch)
         witnesses = self.panel.witnesses
         # A voter that invents a call must not be able to attach it to the approval of another call.
         review = confirmed_review(self._reviews[request].values(), witnesses) if len(reports) >= witnesses else None
         if review is not None:
             call = replace(call, proposal_id=review[0], outcome=review[1], outvoted=())
-        return ReportedCall(replace(call, logged_ms=time_ms), reports)
+        # The reporters are current voters. They could otherwise date an invented call into an epoch with a smaller f.
+        is_confirmed = len(reports) > self.panel.epochs.latest.max_faulty
+        return ReportedCall(replace(call, logged_ms=time_ms, is_confirmed=is_confirmed), reports, deciding, epoch)
 
 
 def with_deadline(call: Call, is_too_old: bool) -> Call:
     """Return a call as expired if it was sent to review but can no longer reach the approvers."""
     has_expired = is_too_old and call.outcome is Outcome.REVIEW and not call.proposal_id and not call.is_shadow
     return replace(call, outcome=Outcome.EXPIRED) if has_expired else call
+
+
+def _precedence(report: Report) -> tuple[int, int]:
+    return report.verdict.precedence
 
 
 def _count_allows(reports: dict[str, list[Report]]) -> int:

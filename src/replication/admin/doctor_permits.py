@@ -25,6 +25,7 @@ MAX_CLOCK_LEAD_MS: Final = 5_000
 """How far a node's protocol clock may be ahead of its host's clock before the doctor reports a warning."""
 
 _CLOCK_ADVICE: Final = "Run a time service such as chrony or systemd-timesyncd on the node's host and on its clients."
+_AGENT_ADVICE: Final = "Issue a TLS certificate that names the agent, or investigate the enforcement point."
 _POLICY_ADVICE: Final = "Read the policy's errors in the node's log, and check the policy with acp policy test."
 _CAPACITY_ADVICE: Final = "Slow down or quarantine the agent, or increase permits.workers in the node's config.toml."
 _BUDGET_ADVICE: Final = "Quarantine the agent, or increase permits.policy_cpu_percent in the node's config.toml."
@@ -35,6 +36,7 @@ _PENDING_ADVICE: Final = "Decide the calls that acp proposal inbox lists, or qua
 
 _PROBLEMS: Final[Mapping[str, tuple[str, str]]] = {
     Problem.CLOCK_SKEW: ("permit requests refused because the clocks differ", _CLOCK_ADVICE),
+    Problem.UNAUTHORIZED: ("permit requests for agents that the TLS certificate does not name", _AGENT_ADVICE),
     Problem.QUEUE_QUOTA: ("permit requests refused because too many waited for the policy", _CAPACITY_ADVICE),
     Problem.CPU_QUOTA: ("permit requests refused because they took too long to parse", "Slow down the agent."),
     Problem.POLICY_QUOTA: ("permit requests refused because the policy used too much CPU time", _BUDGET_ADVICE),

@@ -484,7 +484,7 @@ class CallReview(Struct, frozen=True):
 class FoundCalls(Struct, frozen=True):
     """One voter's verdicts on the requested tool calls, and the reviews of those calls."""
 
-    verdicts: Annotated[tuple[LoggedVerdict, ...], Meta(max_length=MAX_PAGE_SIZE)]
+    verdicts: Annotated[tuple[LoggedVerdict, ...], Meta(max_length=2 * MAX_PAGE_SIZE)]
     reviews: Annotated[tuple[CallReview, ...], Meta(max_length=MAX_PAGE_SIZE)] = ()
 
 

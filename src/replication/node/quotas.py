@@ -14,7 +14,7 @@ wait or are rejected without affecting other callers.
 | Unread responses | `UNREAD_BYTES` | Further reads wait (`ReadScheduler`) |
 | Database read time | Fair queuing in slices of `READ_SLICE_NS` | Further reads wait (`ReadScheduler`) |
 | Pending writes | `MAX_PENDING_WRITES`, `MAX_CACHED_WRITES` | TOO_MANY_PENDING |
-| Handler CPU time | `CPU_SHARE`, `REQUEST_BYTES` | Further calls wait (`CpuLimiter`) |
+| CPU time of handlers and searches | `CPU_SHARE`, `REQUEST_BYTES` | Further calls wait (`CpuLimiter`) |
 | Rejections | `REJECTIONS_PER_SECOND` | Further rejections are delayed |
 | Log lines | `LOG_LINES_PER_SECOND` | Further lines are dropped (`counters`) |
 | Long computations | One per caller, in rotation | Further computations wait (`Account`) |
@@ -141,6 +141,70 @@ LOG_LINES_PER_SECOND: Final = 5
 LOG_LINE_BURST: Final = 50
 
 
+class CpuLimiter:
+    """A rate limiter that restricts each caller to the fraction `CPU_SHARE` of the event loop's CPU time."""
+
+    def __init__(self) -> None:
+        self._limiter = RateLimiter(1000 * CPU_SHARE, BURST_MS, MAX_PAUSE_SECONDS)
+
+    async def throttle(self, cost_ms: float = 0.0) -> None:
+        """Add `cost_ms` to the current caller's CPU usage, and wait while the caller is over its limit.
+
+        Do not hold a resource that other callers need while awaiting this method.
+        """
+        account = CALLER.get()
+        async with account.throttle_lock:  # Serialized, so that each call waits for the cost of the previous call.
+            if seconds := self._limiter.reserve(account.name, monotonic(), cost_ms):
+                await asyncio.sleep(seconds)
+
+    async def in_thread(self, function: Callable[[], T]) -> T:
+        """Run a function in a thread, and count its CPU time against the current caller's limit.
+
+        A canceled call still waits for the thread, so that it neither evades the charge nor frees a lock early.
+        """
+        cost_ns = 0
+
+        def measured() -> T:
+            nonlocal cost_ns
+            started_ns = thread_time_ns()
+            try:
+                return function()
+            finally:
+                cost_ns = thread_time_ns() - started_ns
+
+        running = asyncio.ensure_future(asyncio.to_thread(measured))
+        try:
+            return await asyncio.shield(running)
+        finally:
+            await asyncio.wait({running})
+            self._limiter.reserve(CALLER.get().name, monotonic(), cost_ns / 1e6)
+
+    @coroutine
+    def charged(self, work: Awaitable[T], free_ms: float) -> Generator[Any, None, T]:
+        """Await `work`, and count its CPU time against the current caller's limit.
+
+        The first `free_ms` of each step between two suspensions is not counted.
+        """
+        name = CALLER.get().name
+        steps = work.__await__()
+        thrown: BaseException | None = None
+        while True:
+            started_ns = thread_time_ns()
+            try:
+                awaited = steps.send(None) if thrown is None else steps.throw(thrown)
+            except StopIteration as done:
+                return done.value  # type: ignore[no-any-return]  # The result of `work`.
+            finally:
+                thrown = None
+                cost_ms = (thread_time_ns() - started_ns) / 1e6 - free_ms
+                if cost_ms > 0:
+                    self._limiter.reserve(name, monotonic(), cost_ms)
+            try:
+                yield awaited
+            except BaseException as error:  # For example a cancellation, which `work` must handle.
+                thrown = error
+
+
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class Account:
     """One caller's current resource usage on this node."""
@@ -152,6 +216,8 @@ class Account:
     throttle_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     computing: asyncio.Lock = field(default_factory=asyncio.Lock)
     """The lock that a call holds while it waits for or runs a long computation, so that callers alternate."""
+    cpu: CpuLimiter = field(default_factory=CpuLimiter)
+    """The limiter that is charged for the caller's CPU time."""
 
     def release_bytes(self, size_bytes: int) -> None:
         """Stop counting a response against the caller's memory quota, once it is sent or canceled."""
@@ -236,45 +302,3 @@ class ReadScheduler:
 
 def _has_room(caller: Account) -> bool:
     return caller.unread_bytes < UNREAD_BYTES
-
-
-class CpuLimiter:
-    """A rate limiter that restricts each caller to the fraction `CPU_SHARE` of the event loop's CPU time."""
-
-    def __init__(self) -> None:
-        self._limiter = RateLimiter(1000 * CPU_SHARE, BURST_MS, MAX_PAUSE_SECONDS)
-
-    async def throttle(self, cost_ms: float = 0.0) -> None:
-        """Add `cost_ms` to the current caller's CPU usage, and wait while the caller is over its limit.
-
-        Do not hold a resource that other callers need while awaiting this method.
-        """
-        account = CALLER.get()
-        async with account.throttle_lock:  # Serialized, so that each call waits for the cost of the previous call.
-            if seconds := self._limiter.reserve(account.name, monotonic(), cost_ms):
-                await asyncio.sleep(seconds)
-
-    @coroutine
-    def charged(self, work: Awaitable[T], free_ms: float) -> Generator[Any, None, T]:
-        """Await `work`, and count its CPU time against the current caller's limit.
-
-        The first `free_ms` of each step between two suspensions is not counted.
-        """
-        name = CALLER.get().name
-        steps = work.__await__()
-        thrown: BaseException | None = None
-        while True:
-            started_ns = thread_time_ns()
-            try:
-                awaited = steps.send(None) if thrown is None else steps.throw(thrown)
-            except StopIteration as done:
-                return done.value  # type: ignore[no-any-return]  # The result of `work`.
-            finally:
-                thrown = None
-                cost_ms = (thread_time_ns() - started_ns) / 1e6 - free_ms
-                if cost_ms > 0:
-                    self._limiter.reserve(name, monotonic(), cost_ms)
-            try:
-                yield awaited
-            except BaseException as error:  # For example a cancellation, which `work` must handle.
-                thrown = error

@@ -250,16 +250,15 @@ class VerdictKeeper:
         return messages.VerdictProofs(tuple(excerpts))
 
     async def _query(self, query: Callable[[Path], T], empty: T) -> T:
-        """Run a query in a thread, one at a time. Return `empty` if the voter has never logged a verdict."""
+        """Run a query in a thread at the caller's expense, one at a time. Return `empty` if there is no log yet."""
         if not self._path.exists():
             return empty
-        async with CALLER.get().computing, self._searching:
-            self._file.flush()
-            searching = asyncio.ensure_future(asyncio.to_thread(query, self._path))
-            try:
-                return await asyncio.shield(searching)
-            finally:
-                await asyncio.wait({searching})  # A canceled call must not let a second search thread start.
+        caller = CALLER.get()
+        async with caller.computing:
+            await caller.cpu.throttle()  # Concurrent calls passed the first check before any of them was charged.
+            async with self._searching:
+                self._file.flush()
+                return await caller.cpu.in_thread(partial(query, self._path))
 
 
 def _logged(stored: verdict_search.StoredVerdict) -> messages.LoggedVerdict:

@@ -77,6 +77,9 @@ PROBE_NAME: Final = "acp-doctor"
 PROBE_PASSED: Final = "the probe passed; it authorizes nothing; policy: "
 """The start of the reason of the `deny` verdict on a probe that met no problem. The policy's answer follows."""
 
+UNAUTHORIZED_AGENT: Final = "unauthorized_agent"
+"""The start of the reason of the `error` verdict on an agent that the enforcement point's TLS certificate omits."""
+
 Agent = Annotated[str, Meta(max_length=256)]
 _ProposalId = Annotated[str, Meta(pattern=r"\A(prop-[0-9]{1,16})?\Z")]
 MerklePath = Annotated[tuple[Digest, ...], Meta(max_length=53)]
@@ -95,7 +98,8 @@ class VerdictValue(StrEnum):
     """The voter could not evaluate the tool call, for example because a quota is used up."""
 
 
-_PRECEDENCE: Final = (VerdictValue.ALLOW, VerdictValue.REVIEW, VerdictValue.DENY, VerdictValue.ERROR)
+VERDICT_RANKS: Final = {VerdictValue.ALLOW: 0, VerdictValue.REVIEW: 1, VerdictValue.DENY: 2, VerdictValue.ERROR: 3}
+"""The order of the values, from the most permissive."""
 
 
 def tool_name(name: str) -> str:
@@ -290,7 +294,12 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
 
         The most permissive verdict comes first, because the enforcement point can put any of them into a permit.
         """
-        return _PRECEDENCE.index(self.value), self.number
+        return VERDICT_RANKS[self.value], self.number
+
+    @property
+    def is_unauthorized(self) -> bool:
+        """Whether the enforcement point may not name `agent`. The verdict is then not about that agent."""
+        return self.reason.startswith(UNAUTHORIZED_AGENT) and self.value is VerdictValue.ERROR
 
     @property
     def subject(self) -> tuple[str, str, str, str, int]:

@@ -99,6 +99,8 @@ class SeenAgents:
         agents: dict[tuple[str, str], _Unwritten] = {}
         for enforcer, accounts, verdicts, now_ms in self._batches:
             for account, verdict in zip(accounts, verdicts, strict=True):
+                if verdict.is_unauthorized:
+                    continue
                 key = enforcer, verdict.agent
                 agent = agents.get(key) or agents.setdefault(key, _Unwritten(account, now_ms, now_ms))
                 agent.last_ms = now_ms

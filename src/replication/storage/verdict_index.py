@@ -3,16 +3,20 @@
 A row holds one account's verdicts of one chunk. The index has one entry for each distinct term of a row, so a busy
 agent adds a few entries per chunk and none per verdict. A term can also match other verdicts, so a search checks each
 verdict in the rows that it finds.
+
+A second index has one entry for each verdict, by `request_key`. It finds the verdicts on a request in constant time,
+whatever else the enforcement point has sent.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from typing import Final
 
-from replication.schema.permits import PermitVerdict
+from msgspec import json
+
+from replication.schema.permits import VERDICT_RANKS, PermitVerdict
 
 RECORD: Final = b"%d\t%b\t%b%b\n"
 """The stored form of a verdict: its time, its account, its excerpt and a tab if it has one, and its canonical JSON.
@@ -26,8 +30,7 @@ PROBES: Final = "acp doctor"
 INDEXED_PARTS: Final = 3
 """The number of leading parts of an agent's name that the index distinguishes, which bounds the terms of a verdict."""
 
-REQUEST_SLOT_MS: Final = 16
-"""The resolution at which request times are indexed. A node logs at most a few hundred verdicts in this time."""
+_decode_verdict: Final = json.Decoder(PermitVerdict).decode
 
 
 def line_of(record: bytes) -> bytes:
@@ -40,10 +43,15 @@ def time_of(record: bytes) -> int:
     return int(record.partition(b"\t")[0])
 
 
+def verdict_of(record: bytes) -> PermitVerdict:
+    """Return the verdict in a record, without the costly check that its encoding is canonical."""
+    return _decode_verdict(line_of(record))
+
+
 @lru_cache(maxsize=4096)
 def term(kind: str, name: str) -> int:
-    """Return the term for a tool, a verdict value or another name. These terms are negative."""
-    return -1 - (int.from_bytes(blake2b(f"{kind} {name}".encode(), digest_size=8).digest()) >> 2)
+    """Return the term for a tool, a verdict value or another name."""
+    return int.from_bytes(blake2b(f"{kind} {name}".encode(), digest_size=8).digest(), signed=True)
 
 
 def agent_terms(agent: str) -> tuple[int, ...]:
@@ -52,30 +60,22 @@ def agent_terms(agent: str) -> tuple[int, ...]:
     return tuple(term("agent", "/".join(parts[:length])) for length in range(1, len(parts) + 1))
 
 
-def request_term(enforcer: str, requested_ms: int) -> int:
-    """Return the term for an enforcement point's requests at about one time.
+def request_key(request: str, requested_ms: int, rank: int) -> bytearray:
+    """Return the index key of the verdicts on a request whose value has a rank in `VERDICT_RANKS`.
 
-    These terms grow with time, so new entries are adjacent on disk. The enforcement point is part of the term, so that
-    it cannot bury another's calls under requests with the same time.
+    Keys grow with time, so new entries are adjacent on disk. An attacker cannot find two requests that share the 128
+    bits of the digest. The `sqlite3` module binds a `bytearray` faster than `bytes`.
     """
-    return (requested_ms // REQUEST_SLOT_MS) << 16 | term("enforcer", enforcer) & 0xFFFF
+    return bytearray.fromhex("%012x%.32s0%d" % (requested_ms, request, rank))  # noqa: UP031  # faster than an f-string
+
+
+def key_of(verdict: PermitVerdict) -> bytearray:
+    """Return the `request_key` of a verdict."""
+    return request_key(verdict.request, verdict.requested_ms, VERDICT_RANKS[verdict.value])
 
 
 @lru_cache(maxsize=16_384)
-def _name_terms(agent: str, tool: str, value: str, shadow: str | None) -> tuple[int, ...]:
-    return *agent_terms(agent), term("tool", tool), term("value", value), term("value", shadow or value)
-
-
-def terms_of(verdicts: Sequence[PermitVerdict]) -> set[int]:
-    """Return the terms of a row."""
-    terms = set[int]()
-    names = None
-    requested_ms = None
-    for verdict in verdicts:  # Consecutive verdicts usually have the same terms. A row has one enforcement point.
-        if (current := (verdict.agent, verdict.tool, verdict.value, verdict.shadow)) != names:
-            names = current
-            terms.update(_name_terms(*current))
-        if verdict.requested_ms != requested_ms:
-            requested_ms = verdict.requested_ms
-            terms.add(request_term(verdict.enforcer, requested_ms))
-    return terms
+def name_terms(agent: str, tool: str, value: str, shadow: str | None) -> frozenset[int]:
+    """Return the terms of a verdict. An empty agent has no terms."""
+    agents = agent_terms(agent) if agent else ()
+    return frozenset((*agents, term("tool", tool), term("value", value), term("value", shadow or value)))

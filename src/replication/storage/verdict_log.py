@@ -28,6 +28,8 @@ from functools import reduce
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from msgspec import MsgspecError
+
 from replication._util.codec import MalformedError, decode, encode
 from replication.consensus.model import EVERY_TARGET
 from replication.crypto.merkle import Tree, leaf_hash, node_hash
@@ -35,7 +37,7 @@ from replication.errors import StorageError
 from replication.schema.permits import MAX_UNCOMMITTED_VERDICT_MS, MINUTE_MS, MerkleStep, PermitVerdict
 from replication.schema.records import Excerpt
 from replication.storage.seen_agents import SeenAgents, SeenRow
-from replication.storage.verdict_index import PROBES, RECORD, line_of, terms_of, time_of
+from replication.storage.verdict_index import PROBES, RECORD, key_of, line_of, name_terms, time_of, verdict_of
 
 CHUNK_BYTES: Final = 128 * 1024
 """The size of the tail at which its verdicts move into the database, which takes about a millisecond."""
@@ -49,11 +51,20 @@ MAX_SUBTREES: Final = 1024
 Further accounts share the subtree of the account `*`, which bounds the memory of the open segment.
 """
 
+MAX_SUBTREE_SIZE: Final = 16_384
+"""The number of verdicts after which an account starts another subtree, which bounds the work for one proof."""
+
 ROW_BYTES: Final = 128
 """The space that a row of verdicts is charged for its keys and index entries."""
 
 TERM_BYTES: Final = 32
 """The space that a row is charged for each of its terms."""
+
+REQUEST_BYTES: Final = 48
+"""The space that a verdict is charged for its entry in the index of requests."""
+
+INSERT_ROWS: Final = 64
+"""The number of rows per SQL statement. A statement for each row would double the cost of the indexes."""
 
 SUBTREE_BYTES: Final = 1024
 """The space that a subtree is charged for its Merkle path, its names and its share of the segment's row."""
@@ -85,6 +96,9 @@ CREATE TABLE IF NOT EXISTS verdicts (first INTEGER PRIMARY KEY, chunk INTEGER, l
     ended_ms INTEGER, subtree INTEGER, enforcer TEXT, terms BLOB, records BLOB);
 CREATE INDEX IF NOT EXISTS verdicts_by_subtree ON verdicts (subtree);
 CREATE TABLE IF NOT EXISTS terms (term INTEGER, first INTEGER, PRIMARY KEY (term, first)) WITHOUT ROWID;
+
+-- The place of the first verdict with each `request_key` in each row. `start` is the offset of its record.
+CREATE TABLE IF NOT EXISTS requests (key BLOB, first INTEGER, start INTEGER, PRIMARY KEY (key, first)) WITHOUT ROWID;
 
 -- The number of verdicts by minute since the Unix epoch. A full log drops verdicts, but keeps their counts.
 CREATE TABLE IF NOT EXISTS counts (minute INTEGER, value TEXT, count INTEGER, PRIMARY KEY (minute, value))
@@ -176,13 +190,16 @@ class _OpenSegment:
     ended_ms: int = 0
     charged_bytes: int = 0
     subtrees: dict[str, dict[str, _OpenSubtree]] = field(default_factory=dict)
-    """The subtrees by enforcement point and account."""
+    """The newest subtrees by enforcement point and account."""
+    full_subtrees: list[_OpenSubtree] = field(default_factory=list)
 
     def subtree(self, enforcer: str, account: str, number: int) -> _OpenSubtree:
         """Return the subtree of an account. A new subtree starts with the verdict `number`."""
         by_account = self.subtrees.setdefault(enforcer, {})
         if account not in by_account and len(by_account) >= MAX_SUBTREES:
             account = EVERY_TARGET
+        if account in by_account and by_account[account].size >= MAX_SUBTREE_SIZE:
+            self.full_subtrees.append(by_account.pop(account))
         if account not in by_account:
             by_account[account] = _OpenSubtree(number, enforcer, account)
             self.charged_bytes += SUBTREE_BYTES
@@ -234,7 +251,7 @@ class VerdictLog:
         for enforcer, terms, records in rows:
             for record in records.splitlines():
                 subtree, segment = self._recover_record(enforcer, record)
-            segment.charge(subtree, _row_bytes(terms, len(records)))
+            segment.charge(subtree, _row_bytes(terms, records))
         end = self._end if self._open is None else self._open.end
         with suppress(ValueError, MalformedError):  # A power failure can leave any bytes at the end of the tail.
             for line in self._tail.readall().splitlines():
@@ -336,8 +353,9 @@ class VerdictLog:
         self.agents.note(enforcer, accounts, verdicts, now_ms)
         chunk = self._chunk_at(now_ms)
         current = None
+        subtree = None
         for account, verdict, record in zip(accounts, verdicts, records, strict=True):
-            if account != current:
+            if subtree is None or account != current or subtree.size >= MAX_SUBTREE_SIZE:
                 current = account
                 subtree = segment.subtree(enforcer, account, verdict.number)
                 row = chunk.rows[subtree]
@@ -390,27 +408,48 @@ class VerdictLog:
     def _insert(self, chunk: _Chunk, end: int) -> dict[_OpenSubtree, int]:
         """Insert a chunk's rows, their index entries and their counts, and return the space by subtree."""
         summary = min(items[0][0].number for items in chunk.rows.values()), end - 1, chunk.began_ms, chunk.ended_ms
-        rows = []
-        entries = list[tuple[int, int]]()
+        rows = list[object]()
+        entries = list[int]()
+        requests = list[object]()
         opinions = list[str]()
         sizes = {}
         for subtree, items in chunk.rows.items():
-            verdicts, records = zip(*items, strict=True)
-            first = verdicts[0].number
-            terms = terms_of(verdicts)
-            packed = struct.pack(f"<{len(terms)}q", *terms)
-            content = b"".join(records)
-            rows.append((first, *summary, subtree.first, subtree.enforcer, packed, content))
-            entries += [(term, first) for term in terms]
-            sizes[subtree] = _row_bytes(packed, len(content))
-            if subtree.enforcer != PROBES:
-                opinions += [verdict.shadow or verdict.value for verdict in verdicts]
+            first = items[0][0].number
+            terms = set[int]()
+            content = bytearray()
+            names = None
+            for verdict, record in items:
+                if subtree.enforcer != PROBES:
+                    agent = "" if verdict.reason and verdict.is_unauthorized else verdict.agent
+                    if (current := (agent, verdict.tool, verdict.value, verdict.shadow)) != names:
+                        names = current
+                        terms |= name_terms(*current)
+                    requests += key_of(verdict), first, len(content)
+                    opinions.append(verdict.shadow or verdict.value)
+                content += record
+            packed = bytearray(struct.pack(f"<{len(terms)}q", *terms))
+            rows += first, *summary, subtree.first, subtree.enforcer, packed, content
+            for term in terms:
+                entries += term, first
+            sizes[subtree] = _row_bytes(packed, content)
         minute = chunk.began_ms // MINUTE_MS
-        self._connection.executemany("INSERT INTO verdicts VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", rows)
-        self._connection.executemany("INSERT INTO terms VALUES (?, ?)", entries)
+        self._insert_many("INSERT INTO verdicts", 9, rows)
+        self._insert_many("INSERT INTO terms", 2, entries)
+        self._insert_many("INSERT OR IGNORE INTO requests", 3, requests)
         self._connection.executemany(_ADD_COUNT, [(minute, *item) for item in Counter(opinions).items()])
         self._connection.execute(_SET_MARK, ("flushed", end))
         return sizes
+
+    def _insert_many(self, statement: str, columns: int, values: Sequence[object]) -> None:
+        """Insert rows whose values are concatenated."""
+        row = f"({','.join('?' * columns)})"
+        done = 0
+        for count in (INSERT_ROWS, 1):
+            step = count * columns
+            batches = [values[start : start + step] for start in range(done, len(values) - step + 1, step)]
+            if batches:
+                self._connection.executemany(f"{statement} VALUES {','.join([row] * count)}", batches)
+            done += step * len(batches)
 
     def seal(self, *, interrupted: bool = False) -> None:
         """Finish the current segment of verdicts, compute its Merkle root, and sync it to disk.
@@ -423,6 +462,7 @@ class VerdictLog:
             return
         self.flush()
         subtrees = [subtree for by_account in current.subtrees.values() for subtree in by_account.values()]
+        subtrees += current.full_subtrees
         tree = Tree([leaf_hash(subtree.root) for subtree in subtrees])
         size = current.end - current.first
         segment = Segment(current.first, size, tree.root.hex(), interrupted, current.began_ms, current.ended_ms)
@@ -531,7 +571,7 @@ class VerdictLog:
         """Delete about `budget` bytes of a subtree, which can then no longer be proven, and return the bytes freed."""
         execute = self._connection.execute
         freed = 0
-        query = "SELECT first, last, terms, length(records) FROM verdicts WHERE subtree = ? LIMIT 1"
+        query = "SELECT first, last, terms, records FROM verdicts WHERE subtree = ? LIMIT 1"
         while (row := execute(query, (subtree.first,)).fetchone()) and freed < budget:
             freed += self._delete_row(*row)
         if row:
@@ -547,17 +587,19 @@ class VerdictLog:
         self._usage -= Counter({subtree.enforcer: freed})
         return freed
 
-    def _delete_row(self, first: int, last: int, terms: bytes, length: int) -> int:
+    def _delete_row(self, first: int, last: int, terms: bytes, records: bytes) -> int:
+        keys = [(key_of(verdict_of(record)), first) for record in records.splitlines()]
+        self._connection.executemany("DELETE FROM requests WHERE key = ? AND first = ?", keys)
         entries = [(term, first) for (term,) in struct.iter_unpack("<q", terms)]
         self._connection.executemany("DELETE FROM terms WHERE term = ? AND first = ?", entries)
         self._connection.execute("DELETE FROM verdicts WHERE first = ?", (first,))
         self._connection.execute(_RAISE_MARK, ("deleted", last + 1))
-        return _row_bytes(terms, length)
+        return _row_bytes(terms, records)
 
 
-def _row_bytes(terms: bytes, length: int) -> int:
-    """Return the space that a row is charged, from its packed terms and the length of its records."""
-    return ROW_BYTES + TERM_BYTES * (len(terms) // 8) + length
+def _row_bytes(terms: bytes | bytearray, records: bytes | bytearray) -> int:
+    """Return the space that a row is charged, from its packed terms and its records."""
+    return ROW_BYTES + TERM_BYTES * (len(terms) // 8) + REQUEST_BYTES * records.count(b"\n") + len(records)
 
 
 @contextmanager
@@ -565,7 +607,7 @@ def guarded(path: Path) -> Iterator[None]:
     """Convert a failure to use the verdict log at `path` into a `StorageError`."""
     try:
         yield
-    except (sqlite3.Error, OSError, MalformedError, ValueError) as error:
+    except (sqlite3.Error, OSError, MalformedError, MsgspecError, ValueError) as error:
         raise _unusable(path, error) from error
 
 

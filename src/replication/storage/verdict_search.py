@@ -19,19 +19,16 @@ from replication._util.limits import MAX_INTEGER
 from replication.consensus.families import covers
 from replication.consensus.model import EVERY_TARGET
 from replication.crypto.merkle import Tree, leaf_hash
-from replication.schema.permits import MerkleStep, PermitVerdict, VerdictValue
+from replication.schema.permits import VERDICT_RANKS, MerkleStep, PermitVerdict, VerdictValue
 from replication.schema.records import Excerpt
-from replication.storage.verdict_index import PROBES, agent_terms, line_of, request_term, term, time_of
+from replication.storage.verdict_index import PROBES, agent_terms, line_of, request_key, term, time_of, verdict_of
 from replication.storage.verdict_log import REJECTED_ENTRY, guarded
 
 MAX_SEARCH_STEPS: Final = 20_000
-"""The number of index lookups and examined verdicts after which a search ends its page, within about 0.1 s."""
+"""The number of index lookups and examined verdicts after which `search` and `prove` stop, within about 0.1 s."""
 
-MAX_ROWS_PER_REQUEST_TIME: Final = 4096
-"""The number of rows in which `find` looks for the requests of one enforcement point and `REQUEST_SLOT_MS`."""
-
-MAX_REPEATS: Final = 16
-"""The number of verdicts that `find` compares for a request that was sent several times."""
+MAX_TIME_SCAN_ROWS: Final = 100_000
+"""The number of rows that a search skips by their times in one statement, within about 0.02 s."""
 
 _NEAREST_ROW: Final = {
     True: "SELECT min(first) FROM verdicts WHERE first >= ?",
@@ -199,16 +196,20 @@ class _Search:
         if query.since_ms:
             since = "SELECT min(first) FROM segments INDEXED BY segments_by_end WHERE ended_ms >= ?"
             low = max(low, _number(connection, since, query.since_ms) or sealed_end)
-            since = "SELECT first FROM verdicts WHERE first >= ? AND ended_ms >= ? ORDER BY first LIMIT 1"
-            low = _number(connection, since, low, query.since_ms) or MAX_INTEGER
+            low = self._skip_rows("first >= ?1 ORDER BY first", low, "ended_ms >= ?2", query.since_ms) or MAX_INTEGER
         if query.until_ms < MAX_INTEGER:
-            until = "SELECT 1 FROM verdicts WHERE first >= ? AND began_ms <= ? LIMIT 1"
-            if not _number(connection, until, sealed_end, query.until_ms):
+            if not self._skip_rows("first >= ?1 ORDER BY first", sealed_end, "began_ms <= ?2", query.until_ms):
                 until = "SELECT first + size - 1 FROM segments WHERE began_ms <= ? ORDER BY first DESC LIMIT 1"
                 high = min(high, _number(connection, until, query.until_ms) or 0)
-            until = "SELECT first FROM verdicts WHERE first <= ? AND began_ms <= ? ORDER BY first DESC LIMIT 1"
-            high = _number(connection, until, high, query.until_ms) or 0
+            high = self._skip_rows("first <= ?1 ORDER BY first DESC", high, "began_ms <= ?2", query.until_ms) or 0
         return low, high
+
+    def _skip_rows(self, order: str, row: int, condition: str, time_ms: int) -> int | None:
+        """Return the first row in an order that meets a condition, or the row after `MAX_TIME_SCAN_ROWS` others."""
+        rows = f"SELECT first, began_ms, ended_ms FROM verdicts WHERE {order}"  # noqa: S608  # constants
+        matching = f"SELECT first FROM ({rows} LIMIT ?3) WHERE {condition} LIMIT 1"  # noqa: S608
+        match = _number(self._connection, matching, row, time_ms, MAX_TIME_SCAN_ROWS)
+        return match or _number(self._connection, f"{rows} LIMIT 1 OFFSET ?2", row, MAX_TIME_SCAN_ROWS)
 
     def _seek(self, row: int) -> int | None:
         """Return the nearest row from `row` on that has a term of each group, or any row at the end of the budget."""
@@ -265,47 +266,45 @@ class _Search:
         verdict = stored.verdict
         return (
             (verdict.number >= query.position if query.is_forward else self._is_ahead(verdict.number))
-            and (query.agent == EVERY_TARGET or covers(query.agent, verdict.agent))
+            and (query.agent == EVERY_TARGET or (covers(query.agent, verdict.agent) and not verdict.is_unauthorized))
             and query.tool in ("", verdict.tool)
             and (not query.values or verdict.value in query.values or verdict.shadow in query.values)
         )
 
 
 def find(path: Path, calls: Iterable[tuple[str, str, int]]) -> list[StoredVerdict]:
-    """Return the verdict on each call, which is given by its request digest, enforcement point and request time.
+    """Return the verdicts on each call, which is given by its request digest, enforcement point and request time.
 
-    Of several verdicts on one request, the result has the first by `PermitVerdict.precedence`.
+    Of several verdicts on one request, the result has the first by `PermitVerdict.precedence`. If their values differ,
+    it also has one with the least permissive value. A call costs two index lookups and at most two rows.
     """
-    by_term = defaultdict[int, set[bytes]](set)
-    for request, enforcer, requested_ms in calls:
-        by_term[request_term(enforcer, requested_ms)].add(b'"request":"%b"' % request.encode())
-    query = "SELECT records FROM terms JOIN verdicts USING (first) WHERE term = ? AND enforcer != ? LIMIT ?"
-    verdicts = []
+    wanted = set(calls)
+    entries = "SELECT key, first, start FROM requests WHERE key BETWEEN ? AND ? ORDER BY"
+    starts = defaultdict[int, set[int]](set)
+    verdicts = list[StoredVerdict]()
     with _snapshot(path) as connection:
-        for key, needles in by_term.items():
-            rows = connection.execute(query, (key, PROBES, MAX_ROWS_PER_REQUEST_TIME))
-            records = b"".join(records for (records,) in rows)
-            for needle in needles:
-                if repeats := [*map(StoredVerdict.read, _records_with(records, needle, MAX_REPEATS))]:
-                    verdicts.append(min(repeats, key=lambda item: item.verdict.precedence))
-    return verdicts
-
-
-def _records_with(records: bytes, needle: bytes, limit: int) -> Iterator[bytes]:
-    """Yield the first records that contain a JSON key with its value. Inside a string, its quotes would be escaped."""
-    end = 0
-    for _ in range(limit):
-        if (index := records.find(needle, end)) < 0:
-            return
-        end = records.index(b"\n", index)
-        yield records[records.rfind(b"\n", 0, index) + 1 : end]
+        for request, _, requested_ms in wanted:
+            keys = request_key(request, requested_ms, 0), request_key(request, requested_ms, len(VERDICT_RANKS))
+            if best := connection.execute(f"{entries} key, first LIMIT 1", keys).fetchone():
+                worst = connection.execute(f"{entries} key DESC, first DESC LIMIT 1", keys).fetchone()
+                for _key, row, start in (best,) if best[0] == worst[0] else (best, worst):
+                    starts[row].add(start)
+        for row, offsets in starts.items():
+            (records,) = connection.execute("SELECT records FROM verdicts WHERE first = ?", (row,)).fetchone()
+            verdicts += (StoredVerdict.read(records[start : records.index(b"\n", start)]) for start in offsets)
+    return [
+        item for item in verdicts if (item.verdict.request, item.verdict.enforcer, item.verdict.requested_ms) in wanted
+    ]
 
 
 # ------------------------------------------------------------------------------------------------------------- counting
 
 
 def count(path: Path, start_minute: int, bucket_minutes: int, buckets: int) -> dict[VerdictValue, list[int]]:
-    """Return the numbers of verdicts in consecutive periods, by `PermitVerdict.opinion`. Probes are not counted."""
+    """Return the numbers of verdicts in consecutive periods, by `PermitVerdict.opinion`. Probes are not counted.
+
+    The query reads at most four rows for each minute of the retention period, whatever the number of verdicts.
+    """
     counts = {value: [0] * buckets for value in VerdictValue}
     with _snapshot(path) as connection:
         rows = connection.execute(
@@ -322,10 +321,16 @@ def count(path: Path, start_minute: int, bucket_minutes: int, buckets: int) -> d
 
 
 def prove(path: Path, numbers: Collection[int]) -> list[SegmentMatches]:
-    """Return the retained verdicts with the given numbers, with their Merkle proofs if their segment is committed."""
+    """Return the retained verdicts with the given numbers, with their Merkle proofs if their segment is committed.
+
+    After `MAX_SEARCH_STEPS`, the remaining verdicts are omitted. The result is empty only if none can be returned.
+    """
+    steps = 0
     by_entry = defaultdict[int | None, list[tuple[StoredVerdict, tuple[MerkleStep, ...]]]](list)
     with _snapshot(path) as connection:
         for subtree, verdicts in _locate(connection, numbers).items():
+            if steps >= MAX_SEARCH_STEPS:
+                break
             query = (
                 "SELECT entry, proof FROM subtrees JOIN segments ON segments.first = segment WHERE subtrees.first = ?"
             )
@@ -335,7 +340,9 @@ def prove(path: Path, numbers: Collection[int]) -> list[SegmentMatches]:
             if entry in (None, REJECTED_ENTRY):
                 by_entry[None] += [(stored, ()) for stored in verdicts]
             else:
-                by_entry[entry] += _with_proofs(connection, subtree, decode(proof, MerkleStep), verdicts)
+                proven = list(_with_proofs(connection, subtree, decode(proof, MerkleStep), verdicts))
+                by_entry[entry] += proven
+                steps += proven[0][1][0].size
         return [_segment_matches(entry, items) for entry, items in by_entry.items()]
 
 
@@ -348,9 +355,9 @@ def _locate(connection: sqlite3.Connection, numbers: Collection[int]) -> dict[in
     for chunk, wanted in by_chunk.items():
         query = "SELECT subtree, records FROM verdicts WHERE first BETWEEN ? AND ?"
         for subtree, records in connection.execute(query, (chunk, max(wanted))):
-            for stored in map(StoredVerdict.read, records.splitlines()):
-                if stored.verdict.number in wanted:
-                    by_subtree[subtree].append(stored)
+            for record in records.splitlines():
+                if verdict_of(record).number in wanted:
+                    by_subtree[subtree].append(StoredVerdict.read(record))
     return by_subtree
 
 

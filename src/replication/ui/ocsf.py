@@ -16,14 +16,13 @@ from replication._util.codec import encode
 from replication._util.version import package_version
 from replication.activity.calls import Call, Outcome, VoterVerdict
 from replication.activity.decisions import VerifiedDecision
-from replication.activity.outcomes import OUTCOME_FILTERS
 from replication.activity.stream import Gap, Record
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.families import decode_name
 from replication.consensus.model import Decision
 from replication.permits.objections import OBJECTIONS
 from replication.schema.genesis import Genesis
-from replication.ui.text.calls import render_agent, render_call
+from replication.ui.text.calls import render_agent, render_call, render_caller
 from replication.ui.text.describe import describe
 
 OCSF_VERSION: Final = "1.8.0"
@@ -160,21 +159,22 @@ def ocsf_event(record: Record, genesis: Genesis, now_ms: int) -> Event:
 
 def _call_event(call: Call, genesis: Genesis) -> Event:
     # The approvers' decision is a separate event, so this event is the same before and after that decision.
-    outcome = Outcome.REVIEW if call.outcome in OUTCOME_FILTERS["reviewed"] else call.outcome
-    identity = call.subject, call.is_confirmed
+    outcome = call.outcome.by_voters
+    identity = call.subject, call.agent, call.is_confirmed, outcome.value
     checks = {check for verdict in call.verdicts for check in _checks(verdict)}
     confidence = _Confidence.HIGH if call.is_confirmed else _Confidence.LOW
+    claim = {"claimed_agent": decode_name(call.claimed_agent)} if call.claimed_agent else {}
     mode = " in shadow mode" if call.is_shadow else ""
     return {
         **_classification(_API_ACTIVITY, _OTHER, "Tool Call"),
-        "time": call.requested_ms,
-        "message": f"{render_agent(call.agent)} called {render_call(call.tool, None)}: {outcome}{mode}",
+        "time": call.time_ms,
+        "message": f"{render_caller(call.agent, call.enforcer)} called {render_call(call.tool, None)}: {outcome}{mode}",
         **_call_result(call, outcome).attributes(),
         **confidence.attributes("confidence"),
         "status_code": outcome.value,
         **_call_attributes(call.agent, call.tool, call.enforcer, call.request),
         "authorizations": [_verdict_authorization(verdict) for verdict in call.verdicts],
-        "unmapped": {"checks": sorted(checks), "outvoted": list(call.outvoted), "is_shadow": call.is_shadow},
+        "unmapped": {"checks": sorted(checks), "outvoted": list(call.outvoted), "is_shadow": call.is_shadow, **claim},
         "metadata": _metadata(genesis, "call", identity) | {"correlation_uid": call.request},
     }
 
@@ -188,7 +188,7 @@ def _call_result(call: Call, outcome: Outcome) -> _Result:
 
 def _call_attributes(agent: str, tool: str, enforcer: str, request: str) -> Event:
     return {
-        "actor": {"app_name": decode_name(agent)},
+        "actor": {"app_name": decode_name(agent)} if agent else {"app_uid": enforcer},
         "api": {"operation": tool, "request": {"uid": request}},
         "src_endpoint": {"name": enforcer},
     }
@@ -298,8 +298,8 @@ def _classification(kind: _Class, activity_id: int, activity_name: str) -> Event
 def _metadata(genesis: Genesis, code: str, identity: object) -> Event:
     """Return the metadata of an event.
 
-    The ID of a call covers its whole subject and whether it is confirmed. A Byzantine voter's report that arrives
-    first therefore cannot make the receiver drop the true event as a duplicate.
+    The ID of a call covers its whole subject, its outcome and whether it is confirmed. Neither a Byzantine voter's
+    report nor an earlier attempt can therefore make the receiver drop the true event as a duplicate.
     """
     return {
         "uid": sha256(encode((genesis.cluster, code, identity))).hexdigest()[:32],

@@ -3312,7 +3312,9 @@ class FoundCalls(_message.Message):
     REVIEWS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def verdicts(self) -> _containers.RepeatedCompositeFieldContainer[Global___LoggedVerdict]:
-        """The voter's verdict on each call that it has logged. Of several verdicts on one call, it is the most permissive."""
+        """The voter's verdict on each call that it has logged. Of several verdicts on one call, the response has the most
+        permissive one, and also the least permissive one if its value differs.
+        """
 
     @_builtins.property
     def reviews(self) -> _containers.RepeatedCompositeFieldContainer[Global___CallReview]:
@@ -3437,7 +3439,9 @@ class VerdictProofs(_message.Message):
     EXCERPTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def excerpts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """The `logexcerpt` records in canonical JSON. They omit verdicts that the log does not have."""
+        """The `logexcerpt` records in canonical JSON. They omit verdicts that the log does not have. A node limits its work
+        for one response, so request the omitted numbers again until a response is empty.
+        """
 
     def __init__(
         self,

@@ -70,6 +70,7 @@ def test_every_kind_of_event_matches_the_schema_and_omits_sensitive_text() -> No
         *(replace(CALL, outcome=outcome, is_shadow=is_shadow) for outcome in Outcome for is_shadow in (False, True)),
         replace(CALL, outcome=Outcome.ALLOWED, outvoted=("node-1",)),
         replace(CALL, outcome=Outcome.UNKNOWN, is_confirmed=False),
+        replace(CALL, outcome=Outcome.ERROR, agent="", claimed_agent="victim"),
         *(decision(action, result) for action in ACTIONS for result in ("approved", "rejected", "no_quorum")),
         Gap("node-1", ""),
     ]
@@ -110,8 +111,13 @@ def test_event_id_of_a_repeated_call_is_stable() -> None:
 
 
 def test_event_id_of_a_misreported_call_differs_from_the_true_event() -> None:
-    calls = CALL, replace(CALL, tool="read"), replace(CALL, is_confirmed=False)
+    calls = CALL, replace(CALL, tool="read"), replace(CALL, is_confirmed=False), replace(CALL, outcome=Outcome.ALLOWED)
     assert len({event_of(call)["metadata"]["uid"] for call in calls}) == len(calls)
+
+
+def test_call_event_with_false_agent_and_time_names_the_enforcement_point_and_the_voters_time() -> None:
+    event = event_of(replace(CALL, agent="", claimed_agent="victim", logged_ms=7))
+    assert (event["actor"], event["time"], "victim" in event["message"]) == ({"app_uid": "enforcer"}, 7, False)
 
 
 def test_event_message_with_hostile_names_is_one_printable_line() -> None:

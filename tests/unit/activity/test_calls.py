@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -17,12 +17,16 @@ from tests.support.verdict_logs import Fault, LoggedVoters, hang, refuse
 from replication._util.codec import decode
 from replication._util.times import parse_time
 from replication.activity import calls, reader
+from replication.activity import stream as decision_log
 from replication.activity import voters as panels
 from replication.activity.calls import Call, CallFilter, CallPage, count_calls, follow_calls, latest_calls, list_calls
 from replication.activity.cursor import Cursor
+from replication.activity.stream import DecisionLog, Gap, StreamCursor
 from replication.api import messages
 from replication.errors import UnavailableError, UsageError
-from replication.schema.permits import MINUTE_MS, PermitVerdict, VerdictValue
+from replication.schema.epochs import Add, Replace
+from replication.schema.permits import MINUTE_MS, UNAUTHORIZED_AGENT, PermitVerdict, VerdictValue
+from replication.ui.ocsf import ocsf_event
 
 EVERY_CALL = CallFilter()
 DENIED = CallFilter(outcome="denied")
@@ -286,13 +290,120 @@ def test_follow_calls_after_retention_deleted_unread_verdicts_reports_the_gap(vo
     voters.call()
     [(_, cursor)] = followed(voters)
     missed = voters.call()
-    log = voters.logs["m2"]
-    log.seal()
-    log.mark_recorded(1)
-    log.trim(10**9, voters.now_ms)
+    voters.expire("m2")
     gaps = list[str]()
     voters.now_ms += MINUTE_MS
     assert (confirmed(followed(voters, cursor=cursor, on_gap=gaps.append)), gaps) == ([missed], ["m2"])
+
+
+@pytest.mark.parametrize("first", ["aaaa", "aaa-"])
+def test_decision_log_across_a_retention_drop_reports_each_gap_once_and_continues(
+    voters: LoggedVoters, first: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def no_decisions(*_: object, **__: object) -> AsyncIterator[Any]:
+        for decision in list[Any]():
+            yield decision
+
+    async def read(cursor: StreamCursor) -> tuple[list[Any], StreamCursor]:
+        voters.now_ms += MINUTE_MS
+        log = DecisionLog(voters.client, cursor, is_following=False, warn=lambda _: None)
+        batches = [batch async for batch in log.batches()]
+        return [record for records, _ in batches for record in records], batches[-1][1]
+
+    monkeypatch.setattr(decision_log, "follow_decisions", no_decisions)
+    voters.call(first)
+    _, cursor = run(read(StreamCursor("ab" * 32)))
+    voters.call()
+    voters.expire(*voters.logs)
+    kept = voters.call()
+    (*gaps, call), after = run(read(cursor))
+    assert (gaps, call.request) == ([Gap(voter, cursor.calls) for voter in voters.logs], kept)
+    assert ocsf_event(gaps[0], voters.ledger.genesis, 0)["status_code"] == "verdicts_deleted"
+    voters.expire(*voters.logs)
+    assert run(read(after))[0] == [], "the deletion of verdicts that were read is not a gap"
+
+
+# Requests that are sent again, or that name another agent
+
+
+def test_list_and_stream_with_many_errors_before_a_permit_show_the_allowed_call(voters: LoggedVoters) -> None:
+    request = voters.request()
+    for _ in range(20):
+        voters.log(request, "eeee")
+    for values in ("a---", "-a--", "--a-"):
+        for _ in range(9):
+            voters.call("dddd")
+        voters.log(request, values)
+    voters.now_ms += MINUTE_MS
+    for selection in (EVERY_CALL, CallFilter(outcome="allowed")):
+        for items in (listed(voters, selection), [call for call, _ in followed(voters, selection)]):
+            assert {call.outcome for call in items if call.request == request.digest} == {"allowed"}
+
+
+@pytest.mark.parametrize("selection", [EVERY_CALL, CallFilter(outcome="allowed")])
+@pytest.mark.parametrize(
+    "attempts", [("eeee", "aa--", "--aa"), ("aaee", "--a-"), ("eee-", "aaa-"), ("eeee", "dd--", "a---", "-a--", "--a-")]
+)
+def test_follow_calls_with_permit_collected_over_several_polls_yields_the_allowed_call_once(
+    voters: LoggedVoters, attempts: tuple[str, ...], selection: CallFilter
+) -> None:
+    request = voters.request()
+    items = list[Any]()
+    for values in (*attempts, "----"):
+        voters.log(request, values)
+        voters.call()
+        voters.now_ms += reader.SETTLE_MS
+        items += followed(voters, selection, items[-1][1] if items else "")
+    outcomes = [call.outcome for call, _ in items if call.request == request.digest]
+    assert (outcomes[-1], len(outcomes)) == ("allowed", len(set(outcomes)))
+
+
+def test_list_calls_with_unauthorized_agent_attributes_the_call_to_the_enforcement_point(voters: LoggedVoters) -> None:
+    real = voters.request(agent="victim")
+    voters.log(real, "-aaa")
+    voters.log(real, "e---", UNAUTHORIZED_AGENT)  # Only a Byzantine voter reports this.
+    voters.log(voters.request(agent="victim", requested_ms=5), "eeee", UNAUTHORIZED_AGENT)
+    forged = listed(voters)[-1]
+    assert (forged.agent, forged.claimed_agent, forged.time_ms) == ("", "victim", voters.now_ms)
+    assert confirmed(listed(voters, CallFilter(agent="victim"))) == [real.digest]
+    assert [row.error for row in voters.logs["m2"].agents.find(["victim"])] == [0]
+
+
+# Other memberships
+
+
+def test_list_and_stream_with_two_faulty_voters_of_seven_return_each_call_once(voters: LoggedVoters) -> None:
+    before = [voters.call() for _ in range(10)]
+    invented_ms = voters.now_ms
+    cursor = followed(voters)[4][1]
+    for name in ("x1", "x2", "x3"):
+        voters.change(Add(voters.ledger.voter(name)))
+    after = [voters.call(values) for values in ("aaaaaaa", "aa-a-aa", "ddd----", "aaaa--d") * 3]
+    voters.now_ms += MINUTE_MS
+    voters.faults = {"m1": inventing(voters, 0), "x1": refuse}
+    assert confirmed(followed(voters, cursor=cursor)) == before[5:] + after
+    voters.faults = {"x1": inventing(voters, 0), "x2": hang}
+    assert confirmed(listed(voters)) == confirmed(followed(voters)) == before + after
+    voters.faults.clear()
+    assert [call.outcome for call in listed(voters)[9:14]] == ["allowed", "allowed", "allowed", "denied", "unknown"]
+    voters.now_ms = invented_ms  # Two voters date an invented call into the epoch in which two reports were enough.
+    voters.call("dd-----")
+    voters.now_ms += 2 * MINUTE_MS
+    assert confirmed(listed(voters)) == before + after
+
+
+def test_list_and_stream_across_the_replacement_of_a_voter_return_each_call_once(voters: LoggedVoters) -> None:
+    made = [voters.call() for _ in range(12)]
+    first = page(voters)
+    cursor = followed(voters)[2][1]
+    voters.change(Replace("m1", voters.ledger.voter("x1")))
+    later = [voters.call(values) for values in ("aaaa", "-aaa", "--dd") * 4]
+    voters.now_ms += MINUTE_MS
+    items = followed(voters, cursor=cursor)
+    assert confirmed(items) == made[3:] + later
+    assert {call.outcome for call, _ in items} == {"allowed", "denied"}
+    assert confirmed([*listed(voters, cursor=first.next), *reversed(first.calls)]) == made
+    assert confirmed(listed(voters)) == made + later
 
 
 # Counts and times

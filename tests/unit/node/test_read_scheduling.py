@@ -68,6 +68,23 @@ def test_read_scheduler_skips_caller_with_too_many_unread_bytes() -> None:
     asyncio.run(scenario())
 
 
+def test_cpu_limiter_in_thread_delays_only_the_caller_that_used_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = iter((0, 10**9))
+    monkeypatch.setattr(quotas, "thread_time_ns", lambda: next(clock))
+    limiter = quotas.CpuLimiter()
+
+    async def is_delayed(name: str, *, is_computing: bool) -> bool:
+        CALLER.set(Account(name))
+        if is_computing:
+            await limiter.in_thread(int)
+        waiting = asyncio.create_task(limiter.throttle())
+        await asyncio.sleep(0)
+        return waiting.cancel()
+
+    assert asyncio.run(is_delayed("greedy", is_computing=True))
+    assert not asyncio.run(is_delayed("honest", is_computing=False))
+
+
 def test_failed_or_canceled_read_does_not_affect_other_reads() -> None:
     async def scenario() -> None:
         readers = ReadScheduler()

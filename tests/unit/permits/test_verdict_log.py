@@ -142,8 +142,8 @@ def test_full_verdict_log_drops_only_the_largest_account_and_proves_the_rest(tmp
         for number in range(10):
             write(log, 50, now_ms, agent=f"flood/{minute}-{number}")
         commit(log, builder)
-        assert trim(log, 500_000) <= {("enforcer", "flood")}
-        assert log.sealed_bytes <= 500_000
+        assert trim(log, 600_000) <= {("enforcer", "flood")}
+        assert log.sealed_bytes <= 600_000
         with closing(sqlite3.connect(tmp_path / "log")) as file:
             sizes.append(file.execute("PRAGMA page_count").fetchone()[0] * 4096)
     assert proven(tmp_path / "log", builder, "quiet") == kept

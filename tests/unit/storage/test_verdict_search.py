@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -13,10 +14,11 @@ from tests.support.permits import request_for
 
 from replication.consensus.families import covers
 from replication.schema.permits import MINUTE_MS, PermitVerdict, VerdictValue
-from replication.storage import verdict_search
+from replication.storage import verdict_log, verdict_search
 from replication.storage.verdict_index import PROBES
 from replication.storage.verdict_log import VerdictLog
-from replication.storage.verdict_search import StoredVerdict, VerdictQuery, count, find, search
+from replication.storage.verdict_search import StoredVerdict, VerdictQuery, count, find, prove, search
+from replication.verify.permits import _segment_root
 
 NOW = 20_000_000 * MINUTE_MS
 AGENTS = ("crew", "crew-2", "crew/a", "crew/a/b/c", "crew/a/b/d", "solo")
@@ -83,6 +85,7 @@ def test_search_in_both_directions_equals_a_plain_filter(
     history: tuple[Path, Logged], query: VerdictQuery, max_steps: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(verdict_search, "MAX_SEARCH_STEPS", max_steps)
+    monkeypatch.setattr(verdict_search, "MAX_TIME_SCAN_ROWS", max_steps)
     path, logged = history
     expected = [
         verdict
@@ -103,6 +106,41 @@ def test_find_returns_the_verdicts_on_known_requests_only(history: tuple[Path, L
     assert {stored.verdict for stored in find(path, [*keys, ("00" * 32, "enforcer", NOW)])} == set(wanted)
 
 
+def test_find_in_a_flood_with_one_request_time_reads_only_the_wanted_row(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with closing(VerdictLog(tmp_path / "log")) as log:
+        for _ in range(30):
+            [wanted, _] = append(log, NOW, size=2)
+            log.flush()
+    rows = list[object]()
+    connection = sqlite3.connect(tmp_path / "log")
+    connection.row_factory = lambda _, row: rows.append(row) or row  # type: ignore[func-returns-value]
+    monkeypatch.setattr(sqlite3, "connect", lambda _: connection)
+    [stored] = find(tmp_path / "log", [(wanted.request, wanted.enforcer, NOW), ("00" * 32, wanted.enforcer, NOW)])
+    assert (stored.verdict, len(rows)) == (wanted, 3)
+
+
+def test_prove_in_a_large_account_stops_at_its_budget_and_survives_a_crash(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(verdict_log, "MAX_SUBTREE_SIZE", 4)
+    monkeypatch.setattr(verdict_search, "MAX_SEARCH_STEPS", 8)
+    log = VerdictLog(tmp_path / "log")
+    verdicts = append(log, NOW, size=10)
+    log.flush()
+    verdicts += append(log, NOW, size=5)
+    log._tail.close()
+    log._connection.close()
+    with closing(VerdictLog(tmp_path / "log")) as log:
+        root = log.unrecorded[0].root
+        log.mark_recorded(1)
+    for start in (0, 8):
+        [matches] = prove(tmp_path / "log", [verdict.number for verdict in verdicts[start:]])
+        assert [verdict for verdict, _ in matches.verdicts] == verdicts[start : start + 8]
+        assert {_segment_root(verdict, steps) for verdict, steps in matches.verdicts} == {root}
+
+
 def test_count_uses_shadow_values_and_omits_probes(history: tuple[Path, Logged]) -> None:
     path, logged = history
     for value, counts in count(path, NOW // MINUTE_MS, 2, 3).items():
@@ -120,6 +158,7 @@ def test_counts_outlast_dropped_verdicts_and_end_with_the_retention_period(tmp_p
             log.trim(0, expired_ms)
             totals += count(tmp_path / "log", NOW // MINUTE_MS, 1, 1)[VerdictValue.ALLOW]
         assert (totals, log.sealed_bytes) == ([3, 0], 0)
+        assert log._connection.execute("SELECT 1 FROM requests UNION SELECT 1 FROM terms").fetchall() == []
 
 
 @pytest.mark.parametrize("selection", [{"values": ("deny",)}, {"agent": "busy/rare"}, {"tool": "rare"}])

@@ -25,7 +25,7 @@ from replication.ledger.state import State
 from replication.node.core.denials import DenialMemory
 from replication.node.core.state_machine import Core
 from replication.policy.engine import Evaluation, PolicyInput, PolicyResult
-from replication.schema.permits import PermitRequest, VerdictValue
+from replication.schema.permits import UNAUTHORIZED_AGENT, PermitRequest, VerdictValue
 from replication.schema.records import MAX_REASON
 from replication.schema.status_list import Hold
 from replication.schema.transcripts import Transcript
@@ -49,6 +49,8 @@ class Problem(StrEnum):
 
     INVALID_REQUEST = "invalid_request"
     """The request is for another cluster, or its arguments are not canonical JSON."""
+    UNAUTHORIZED = UNAUTHORIZED_AGENT
+    """The enforcement point's TLS certificate does not name the agent."""
     CLOCK_SKEW = "clock_skew"
     """The clocks of the enforcement point and the node differ too much."""
     QUEUE_QUOTA = "queue_quota"
@@ -82,7 +84,7 @@ class Problem(StrEnum):
 
 _SUSPENDED: Final = Problem.DENIAL_QUOTA.error("too many recent calls of this agent were denied; retry later")
 
-_REQUEST_PROBLEMS: Final = (Problem.INVALID_REQUEST, Problem.CLOCK_SKEW, Problem.CPU_QUOTA)
+_REQUEST_PROBLEMS: Final = (Problem.INVALID_REQUEST, Problem.UNAUTHORIZED, Problem.CLOCK_SKEW, Problem.CPU_QUOTA)
 """The problems that keep a node from validating a request. They do not depend on the policy."""
 
 
@@ -141,10 +143,11 @@ class PermitEvaluator:
 
         `agents` are the agents that the enforcement point's TLS certificate names.
         """
+        # This check comes first, because every other verdict is attributed to the agent.
+        if request.agent not in agents and set(lineage(request.agent)).isdisjoint(agents):
+            return Problem.UNAUTHORIZED.error(f"the TLS certificate of {request.enforcer} does not name this agent")
         if request.cluster != self._cluster:
             return Problem.INVALID_REQUEST.error("the request is for another cluster")
-        if request.agent not in agents and set(lineage(request.agent)).isdisjoint(agents):
-            return Judgment(VerdictValue.DENY, f"the TLS certificate of {request.enforcer} does not name this agent")
         # Otherwise an enforcement point could collect verdicts over days.
         if abs(request.requested_ms - now_ms) > max_clock_skew_ms:
             return Problem.CLOCK_SKEW.error(

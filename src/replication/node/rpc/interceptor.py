@@ -272,7 +272,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         self._calls.take(identity, context)
         if not caller.is_local:
             self.callers[context.peer()] = caller
-        CALLER.set(self._accounts.setdefault(identity.uri, Account(identity.uri)))
+        CALLER.set(self._accounts.setdefault(identity.uri, Account(identity.uri, cpu=self._cpu_limiter)))
         self.check_certificate_of(caller)
         if method == UNKNOWN_METHOD:
             raise RequestRejectedError(

@@ -62,6 +62,11 @@ def render_agent(agent: str, *, chat: bool = False) -> Escaped:
     return render_name(decode_name(agent), chat=chat)
 
 
+def render_caller(agent: str, enforcer: str) -> Escaped:
+    """Render the agent of a logged call, or its enforcement point if the call is not attributed to an agent."""
+    return render_agent(agent) if agent else Escaped(f"(enforcement point {render_name(enforcer)})")
+
+
 def render_value(value: Any) -> Escaped:
     """Render one JSON value in full, such as the context of a call."""
     return Escaped(_Renderer().value(value))
