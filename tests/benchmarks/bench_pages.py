@@ -196,6 +196,7 @@ def request_approvals(bench: Bench) -> str:
         if client.summary().open == 0:
             client.propose("restrict", "clerk", review=["*"], wait_for_decision=True)
             bench.cluster.settle()
+            bench.cluster.start_gate()
             # Even the short history fills a page of the Inbox.
             count = max(bench.scaled(PENDING_CALLS), INBOX_PAGE_SIZE)
             with PermitClient.from_directory(bench.cluster.directory) as permits, ThreadPoolExecutor(8) as threads:
