@@ -13,7 +13,6 @@ from msgspec import structs
 
 from replication.api.messages import AuditHead, Decision, ProposalInfo, ProposalStatus, VoteValue
 from replication.errors import UnavailableError
-from replication.ui.console import cache as cache_module
 from replication.ui.console.cache import ConsoleCache
 
 
@@ -94,31 +93,23 @@ def test_with_calls_after_erasure_omits_the_arguments(monkeypatch: pytest.Monkey
     assert asyncio.run(cache.with_calls([listed]))[0].evidence is None
 
 
-def test_submit_vote_for_a_node_that_returns_casts_only_the_latest_vote(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cache_module, "RETRY_SECONDS", 0)
-    monkeypatch.setattr(cache_module, "VOTE_WAIT_SECONDS", 0.01)
-    down = {"node-2"}
-    cast = list[VoteValue]()
+def test_submit_vote_for_a_node_that_is_down_reports_it_and_does_not_retry() -> None:
+    instructed = list[str]()
 
-    async def vote(_id: str, value: VoteValue, _reason: str, node: str) -> ProposalInfo:
-        if node in down:
+    async def vote(_id: str, _value: VoteValue, _reason: str, node: str) -> ProposalInfo:
+        instructed.append(node)
+        if node == "node-2":
             raise UnavailableError("down")
-        cast.append(value)
         return CALL
 
     async def work() -> None:
         client: Any = SimpleNamespace(config=SimpleNamespace(genesis=None), vote=vote)
         cache = ConsoleCache(client, None)
         cache.open = (CALL,)
-        for value in (VoteValue.APPROVE, VoteValue.REJECT):
-            await cache.submit_vote(CALL.id, ["node-2"], value, "")
+        await cache.submit_vote(CALL.id, ["node-1", "node-2"], VoteValue.APPROVE, "")
         submitted = cache.submitted_vote(CALL.id)
         assert submitted is not None
-        assert list(submitted.problems) == ["node-2"]
-        down.clear()
-        async with asyncio.timeout(60):
-            while not submitted.is_signed:
-                await asyncio.sleep(0)
-        assert (cast, submitted.problem) == ([VoteValue.REJECT], "")
+        assert (instructed, list(submitted.problems)) == (["node-1", "node-2"], ["node-2"])
+        assert asyncio.all_tasks() == {asyncio.current_task()}
 
     asyncio.run(work())

@@ -68,9 +68,6 @@ VOTE_WAIT_SECONDS: Final = 2.0
 SIGNED_REASONS: Final = frozenset({"NO_QUORUM_OF_NODES"})
 """The error codes that mean the vote was signed and will be committed once the cluster has a quorum."""
 
-RETRIED_REASONS: Final = frozenset({"DEADLINE_EXCEEDED", "SHUTTING_DOWN", "NOT_SIGNING", "EVIDENCE_MISSING"})
-"""The error codes of a node that is stopping or starting. Like an unreachable node, it can sign the vote later."""
-
 FORBIDDEN_REASONS: Final = frozenset({"VOTE_NOT_ALLOWED", "ROLE_NOT_ALLOWED"})
 """The error codes that mean the console is not allowed to cast the voter's vote."""
 
@@ -124,7 +121,7 @@ class ConsoleCache:
         self.forbidden_reason = ""
         """The node's error message if this console is not allowed to vote, otherwise an empty string."""
         self._submitted_votes: dict[str, SubmittedVote] = {}
-        self._casts: dict[tuple[str, str], asyncio.Task[None]] = {}
+        self._casts: set[asyncio.Task[None]] = set()
         """The votes in progress, by proposal ID and voter."""
         self._surveyed_at = 0.0
         self._calls: dict[str, ProposalInfo] = {}
@@ -184,7 +181,7 @@ class ConsoleCache:
         try:
             yield
         finally:
-            tasks.update(self._casts.values())
+            tasks.update(self._casts)
             while tasks:  # Cancel repeatedly: before Python 3.12, `asyncio.wait_for` can swallow a cancellation.
                 for task in tasks:
                     task.cancel()
@@ -248,37 +245,27 @@ class ConsoleCache:
         """Submit the same vote for several voters in the background, and wait up to `VOTE_WAIT_SECONDS` for them."""
         vote = SubmittedVote(value)
         _remember(self._submitted_votes, proposal_id, vote)
-        self._casts = {key: task for key, task in self._casts.items() if not task.done()}
-        for voter in voters:
-            if earlier := self._casts.get((proposal_id, voter)):
-                earlier.cancel()  # A retry of an earlier vote must not overtake this one.
-            self._casts[proposal_id, voter] = asyncio.create_task(self._cast(proposal_id, voter, vote, reason))
-        await asyncio.wait([self._casts[proposal_id, voter] for voter in voters], timeout=VOTE_WAIT_SECONDS)
+        tasks = [asyncio.create_task(self._cast(proposal_id, voter, vote, reason)) for voter in voters]
+        self._casts = {task for task in self._casts if not task.done()} | set(tasks)
+        await asyncio.wait(tasks, timeout=VOTE_WAIT_SECONDS)
 
     async def _cast(self, proposal_id: str, voter: str, vote: SubmittedVote, reason: str) -> None:
-        """Cast one voter's vote, and retry while its node is down and the proposal is open."""
-        while error := await self._try_cast(proposal_id, voter, vote.value, reason):
-            if error.reason in SIGNED_REASONS:
-                break
+        """Instruct one voter's node once. A later retry could cast a vote that the operator no longer wants."""
+        try:
+            proposal = await self.client.vote(proposal_id, vote.value, reason, node=voter)
+        except ReplicationError as error:
             if error.reason in FORBIDDEN_REASONS:
                 self.forbidden_reason = str(error)
-            is_transient = isinstance(error, UnavailableError) or error.reason in RETRIED_REASONS
-            if not (is_transient and any(item.id == proposal_id for item in self.open)):
-                vote.problems[voter] = f"{error} It is safe to repeat the vote." if is_transient else str(error)
-                return
-            vote.problems[voter] = f"{voter} is unavailable. This console submits its vote when it returns."
-            await asyncio.sleep(RETRY_SECONDS)
-        vote.problems.pop(voter, None)
+            if error.reason in SIGNED_REASONS:
+                vote.is_signed = True
+            elif isinstance(error, UnavailableError) or error.reason == "DEADLINE_EXCEEDED":
+                vote.problems[voter] = f"{voter} did not respond to the vote. Vote again when it is online."
+            else:
+                vote.problems[voter] = str(error)
+            return
         vote.is_signed = True
-
-    async def _try_cast(self, proposal_id: str, voter: str, value: VoteValue, reason: str) -> ReplicationError | None:
-        try:
-            proposal = await self.client.vote(proposal_id, value, reason, node=voter)
-        except ReplicationError as error:
-            return error
         if proposal.decided:  # The next page must not offer the proposal again, even if the refresh is slow.
             self.open = tuple(item for item in self.open if item.id != proposal_id)
-        return None
 
     async def _watch_audit_log(self) -> None:
         """Mark the cache stale at each committed entry, reconnecting when the stream ends."""
