@@ -15,6 +15,7 @@ from typing import Final
 
 from replication._util.escape import shell_quote
 from replication._util.files import write_file
+from replication.admin.known_clusters import is_known, is_private
 from replication.admin.local_cluster import running_pid
 from replication.admin.provision import list_process_dirs
 from replication.errors import CallerError, OperatorError
@@ -28,12 +29,16 @@ DEFAULT_DIRECTORY: Final = Path(".acp")
 
 
 @contextmanager
-def claim(directory: Path) -> Iterator[None]:
+def claim(directory: Path, *, is_explicit: bool = False) -> Iterator[None]:
     """Lock a directory for one run of `acp dev`. A missing directory is created, and is removed if it stays empty.
+
+    Args:
+        directory: The cluster directory.
+        is_explicit: Whether the user named the directory. Otherwise, an existing cluster must be known to the user.
 
     Raises:
         CallerError: The directory is in use, or contains anything other than a development cluster.
-        OperatorError: Other users can access the development cluster.
+        OperatorError: Other users can access the development cluster, or the cluster is neither named nor known.
     """
     is_new = not directory.exists()
     if is_new:
@@ -42,7 +47,7 @@ def claim(directory: Path) -> Iterator[None]:
     try:
         _lock(descriptor, directory)
         try:
-            _require_usable(directory)
+            _require_usable(directory, is_explicit)
             yield
         finally:
             if is_new:
@@ -68,7 +73,7 @@ def _lock(descriptor: int, directory: Path) -> None:
         ) from None
 
 
-def _require_usable(directory: Path) -> None:
+def _require_usable(directory: Path, is_explicit: bool) -> None:
     if not any(directory.iterdir()):
         directory.chmod(0o700)
         return
@@ -80,12 +85,16 @@ def _require_usable(directory: Path) -> None:
             f"The cluster in {directory} is not a development cluster, because acp dev did not create it. Start it "
             f"with acp up --dir {shell_quote(directory)}, or specify a different --dir or ACP_DIR."
         )
-    # A cloned repository could contain a cluster whose policy runs code. Git does not create private directories.
-    status = directory.stat()
-    if status.st_uid != os.geteuid() or status.st_mode & 0o077:
+    if not is_private(directory):
         raise OperatorError(
             f"{directory} is not private to you, so it may have come from another user or from a repository. Delete "
             f"it. If you trust its contents, own it and run: chmod 700 {shell_quote(directory)}"
+        )
+    if not (is_explicit or is_known(directory)):
+        raise OperatorError(
+            f"You have not used the cluster in {directory} at this path before, so it may have come from a repository "
+            "or an archive. Its policy can run code. Delete the directory. If you trust its contents, run: "
+            f"acp dev --dir {shell_quote(directory)}"
         )
     if any(running_pid(process_dir) is not None for process_dir in list_process_dirs(directory)):
         raise CallerError(

@@ -15,7 +15,7 @@ import typer
 from rich.text import Text
 
 from replication._util.escape import shell_quote
-from replication.cli.options import ConnectionOptions, DirectoryOption, JsonOption, require_directory
+from replication.cli.options import ConnectionOptions, DirectoryOption, JsonOption, suggest_directory
 from replication.cli.output import CommandResult, note, print_results
 from replication.cli.signals import until_stopped
 from replication.client import ClientConfig
@@ -136,7 +136,8 @@ def invite(
     Examples:
         acp admin approvers invite alice --dir viewer
     """
-    directory = require_directory(directory)
+    if directory is None:  # The directory selects the origin to which the approver's phone connects.
+        raise CallerError(f"No directory was specified. Use the --dir of the shared console.{suggest_directory()}")
     console_dir = ConsoleDirectory(directory / DIRECTORY)
     if not console_dir.origin:
         raise CallerError(

@@ -57,8 +57,9 @@ WARNING: Final = (
 
 def dev(
     directory: Annotated[
-        Path, typer.Option("--dir", envvar="ACP_DIR", help="Cluster directory, which is kept between runs.")
-    ] = DEFAULT_DIRECTORY,
+        Path | None,
+        typer.Option("--dir", envvar="ACP_DIR", help="Cluster directory, which is kept between runs. Default: .acp."),
+    ] = None,
     policy: PolicyOption = "",
     profile: ProfileOption = None,
     effects: EffectsOption = None,
@@ -98,12 +99,14 @@ def dev(
         acp dev --policy cel:policy.toml --port 8080 --listen 127.0.0.1:8090
     """
     _require_linux()
+    is_explicit = directory is not None
+    directory = directory or DEFAULT_DIRECTORY
     if open_browser:
         sign_in.require_browser()
     sidecar = _sidecar_address(directory)
     parse_listeners(listen, [f"{agent}={sidecar}"], None)
     monitor = MonitorOptions.read(profile, effects)
-    with interruptible(), claim(directory):
+    with interruptible(), claim(directory, is_explicit=is_explicit):
         try:
             prepare_cluster(directory, policy, approvers, monitor, rules, name=CLUSTER_NAME)
         finally:

@@ -10,6 +10,7 @@ import typer
 
 from replication._util.addresses import is_loopback, split_address
 from replication._util.escape import shell_quote
+from replication.admin.known_clusters import remember
 from replication.admin.monitor_file import MonitorOptions, with_monitor_file
 from replication.admin.provision import list_node_dirs, parse_policy, provision_cluster
 from replication.admin.rules_file import read_rules
@@ -72,6 +73,7 @@ def init(
             rules=read_rules(rules),
             metrics=metrics,
         )
+    remember(directory)
     voters = [{"id": voter.id, "address": voter.address} for voter in genesis.epoch.voters]
     if metrics:
         for voter, node_dir in zip(voters, list_node_dirs(directory), strict=True):

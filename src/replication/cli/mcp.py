@@ -17,7 +17,6 @@ from replication.cli.options import (
     ConnectionOptions,
     DirectoryOption,
     parse_agent_name,
-    require_directory,
     require_extra,
     suggest_directory,
     voter_ids,
@@ -138,7 +137,9 @@ def voter(
     if node_dir is None:
         if not node:
             raise CallerError("No voter was specified. Use --node-dir DIR, or --dir DIR with --node ID.")
-        node_dir = require_directory(directory) / node
+        if directory is None:
+            raise CallerError(f"No cluster was specified. Use --dir DIR with --node ID.{suggest_directory()}")
+        node_dir = directory / node
     connection = ConnectionOptions(node_dir=node_dir)
     configure_logging("warning", connection.client_config().single().voter_id)  # preempt the SDK's logging setup
     McpVoter(connection.client_config).server().run("stdio")

@@ -39,9 +39,6 @@ CLIENT_ROUNDS: Final = 3
 """The number of times that a command tries every node before it fails, which takes about 0.5 s for a stopped cluster.
 """
 
-MARKER_FILES: Final = {"config.toml": "node_dir", "executor.crt": "node_dir", "clients": "directory"}
-"""The files that identify a node directory or a cluster directory, each with the option field that it sets."""
-
 MAX_SECONDS: Final = 10 * 365 * 24 * 3600
 """The longest accepted duration: ten years. A larger value is almost certainly in the wrong unit."""
 
@@ -240,7 +237,7 @@ class ConnectionOptions:
             return self
         if node_dir := os.environ.get("ACP_NODE_DIR"):
             return replace(self, node_dir=Path(node_dir))
-        return replace(self, **discover_directory())
+        return replace(self, directory=discover_directory())
 
     def client_config(self) -> ClientConfig:
         """Return the client configuration that these options describe.
@@ -282,6 +279,8 @@ class ConnectionOptions:
             reason = f"the credentials come from {self.node_dir}"
             reject_options(reason, role=self.role, cert=self.cert, key=self.key, ca=self.ca)
             return _node_dir_config(self.node_dir, self.endpoint or [])
+        if self.directory is None and not self.endpoint and (suggestion := suggest_directory()):
+            raise CallerError(f"No cluster is specified.{suggestion}")
         return resolve(
             directory=self.directory,
             role=self.role or "",
@@ -330,24 +329,28 @@ def connection_flags(ctx: typer.Context) -> str:
     )
 
 
-def discover_directory() -> dict[str, Any]:
-    """Find a node directory or cluster directory at or directly below the working directory.
+def discover_directory() -> Path | None:
+    """Return the only cluster directory at or directly below the working directory, if this user is known to trust it.
 
-    Directories that belong to other users are ignored.
-
-    Returns:
-        The option field and its value, or an empty dictionary unless there is exactly one candidate.
+    A node directory is never discovered.
     """
+    candidates = _nearby_clusters()
+    if len(candidates) != 1:
+        return None
+    from replication.admin.known_clusters import is_known
+
+    return candidates[0] if is_known(candidates[0]) else None
+
+
+def _nearby_clusters() -> list[Path]:
+    """Return the directories at or directly below the working directory that look like a cluster directory."""
     candidates = []
-    with suppress(OSError):  # an unreadable directory is not a candidate
+    with suppress(OSError):
         for directory in (Path(), *sorted(Path().iterdir())):
-            is_ours = directory.lstat().st_uid == os.getuid() and (directory / "genesis.json").is_file()
-            kind = next((kind for file, kind in MARKER_FILES.items() if is_ours and (directory / file).exists()), None)
-            if kind is not None:
-                candidates.append({kind: directory})
-                if directory == Path():
-                    break
-    return candidates[0] if len(candidates) == 1 else {}
+            with suppress(OSError):  # An unreadable directory must not hide the directories after it.
+                if (directory / "genesis.json").is_file() and (directory / "clients").is_dir():
+                    candidates.append(directory)
+    return candidates
 
 
 def require_directory(directory: Path | None) -> Path:
@@ -358,20 +361,23 @@ def require_directory(directory: Path | None) -> Path:
     Raises:
         CallerError: No directory was specified or found.
     """
-    directory = directory or discover_directory().get("directory")
+    directory = directory or discover_directory()
     if directory is None:
-        raise CallerError("No cluster is specified. Specify a cluster directory with --dir DIR, or export ACP_DIR=DIR.")
+        advice = suggest_directory() or " Specify a cluster directory with --dir DIR, or export ACP_DIR=DIR."
+        raise CallerError(f"No cluster is specified.{advice}")
     return directory
 
 
 def suggest_directory() -> str:
-    """Return a sentence for an error message that names the cluster in the working directory, or an empty string.
+    """Return a sentence for an error message that names the clusters in the working directory, or an empty string.
 
-    Commands that verify or enforce decisions do not select that cluster themselves. An agent, or the sender of an
-    archive, can put a genesis file into the working directory.
+    Commands that verify or enforce decisions never select such a cluster themselves. An agent can create a cluster in
+    the working directory.
     """
-    directory = discover_directory().get("directory")
-    return "" if directory is None else f" If you trust the cluster found here, add: --dir {quote(str(directory))}"
+    options = [f"--dir {printable(quote(str(directory)))}" for directory in _nearby_clusters()]
+    if len(options) > 1:
+        return f" Several clusters were found here. Select one that you trust: {' or '.join(options)}"
+    return f" If you trust the cluster found here, add: {options[0]}" if options else ""
 
 
 def _node_dir_config(node_dir: Path, endpoints: list[str]) -> ClientConfig:

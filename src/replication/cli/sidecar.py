@@ -229,7 +229,8 @@ def token(
             raise NotFoundError(
                 f"{tokens.path} has no token for {name!r:.100}. List the tokens with acp sidecar token."
             )
-        return CommandResult({"name": name, "revoked": count}, messages=f"Revoked {pluralize(count, 'token')}.")
+        message = f"Revoked {pluralize(count, 'token')} in {tokens.path}."
+        return CommandResult({"name": name, "revoked": count}, messages=message)
     secret = tokens.create(name, is_gateway=gateway)
     holder = f"the gateway {name}, which can act as any agent" if gateway else f"{name} and its sub-agents"
     document = {"name": name, "gateway": gateway, "token": secret}

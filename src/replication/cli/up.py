@@ -13,6 +13,7 @@ from replication._util.escape import shell_quote
 from replication._util.plural import pluralize
 from replication.admin.ca import is_ca_dir
 from replication.admin.enrollment import renew_expiring
+from replication.admin.known_clusters import remember
 from replication.admin.local_cluster import LocalCluster, is_gate, running_pid, stop_pids
 from replication.admin.monitor_file import MonitorOptions, cluster_monitor_file, monitor_copy, with_monitor_file
 from replication.admin.node_policy import PolicyChange, apply_cluster_policy, require_same_approvers, validate_policy
@@ -134,6 +135,7 @@ def prepare_cluster(
             if requested.kind == PolicyKind.MONITOR:
                 file = requested.file or cluster_monitor_file(directory)
                 note(f"The voters run the built-in monitor. To configure it, edit {file} and run: acp policy reload")
+        remember(directory)
     _renew_certificates(directory)
 
 

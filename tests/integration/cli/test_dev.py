@@ -59,12 +59,20 @@ def test_dev_with_cluster_from_a_repository_is_refused() -> None:
     provision_cluster(DIRECTORY, nodes=1, name=CLUSTER_NAME)
     DIRECTORY.chmod(0o755)
     assert main(["dev"]) == ExitCode.OPERATOR
+    assert main(["dev", "--dir", ".acp"]) == ExitCode.OPERATOR
+
+
+def test_dev_with_private_cluster_from_an_archive_is_refused_until_it_is_named() -> None:
+    provision_cluster(DIRECTORY, nodes=1, name=CLUSTER_NAME)
+    assert main(["dev"]) == ExitCode.OPERATOR
+    assert main(["dev", "--dir", ".acp"]) == STARTED
+    assert main(["dev"]) == STARTED
 
 
 def test_dev_with_running_node_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     provision_cluster(DIRECTORY, nodes=1, name=CLUSTER_NAME)
     monkeypatch.setattr(dev_directory, "running_pid", lambda node_dir: 1 if node_dir.name == "node-1" else None)
-    assert main(["dev"]) == ExitCode.USAGE
+    assert main(["dev", "--dir", ".acp"]) == ExitCode.USAGE
 
 
 def test_dev_while_another_run_starts_is_refused() -> None:

@@ -1,0 +1,57 @@
+"""The per-user list of the cluster directories that a command may use without --dir.
+
+A cluster directory selects credentials and a policy, and a policy can run code. A repository or an archive can supply
+such a directory with any contents and modes, so the evidence of trust is kept outside the directory, as in direnv.
+Each entry is a file that is named after the directory's real path and contains the digest of its genesis file.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import stat
+from contextlib import suppress
+from pathlib import Path
+
+from replication._util.files import read_file, write_private
+from replication._util.limits import MAX_GENESIS_BYTES
+from replication.errors import OperatorError
+
+
+def remember(directory: Path) -> None:
+    """Record that the user created or selected the cluster in `directory`.
+
+    If the list cannot be written, as in a container without a home directory, later commands ask for --dir.
+    """
+    with suppress(OSError, OperatorError):
+        entry = _entry(directory)
+        entry.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_private(entry, _genesis_digest(directory))
+
+
+def is_known(directory: Path) -> bool:
+    """Return whether `directory` is private, is not a link, and contains the cluster that `remember` recorded there."""
+    try:
+        if directory.is_symlink() or not is_private(directory):
+            return False
+        return _entry(directory).read_bytes() == _genesis_digest(directory)
+    except (OSError, OperatorError):
+        return False
+
+
+def is_private(directory: Path) -> bool:
+    """Return whether `directory` belongs to this user and grants no permission to other users."""
+    status = directory.stat()
+    return status.st_uid == os.geteuid() and not status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
+
+
+def _entry(directory: Path) -> Path:
+    name = hashlib.sha256(os.fsencode(directory.resolve())).hexdigest()
+    for state in (os.environ.get("XDG_STATE_HOME", ""), os.path.expanduser("~/.local/state")):  # noqa: PTH111
+        if Path(state).is_absolute():  # A relative path would let the working directory supply the list.
+            return Path(state, "acp", "clusters", name)
+    raise OperatorError("This user has no home directory. Set XDG_STATE_HOME to an absolute path.")
+
+
+def _genesis_digest(directory: Path) -> bytes:
+    return hashlib.sha256(read_file(directory / "genesis.json", MAX_GENESIS_BYTES)).hexdigest().encode()
