@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -16,6 +16,7 @@ from replication._util.limits import MAX_INTEGER
 from replication.api import messages
 from replication.client import AsyncClient
 from replication.errors import UnavailableError
+from replication.node.verdict_keeper import search_with_rejected_reviews
 from replication.schema.epochs import Add, Replace
 from replication.schema.permits import MINUTE_MS, PermitRequest, PermitVerdict, VerdictValue
 from replication.storage import verdict_search
@@ -36,6 +37,7 @@ class LoggedVoters:
     Attributes:
         now_ms: The clock of all voters. Each call advances it by 10 ms.
         reviews: The proposal ID and the decision of each reviewed call, by request digest.
+        behind: The voters that know no review yet.
         faults: The behavior of each faulty voter.
         requests: The number of requests that each voter has received.
     """
@@ -43,6 +45,7 @@ class LoggedVoters:
     def __init__(self, directory: Path, count: int = 4) -> None:
         self.now_ms = START_MS
         self.reviews: dict[str, tuple[str, messages.Decision]] = {}
+        self.behind = set[str]()
         self.faults: dict[str, Fault] = {}
         self.requests = Counter[str]()
         self.config = SimpleNamespace(discover_voters=True)
@@ -113,10 +116,19 @@ class LoggedVoters:
         if node not in self.logs:
             await refuse(request, None)
         self.logs[node].flush()
-        response = self._respond(request, self._directory / node)
+        response = await self._respond(request, node)
         return await self.faults[node](request, response) if node in self.faults else response
 
-    def _respond(self, request: Any, path: Path) -> Any:
+    async def _respond(self, request: Any, node: str) -> Any:
+        path = self._directory / node
+
+        async def search(query: verdict_search.VerdictQuery) -> verdict_search.SearchPage:
+            return verdict_search.search(path, query)
+
+        async def find_reviews(requests: Sequence[str]) -> list[messages.CallReview]:
+            known = {} if node in self.behind else self.reviews
+            return [messages.CallReview(digest, *known[digest]) for digest in requests if digest in known]
+
         if isinstance(request, messages.CountVerdictsRequest):
             counts = verdict_search.count(path, request.start_ms // MINUTE_MS, request.bucket_minutes, request.buckets)
             values = VerdictValue.ALLOW, VerdictValue.DENY, VerdictValue.REVIEW
@@ -124,13 +136,15 @@ class LoggedVoters:
             return messages.VerdictHistogram(allow, deny, review)
         if isinstance(request, messages.FindCallsRequest):
             found = verdict_search.find(path, [(key.request, key.enforcer, key.requested_ms) for key in request.calls])
-            reviewed = (key.request for key in request.calls if key.request in self.reviews)
-            reviews = tuple(messages.CallReview(digest, *self.reviews[digest]) for digest in reviewed)
+            reviews = tuple(await find_reviews([key.request for key in request.calls]))
             return messages.FoundCalls(_logged(found), reviews)
         times = request.since_ms, request.until_ms or MAX_INTEGER
         filters = request.agent or "*", request.tool, request.values
         query = verdict_search.VerdictQuery(request.page_size, request.position, request.is_forward, *times, *filters)
-        page = verdict_search.search(path, query)
+        if request.only_rejected_reviews:
+            page = await search_with_rejected_reviews(query, search, find_reviews)
+        else:
+            page = await search(query)
         epoch = self.ledger.epoch.number
         return messages.VerdictPage(
             _logged(page.verdicts), page.next, page.has_more, self.now_ms, epoch, page.deleted_end

@@ -89,7 +89,7 @@ class VoterVerdict:
     """One voter's verdict on a tool call. `reason` and `excerpt` are untrusted text.
 
     Attributes:
-        value: The value that the voter signed. For a call in shadow mode, the value that it would have signed.
+        value: The verdict's `PermitVerdict.effect`, or its `opinion` for a call in shadow mode.
         number: The number of the verdict in the voter's verdict log.
     """
 
@@ -206,7 +206,7 @@ def decide_call(verdicts: Mapping[str, tuple[PermitVerdict, str]], epoch: Epoch)
     in_shadow = sum(verdict.shadow is not None for verdict, _ in verdicts.values())
     is_shadow = in_shadow > (0 if epoch.rules.shadow_mode else epoch.max_faulty)
     shown = tuple(
-        VoterVerdict(voter, verdict.opinion if is_shadow else verdict.value, verdict.reason, excerpt, verdict.number)
+        VoterVerdict(voter, verdict.opinion if is_shadow else verdict.effect, verdict.reason, excerpt, verdict.number)
         for voter, (verdict, excerpt) in sorted(verdicts.items())
     )
     values = [item.value for item in shown if item.voter in epoch.ids]

@@ -29,6 +29,7 @@ from replication.activity.reports import CallReports, Report, ReportedCall, key_
 from replication.activity.voters import VoterPanel
 from replication.api.messages import CallKey, ListVerdictsRequest, VerdictPage
 from replication.errors import ResponseError
+from replication.schema.permits import PermitVerdict, VerdictValue
 
 MAX_UNCONFIRMED: Final = 3
 """The number of unconfirmed calls that one voter may add to a page of a list."""
@@ -54,6 +55,8 @@ class CallReader:
         self._panel = panel
         self._filter = selection
         self._cursor = cursor
+        self._only_rejected_reviews = selection.outcome == "denied" and not cursor.is_forward
+        """Whether the nodes skip the other reviewed calls. A stream needs those calls, to wait for their rejection."""
         self._unconfirmed = Counter[str]()
         self._queues: dict[str, deque[Report]] = {}
         self._calls: dict[Subject, ReportedCall] = {}
@@ -98,6 +101,7 @@ class CallReader:
             agent=selection.agent,
             tool=selection.tool,
             values=tuple(value.value for value in selection.values),
+            only_rejected_reviews=self._only_rejected_reviews,
         )
         page = await self._panel.call(voter, request)
         if len(page.verdicts) > page_size:
@@ -258,24 +262,25 @@ class CallReader:
             self._productive.add(voter)
         mark = fingerprint(item.call.subject)
         if mark in cursor.emitted:
-            carriers = sum(any(map(self._is_scanned, reports)) for reports in item.deciding.values())
+            carriers = sum(bool(self._scanned(item, voter)) for voter in item.deciding)
             is_final = not item.has_improved(cursor.has_passed)
             if self._passed_by(item) >= min(carriers, 2 * self._panel.tolerated + 1) and is_final:
                 del cursor.emitted[mark]
 
-    def _is_scanned(self, report: Report) -> bool:
-        """Return whether a scan of its voter's log returns a verdict."""
-        values = self._filter.values
-        has_value = not values or report.verdict.value in values or report.verdict.shadow in values
-        return has_value and self._filter.covers_time(report.logged_ms)
+    def _scanned(self, item: ReportedCall, voter: str) -> list[PermitVerdict]:
+        """Return the deciding verdicts of a voter that a scan of its log returns."""
+        values = set(self._filter.values or VerdictValue)
+        # A voter that is behind skips a rejected call. Its position is then no evidence that the call was emitted.
+        if self._only_rejected_reviews and voter not in item.rejected_at:
+            values.discard(VerdictValue.REVIEW)
+        verdicts = (report.verdict for report in item.deciding[voter] if self._filter.covers_time(report.logged_ms))
+        return [verdict for verdict in verdicts if verdict.effect in values or verdict.shadow in values]
 
     def _passed_by(self, item: ReportedCall) -> int:
         """Return the number of voters whose scan has delivered their deciding verdict, according to those voters."""
         return sum(
-            any(
-                self._is_scanned(report) and self._cursor.has_passed(voter, report.verdict.number) for report in reports
-            )
-            for voter, reports in item.deciding.items()
+            any(self._cursor.has_passed(voter, verdict.number) for verdict in self._scanned(item, voter))
+            for voter in item.deciding
         )
 
     def _is_emitted(self, item: ReportedCall) -> bool:

@@ -53,12 +53,14 @@ class ReportedCall:
         reports: Every verdict that each voter reported. A voter has several if the request was sent again.
         deciding: Each voter's reports with its most permissive value, which are the ones that decide the call.
         epoch: The epoch of the call.
+        rejected_at: The voters which report that the approvers rejected the call.
     """
 
     call: Call
     reports: dict[str, list[Report]]
     deciding: dict[str, list[Report]]
     epoch: Epoch
+    rejected_at: frozenset[str]
 
     def has_improved(self, has_passed: Callable[[str, int], bool]) -> bool:
         """Return whether a request that was sent again has a more permissive outcome because of unread verdicts.
@@ -149,7 +151,11 @@ class CallReports:
             call = replace(call, proposal_id=review[0], outcome=review[1], outvoted=())
         # The reporters are current voters. They could otherwise date an invented call into an epoch with a smaller f.
         is_confirmed = len(reports) > self.panel.epochs.latest.max_faulty
-        return ReportedCall(replace(call, logged_ms=time_ms, is_confirmed=is_confirmed), reports, deciding, epoch)
+        call = replace(call, logged_ms=time_ms, is_confirmed=is_confirmed)
+        rejected_at = (
+            voter for voter, (_, decision) in self._reviews[request].items() if decision is Decision.REJECTED
+        )
+        return ReportedCall(call, reports, deciding, epoch, frozenset(rejected_at))
 
 
 def with_deadline(call: Call, is_too_old: bool) -> Call:

@@ -1027,6 +1027,7 @@ class ListVerdictsRequest(Request[VerdictPage], frozen=True):
     tool: Text = ""
     values: Annotated[tuple[Literal["allow", "deny", "review", "error"], ...], Meta(max_length=4)] = ()
     is_forward: bool = False
+    only_rejected_reviews: bool = False
 
 
 class FindCallsRequest(Request[FoundCalls], frozen=True):

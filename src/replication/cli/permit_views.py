@@ -212,7 +212,7 @@ def _reasons(call: Call) -> list[str]:
 def _statuses_by_voter(call: Call, audited: Iterable[AuditedVerdict]) -> dict[str, str]:
     """Return the status of the verdicts that a row shows. A proof of any other verdict does not count for them."""
     proven = {
-        (item.voter, item.verdict.number, item.verdict.opinion if call.is_shadow else item.verdict.value): item.status
+        (item.voter, item.verdict.number, item.verdict.opinion if call.is_shadow else item.verdict.effect): item.status
         for item in audited
     }
     return {item.voter: proven.get((item.voter, item.number, item.value), UNCHECKED) for item in call.verdicts}

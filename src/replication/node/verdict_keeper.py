@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Final, TypeVar
 
 from replication._util.codec import encode
-from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_INTEGER, format_proposal_id
+from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_INTEGER, MAX_PAGE_SIZE, format_proposal_id
 from replication._util.ratelimit import RateLimiter
 from replication.api import messages
 from replication.api.messages import Decision, QuotaUsage
@@ -49,6 +49,9 @@ CHECK_SECONDS: Final = 1.0
 EXPIRY_CHECK_SECONDS: Final = 60.0
 RETRY_SECONDS: Final = 5.0
 WARNING_INTERVAL_SECONDS: Final = 600.0
+
+MAX_REFILLS: Final = 5
+"""The number of further searches, of `MAX_PAGE_SIZE` verdicts each, that replace the reviewed calls a page omits."""
 
 _log = logging.getLogger(__name__)
 
@@ -213,7 +216,14 @@ class VerdictKeeper:
             rpc_request.values,
         )
         empty = verdict_search.SearchPage([], query.position, False, 0)
-        page = await self._query(partial(verdict_search.search, query=query), empty)
+
+        async def search(query: verdict_search.VerdictQuery) -> verdict_search.SearchPage:
+            return await self._query(partial(verdict_search.search, query=query), empty)
+
+        if rpc_request.only_rejected_reviews:
+            page = await search_with_rejected_reviews(query, search, self._find_reviews)
+        else:
+            page = await search(query)
         epoch = self._driver.core.application.epoch.number
         verdicts = tuple(map(_logged, page.verdicts))
         return messages.VerdictPage(verdicts, page.next, page.has_more, host_time_ms(), epoch, page.deleted_end)
@@ -222,11 +232,14 @@ class VerdictKeeper:
         """Return this voter's verdicts on tool calls, and the proposals of those calls."""
         keys = {(call.request, call.enforcer, call.requested_ms) for call in calls}
         verdicts = await self._query(partial(verdict_search.find, calls=keys), list[verdict_search.StoredVerdict]())
-        requests = sorted({call.request for call in calls})
+        reviews = await self._find_reviews(sorted({call.request for call in calls}))
+        return messages.FoundCalls(tuple(map(_logged, verdicts)), tuple(reviews))
+
+    async def _find_reviews(self, requests: Sequence[str]) -> list[messages.CallReview]:
         reviews = list[messages.CallReview]()
         for start in range(0, len(requests), READ_BATCH_SIZE):
             reviews += await self._driver.read(partial(_reviews, requests=requests[start : start + READ_BATCH_SIZE]))
-        return messages.FoundCalls(tuple(map(_logged, verdicts)), tuple(reviews))
+        return reviews
 
     async def count(self, rpc_request: messages.CountVerdictsRequest) -> messages.VerdictHistogram:
         """Return the numbers of this voter's verdicts in consecutive periods."""
@@ -259,6 +272,35 @@ class VerdictKeeper:
             async with self._searching:
                 self._file.flush()
                 return await caller.cpu.in_thread(partial(query, self._path))
+
+
+async def search_with_rejected_reviews(
+    query: verdict_search.VerdictQuery,
+    search: Callable[[verdict_search.VerdictQuery], Awaitable[verdict_search.SearchPage]],
+    find_reviews: Callable[[Sequence[str]], Awaitable[list[messages.CallReview]]],
+) -> verdict_search.SearchPage:
+    """Return one page of a search in which the value `review` matches only the calls that the approvers rejected."""
+    other_values = set(query.values or VerdictValue) - {VerdictValue.REVIEW}
+
+    def needs_rejection(verdict: PermitVerdict) -> bool:
+        return other_values.isdisjoint((verdict.effect, verdict.opinion))
+
+    kept = list[verdict_search.StoredVerdict]()
+    current = query
+    for _ in range(1 + MAX_REFILLS):
+        page = await search(current)
+        reviews = await find_reviews([item.verdict.request for item in page.verdicts if needs_rejection(item.verdict)])
+        rejected = {review.request for review in reviews if review.decision is Decision.REJECTED}
+        kept += (
+            item for item in page.verdicts if item.verdict.request in rejected or not needs_rejection(item.verdict)
+        )
+        if len(kept) >= query.limit:
+            del kept[query.limit :]
+            return page._replace(verdicts=kept, next=kept[-1].verdict.number + query.is_forward, has_more=True)
+        if len(page.verdicts) < current.limit:  # The search reached the end of the log or of its budget.
+            break
+        current = query._replace(limit=MAX_PAGE_SIZE, position=page.next)
+    return page._replace(verdicts=kept)
 
 
 def _logged(stored: verdict_search.StoredVerdict) -> messages.LoggedVerdict:

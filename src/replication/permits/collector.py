@@ -88,7 +88,7 @@ class VerdictCollector:
             self._reasons[voter] = "the verdict is for a different tool call"
         elif value in (_DENY, _ERROR):
             self._reasons[voter] = verdict.reason
-            if value == _DENY or verdict.is_unauthorized:  # Neither can be cured by a retry.
+            if verdict.effect == _DENY:
                 self._denials[voter] = verdict.reason
         elif verdict.state_ms < self.newest_hold_ms:
             self._reasons[voter] = "the voter has not yet applied the newest hold on the agent"

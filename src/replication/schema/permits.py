@@ -284,9 +284,14 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
         return cls(number, *request.subject, value, reason[:MAX_REASON], state_ms, digest, shadow)
 
     @property
+    def effect(self) -> VerdictValue:
+        """The value as which the verdict counts. An `unauthorized_agent` error is a denial, which no retry cures."""
+        return VerdictValue.DENY if self.reason and self.is_unauthorized else self.value
+
+    @property
     def opinion(self) -> VerdictValue:
-        """The value that the voter signed, or would have signed outside shadow mode."""
-        return self.shadow or self.value
+        """The `effect` that the verdict has, or would have outside shadow mode."""
+        return self.shadow or self.effect
 
     @property
     def precedence(self) -> tuple[int, int]:

@@ -63,8 +63,11 @@ def agent_terms(agent: str) -> tuple[int, ...]:
 def request_key(request: str, requested_ms: int, rank: int) -> bytearray:
     """Return the index key of the verdicts on a request whose value has a rank in `VERDICT_RANKS`.
 
-    Keys grow with time, so new entries are adjacent on disk. An attacker cannot find two requests that share the 128
-    bits of the digest. The `sqlite3` module binds a `bytearray` faster than `bytes`.
+    Keys grow with time, so new entries are adjacent on disk. A key has 128 bits of the digest, so an attacker cannot
+    match the key of another party's request. With about 2**64 hashes, an enforcement point can give two of its own
+    requests one key. `find` can then omit one of them, but `search` and `prove` do not use this index.
+
+    The `sqlite3` module binds a `bytearray` faster than `bytes`.
     """
     return bytearray.fromhex("%012x%.32s0%d" % (requested_ms, request, rank))  # noqa: UP031  # faster than an f-string
 

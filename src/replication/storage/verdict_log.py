@@ -421,11 +421,12 @@ class VerdictLog:
             for verdict, record in items:
                 if subtree.enforcer != PROBES:
                     agent = "" if verdict.reason and verdict.is_unauthorized else verdict.agent
-                    if (current := (agent, verdict.tool, verdict.value, verdict.shadow)) != names:
+                    effect = verdict.effect
+                    if (current := (agent, verdict.tool, effect, verdict.shadow)) != names:
                         names = current
                         terms |= name_terms(*current)
                     requests += key_of(verdict), first, len(content)
-                    opinions.append(verdict.shadow or verdict.value)
+                    opinions.append(verdict.shadow or effect)
                 content += record
             packed = bytearray(struct.pack(f"<{len(terms)}q", *terms))
             rows += first, *summary, subtree.first, subtree.enforcer, packed, content

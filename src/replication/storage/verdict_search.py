@@ -19,9 +19,9 @@ from replication._util.limits import MAX_INTEGER
 from replication.consensus.families import covers
 from replication.consensus.model import EVERY_TARGET
 from replication.crypto.merkle import Tree, leaf_hash
-from replication.schema.permits import VERDICT_RANKS, MerkleStep, PermitVerdict, VerdictValue
+from replication.schema.permits import UNAUTHORIZED_AGENT, VERDICT_RANKS, MerkleStep, PermitVerdict, VerdictValue
 from replication.schema.records import Excerpt
-from replication.storage.verdict_index import PROBES, agent_terms, line_of, request_key, term, time_of, verdict_of
+from replication.storage.verdict_index import PROBES, agent_terms, line_of, request_key, term, time_of
 from replication.storage.verdict_log import REJECTED_ENTRY, guarded
 
 MAX_SEARCH_STEPS: Final = 20_000
@@ -53,7 +53,7 @@ class VerdictQuery(NamedTuple):
         until_ms: The latest time at which a verdict was logged.
         agent: The agent to match, including its descendants.
         tool: The tool to match, or an empty string for any tool.
-        values: The values to match, or none for any value. A verdict in shadow mode matches by both of its values.
+        values: The values to match, or none for any value. A verdict matches by its `effect` or its `opinion`.
     """
 
     limit: int
@@ -153,6 +153,8 @@ class _Search:
         self._agent = b"" if query.agent == EVERY_TARGET else b'"agent":' + encode(query.agent)[:-1]
         self._tool = b'"tool":' + encode(query.tool) if query.tool else b""
         self._values = [b':"%b"' % value.encode() for value in query.values] or [b""]
+        if VerdictValue.DENY in query.values:
+            self._values.append(UNAUTHORIZED_AGENT.encode())
         groups = (
             [term("value", value) for value in query.values],
             [term("tool", query.tool)] if query.tool else [],
@@ -268,7 +270,7 @@ class _Search:
             (verdict.number >= query.position if query.is_forward else self._is_ahead(verdict.number))
             and (query.agent == EVERY_TARGET or (covers(query.agent, verdict.agent) and not verdict.is_unauthorized))
             and query.tool in ("", verdict.tool)
-            and (not query.values or verdict.value in query.values or verdict.shadow in query.values)
+            and (not query.values or verdict.effect in query.values or verdict.shadow in query.values)
         )
 
 
@@ -323,42 +325,58 @@ def count(path: Path, start_minute: int, bucket_minutes: int, buckets: int) -> d
 def prove(path: Path, numbers: Collection[int]) -> list[SegmentMatches]:
     """Return the retained verdicts with the given numbers, with their Merkle proofs if their segment is committed.
 
-    After `MAX_SEARCH_STEPS`, the remaining verdicts are omitted. The result is empty only if none can be returned.
+    After `MAX_SEARCH_STEPS`, the remaining numbers are not looked up. The result is empty only if none can be returned.
     """
-    steps = 0
     by_entry = defaultdict[int | None, list[tuple[StoredVerdict, tuple[MerkleStep, ...]]]](list)
     with _snapshot(path) as connection:
-        for subtree, verdicts in _locate(connection, numbers).items():
-            if steps >= MAX_SEARCH_STEPS:
-                break
-            query = (
-                "SELECT entry, proof FROM subtrees JOIN segments ON segments.first = segment WHERE subtrees.first = ?"
-            )
-            entry, proof = connection.execute(query, (subtree,)).fetchone() or (None, b"")
-            if proof is None:  # The subtree is being deleted, so its tree cannot be rebuilt.
-                continue
-            if entry in (None, REJECTED_ENTRY):
+        for subtree, verdicts in _provable(connection, numbers).items():
+            if subtree.entry is None or subtree.proof is None:
                 by_entry[None] += [(stored, ()) for stored in verdicts]
             else:
-                proven = list(_with_proofs(connection, subtree, decode(proof, MerkleStep), verdicts))
-                by_entry[entry] += proven
-                steps += proven[0][1][0].size
+                in_segment = decode(subtree.proof, MerkleStep)
+                by_entry[subtree.entry] += _with_proofs(connection, subtree.first, in_segment, verdicts)
         return [_segment_matches(entry, items) for entry, items in by_entry.items()]
 
 
-def _locate(connection: sqlite3.Connection, numbers: Collection[int]) -> dict[int, list[StoredVerdict]]:
-    """Return the verdicts with the given numbers, by the ID of their subtree."""
-    by_chunk = defaultdict[int, set[int]](set)
-    for number in numbers:
-        by_chunk[_chunk_of(connection, number)].add(number)
-    by_subtree = defaultdict[int, list[StoredVerdict]](list)
-    for chunk, wanted in by_chunk.items():
-        query = "SELECT subtree, records FROM verdicts WHERE first BETWEEN ? AND ?"
-        for subtree, records in connection.execute(query, (chunk, max(wanted))):
-            for record in records.splitlines():
-                if verdict_of(record).number in wanted:
-                    by_subtree[subtree].append(StoredVerdict.read(record))
+class _Subtree(NamedTuple):
+    """A subtree. `entry` is None unless its segment is committed, and `proof` is None while it is being deleted."""
+
+    first: int
+    entry: int | None = None
+    size: int = 0
+    proof: bytes | None = b""
+
+
+def _provable(connection: sqlite3.Connection, numbers: Collection[int]) -> dict[_Subtree, list[StoredVerdict]]:
+    """Return the verdicts with the lowest of the given numbers, until their subtrees use up `MAX_SEARCH_STEPS`."""
+    query = (
+        "SELECT subtrees.first, nullif(entry, ?), subtrees.size, proof FROM subtrees "
+        "JOIN segments ON segments.first = segment WHERE subtrees.first = ?"
+    )
+    steps = 0
+    by_subtree = defaultdict[_Subtree, list[StoredVerdict]](list)
+    for first, stored in _locate(connection, sorted(set(numbers))):
+        subtree = _Subtree(*connection.execute(query, (REJECTED_ENTRY, first)).fetchone() or (first,))
+        if subtree.proof is None:  # The tree cannot be rebuilt.
+            continue
+        if subtree not in by_subtree:
+            if steps >= MAX_SEARCH_STEPS:
+                break
+            steps += 0 if subtree.entry is None else subtree.size
+        by_subtree[subtree].append(stored)
     return by_subtree
+
+
+def _locate(connection: sqlite3.Connection, numbers: Iterable[int]) -> Iterator[tuple[int, StoredVerdict]]:
+    """Yield each retained verdict with the ID of its subtree. A number costs one byte search in at most one chunk."""
+    query = "SELECT subtree, records FROM verdicts WHERE first BETWEEN ? AND ? AND instr(records, ?)"
+    for number in numbers:
+        member = b',"number":%d,' % number  # JSON escapes the quotes in strings, so no text can imitate this.
+        if row := connection.execute(query, (_chunk_of(connection, number), number, member)).fetchone():
+            subtree, records = row
+            offset = records.index(member)
+            record = records[records.rfind(b"\n", 0, offset) + 1 : records.index(b"\n", offset)]
+            yield subtree, StoredVerdict.read(record)
 
 
 def _with_proofs(

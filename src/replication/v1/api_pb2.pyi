@@ -3102,6 +3102,7 @@ class ListVerdictsRequest(_message.Message):
     TOOL_FIELD_NUMBER: _builtins.int
     VALUES_FIELD_NUMBER: _builtins.int
     IS_FORWARD_FIELD_NUMBER: _builtins.int
+    ONLY_REJECTED_REVIEWS_FIELD_NUMBER: _builtins.int
     page_size: _builtins.int
     """The maximum number of verdicts to return, up to 500. The default is 100."""
     position: _builtins.int
@@ -3118,10 +3119,14 @@ class ListVerdictsRequest(_message.Message):
     """The name of the tool to filter by."""
     is_forward: _builtins.bool
     """Whether to return the oldest verdicts first. By default, the newest come first."""
+    only_rejected_reviews: _builtins.bool
+    """Whether the value "review" matches only the calls that the approvers have rejected. The node skips about 2,500
+    other reviewed calls for one page, and then returns a short page.
+    """
     @_builtins.property
     def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The verdicts to filter by: "allow", "deny", "review" or "error". A verdict in shadow mode also matches by the
-        value that the voter would have signed.
+        value that the voter would have signed. The error `unauthorized_agent` matches "deny" instead of "error".
         """
 
     def __init__(
@@ -3135,10 +3140,11 @@ class ListVerdictsRequest(_message.Message):
         tool: _builtins.str = ...,
         values: _abc.Iterable[_builtins.str] | None = ...,
         is_forward: _builtins.bool = ...,
+        only_rejected_reviews: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "is_forward", b"is_forward", "page_size", b"page_size", "position", b"position", "since_ms", b"since_ms", "tool", b"tool", "until_ms", b"until_ms", "values", b"values"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "is_forward", b"is_forward", "only_rejected_reviews", b"only_rejected_reviews", "page_size", b"page_size", "position", b"position", "since_ms", b"since_ms", "tool", b"tool", "until_ms", b"until_ms", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3384,7 +3390,7 @@ class VerdictHistogram(_message.Message):
 
     @_builtins.property
     def deny(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The numbers of `deny` verdicts."""
+        """The numbers of `deny` verdicts and `unauthorized_agent` errors."""
 
     @_builtins.property
     def review(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:

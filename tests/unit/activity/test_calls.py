@@ -24,6 +24,7 @@ from replication.activity.cursor import Cursor
 from replication.activity.stream import DecisionLog, Gap, StreamCursor
 from replication.api import messages
 from replication.errors import UnavailableError, UsageError
+from replication.node import verdict_keeper
 from replication.schema.epochs import Add, Replace
 from replication.schema.permits import MINUTE_MS, UNAUTHORIZED_AGENT, PermitVerdict, VerdictValue
 from replication.ui.ocsf import ocsf_event
@@ -367,6 +368,41 @@ def test_list_calls_with_unauthorized_agent_attributes_the_call_to_the_enforceme
     assert (forged.agent, forged.claimed_agent, forged.time_ms) == ("", "victim", voters.now_ms)
     assert confirmed(listed(voters, CallFilter(agent="victim"))) == [real.digest]
     assert [row.error for row in voters.logs["m2"].agents.find(["victim"])] == [0]
+
+
+def test_views_with_unauthorized_agent_count_the_call_as_denied(voters: LoggedVoters) -> None:
+    forged = voters.log(voters.request(agent="victim"), "eeee", UNAUTHORIZED_AGENT)
+    skewed = voters.log(voters.request(), "eeee", "clock_skew")
+    voters.now_ms += MINUTE_MS
+    assert confirmed(listed(voters, DENIED)) == confirmed(followed(voters, DENIED)) == [forged]
+    assert confirmed(listed(voters, CallFilter(outcome="error"))) == [skewed]
+    assert run(count_calls(voters.client, voters.now_ms - 5 * MINUTE_MS, voters.now_ms, 1)).denied == (1,)
+    event = ocsf_event(listed(voters)[0], voters.ledger.genesis, 0)
+    assert (event["disposition"], event["severity"]) == ("Blocked", "Medium")
+
+
+# Denied calls among reviewed calls
+
+
+def test_list_calls_behind_many_pending_reviews_has_denied_calls_on_the_first_page(
+    voters: LoggedVoters, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    denied = [voters.call("dddd"), voters.call("ddrr"), voters.review(voters.call("rrrr"), "rejected")]
+    denied += [voters.call("dddd") for _ in range(4)]
+    for _ in range(50):
+        voters.review(voters.call("rrrr"), "pending")
+    assert confirmed(page(voters, DENIED).calls) == denied[:1:-1]
+    assert confirmed(listed(voters, DENIED)) == denied
+    monkeypatch.setattr(verdict_keeper, "MAX_PAGE_SIZE", 1)
+    assert page(voters, DENIED, limit=1).calls == (), "the work for one page is bounded"
+    assert confirmed(listed(voters, DENIED)) == confirmed(run(latest_calls(voters.client, DENIED, 9)).calls)[::-1]
+    assert confirmed(listed(voters, DENIED)) == denied
+
+
+def test_list_calls_with_voters_that_skip_a_rejected_call_returns_it_once(voters: LoggedVoters) -> None:
+    rejected = [voters.review(voters.call("rrrr"), "rejected") for _ in range(7)]
+    voters.behind = {"m1", "m2"}
+    assert confirmed(listed(voters, DENIED)) == rejected
 
 
 # Other memberships

@@ -141,6 +141,24 @@ def test_prove_in_a_large_account_stops_at_its_budget_and_survives_a_crash(
         assert {_segment_root(verdict, steps) for verdict, steps in matches.verdicts} == {root}
 
 
+def test_prove_with_scattered_numbers_decodes_only_up_to_its_budget(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(verdict_search, "MAX_SEARCH_STEPS", 8)
+    with closing(VerdictLog(tmp_path / "log")) as log:
+        wanted = []
+        for index in range(10):
+            wanted.append(append(log, NOW, size=4, agent=f"agent-{index}")[2])
+            log.flush()
+        log.seal()
+        log.mark_recorded(1)
+    lookups = list[int]()
+    chunk_of = verdict_search._chunk_of
+    monkeypatch.setattr(verdict_search, "_chunk_of", lambda *args: lookups.append(args[1]) or chunk_of(*args))  # type: ignore[func-returns-value]
+    [matches] = prove(tmp_path / "log", [1, *(verdict.number for verdict in wanted)])
+    assert ([verdict for verdict, _ in matches.verdicts], len(lookups)) == (wanted[:2], 4)
+
+
 def test_count_uses_shadow_values_and_omits_probes(history: tuple[Path, Logged]) -> None:
     path, logged = history
     for value, counts in count(path, NOW // MINUTE_MS, 2, 3).items():
