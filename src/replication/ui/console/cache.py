@@ -5,8 +5,7 @@ because a single Byzantine voter could show a harmless proposal with the digest 
 node policies are self-reported and cannot be verified.
 
 A vote stays uncommitted while the cluster has no quorum. Each vote is therefore submitted by its own task, and the page
-shows whether the vote is pending, signed or rejected. A node that is down cannot sign, so the task retries until the
-node returns or the proposal ends.
+shows whether the vote is pending, signed or rejected.
 """
 
 from __future__ import annotations
@@ -122,7 +121,7 @@ class ConsoleCache:
         """The node's error message if this console is not allowed to vote, otherwise an empty string."""
         self._submitted_votes: dict[str, SubmittedVote] = {}
         self._casts: set[asyncio.Task[None]] = set()
-        """The votes in progress, by proposal ID and voter."""
+        """The votes in progress."""
         self._surveyed_at = 0.0
         self._calls: dict[str, ProposalInfo] = {}
         """The calls that a page has shown, with the arguments and verdicts that lists omit, by digest."""
