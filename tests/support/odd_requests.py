@@ -45,8 +45,17 @@ def odd_requests(call: Call) -> Iterator[tuple[str, bytes]]:
     descriptor: Any = call.request_message.DESCRIPTOR
     for name, changed in (("valid", {}), *_changes(descriptor)):
         valid = VALID_FIELDS | {"request_id": sha256(name.encode()).hexdigest()}
-        fields = {key: value for key, value in valid.items() if key in descriptor.fields_by_name}
+        fields = {
+            field.name: _valid_value(field, valid[field.name]) for field in descriptor.fields if field.name in valid
+        }
         yield f"{call.method}, {name}", call.request_message(**fields | changed).SerializeToString()
+
+
+def _valid_value(field: FieldDescriptor, preferred: str) -> object:
+    """Return the preferred value, or the first valid one if the field's enumeration lacks it."""
+    if field.enum_type is not None and preferred not in field.enum_type.values_by_name:
+        return 1
+    return preferred
 
 
 def _changes(message: Descriptor) -> Iterator[tuple[str, dict[str, Any]]]:

@@ -26,8 +26,11 @@ from replication.node.directory import NodeDirectory
 
 pytestmark = pytest.mark.cluster
 
-OLD_SECONDS = 10.0
-"""The minimum lifetime of the expiring TLS certificates. The test extends the lifetime on a slow machine."""
+OLD_SECONDS = 25.0
+"""The minimum lifetime of the expiring TLS certificates. The test extends the lifetime on a slow machine.
+
+The renewals must fit into this time, and each SIGHUP also restarts the node's policy.
+"""
 
 RENEWED = "reloaded the TLS certificate"
 
