@@ -52,7 +52,7 @@ def report(
     else:
         report_input = load_from_export(read_lines(exported), load_trusted_genesis(genesis, options.directory), last)
         if genesis is None:  # The directory may have been discovered.
-            note(f"Verified the export against the genesis file in {options.directory}.")
+            note(f"Verified the exported log against the genesis file in {options.directory}.")
     if html is not None:
         save(html, render(report_input))
     output: Sequence[RenderableType] = (
