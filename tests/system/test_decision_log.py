@@ -8,6 +8,7 @@ import os
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -45,11 +46,22 @@ reason = "harmless"
 Event = dict[str, Any]
 
 
-def call(cluster: Cluster, agent: str, *tools: str) -> None:
+def call(cluster: Cluster, agent: str, *tools: str, voters: int = 4) -> None:
+    """Call each tool once, and wait until `voters` voters have logged the call.
+
+    A permit needs only a quorum, so a client that closes at once may never deliver its request to the slowest voter.
+    The outcome of such a call is unknown while one of the other voters is down.
+    """
+
+    def is_logged(tool: str) -> bool:
+        calls = cluster.acp("permits", "--json", "--agent", agent).json["calls"]
+        return [len(item["verdicts"]) for item in calls if item["tool"] == tool] == [voters]
+
     with PermitClient.from_directory(cluster.directory) as permits:
         for tool in tools:
             with suppress(PermitDeniedError, PermitPendingError):
                 permits.permit(agent, tool, {"note": "SECRET"}, wait=False)
+            until(partial(is_logged, tool), f"{voters} voters have logged the call")
 
 
 def parse(text: str) -> list[Event]:
@@ -75,7 +87,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         for action in "restrict", "quarantine", "release":
             cluster.decide("agent-8", action)
         cluster.settle()
-        until(lambda: len(stream(cluster)) == 8, "every voter has logged every call")
+        until(lambda: len(stream(cluster)) == 8, "the stream has every call and decision")
         yield cluster
 
 
@@ -260,3 +272,20 @@ def test_stream_without_a_quorum_fails_unless_it_follows(cluster: Cluster, tmp_p
         until(lambda: "Retrying" in (cluster.directory / "stream.log").read_text())
         cluster.start_node("node-3")
         until(lambda: ids(parse(output.read_text())) == expected, "the stream has caught up")
+
+
+def test_stream_without_one_of_the_three_allowing_voters_reports_an_unknown_outcome(cluster: Cluster) -> None:
+    def event() -> Event:
+        (found,) = (item for item in stream(cluster) if item.get("api", {}).get("operation") == "narrow")
+        return found
+
+    cluster.start()
+    cluster.stop("node-1")
+    call(cluster, "agent-10", "narrow", voters=3)
+    cluster.start()
+    allowed = event()
+    cluster.stop("node-4")
+    unknown = event()
+    assert (allowed["status_code"], unknown["status_code"]) == ("allowed", "unknown")
+    assert unknown["metadata"]["correlation_uid"] == allowed["metadata"]["correlation_uid"]
+    assert unknown["metadata"]["uid"] != allowed["metadata"]["uid"]
