@@ -4,19 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from typing import NamedTuple
 
 import pytest
 from playwright.sync_api import Page, expect
 from tests.browser.conftest import OpenPage
-from tests.support.permits import bank_cluster
+from tests.support.permits import bank_cluster, make_logged_calls
 from tests.support.real_cluster import Cluster, until
 from tests.support.served_console import RunningConsole, served_console
 
-from replication import PermitClient
 from replication.client import ClientConfig
-from replication.errors import PermitDeniedError
 
 EVIL = "<img src=x onerror=alert(1)>"
 POLICY = f"""\
@@ -44,10 +42,7 @@ class Divided(NamedTuple):
     console: RunningConsole
 
     def call(self, agent: str, *tools: str) -> None:
-        with PermitClient.from_directory(self.cluster.directory) as permits:
-            for tool in tools:
-                with suppress(PermitDeniedError):
-                    permits.permit(agent, tool, {}, wait=False)
+        make_logged_calls(self.cluster, agent, *tools)
 
 
 @pytest.fixture(scope="module")

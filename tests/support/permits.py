@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -20,7 +20,9 @@ from replication.admin.addresses import pick_free_ports
 from replication.admin.provision import configure
 from replication.api.messages import ProposalInfo
 from replication.consensus.families import covers
+from replication.errors import PermitDeniedError, PermitPendingError
 from replication.node.config import PermitSettings
+from replication.permits.client import PermitClient
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.permits import Permit, PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue
 from replication.sidecar.tokens import TokenStore
@@ -88,6 +90,28 @@ def bank_cluster(
         cluster.start()
         cluster.start_gate()
         yield cluster
+
+
+def make_logged_calls(cluster: Cluster, agent: str, *tools: str, voters: int = 4) -> None:
+    """Call the tools in turn with the argument `SECRET`, and wait until `voters` voters have logged each call.
+
+    A permit needs only a quorum, so a client that goes on at once may never deliver its request to the slowest voter.
+    That voter's objection is then missing, and the outcome is unknown while one of the other voters is down.
+    """
+
+    def count_logged(tool: str) -> int:
+        calls = cluster.acp("permits", "--json", "--last", "100").json["calls"]
+        return sum(call["tool"] == tool and len(call["verdicts"]) == voters for call in calls)
+
+    def make_call(tool: str) -> None:
+        before = count_logged(tool)
+        with suppress(PermitDeniedError, PermitPendingError):
+            permits.permit(agent, tool, {"note": "SECRET"}, wait=False)
+        until(lambda: count_logged(tool) > before, f"{voters} voters have logged the call")
+
+    with PermitClient.from_directory(cluster.directory) as permits:
+        for tool in tools:
+            make_call(tool)
 
 
 class RunningSidecar(NamedTuple):

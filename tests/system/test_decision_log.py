@@ -7,8 +7,7 @@ import json
 import os
 import signal
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from functools import partial
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -16,15 +15,15 @@ import pytest
 from msgspec.structs import replace
 from tests.support import acp_processes
 from tests.support.ocsf import validate_event
-from tests.support.permits import approvers_decide, bank_cluster
+from tests.support.permits import approvers_decide, bank_cluster, make_logged_calls
 from tests.support.real_cluster import Cluster, until
 
-from replication import AsyncClient, PermitClient
+from replication import AsyncClient
 from replication.activity.decisions import VerifiedDecision
 from replication.activity.stream import DecisionLog, Gap, Record, StreamCursor
 from replication.api import messages
 from replication.cli.main import ExitCode
-from replication.errors import PermitDeniedError, PermitPendingError, UnavailableError
+from replication.errors import UnavailableError
 
 POLICY = """\
 [[rule]]
@@ -46,24 +45,6 @@ reason = "harmless"
 Event = dict[str, Any]
 
 
-def call(cluster: Cluster, agent: str, *tools: str, voters: int = 4) -> None:
-    """Call each tool once, and wait until `voters` voters have logged the call.
-
-    A permit needs only a quorum, so a client that closes at once may never deliver its request to the slowest voter.
-    The outcome of such a call is unknown while one of the other voters is down.
-    """
-
-    def is_logged(tool: str) -> bool:
-        calls = cluster.acp("permits", "--json", "--agent", agent).json["calls"]
-        return [len(item["verdicts"]) for item in calls if item["tool"] == tool] == [voters]
-
-    with PermitClient.from_directory(cluster.directory) as permits:
-        for tool in tools:
-            with suppress(PermitDeniedError, PermitPendingError):
-                permits.permit(agent, tool, {"note": "SECRET"}, wait=False)
-            until(partial(is_logged, tool), f"{voters} voters have logged the call")
-
-
 def parse(text: str) -> list[Event]:
     return [json.loads(line) for line in text.splitlines(keepends=True) if line.endswith("\n")]
 
@@ -82,7 +63,7 @@ def ids(events: list[Event]) -> list[str]:
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Provide a cluster with four calls of agent-7 and four decisions."""
     with bank_cluster(tmp_path_factory.mktemp("stream"), policy_text=POLICY) as cluster:
-        call(cluster, "agent-7", "look", "drop", "export", "wire")
+        make_logged_calls(cluster, "agent-7", "look", "drop", "export", "wire")
         approvers_decide(cluster, "agent-7")
         for action in "restrict", "quarantine", "release":
             cluster.decide("agent-8", action)
@@ -124,7 +105,7 @@ def test_stream_has_a_valid_event_for_each_call_and_decision(cluster: Cluster) -
 
 def test_stream_with_a_hostile_tool_name_prints_only_printable_ascii(cluster: Cluster) -> None:
     tool = "x\x1b[2K\x7f\x9b\u202e\u2028\r\n{}"
-    call(cluster, "hostile", tool)
+    make_logged_calls(cluster, "hostile", tool)
     until(lambda: tool in [event.get("api", {}).get("operation") for event in stream(cluster)])
     text = cluster.acp("audit", "stream").out
     assert (text.isascii(), text.replace("\n", "").isprintable()) == (True, True)
@@ -165,11 +146,11 @@ def test_stream_after_a_crash_and_a_rotation_loses_no_event(cluster: Cluster, tm
     output = tmp_path / "events.jsonl"
     options = "--output", str(output), "--cursor-file", str(tmp_path / "cursor")
     with following(cluster, 1, *options):
-        call(cluster, "before-crash", "look")
+        make_logged_calls(cluster, "before-crash", "look")
         until(lambda: output.exists() and "before-crash" in output.read_text())
     rotated = output.rename(tmp_path / "events.jsonl.1")
     output.write_text('{"cut off')
-    call(cluster, "after-crash", "look")
+    make_logged_calls(cluster, "after-crash", "look")
     with following(cluster, 1, *options) as process:
         until(lambda: "after-crash" in output.read_text())
         process.terminate()
@@ -281,7 +262,7 @@ def test_stream_without_one_of_the_three_allowing_voters_reports_an_unknown_outc
 
     cluster.start()
     cluster.stop("node-1")
-    call(cluster, "agent-10", "narrow", voters=3)
+    make_logged_calls(cluster, "agent-10", "narrow", voters=3)
     cluster.start()
     allowed = event()
     cluster.stop("node-4")
