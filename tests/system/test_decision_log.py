@@ -270,3 +270,5 @@ def test_stream_without_one_of_the_three_allowing_voters_reports_an_unknown_outc
     assert (allowed["status_code"], unknown["status_code"]) == ("allowed", "unknown")
     assert unknown["metadata"]["correlation_uid"] == allowed["metadata"]["correlation_uid"]
     assert unknown["metadata"]["uid"] != allowed["metadata"]["uid"]
+    cluster.start()
+    assert event()["metadata"]["uid"] == allowed["metadata"]["uid"]
