@@ -1,8 +1,9 @@
-"""Every release opens what the earlier ones have written. `tests.support.release` made these node_dirs."""
+"""Every release opens the node directories that `tests.support.release` created with 0.2.0 and later releases."""
 
 from __future__ import annotations
 
 import lzma
+import shutil
 from contextlib import closing
 from pathlib import Path
 
@@ -14,6 +15,8 @@ from replication.crypto.keys import SigningKey
 from replication.ledger.application import VotingApplication
 from replication.node.config import read_config
 from replication.node.core import Core
+from replication.node.directory import NodeDirectory, open_node_dir
+from replication.schema.genesis import GenesisError
 from replication.schema.status_list import Approver, Hold, PendingAction
 from replication.storage.database import Store
 from replication.storage.scrubber import scrub
@@ -63,3 +66,19 @@ def test_current_code_opens_sample_node_directory_of_each_release(node_dir: Path
         core.start(state.time_ms)
         assert core.replica.view == state.recorded_view > 0
         assert core.replica.hard_state.commit is not None
+
+
+def test_node_directory_of_version_0_1_0_is_refused_and_left_unchanged(tmp_path: Path) -> None:
+    node_dir = NodeDirectory(shutil.copytree(RELEASES.parent / "obsolete" / "0.1.0", tmp_path / "node-1"))
+    for file in node_dir.required:  # The sample has no keys or TLS certificates.
+        file.parent.mkdir(exist_ok=True)
+        file.touch()
+    before = {file: file.stat().st_mtime_ns for file in tmp_path.rglob("*")}
+
+    with (
+        pytest.raises(GenesisError, match=r"created by version 0\.1\.0.*create a new cluster"),
+        open_node_dir(node_dir.path),
+    ):
+        pass
+
+    assert {file: file.stat().st_mtime_ns for file in tmp_path.rglob("*")} == before

@@ -23,8 +23,8 @@ from replication.schema.voting_rules import ClusterRules
 
 MAX_NAME_LENGTH: Final = 64
 
-_OBSOLETE_FORMAT: Final = re.compile(rb'^  "type": "genesis(-2)?",?\r?$', re.MULTILINE)
-"""The type tags of the genesis files that earlier development builds wrote."""
+_OBSOLETE_FORMAT: Final = re.compile(rb'^  "type": "genesis(-2|-3)?",?\r?$', re.MULTILINE)
+"""The type tags of the genesis files that version 0.1.0 and its development builds wrote."""
 
 
 class GenesisError(OperatorError, reason="GENESIS_INVALID"):
@@ -35,7 +35,7 @@ class GenesisError(OperatorError, reason="GENESIS_INVALID"):
     """
 
 
-class GenesisDocument(TaggedStruct, frozen=True, tag="genesis-3"):
+class GenesisDocument(TaggedStruct, frozen=True, tag="genesis-4"):
     """The fields of a genesis file.
 
     Attributes:
@@ -112,9 +112,9 @@ def parse_genesis(raw: bytes) -> Genesis:
     """
     if _OBSOLETE_FORMAT.search(raw):
         raise GenesisError(
-            "the genesis file was created by an earlier development build, so its audit log is not valid in "
-            "this version. Create a new cluster in another directory with `acp up`, `acp init` or `acp admin "
-            "enroll`"
+            "the genesis file was created by version 0.1.0, whose directories, audit logs and decision certificates "
+            "this version cannot read. Nothing was changed. Keep version 0.1.0 to verify the old records, and create a "
+            "new cluster in another directory with `acp up`, `acp init` or `acp admin issuer create`."
         )
     try:
         document = decode_pretty(raw, GenesisDocument)
