@@ -15,7 +15,7 @@ operator must get the file directly from the host, or compare its digest over an
 from __future__ import annotations
 
 from functools import cached_property
-from typing import Final, TypeVar
+from typing import TypeVar
 
 import msgspec
 
@@ -32,15 +32,12 @@ from replication._util.codec import (
 from replication._util.names import is_voter_id
 from replication.crypto.keys import SigningKey, verify
 from replication.crypto.pki import check_ca, create_csr, csr_public_key, fingerprint
-from replication.crypto.roles import Role
+from replication.crypto.roles import SIGNING_ROLES, Role
 from replication.errors import OperatorError
 from replication.schema.epochs import Voter, admit, prove_possession
 from replication.schema.genesis import Genesis, GenesisDocument, parse_genesis
 
 T = TypeVar("T")
-
-SIGNING_ROLES: Final = frozenset({Role.NODE, Role.EXECUTOR})
-"""The roles that have their own Ed25519 key for signing statements."""
 
 
 class EnrollmentError(OperatorError, reason="ENROLLMENT_REFUSED"):

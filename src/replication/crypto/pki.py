@@ -9,6 +9,10 @@ The first CA is created before the genesis file. The genesis file contains the C
 the CA. Leaf certificates are issued afterwards and name the cluster. To allow CA rotation, verifiers trust a bundle of
 CA certificates.
 
+A root CA signs TLS certificates itself, or through one intermediate CA whose key the issuer holds. A certificate file
+has the TLS certificate (the leaf), followed by its intermediate if it has one. Every function that takes a TLS
+certificate accepts such a chain.
+
 A TLS certificate only authenticates a connection and assigns a role. Votes are signed with the voters' Ed25519 keys.
 
 Certificates and keys are passed as PEM bytes, which is the format that gRPC takes.
@@ -16,7 +20,6 @@ Certificates and keys are passed as PEM bytes, which is the format that gRPC tak
 
 from __future__ import annotations
 
-import contextlib
 import datetime as dt
 from collections.abc import Collection, Sequence
 from typing import Final, TypeVar
@@ -25,6 +28,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from replication.crypto.roles import (
@@ -48,6 +52,8 @@ LEAF_DAYS: Final = 365
 CLOCK_ALLOWANCE: Final = dt.timedelta(minutes=5)
 """The time by which new certificates are backdated, for hosts whose clock is behind."""
 
+ISSUER_NAME: Final = "issuer.acp"
+"""The DNS name in the issuer's HTTPS certificate. The name of every node ends in ``.voter.acp``."""
 
 MAX_TRUSTED_CAS: Final = 4
 """The maximum number of CAs in a bundle: two during a rotation, and spares for interrupted rotations."""
@@ -59,20 +65,64 @@ _E = TypeVar("_E", bound=x509.ExtensionType)
 
 
 def create_ca(name: str, days: float = CA_DAYS, not_before: dt.datetime | None = None) -> tuple[bytes, bytes]:
-    """Create a CA for one cluster, and return its certificate and private key as PEM.
+    """Create a root CA for one cluster, and return its certificate and private key as PEM.
 
-    The CA can sign only leaf certificates (path length 0). Store its key with `write_private`, and not on a node.
+    The CA can sign leaf certificates and intermediates (path length 1). Store its key with `write_private`, and not on
+    a node or the issuer.
     """
     key = ec.generate_private_key(ec.SECP256R1())
     valid_from, valid_until = _validity(days, not_before)
     subject = _subject(name)
     builder = _builder(subject, subject, key.public_key(), valid_from, valid_until)
     certificate = (
-        builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        builder.add_extension(x509.BasicConstraints(ca=True, path_length=1), critical=True)
         .add_extension(_key_usage(signs_certificates=True), critical=True)
         .sign(key, hashes.SHA256())
     )
     return certificate_to_pem(certificate), _key_pem(key)
+
+
+def create_intermediate(
+    ca_pem: bytes, ca_key: bytes, name: str, days: float = CA_DAYS, not_before: dt.datetime | None = None
+) -> tuple[bytes, bytes]:
+    """Create an intermediate CA under a root CA, and return its certificate and private key as PEM.
+
+    The intermediate can sign only leaf certificates (path length 0), and expires no later than the root. If `ca_pem` is
+    a bundle, the root is the CA that `ca_key` belongs to.
+
+    Raises:
+        CertificateError: The key does not belong to a root CA that can sign intermediates, or the root has expired.
+    """
+    signer = load_key(ca_key)
+    root = _with_key(load_ca_bundle(ca_pem), signer)
+    if _path_length(root) == 0:
+        raise CertificateMalformedError(
+            "the CA certificate has path length 0 and cannot sign an intermediate. Replace the CA with "
+            "`acp admin certs rotate`."
+        )
+    key = ec.generate_private_key(ec.SECP256R1())
+    # Path validation finds a CA by its subject, which must therefore differ from the root's and from earlier ones.
+    key_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest.hex()
+    subject = x509.Name([*_subject(name), x509.NameAttribute(NameOID.SERIAL_NUMBER, key_id)])
+    extensions = [x509.BasicConstraints(ca=True, path_length=0), _key_usage(signs_certificates=True)]
+    return _sign(root, signer, subject, key.public_key(), extensions, _validity(days, not_before)), _key_pem(key)
+
+
+def create_issuer_server_certificate(ca_pem: bytes, ca_key: bytes, days: float = CA_DAYS) -> tuple[bytes, bytes]:
+    """Create the issuer's HTTPS certificate for `ISSUER_NAME`, and return its chain and a new private key as PEM.
+
+    `ca_pem` and `ca_key` are as in `sign_csr`. The certificate has no identity, so no node accepts it from a client.
+    """
+    signer = load_key(ca_key)
+    key = ec.generate_private_key(ec.SECP256R1())
+    extensions = [
+        x509.BasicConstraints(ca=False, path_length=None),
+        x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]),
+        x509.SubjectAlternativeName([x509.DNSName(ISSUER_NAME)]),
+        _key_usage(signs_certificates=False),
+    ]
+    ca = _signing_ca(ca_pem, signer)
+    return _sign(ca, signer, _subject(ISSUER_NAME), key.public_key(), extensions, _validity(days, None)), _key_pem(key)
 
 
 def create_csr(name: str, key_pem: bytes | None = None) -> tuple[bytes, bytes]:
@@ -98,32 +148,18 @@ def sign_csr(
 
     All other fields of the request are ignored. A node's certificate is valid for clients and servers, and other
     certificates only for clients. The certificate expires no later than the CA certificate. If `ca_pem` is a bundle,
-    the issuer is the CA that `ca_key` belongs to.
+    the issuer is the CA that `ca_key` belongs to. If that CA is an intermediate, the result is the chain.
 
     Raises:
         CertificateError: The request or `days` is invalid, the key does not belong to the CA, or the CA expires before
             the certificate would become valid.
     """
     signer = load_key(ca_key)
-    ca = _with_key(ca_pem, signer)
-    valid_from, valid_until = _validity(days, not_before)
-    valid_until = min(valid_until, ca.not_valid_after_utc)
-    if valid_until <= valid_from:
-        raise CertificateExpiredError(
-            f"the CA certificate expired on {valid_until:%Y-%m-%d} and cannot issue certificates. Replace the "
-            "CA with `acp admin certs rotate`."
-        )
-    key = csr_public_key(request_pem)
-    role = identity.role
-    builder = _builder(_subject(f"{role.value} {identity.name}"), ca.subject, key, valid_from, valid_until)
-    for part in _leaf_extensions(identity):
-        builder = builder.add_extension(part, critical=isinstance(part, x509.BasicConstraints))
-    certificate = (
-        builder.add_extension(_key_usage(signs_certificates=False), critical=True)
-        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), critical=False)
-        .sign(signer, hashes.SHA256())
-    )
-    return certificate_to_pem(certificate)
+    ca = _signing_ca(ca_pem, signer)
+    validity = _validity(days, not_before)
+    subject = _subject(f"{identity.role.value} {identity.name}")
+    extensions = [*_leaf_extensions(identity), _key_usage(signs_certificates=False)]
+    return _sign(ca, signer, subject, csr_public_key(request_pem), extensions, validity)
 
 
 # ---------------------------------------------------------------------------------------------- validating certificates
@@ -135,13 +171,17 @@ def identity_from_certificate(certificate_pem: bytes) -> Identity:
 
 
 def fingerprint(certificate_pem: bytes) -> bytes:
-    """Return the SHA-256 of the DER encoding of a PEM certificate."""
+    """Return the SHA-256 of the DER encoding of a PEM certificate, or of the leaf of a chain."""
     return load_certificate(certificate_pem).fingerprint(hashes.SHA256())
 
 
 def key_digest(certificate_pem: bytes) -> str:
     """Return the SHA-256 of a PEM certificate's public key (its DER-encoded SubjectPublicKeyInfo) in hex."""
-    key = load_certificate(certificate_pem).public_key()
+    return public_key_digest(load_certificate(certificate_pem).public_key())
+
+
+def public_key_digest(key: CertificatePublicKeyTypes) -> str:
+    """Return the SHA-256 of a public key's DER-encoded SubjectPublicKeyInfo in hex."""
     digest = hashes.Hash(hashes.SHA256())
     digest.update(key.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo))
     return digest.finalize().hex()
@@ -152,10 +192,17 @@ def expiry(certificate_pem: bytes) -> dt.datetime:
     return load_certificate(certificate_pem).not_valid_after_utc
 
 
+def lifetime(certificate_pem: bytes) -> dt.timedelta:
+    """Return the time from the issuing of a PEM certificate to its expiry, which excludes `CLOCK_ALLOWANCE`."""
+    certificate = load_certificate(certificate_pem)
+    validity = certificate.not_valid_after_utc - certificate.not_valid_before_utc
+    return validity - CLOCK_ALLOWANCE if validity > CLOCK_ALLOWANCE else validity
+
+
 def check_certificate(
     cert_pem: bytes,
     ca_pem: bytes,
-    now: dt.datetime,
+    now: dt.datetime | None,
     *,
     cluster: str | None = None,
     roles: Collection[Role] | None = None,
@@ -164,9 +211,10 @@ def check_certificate(
     """Validate the issuer, validity period, extensions and identity of a TLS certificate, and return the identity.
 
     Args:
-        cert_pem: The certificate to validate.
-        ca_pem: The bundle of trusted CA certificates. The issuing CA must also be valid at `now`.
-        now: The time at which the certificate must be valid, with a time zone.
+        cert_pem: The certificate to validate, followed by its intermediate if it has one.
+        ca_pem: The bundle of trusted root CA certificates. The issuing CAs must also be valid at `now`.
+        now: The time at which the certificate must be valid, with a time zone. None skips the validity periods, for a
+            caller that checks them itself.
         cluster: The required cluster ID, or None to accept any cluster.
         roles: The allowed roles, or None to accept any role.
         name: The required name, or None to accept any name.
@@ -178,11 +226,11 @@ def check_certificate(
         CertificateNotYetValidError: The certificate or its CA is not valid yet.
         CertificateWrongRoleError: The certificate is for another role or name.
     """
-    trusted_cas = load_ca_bundle(ca_pem)
-    certificate = load_certificate(cert_pem)
-    ca = _issuer(certificate, trusted_cas)
-    _require_valid_at(ca, "the CA certificate", now)
-    _require_valid_at(certificate, "the TLS certificate", now)
+    certificate, *cas = verified_path(cert_pem, ca_pem)
+    if now is not None:
+        for ca in reversed(cas):
+            _require_valid_at(ca, "the CA certificate" if ca is cas[-1] else "the intermediate CA certificate", now)
+        _require_valid_at(certificate, "the TLS certificate", now)
     identity = _identity(certificate)
     for part in _leaf_extensions(identity):
         if extension(certificate, type(part)) != part:
@@ -208,12 +256,29 @@ def check_certificate(
     return identity
 
 
+def verified_path(certificate_pem: bytes, ca_pem: bytes) -> list[x509.Certificate]:
+    """Return a TLS certificate, its intermediate if it has one, and its root, after verifying each signature.
+
+    The path follows signatures only, because an intermediate chooses every other field of what it signs. The validity
+    periods are not checked.
+
+    Raises:
+        CertificateMalformedError: The chain is unreadable or too long, or its second certificate is not an intermediate
+            that signed the first.
+        CertificateForeignError: No CA in `ca_pem` signed the chain.
+    """
+    chain = load_chain(certificate_pem)
+    return [*chain, _issuer(chain[-1], load_ca_bundle(ca_pem))]
+
+
 def check_ca(ca_pem: bytes) -> None:
-    """Raise `CertificateMalformedError` unless the PEM is one self-signed P-256 CA certificate with path length 0.
+    """Raise `CertificateMalformedError` unless the PEM is one self-signed P-256 CA certificate with path length 0 or 1.
 
     The validity period is not checked.
     """
-    _require_ca(load_certificate(ca_pem))
+    count = len(load_ca_bundle(ca_pem))
+    if count != 1:
+        raise CertificateMalformedError(f"expected one certificate, found {count}. Check the file.")
 
 
 def check_ca_bundle(ca_pem: bytes) -> bytes:
@@ -222,13 +287,13 @@ def check_ca_bundle(ca_pem: bytes) -> bytes:
 
 
 def issuing_ca(certificate_pem: bytes, ca_pem: bytes) -> bytes:
-    """Return the PEM of the CA in a bundle that issued a certificate, or raise `CertificateForeignError`."""
-    return certificate_to_pem(_issuer(load_certificate(certificate_pem), load_ca_bundle(ca_pem)))
+    """Return the PEM of the root CA in a bundle that a certificate chains to, or raise `CertificateForeignError`."""
+    return certificate_to_pem(verified_path(certificate_pem, ca_pem)[-1])
 
 
 def ca_for_key(key_pem: bytes, ca_pem: bytes) -> bytes:
     """Return the PEM of the CA in a bundle that a private key belongs to, or raise `CertificateMalformedError`."""
-    return certificate_to_pem(_with_key(ca_pem, load_key(key_pem)))
+    return certificate_to_pem(_with_key(load_ca_bundle(ca_pem), load_key(key_pem)))
 
 
 def require_key_pair(cert_pem: bytes, key_pem: bytes) -> None:
@@ -271,11 +336,20 @@ def csr_public_key(pem: bytes) -> ec.EllipticCurvePublicKey:
 
 
 def load_certificate(pem: bytes) -> x509.Certificate:
-    """Parse PEM data that contains exactly one certificate."""
-    certificates = _load_pem(pem)
-    if len(certificates) != 1:
-        raise CertificateMalformedError(f"expected one certificate, found {len(certificates)}. Check the file.")
-    return _require_supported(certificates[0])
+    """Parse one certificate, or a chain as in `load_chain`, and return the first certificate."""
+    return load_chain(pem)[0]
+
+
+def load_chain(pem: bytes) -> list[x509.Certificate]:
+    """Parse one certificate, optionally followed by the intermediate that signed it."""
+    chain = [_require_supported(certificate) for certificate in _load_pem(pem)]
+    leaf, *rest = chain
+    if len(rest) > 1 or (rest and not _is_signed_by(leaf, rest[0])):
+        raise CertificateMalformedError(
+            f"expected one certificate, found {len(chain)}. Only the intermediate that signed a certificate may follow "
+            "it. Check the file."
+        )
+    return [leaf, *map(_require_intermediate, rest)]
 
 
 def load_ca_bundle(pem: bytes) -> list[x509.Certificate]:
@@ -317,19 +391,45 @@ def _is_p256(public_key: object) -> bool:
 
 
 def _require_ca(ca: x509.Certificate) -> x509.Certificate:
-    """Return the certificate if it is a self-signed CA that can sign only leaf certificates, and raise otherwise."""
-    constraints = extension(ca, x509.BasicConstraints)
-    usage = extension(ca, x509.KeyUsage)
-    # Only a CA can have a path length (RFC 5280, section 4.2.1.9). Parsing rejects any other certificate with one.
-    if constraints is None or constraints.path_length != 0:
-        raise CertificateMalformedError("a CA certificate must have the basic constraints CA:TRUE and path length 0")
-    if usage is None or not usage.key_cert_sign:
+    """Return the certificate if it is a self-signed CA that allows at most one intermediate, and raise otherwise."""
+    if _path_length(ca) not in (0, 1):
+        raise CertificateMalformedError(
+            "a CA certificate must have the basic constraints CA:TRUE and path length 0 or 1"
+        )
+    if not _signs_certificates(ca):
         raise CertificateMalformedError("a CA certificate must allow its key to sign certificates")
-    try:
-        ca.verify_directly_issued_by(ca)
-    except (ValueError, TypeError, InvalidSignature) as error:
-        raise CertificateMalformedError("a CA certificate must be signed by its own key") from error
+    if not _is_signed_by(ca, ca):
+        raise CertificateMalformedError("a CA certificate must be signed by its own key")
     return ca
+
+
+def _require_intermediate(ca: x509.Certificate) -> x509.Certificate:
+    """Return the certificate if it is a CA below a root that can sign only leaf certificates, and raise otherwise."""
+    if _path_length(ca) != 0 or not _signs_certificates(ca) or ca.issuer == ca.subject:
+        raise CertificateMalformedError(
+            "expected an intermediate CA certificate, which is not self-signed and has the basic constraints CA:TRUE "
+            "and path length 0. Check the file."
+        )
+    return ca
+
+
+def _path_length(certificate: x509.Certificate) -> int | None:
+    # Only a CA can have a path length (RFC 5280, section 4.2.1.9). Parsing rejects any other certificate with one.
+    constraints = extension(certificate, x509.BasicConstraints)
+    return None if constraints is None else constraints.path_length
+
+
+def _signs_certificates(certificate: x509.Certificate) -> bool:
+    usage = extension(certificate, x509.KeyUsage)
+    return usage is not None and usage.key_cert_sign
+
+
+def _is_signed_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
+    try:
+        certificate.verify_directly_issued_by(ca)
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        return False
+    return True
 
 
 def extension(certificate: x509.Certificate, kind: type[_E]) -> _E | None:
@@ -366,6 +466,30 @@ def _subject(name: str) -> x509.Name:
         raise CertificateMalformedError(
             f"{name!r:.80} is not a valid common name for a certificate: {error}"
         ) from error
+
+
+def _sign(
+    ca: x509.Certificate,
+    signer: ec.EllipticCurvePrivateKey,
+    subject: x509.Name,
+    public_key: ec.EllipticCurvePublicKey,
+    extensions: Sequence[x509.ExtensionType],
+    validity: tuple[dt.datetime, dt.datetime],
+) -> bytes:
+    """Return a new certificate that expires no later than `ca` as PEM, followed by `ca` if that is an intermediate."""
+    is_root = ca.issuer == ca.subject
+    valid_from = validity[0]
+    valid_until = min(validity[1], ca.not_valid_after_utc)
+    if ca.not_valid_after_utc <= valid_from:
+        raise CertificateExpiredError(
+            f"the CA certificate expired on {valid_until:%Y-%m-%d} and cannot issue certificates. Replace the "
+            f"CA with `acp admin {'certs' if is_root else 'issuer'} rotate`."
+        )
+    builder = _builder(subject, ca.subject, public_key, valid_from, valid_until)
+    for part in (*extensions, x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key())):
+        builder = builder.add_extension(part, critical=isinstance(part, x509.BasicConstraints | x509.KeyUsage))
+    certificate = certificate_to_pem(builder.sign(signer, hashes.SHA256()))
+    return certificate if is_root else certificate + certificate_to_pem(ca)
 
 
 def _builder(
@@ -428,8 +552,7 @@ def _identity(certificate: x509.Certificate) -> Identity:
 
 def _issuer(certificate: x509.Certificate, trusted_cas: Sequence[x509.Certificate]) -> x509.Certificate:
     for ca in trusted_cas:
-        with contextlib.suppress(ValueError, TypeError, InvalidSignature):
-            certificate.verify_directly_issued_by(ca)
+        if _is_signed_by(certificate, ca):
             return ca
     raise CertificateForeignError(
         "the TLS certificate was not issued by this cluster's CA. Issue a new certificate, or install this "
@@ -437,8 +560,14 @@ def _issuer(certificate: x509.Certificate, trusted_cas: Sequence[x509.Certificat
     )
 
 
-def _with_key(ca_pem: bytes, key: ec.EllipticCurvePrivateKey) -> x509.Certificate:
-    for ca in load_ca_bundle(ca_pem):
+def _signing_ca(ca_pem: bytes, key: ec.EllipticCurvePrivateKey) -> x509.Certificate:
+    """Return the root or intermediate CA in `ca_pem` that a private key belongs to."""
+    ca = _with_key([_require_supported(certificate) for certificate in _load_pem(ca_pem)], key)
+    return _require_ca(ca) if ca.issuer == ca.subject else _require_intermediate(ca)
+
+
+def _with_key(cas: Sequence[x509.Certificate], key: ec.EllipticCurvePrivateKey) -> x509.Certificate:
+    for ca in cas:
         if ca.public_key() == key.public_key():
             return ca
     raise CertificateMalformedError(

@@ -81,6 +81,10 @@ class Role(StrEnum):
     NODE = "node"
 
 
+SIGNING_ROLES: Final = frozenset({Role.NODE, Role.EXECUTOR})
+"""The roles that have their own Ed25519 key for signing statements."""
+
+
 @dataclass(frozen=True, slots=True)
 class Identity:
     """The authenticated identity of a TLS peer. Invalid fields raise `CertificateMalformedError`."""

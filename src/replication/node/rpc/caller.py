@@ -24,7 +24,7 @@ class Caller:
     valid_until: float
     """The expiry time of the TLS certificate, in seconds since the Unix epoch."""
     certificate: bytes
-    """The caller's TLS certificate in PEM format."""
+    """The caller's TLS certificate in PEM format, followed by its intermediate if it has one."""
     fingerprint: bytes
     """The SHA-256 hash of the caller's TLS certificate."""
     key_digest: str
@@ -58,7 +58,10 @@ def caller_of(context: Context) -> Caller:
     properties = context.auth_context()
     if properties.get("transport_security_type") == [b"local"]:
         return LOCAL_CALLER
-    return caller_with(b"".join(properties.get("x509_pem_cert", ())))
+    leaf = b"".join(properties.get("x509_pem_cert", ()))
+    # The chain is what the caller sent, not the path that the handshake verified. It may start with the leaf.
+    rest = b"".join(properties.get("x509_pem_cert_chain", ())).removeprefix(leaf)
+    return caller_with(leaf + rest)
 
 
 @lru_cache(maxsize=4096)
