@@ -4,6 +4,9 @@ Passphrase encryption protects secrets that leave the host.
 
 The permission checks inspect the mode bits, not the access rights of this process. A node that runs as root can read
 any file, but must still refuse to start with a key that other users could have copied.
+
+A read-only mount alone exempts nothing, because other users may reach the same files through a writable mount, as they
+do under systemd's `ProtectSystem`. `_is_kubernetes_volume` and `_is_host_file` recognize the mounts of containers.
 """
 
 from __future__ import annotations
@@ -14,7 +17,8 @@ import os
 import pwd
 import secrets
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from itertools import islice
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -33,6 +37,8 @@ MIN_PASSPHRASE_LENGTH: Final = 12
 
 _SALT_BYTES: Final = 16
 _NONCE_BYTES: Final = 12
+
+_MAX_PATH_STEPS: Final = 4096
 
 _PRIVATE_MODE: Final = 0o600
 _GROUP_AND_OTHER: Final = stat.S_IRWXG | stat.S_IRWXO
@@ -128,7 +134,7 @@ def require_protected(node_dir: Path, *files: Path) -> None:
 
     Permissions inside `node_dir` are ignored if other users cannot enter that directory.
     """
-    is_unreachable = not node_dir.stat().st_mode & _OTHERS_ENTER
+    is_unreachable = node_dir.exists() and not node_dir.stat().st_mode & _OTHERS_ENTER
     for path in dict.fromkeys((node_dir, *(file.parent for file in files if file.is_relative_to(node_dir)), *files)):
         if path.exists():
             is_inside = path.is_relative_to(node_dir)
@@ -143,11 +149,13 @@ def require_owned(path: Path, *, is_unreachable: bool = False) -> None:
     Set `is_unreachable` if other users cannot reach the path, to skip the check of the write permissions.
     """
     status = path.stat()
+    if _is_host_file(path, status):
+        return
     _require_owner(path, status)
     if status.st_mode & _OTHERS_WRITE and not is_unreachable:
         raise KeyFileError(
             f"{path} can be changed by other users, who could use it to take control of this process. Check "
-            f"that its contents are unmodified, then run: chmod go-w {shell_quote(path)}"
+            f"that its contents are unmodified, then run: chmod go-w {shell_quote(path)}{_mount_hint(path, '0444')}"
         )
 
 
@@ -157,9 +165,18 @@ def require_safe_parents(path: Path) -> None:
     Each must belong to this user or root, and must not be writable by other users. OpenSSH applies the same rule to
     authorized_keys.
     """
-    *parents, _ = _resolve_steps(path)
+    try:
+        _require_safe_steps(path)
+    except FileNotFoundError:  # Kubernetes deletes the previous version of a volume after it has redirected the link.
+        _require_safe_steps(path)
+
+
+def _require_safe_steps(path: Path) -> None:
+    *parents, _ = islice(_resolve_steps(path), _MAX_PATH_STEPS)  # Links can form a loop.
     for part in parents:
         status = part.lstat()
+        if _is_host_file(part, status):
+            continue
         if status.st_uid not in _owners():
             problem = "belongs to another user"
             remedy = "Use a directory that you own."
@@ -193,7 +210,49 @@ def _is_shared(directory: Path, status: os.stat_result) -> bool:
     write_bits = status.st_mode & _OTHERS_WRITE
     if not write_bits or status.st_mode & stat.S_ISVTX or directory.is_mount():
         return False
+    if _is_kubernetes_volume(directory):
+        return False
     return write_bits != stat.S_IWGRP or not _is_own_group(status.st_gid)
+
+
+def _is_read_only(path: Path) -> bool:
+    return bool(os.statvfs(path).f_flag & os.ST_RDONLY)
+
+
+def _is_kubernetes_volume(directory: Path) -> bool:
+    """Return whether a directory is a ConfigMap or Secret volume, which has mode 0777 but is mounted read-only.
+
+    The kubelet creates the link `..data`. No other user can create a link that belongs to root.
+    """
+    link = directory / "..data"
+    return link.is_symlink() and link.lstat().st_uid == 0 and _is_read_only(directory)
+
+
+def _is_host_file(path: Path, status: os.stat_result) -> bool:
+    """Return whether `path` was mounted read-only into a container, and only a user of the host can change it.
+
+    The container has no user with the owner's ID, and no group that may write.
+    """
+    if status.st_uid in _owners() or status.st_dev == Path("/").stat().st_dev:
+        return False
+    is_link = stat.S_ISLNK(status.st_mode)
+    write_bits = 0 if is_link else status.st_mode & _OTHERS_WRITE
+    if write_bits & stat.S_IWOTH or (write_bits and _is_known(grp.getgrgid, status.st_gid)):
+        return False
+    return not _is_known(pwd.getpwuid, status.st_uid) and _is_read_only(path.parent if is_link else path)
+
+
+def _is_known(look_up: Callable[[int], object], number: int) -> bool:
+    try:
+        look_up(number)
+    except KeyError:
+        return False
+    return True
+
+
+def _mount_hint(path: Path, mode: str) -> str:
+    """Return the alternative to chmod for a file on a read-only mount."""
+    return f" (for a Kubernetes volume, set fsGroup and defaultMode: {mode})" if _is_read_only(path) else ""
 
 
 def _is_own_group(gid: int) -> bool:
@@ -201,9 +260,25 @@ def _is_own_group(gid: int) -> bool:
 
     Many systems give each user such a group, with write access.
     """
+    return gid == os.getegid() and not _has_other_members(gid)
+
+
+def _has_other_members(gid: int) -> bool:
     members = next((group.gr_mem for group in grp.getgrall() if group.gr_gid == gid), [])
     others = (user for user in pwd.getpwall() if user.pw_uid not in _owners())
-    return gid == os.getegid() and not any(user.pw_gid == gid or user.pw_name in members for user in others)
+    return any(user.pw_gid == gid or user.pw_name in members for user in others)
+
+
+def _is_provided_by_root(path: Path, status: os.stat_result) -> bool:
+    """Return whether root shares a secret with this user alone, through the read permission of the file's group.
+
+    PostgreSQL accepts such keys too. Kubernetes creates them for `fsGroup`, which can be a supplementary group, and
+    systemd for `LoadCredential`, with the group root.
+    """
+    if status.st_uid != 0 or status.st_mode & _GROUP_AND_OTHER != stat.S_IRGRP or os.geteuid() == 0:
+        return False
+    groups = (os.getegid(), 0, *os.getgroups()) if _is_read_only(path) else (os.getegid(),)
+    return status.st_gid in groups and not _has_other_members(status.st_gid)
 
 
 def _owners() -> tuple[int, int]:
@@ -276,11 +351,12 @@ def _require_private(path: str | os.PathLike[str], status: os.stat_result) -> No
     if not stat.S_ISREG(status.st_mode):
         raise KeyFileError(f"{path} is not a regular file. Give the path of the key file itself.")
     _require_owner(path, status)
-    if status.st_mode & _GROUP_AND_OTHER:
+    if status.st_mode & _GROUP_AND_OTHER and not _is_provided_by_root(Path(path), status):
         mode = stat.S_IMODE(status.st_mode)
         raise KeyFileError(
             f"{path} has mode {mode:04o}, so other users could read or change this secret. If it may have "
             f"been exposed, replace the key. Otherwise run: chmod 600 {shell_quote(path)}"
+            f"{_mount_hint(Path(path), '0440')}"
         )
 
 

@@ -55,7 +55,6 @@ from replication.admin.ca import (
     wrap_write_errors,
 )
 from replication.admin.enrollment_files import (
-    SIGNING_ROLES,
     Bundle,
     EnrollmentError,
     Invitation,
@@ -65,6 +64,7 @@ from replication.admin.enrollment_files import (
     parse_invitation,
     parse_request,
 )
+from replication.admin.node_options import NodeOptions, validate_policy_file
 from replication.crypto.keys import SigningKey
 from replication.crypto.pki import (
     LEAF_DAYS,
@@ -77,14 +77,12 @@ from replication.crypto.pki import (
     key_digest,
     require_key_pair,
 )
-from replication.crypto.roles import CertificateForeignError, Identity, Role
+from replication.crypto.roles import SIGNING_ROLES, CertificateForeignError, Identity, Role
 from replication.errors import prefix_errors
-from replication.node.config import MonitoringSettings, NodeConfig, read_config, write_config
+from replication.node.config import NodeConfig, write_config
 from replication.node.directory import NodeDirectory
 from replication.policy.approvers import ApproverPolicy
-from replication.policy.engine import parse_cel_policy, read_rules
-from replication.policy.monitor.rules import validate_monitor_file
-from replication.policy.settings import PolicyKind, PolicySettings
+from replication.policy.settings import PolicySettings
 from replication.schema.epochs import Epoch, ExecutorIdentity, Voter
 from replication.schema.genesis import Genesis, GenesisDocument, build_genesis, parse_genesis
 from replication.schema.voting_rules import ClusterRules
@@ -420,6 +418,7 @@ def install(
     *,
     metrics: str | None = None,
     pinned_keys: Mapping[str, str] | None = None,
+    settings_file: Path | None = None,
 ) -> EnrollmentResult:
     """Install an enrollment bundle in the directory that created the join request.
 
@@ -433,6 +432,7 @@ def install(
         policy: The policy of a new node, whose file is copied into the node directory. Defaults to a manual policy.
         metrics: The HOST:PORT address at which the node serves metrics.
         pinned_keys: The digests of the client keys that may cast the node's vote, by name. They replace all pins.
+        settings_file: The node's settings file, which stays where it is. See `NodeOptions`.
 
     Raises:
         OperatorError: The bundle is invalid or does not match the directory's join request.
@@ -450,31 +450,21 @@ def install(
         raise EnrollmentError(f"{file} and {node_dir} belong to different clusters. Nothing was changed.")
     # A known name with a different key is a replacement node. It becomes a voter only through a membership change.
     is_voter = join_request.role is Role.NODE and genesis.epoch.key(join_request.name) == join_request.public_key
-    settings: dict[str, Any] = {} if metrics is None else {"monitoring": MonitoringSettings(metrics)}
-    if pinned_keys is not None:
-        settings["pinned_keys"] = dict(pinned_keys)
-    if settings and join_request.role is not Role.NODE:
+    options = NodeOptions(policy, metrics, pinned_keys, settings_file)
+    if options and join_request.role is not Role.NODE:
         raise EnrollmentError(
-            f"{node_dir} is not a node directory. Pinned keys and the metrics address apply only to "
+            f"{node_dir} is not a node directory. A policy, settings, pinned keys and a metrics address apply only to "
             "nodes. Nothing was changed."
         )
     is_new = not paths.config.exists()
     renewed = files.certificate.exists()
-    if policy is not None and not (join_request.role is Role.NODE and (is_new or _has_policy(paths, policy))):
-        raise EnrollmentError(
-            f"--policy and --approvers apply only to a new node, and {node_dir} is not one. Omit them. To change a "
-            "node's policy, edit its config.toml and run acp policy reload. Nothing was changed."
-        )
     policy = policy or MANUAL_POLICY
-    if is_new and is_voter:  # The voting rules may have changed by the time that another node joins.
-        _check_approver_group(policy, genesis.epoch)
-    if join_request.role is Role.NODE:
-        config = (
-            _new_config(paths, join_request, policy, join_existing=not is_voter)
-            if is_new
-            else read_config(paths.config)
-        )
-        config = replace(config, **settings)
+    if join_request.role is Role.NODE and is_new:
+        config = options.for_new_node(node_dir, _new_config(paths, join_request, policy, join_existing=not is_voter))
+        if is_voter:  # The voting rules may have changed by the time that another node joins.
+            _check_approver_group(config.policy, genesis.epoch)
+    elif options:
+        config = options.for_existing_node(node_dir)
     with wrap_write_errors(node_dir):
         key.replace(files.tls_key)
         write_file(files.certificate, certificate)
@@ -487,18 +477,9 @@ def install(
             paths.ledger.unlink(missing_ok=True)  # Left by an interrupted attempt, and never used.
             # The database is created here and not at first start, so that a missing database always means a lost disk.
             Store.create(paths.ledger, genesis)
-    if join_request.role is Role.NODE and (is_new or settings):
+    if join_request.role is Role.NODE and (is_new or options):
         write_config(paths.config, config)  # Written last, because it marks the directory as complete.
     return EnrollmentResult(identity, is_voter, renewed, key_digest(certificate))
-
-
-def _has_policy(node_dir: NodeDirectory, policy: PolicySettings) -> bool:
-    """Return whether a node already has a policy, as it does when an installation is repeated."""
-    current = read_config(node_dir.config).policy
-    if current.file is None or policy.file is None:
-        return current == policy
-    is_same_file = read_rules(node_dir.path / current.file) == read_rules(Path(policy.file))
-    return is_same_file and current == replace(policy, file=current.file)
 
 
 def _check_approver_group(policy: PolicySettings, epoch: Epoch) -> None:
@@ -522,8 +503,7 @@ def _new_config(
             "another directory."
         )
     if policy.file is not None:
-        validate = validate_monitor_file if policy.kind == PolicyKind.MONITOR else parse_cel_policy
-        validate(read_rules(Path(policy.file)), policy.file)
+        validate_policy_file(policy)
         policy = replace(policy, file=node_dir.policy_file(policy.kind).name)
     host, port = split_address(join_request.address)
     listen = join_request.address if is_loopback(host) else f"{wildcard(host)}:{port}"  # mTLS protects the port.

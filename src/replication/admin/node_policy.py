@@ -295,6 +295,11 @@ def _requested_policy(directory: Path, node_dirs: Sequence[Path], change: Policy
 def _plan(node_dir: Path, requested: PolicySettings | None, approvers: str, overwrite: bool, is_lenient: bool) -> _Plan:
     config = read_config(NodeDirectory(node_dir).config)
     settings = _with_approvers(requested or config.policy, config.policy, approvers)
+    if config.settings_file is not None and (requested is not None or settings != config.policy):
+        raise CallerError(
+            f"The policy of {config.id} is set in {node_dir / config.settings_file}. Edit that file, and then run acp "
+            "policy reload without the options that select a policy."
+        )
     if requested is not None:
         if requested.file is None:
             return _Plan(node_dir, config, settings)

@@ -16,7 +16,7 @@ from replication._util.toml import ConfigError
 from replication.api.methods import OPERATORS
 from replication.crypto.pki import identity_from_certificate, key_digest
 from replication.errors import CallerError, prefix_errors
-from replication.node.config import NodeConfig, format_config, parse_config
+from replication.node.config import NodeConfig, file_with, parse_config, write_config
 from replication.node.directory import NodeDirAccess, check_access
 
 
@@ -109,12 +109,24 @@ def _write(access: NodeDirAccess, keys: Mapping[str, str]) -> NodeConfig:
     """Replace the pins in config.toml. The rest of the text is kept, unless the pins are not in a plain table."""
     config = replace(access.config, pinned_keys=keys)
     file = access.node_dir.config
-    text = format_config(config)
+    before = access.config.pinned_keys
+    if keys == before:
+        return config
+    if (settings_file := file_with("pinned_keys", file, config)) != file:
+        edits = [f'Add the line {json.dumps(name)} = "{keys[name]}" to' for name in keys.keys() - before.keys()]
+        edits += [f"Remove {name} from" for name in before.keys() - keys.keys()]
+        raise ConfigError(
+            f"The pins of {config.id} are in {settings_file}, which no command edits. {edits[0]} [pinned_keys] in "
+            "that file. The edit applies without a restart. Nothing was changed."
+        )
     with contextlib.suppress(ConfigError):
-        edited = _edit(file.read_text(encoding="utf-8"), access.config.pinned_keys, keys)
-        if parse_config(edited, str(file)) == config:
-            text = edited
-    write_file(file, text.encode(), ConfigError)
+        text = file.read_text(encoding="utf-8")
+        edited = _edit(text, before, keys)
+        is_exact = parse_config(edited, str(file)) == replace(parse_config(text, str(file)), pinned_keys=keys)
+        if is_exact and (keys or config.settings_file is None):  # An empty table would conflict with a later one.
+            write_file(file, edited.encode(), ConfigError)
+            return config
+    write_config(file, config)
     return config
 
 

@@ -136,6 +136,9 @@ def install(
     bundle: Annotated[
         Path, typer.Argument(metavar="BUNDLE", help="Certificate bundle from the CA (NAME.bundle.json).")
     ],
+    settings: Annotated[
+        Path | None, "Settings file with the node's policy and other tables. The node reads it at every start."
+    ] = None,
     policy: PolicyOption = "",
     approvers: ApproversOption = "",
     metrics: Annotated[
@@ -158,13 +161,14 @@ def install(
     --policy and --approvers apply to a new node, whose default policy is manual.
 
     Examples:
+        acp admin enroll install node-1 node-1.bundle.json --settings /etc/acp/node.toml
         acp admin enroll install node-1 node-1.bundle.json --policy cel:policy.toml
     """
-    settings = parse_policy(policy or "manual", approvers) if policy or approvers else None
+    selected = parse_policy(policy or "manual", approvers) if policy or approvers else None
     pinned_keys = pins.parse_pins(pin) if pin else None
     return installation_result(
         node_dir,
-        enrollment.install(node_dir, bundle, settings, metrics=metrics, pinned_keys=pinned_keys),
+        enrollment.install(node_dir, bundle, selected, metrics=metrics, pinned_keys=pinned_keys, settings_file=settings),
     )
 
 

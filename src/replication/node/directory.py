@@ -54,7 +54,7 @@ from replication.crypto.keys import SigningKey
 from replication.crypto.pki import fingerprint, identity_from_certificate
 from replication.crypto.roles import CertificateMalformedError, Role
 from replication.errors import OperatorError, prefix_errors
-from replication.node.config import NodeConfig, read_config
+from replication.node.config import NodeConfig, input_files, read_config
 from replication.policy.settings import PolicyKind
 from replication.schema.genesis import Genesis
 from replication.verify.genesis_file import load_genesis
@@ -172,14 +172,15 @@ def check_access(path: str | os.PathLike[str]) -> NodeDirAccess:
 def _read(node_dir: NodeDirectory, required: Sequence[Path], *protected: Path) -> tuple[NodeConfig, Genesis]:
     """Check that a node directory's files exist with safe permissions, and return its configuration and genesis."""
     _require_files(node_dir, required)
+    genesis = load_genesis(node_dir.genesis)  # Read first, because it identifies a directory of an obsolete version.
     config = read_config(node_dir.config)
-    policy = () if config.policy.file is None else (node_dir.path / config.policy.file,)
+    inputs = input_files(node_dir.path, config)
     if not is_loopback(split_address(config.listen)[0]):  # Local test clusters can be in any directory.
         require_safe_parents(node_dir.path)
     require_protected(
-        node_dir.path, node_dir.config, node_dir.genesis, node_dir.ca_certificate_file, *protected, *policy
+        node_dir.path, node_dir.config, node_dir.genesis, node_dir.ca_certificate_file, *protected, *inputs
     )
-    return config, load_genesis(node_dir.genesis)
+    return config, genesis
 
 
 @contextlib.contextmanager

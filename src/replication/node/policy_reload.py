@@ -18,19 +18,18 @@ import math
 import time
 from collections.abc import Iterator
 from dataclasses import fields, is_dataclass, replace
-from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
 
 from msgspec import structs
 
-from replication._util.files import read_file, require_protected
+from replication._util.files import require_protected
 from replication._util.limits import truncate_text
 from replication._util.toml import ConfigError
 from replication.api.messages import PolicyInfo, PolicyReload, ReloadPolicyRequest
 from replication.errors import OperatorError, ReplicationError
 from replication.node.active_policy import ActivePolicy
-from replication.node.config import MAX_CONFIG_BYTES, NodeConfig, parse_config
+from replication.node.config import NodeConfig, input_files, read_config
 from replication.node.directory import CheckedNodeDirectory
 from replication.node.driver import Driver, NodeStoppingError
 from replication.node.pinned_keys import PinnedKeys
@@ -48,8 +47,9 @@ MAX_CHANGED_FILES: Final = 8
 """The number of edited files that the node names."""
 
 _RELOADED_KEYS: Final = ("policy", "quarantine")
+_IMMEDIATE_KEYS: Final = ("pinned_keys", "settings_file")
+"""The keys whose edits need neither a reload nor a restart."""
 
-_parse_config: Final = lru_cache(1)(parse_config)
 _log = logging.getLogger(__name__)
 
 
@@ -164,18 +164,19 @@ class PolicyReloader:
             info = self.info
         _log.info("reloaded the policy: kind %s, digest %s (was %s)", info.kind, info.digest, previous_digest)
         if info.restart_keys:
-            _log.warning("these edits of config.toml need a restart: %s", ", ".join(info.restart_keys))
+            _log.warning("these edits of the configuration need a restart: %s", ", ".join(info.restart_keys))
         return PolicyReload(config.id, info, previous_digest)
 
-    def _read_config(self) -> NodeConfig:
-        return _parse_config(read_file(self._files.config, MAX_CONFIG_BYTES, ConfigError), str(self._files.config))
-
     def _read_tables(self) -> NodeConfig:
-        """Return the configuration in force, with the reloadable tables of config.toml."""
-        edited = self._read_config()
-        policy_files = [self._files.path / edited.policy.file] if edited.policy.file else []
-        require_protected(self._files.path, self._files.config, *policy_files)
-        return replace(self._config, policy=edited.policy, quarantine=edited.quarantine)
+        """Return the configuration in force, with the reloadable tables from the files."""
+        edited = read_config(self._files.config)
+        require_protected(self._files.path, self._files.config, *input_files(self._files.path, edited))
+        return replace(
+            self._config, policy=edited.policy, quarantine=edited.quarantine, settings_file=edited.settings_file
+        )
+
+    def _policy_table_file(self, config: NodeConfig) -> Path:
+        return self._files.path / (config.settings_file or self._files.config.name)
 
     async def _load(self, config: NodeConfig) -> ActivePolicy:
         """Return a policy that is ready to take over, or raise `PolicyError`."""
@@ -183,25 +184,26 @@ class PolicyReloader:
         # A group that has shrunk since the node started must not block an urgent edit of the rules.
         approvers = None if policy.approvers == self._policy.approvers else policy.approvers
         if approvers is not None and (problem := approvers.problem_in(self._driver.core.application.epoch)):
-            raise PolicyError(f"{problem} Correct [policy] in {self._files.config}, or change the voting rules first.")
+            file = self._policy_table_file(config)
+            raise PolicyError(f"{problem} Correct [policy] in {file}, or change the voting rules first.")
         try:
             await policy.start()
             await policy.warm_up()
             if config.policy.kind == PolicyKind.HTTP:
-                await self._require_server(policy)
+                await self._require_server(policy, self._policy_table_file(config))
         except BaseException:
             await policy.end()
             raise
         return policy
 
-    async def _require_server(self, policy: ActivePolicy) -> None:
+    async def _require_server(self, policy: ActivePolicy, file: Path) -> None:
         """Raise `PolicyError` if the policy server does not answer, because every call would then need a review."""
         worker = policy.permit_workers[0]
         [evaluation] = await worker.evaluate([self._permits.probe_input()])
         if evaluation.is_lost:
             raise PolicyError(
                 f"The policy {worker.name} {evaluation.diagnostics[0].summary}. Start the server, or correct "
-                f"[policy.http] in {self._files.config}."
+                f"[policy.http] in {file}."
             )
 
     async def _switch(self, config: NodeConfig, policy: ActivePolicy) -> None:
@@ -235,13 +237,13 @@ class PolicyReloader:
         files = list(self._policy.edited_files())
         self._source_error = truncate_text(self._policy.source_error()) if files else ""
         try:
-            # Pinned keys apply without a reload.
-            keys = [key for key in _changed_keys(self._config, self._read_config()) if key != "pinned_keys"]
+            edited = read_config(self._files.config)
+            keys = [key for key in _changed_keys(self._config, edited) if key not in _IMMEDIATE_KEYS]
         except ConfigError:
             keys = list(_RELOADED_KEYS)
         self._restart_keys = tuple(key for key in keys if key.partition(".")[0] not in _RELOADED_KEYS)
         if len(keys) > len(self._restart_keys):
-            files.insert(0, self._files.config)
+            files.insert(0, self._policy_table_file(self._config))
         self._changed_files = tuple(dict.fromkeys(file.name for file in files))[:MAX_CHANGED_FILES]
         is_undone = self._has_failed_edit and not files
         if self._load_error and (is_undone or any(_modified_ns(file) > self._failed_ns for file in files)):

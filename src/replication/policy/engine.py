@@ -511,7 +511,7 @@ def load_cel_policy(path: Path) -> CelPolicy:
 def read_rules(path: Path) -> str:
     """Return the text of a policy file, raising `PolicyError` if it is unreadable."""
     try:
-        return read_file(path, MAX_POLICY_BYTES, PolicyError, "Check policy.file in config.toml.").decode("utf-8")
+        return read_file(path, MAX_POLICY_BYTES, PolicyError, "Check policy.file in the node's settings.").decode("utf-8")
     except UnicodeDecodeError as error:
         raise PolicyError(f"{path} is not UTF-8 text (byte {error.start}); save it as UTF-8") from error
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final
 
@@ -57,7 +58,7 @@ class PolicySettings:
     kind: PolicyKind = PolicyKind.MANUAL
     """The kind of policy: "manual", "monitor", "cel", "python", "http" or "approvers"."""
     file: str | None = None
-    """The path of the CEL policy file or of the monitor file, absolute or relative to the node directory.
+    """The path of the CEL policy file or of the monitor file, absolute or relative to the file that has this key.
 
     Required for kind "cel". Without a file, the monitor uses the profile `balanced` and the default effects.
     """
@@ -107,9 +108,17 @@ class PolicySettings:
             if needed != bool(value) or (not needed and value is not None):
                 reject_setting(key, value, f"{kind} {'needs' if needed else 'does not use'} it")
         if self.file is not None and not self.file.isprintable():
-            reject_setting("file", self.file, "it must be a file path, absolute or relative to the node directory")
+            reject_setting("file", self.file, "it must be the path of a file")
         if self.entry is not None:
             require_entry(self.entry)
+
+    def with_paths(self, convert: Callable[[str], str]) -> PolicySettings:
+        """Return these settings with `convert` applied to each path."""
+        http = self.http
+        if http is not None:
+            token_file = http.token_file and convert(http.token_file)
+            http = replace(http, token_file=token_file, unix_socket=http.unix_socket and convert(http.unix_socket))
+        return replace(self, file=self.file and convert(self.file), http=http)
 
     @property
     def deciding_kind(self) -> PolicyKind:

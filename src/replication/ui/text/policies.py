@@ -64,7 +64,7 @@ def policy_problems(policy: PolicyInfo) -> list[PolicyProblem]:
         advice = "Correct the policy, check it with acp policy test, and run acp policy reload."
         problems.append(PolicyProblem("errors", message, advice))
     if policy.restart_keys:
-        message = f"the edit of {_clip(', '.join(policy.restart_keys))} in config.toml is not active"
+        message = f"the edit of {_clip(', '.join(policy.restart_keys))} in the configuration is not active"
         problems.append(PolicyProblem("restart needed", message, "Restart the node."))
     return problems
 
