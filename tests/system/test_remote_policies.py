@@ -36,7 +36,7 @@ from replication.admin.addresses import pick_free_ports
 from replication.cli.main import ExitCode
 from replication.client import Client
 from replication.errors import PermitDeniedError, PermitPendingError
-from replication.policy.engine import PolicyInput
+from replication.policy.engine import PolicyError, PolicyInput
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.messages import from_messages
 from replication.schema.transcripts import EntryKind, TranscriptEntry
@@ -227,6 +227,21 @@ def test_http_policy_sends_nothing_to_trusted_but_unpinned_key_or_proxy(
         assert key.pin in impostor.diagnostics[0].summary
         assert vote_of(*evaluate_all(http_policy("opa", url, pinned_keys=(other_pin, key.pin)), call())) == "approve"
     assert run_acp("policy", "pin", str(key.certificate)).out.strip() == key.pin
+
+
+def test_http_policy_with_pinned_certificate_accepts_only_its_key(tmp_path: Path) -> None:
+    async def respond(_: Request) -> Response:
+        return JSONResponse({"result": True})
+
+    key = server_key(tmp_path)
+    with scripted_server(respond, key.context()) as server:
+        policy = partial(http_policy, "opa", f"https://127.0.0.1:{server.port}{DECISION}")
+        assert vote_of(*evaluate_all(policy(pinned_certificate=str(key.certificate)), call())) == "approve"
+        [impostor] = evaluate_all(policy(pinned_certificate=str(server_key(tmp_path).certificate)), call())
+        assert (impostor.result, impostor.is_lost) == (None, True)
+        assert key.pin in impostor.diagnostics[0].summary
+        with pytest.raises(PolicyError):
+            evaluate_all(policy(pinned_certificate=str(key.key)), call())
 
 
 # ------------------------------------------------------------------------------------------------------ monitor workers

@@ -6,14 +6,11 @@ import logging
 import ssl
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated
 
 import typer
-from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
 
 from replication._util.addresses import UNIX, is_address, is_loopback, split_address
-from replication._util.files import read_file
 from replication._util.listener import listening
 from replication._util.logs import configure_logging
 from replication.cli.output import CommandResult
@@ -21,11 +18,9 @@ from replication.cli.signals import until_stopped
 from replication.errors import CallerError, OperatorError
 from replication.node.config import PermitSettings
 from replication.node.policy_server import MIN_TOKEN_CHARACTERS, PolicyServer
-from replication.policy.remote.connection import pin_of, read_token
+from replication.policy.remote.connection import read_pin, read_token
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.worker import PolicyProcess
-
-MAX_CERTIFICATE_BYTES: Final = 256 * 1024
 
 _log = logging.getLogger(__name__)
 
@@ -113,9 +108,5 @@ def pin(
     Examples:
         acp policy pin worker.pem
     """
-    content = read_file(certificate, MAX_CERTIFICATE_BYTES, hint="Specify the server's TLS certificate.")
-    try:
-        value = pin_of(x509.load_pem_x509_certificate(content))
-    except (ValueError, x509.InvalidVersion, UnsupportedAlgorithm) as error:
-        raise OperatorError(f"{certificate} has no TLS certificate in PEM format. Specify the server's.") from error
+    value = read_pin(certificate, "Specify the server's TLS certificate.")
     return CommandResult({"pin": value}, value)

@@ -9,6 +9,7 @@ import asyncio
 import hmac
 import socket
 import ssl
+import time
 from collections.abc import Sequence
 from dataclasses import replace
 from http import HTTPStatus
@@ -32,6 +33,13 @@ from replication.schema.transcripts import MAX_TRANSCRIPT_BYTES
 MAX_REQUEST_BYTES: Final = 2 * MAX_TRANSCRIPT_BYTES
 CACHE_BYTES: Final = 256 * 2**20
 MIN_TOKEN_CHARACTERS: Final = 32
+
+MAX_CONNECTION_SECONDS: Final = 10.0
+"""The age after which a response closes its connection.
+
+A load balancer such as a Kubernetes Service assigns whole connections. Without this limit, a busy voter would keep its
+connections to the existing workers, and a new worker would get no requests.
+"""
 
 
 class PolicyServer:
@@ -65,7 +73,8 @@ class PolicyServer:
     async def _evaluate(self, request: Request) -> Response:
         if not hmac.compare_digest(request.headers.get("Authorization", "").encode(), self._authorization):
             return _refuse(HTTPStatus.UNAUTHORIZED, {"WWW-Authenticate": "Bearer", "Connection": "close"})
-        connection_of(request.scope).mark_used("voter")
+        connection = connection_of(request.scope)
+        connection.mark_used("voter")
         length = request.headers.get("Content-Length", "")
         if not length.isdecimal() or "Transfer-Encoding" in request.headers:
             return _refuse(HTTPStatus.LENGTH_REQUIRED)
@@ -81,7 +90,12 @@ class PolicyServer:
             evaluation = await self._await_evaluation(policy_input)
         except TimeoutError:
             return _refuse(HTTPStatus.SERVICE_UNAVAILABLE)
-        return Response(encode(WorkerAnswer(evaluation, self._policy.checks)), media_type="application/json")
+        is_old = time.monotonic() - connection.opened > MAX_CONNECTION_SECONDS
+        return Response(
+            encode(WorkerAnswer(evaluation, self._policy.checks)),
+            headers={"Connection": "close"} if is_old else None,
+            media_type="application/json",
+        )
 
     def _read_input(self, body: bytes) -> PolicyInput | None:
         """Return the input of a request, or None if the cache lacks the beginning of its transcript."""

@@ -19,6 +19,7 @@ from typing import Any, Final, TypeVar
 import httpx2
 import msgspec
 from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from replication._util.files import read_file
@@ -30,6 +31,7 @@ T = TypeVar("T")
 
 MAX_ANSWER_BYTES: Final = 64 * 1024
 MAX_TOKEN_BYTES: Final = 8 * 1024
+MAX_CERTIFICATE_BYTES: Final = 256 * 1024
 
 KEEP_ALIVE_SECONDS: Final = 30
 """The time for which a voter keeps an idle connection."""
@@ -52,6 +54,15 @@ def pin_of(certificate: x509.Certificate) -> str:
     """Return the pin of a TLS certificate's public key: the digest of its SubjectPublicKeyInfo (RFC 7469)."""
     key = certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     return PIN_PREFIX + b64encode(sha256(key).digest()).decode()
+
+
+def read_pin(path: str | os.PathLike[str], hint: str) -> str:
+    """Return the pin of the first TLS certificate in a file, raising `PolicyError` with `hint` if the file has none."""
+    content = read_file(path, MAX_CERTIFICATE_BYTES, PolicyError, hint)
+    try:
+        return pin_of(x509.load_pem_x509_certificate(content))
+    except (ValueError, x509.InvalidVersion, UnsupportedAlgorithm) as error:
+        raise PolicyError(f"{path} has no TLS certificate in PEM format. {hint}") from error
 
 
 def read_token(path: str | os.PathLike[str], setting: str) -> str:
@@ -90,7 +101,7 @@ class Server:
     """A policy server, with a pool of connections.
 
     Raises:
-        PolicyError: The token file cannot be read.
+        PolicyError: The token file or the pinned TLS certificate cannot be read.
     """
 
     def __init__(self, settings: HttpSettings, node_dir: Path) -> None:
@@ -98,8 +109,11 @@ class Server:
         if settings.token_file is not None:
             token = read_token(node_dir / settings.token_file, "policy.http.token_file")
             self._headers["Authorization"] = f"Bearer {token}"
+        pins = set(settings.pinned_keys)
+        if settings.pinned_certificate is not None:
+            pins.add(read_pin(node_dir / settings.pinned_certificate, "Check policy.http.pinned_certificate."))
         self._transport = httpx2.AsyncHTTPTransport(
-            verify=_pinned_context(settings.pinned_keys) if settings.pinned_keys else tls_context(uses_tls=False),
+            verify=_pinned_context(pins) if pins else tls_context(uses_tls=False),
             uds=None if settings.unix_socket is None else str(node_dir / settings.unix_socket),
             # The node bounds the requests of each account. A limit here would make accounts wait for each other.
             limits=httpx2.Limits(

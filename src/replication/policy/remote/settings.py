@@ -40,12 +40,17 @@ class HttpSettings:
     pinned_keys: tuple[str, ...] = ()
     """The public keys that the server may use, each as `sha256//BASE64`, like `curl --pinnedpubkey`.
 
-    They are required for HTTPS. The voter trusts no certificate authority.
+    HTTPS needs them or `pinned_certificate`. The voter trusts no certificate authority.
+    """
+    pinned_certificate: str | None = None
+    """The path of a TLS certificate (PEM) whose public key the server may use, in addition to `pinned_keys`.
+
+    The path is absolute or relative to the node directory. The voter reads the file whenever it loads the policy.
     """
     unix_socket: str | None = None
-    """The path of a Unix socket to connect to instead of the URL's host, absolute or relative to the node directory."""
+    """The path of a Unix socket to connect to instead of the URL's host, absolute or relative to this key's file."""
     token_file: str | None = None
-    """The path of a file with a bearer token, absolute or relative to the node directory. Required for "monitor"."""
+    """The path of a file with a bearer token, absolute or relative to this key's file. Required for "monitor"."""
     send_transcript: bool = False
     """Whether each request to an "opa" or "authzen" server includes the whole transcript."""
     send_proposals: bool = False
@@ -57,16 +62,18 @@ class HttpSettings:
     def __post_init__(self) -> None:
         require_one_of("protocol", self.protocol, tuple(HttpProtocol))
         url = require_protected_url("url", self.url)
-        if url.scheme == "https" and not self.pinned_keys:
+        if url.scheme == "https" and not self.pinned_keys and self.pinned_certificate is None:
             reject_setting("url", self.url, "HTTPS needs pinned_keys; `acp policy pin CERTIFICATE` prints the value")
-        if url.scheme == "http" and self.pinned_keys:
-            reject_setting("pinned_keys", self.pinned_keys, "plain HTTP has no key to check; use an https URL")
+        for key in ("pinned_keys", "pinned_certificate"):
+            if url.scheme == "http" and getattr(self, key):
+                reject_setting(key, getattr(self, key), "plain HTTP has no key to check; use an https URL")
         for pin in self.pinned_keys:
             if _PIN.fullmatch(pin) is None:
                 reject_setting("pinned_keys", pin, "it must be sha256//BASE64, as `acp policy pin` prints it")
-        for key, path in ("unix_socket", self.unix_socket), ("token_file", self.token_file):
+        for key in ("pinned_certificate", "unix_socket", "token_file"):
+            path = getattr(self, key)
             if path is not None and not (path and path.isprintable()):
-                reject_setting(key, path, "it must be a path, absolute or relative to the node directory")
+                reject_setting(key, path, "it must be the path of a file")
         if self.protocol == HttpProtocol.OPA and "/v1/data/" not in url.path:
             reject_setting("url", self.url, "it must name a decision, such as /v1/data/acp/decision")
         if self.protocol == HttpProtocol.AUTHZEN and not url.path.strip("/"):
