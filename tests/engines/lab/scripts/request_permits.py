@@ -1,0 +1,31 @@
+"""Request permits with one long-lived client until the standard input closes, and print a JSON line for each.
+
+Usage: request_permits.py DIRECTORY|unix:PATH|HOST:PORT AGENT TOOL ARGUMENTS INTERVAL
+
+If they are set, ACP_SIDECAR_TOKEN is the token for a sidecar, and PROMPT is the user's message in the transcript.
+"""
+
+import json
+import os
+import select
+import sys
+import time
+
+from replication import PermitClient
+
+
+def main(source: str, agent: str, tool: str, arguments: str, interval: str) -> None:
+    token = os.environ.get("ACP_SIDECAR_TOKEN")
+    messages = [{"role": "user", "content": os.environ["PROMPT"]}] if "PROMPT" in os.environ else None
+    with PermitClient.from_sidecar(source, token) if ":" in source else PermitClient.from_directory(source) as client:
+        while not select.select([sys.stdin], [], [], float(interval))[0]:
+            refusal = None
+            try:
+                client.permit(agent, tool, json.loads(arguments), wait=False, messages=messages)
+            except Exception as error:
+                refusal = f"{time.strftime('%T')} {type(error).__name__}: {error}"
+            print(json.dumps({"refusal": refusal}), flush=True)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
