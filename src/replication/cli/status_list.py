@@ -19,10 +19,13 @@ from prometheus_client.registry import Collector
 
 from replication._util.listener import listen_at
 from replication._util.logs import configure_logging
-from replication.cli.options import ConnectionOptions, EpochOption
+from replication._util.systemd import notify_unless_start_fails
+from replication.api.renewal import is_renewal_failing
+from replication.cli.options import ConnectionOptions, EpochOption, trusted_epoch
 from replication.cli.signals import until_stopped
 from replication.errors import CallerError
 from replication.gate.cache import StatusListUnusableError
+from replication.gate.mirror import serve_mirror
 from replication.gate.sources import WebSource, node_sources
 from replication.gate.sync import StatusListSync
 from replication.verify.status_list import StatusListReport
@@ -40,6 +43,13 @@ def publish(
             metavar="OUTPUT_DIR", help="Output directory for the status list, to be served by a web server."
         ),
     ],
+    listen: Annotated[
+        str | None,
+        typer.Option(
+            help="Address on which to serve OUTPUT_DIR over HTTP, instead of a separate web server.",
+            metavar="HOST:PORT",
+        ),
+    ] = None,
     watch: Annotated[
         list[str] | None,
         typer.Option(
@@ -55,18 +65,21 @@ def publish(
     The status list consists of static files. Only head.json changes, and all other files are named by their digests.
     The files are signed, so the web server does not have to be trusted.
 
-    Anyone who can download the files can see which agents have holds and can read the patterns of restrictions.
+    The publisher needs a viewer certificate. Anyone who can download the files can see which agents have holds and can
+    read the patterns of restrictions.
 
     Examples:
-        acp service publish /var/www/acp --node-dir /var/lib/acp/node-1
+        acp service publish /var/www/acp --dir viewer
+        acp service publish status-list --dir viewer --listen 0.0.0.0:8080
     """
     from replication.client import (
         AsyncClient,  # imported here so that a sidecar that follows mirrors does not load gRPC
     )
 
-    config = options.client_config()
+    config = options.viewer_config("publisher")
     if config.genesis is None:
-        raise CallerError("Verifying the status list requires the genesis file. Specify --node-dir or --dir.")
+        raise CallerError("Verifying the status list requires the genesis file. Specify --dir DIR.")
+    epoch = trusted_epoch(epoch, options.directory, config.genesis)
     publisher = StatusListSync(config.genesis, output_dir, epoch)
     # Each URL gets its own sync with no shared files, which detects a mirror that has the head but lacks a bucket.
     watchers = {WebSource(url): StatusListSync(config.genesis, pin=epoch) for url in watch or ()}
@@ -75,8 +88,11 @@ def publish(
     async def work() -> None:
         async with AsyncClient(config) as client:
             steps = [watcher.run([source].copy) for source, watcher in watchers.items()]
+            if listen is not None:
+                steps.append(serve_mirror(listen, output_dir))
             if metrics is not None:
                 steps.append(serve_metrics(metrics, syncs.copy))
+            steps.append(notify_unless_start_fails())
             await asyncio.gather(publisher.run(lambda: node_sources(client, publisher.known.latest)), *steps)
 
     configure_logging("info", "status_list")
@@ -84,22 +100,42 @@ def publish(
         until_stopped(work())
 
 
-async def serve_metrics(address: str, syncs: Callable[[], Mapping[str, StatusListSync]], *others: Collector) -> None:
-    """Serve the metrics of status lists until the task is canceled. `/healthz` reports whether all lists are usable."""
+async def serve_metrics(
+    address: str,
+    syncs: Callable[[], Mapping[str, StatusListSync]],
+    *others: Collector,
+    checks: Mapping[str, Callable[[], str | None]] | None = None,
+) -> None:
+    """Serve the metrics of status lists until the task is canceled. `/healthz` reports whether all lists are usable.
+
+    `checks` maps further paths to functions that return a problem, or None. An unknown path gets the status 404, so
+    that a probe with a misspelled path fails.
+    """
     from replication._util.http import Message, Receive, Send, serve_http
 
     registry = CollectorRegistry()
-    for collector in (StatusListMetrics(syncs), *others):
+    for collector in (StatusListMetrics(syncs), _RenewalMetrics(), *others):
         registry.register(collector)
     exporter = make_asgi_app(registry)
 
+    def list_problem() -> str | None:
+        return next(filter(None, (sync.problem() for sync in syncs().values())), None)
+
+    all_checks = {"/healthz": list_problem, **(checks or {})}
+
+    def respond(path: str) -> tuple[int, str]:
+        if path not in all_checks:
+            return 404, "unknown path"
+        problem = all_checks[path]()
+        return (200, "ok") if problem is None else (503, problem)
+
     async def application(scope: Message, receive: Receive, send: Send) -> None:
-        if scope["path"] != "/healthz":
+        if scope["path"] in ("/", "/metrics"):
             await exporter(scope, receive, send)
             return
-        problem = next(filter(None, (sync.problem() for sync in syncs().values())), None)
-        await send({"type": "http.response.start", "status": 200 if problem is None else 503, "headers": []})
-        await send({"type": "http.response.body", "body": f"{problem or 'ok'}\n".encode()})
+        status, text = respond(scope["path"])
+        await send({"type": "http.response.start", "status": status, "headers": []})
+        await send({"type": "http.response.body", "body": f"{text}\n".encode()})
 
     with listen_at(address, "--metrics") as listener:
         await serve_http(application, listener, connections=16)
@@ -145,12 +181,23 @@ _OUTVOTED = MetricDescription(
     "Number of deny and review verdicts on tool calls that a quorum allowed. Only a sidecar that requests permits "
     "exports this metric.",
 )
+_RENEWAL_FAILING = MetricDescription(
+    "acp_tls_renewal_failing",
+    "gauge",
+    (),
+    "1 if the TLS certificate is due and the latest attempt to renew it through the issuer failed, otherwise 0.",
+)
 _STATUS_LIST_METRICS = (_AGE, _MAX_AGE, _UNUSABLE, _SOURCE_AGE)
 
 
 def describe_metrics() -> list[MetricDescription]:
     """Return the metric families that `acp service publish` and `acp sidecar` export."""
-    return [*_STATUS_LIST_METRICS, _OUTVOTED]
+    return [*_STATUS_LIST_METRICS, _OUTVOTED, _RENEWAL_FAILING]
+
+
+class _RenewalMetrics(Collector):
+    def collect(self) -> Iterator[GaugeMetricFamily]:
+        yield GaugeMetricFamily(_RENEWAL_FAILING.name, _RENEWAL_FAILING.help, is_renewal_failing())
 
 
 class ObjectionMetrics(Collector):

@@ -1,0 +1,34 @@
+#!/bin/sh
+# Restores a node's backup onto a new volume, while the pod's init container waits to join.
+#
+#   restore.sh [FILE]     Restore FILE, or the newest file in /backups, beside the node directory. The passphrase is
+#                         read from standard input.
+#   restore.sh --finish   Move a restored directory into place. The pod runs this before it joins.
+set -eu
+restored=$ACP_NODE_DIR.restored
+
+if [ "${1:-}" = --finish ]; then
+    if [ -d "$restored" ] && [ ! -e "$ACP_NODE_DIR/config.toml" ]; then
+        rm -rf "$ACP_NODE_DIR"
+        mv "$restored" "$ACP_NODE_DIR"
+    fi
+    exit 0
+fi
+
+if [ -e "$ACP_NODE_DIR/config.toml" ]; then
+    echo "error: $ACP_NODE_DIR already contains a node. Delete the pod's volume claim and the pod first." >&2
+    exit 1
+fi
+backup=${1:-$(find /backups -maxdepth 1 -name '*.backup' | sort | tail -n 1)}
+if [ -z "$backup" ]; then
+    echo "error: /backups contains no backup. Copy one there with kubectl cp, or replace the voter." >&2
+    exit 1
+fi
+umask 077
+passphrase=$(mktemp -p /dev/shm)
+trap 'rm -rf "$passphrase" "$restored.part"' EXIT
+cat >"$passphrase"
+rm -rf "$restored" "$restored.part"
+acp node restore "$backup" --node-dir "$restored.part" --passphrase-file "$passphrase" --json >/dev/null
+mv "$restored.part" "$restored"
+echo "Restored $backup. Delete the pod to start the node."

@@ -1,0 +1,41 @@
+{{/*
+One TOML table and the tables inside it. Takes "name" and "table". Helm's toToml would write the integers of a values
+file as floats. JSON strings, integers, Booleans and lists of them are also valid TOML.
+*/}}
+{{- define "acp.tomlTable" }}
+[{{ .name }}]
+{{- range $key, $value := .table }}
+{{- if not (kindIs "map" $value) }}
+{{ regexMatch "^[A-Za-z0-9_-]+$" $key | ternary $key (toJson $key) }} = {{ toJson $value }}
+{{- end }}
+{{- end }}
+{{ range $key, $value := .table }}
+{{- if kindIs "map" $value }}
+{{- include "acp.tomlTable" (dict "name" (printf "%s.%s" $.name $key) "table" $value) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The settings file of one node. Takes "root" and "index", the ordinal of the pod. */}}
+{{- define "acp.settings" -}}
+{{- $tables := deepCopy .root.Values.node.settings }}
+{{- $_ := set $tables "policy" ($tables.policy | default (dict "kind" "monitor")) }}
+{{- if .root.Values.workers.replicas }}
+{{- $_ := set $tables "policy" (include "acp.workerPolicy" (dict "root" .root "index" .index "policy" $tables.policy) | fromJson) }}
+{{- end }}
+{{- $_ := set $tables "monitoring" (dict "listen" "0.0.0.0:9101") }}
+{{- range $name, $table := $tables }}
+{{- include "acp.tomlTable" (dict "name" $name "table" $table) }}
+{{- end }}
+{{- end }}
+
+{{/* The data of the nodes' ConfigMap, which the pods mount at /config. Takes the chart's context. */}}
+{{- define "acp.nodeFiles" -}}
+{{- $files := deepCopy .Values.node.files }}
+{{- range $index := include "acp.indexes" . | fromJsonArray }}
+{{- $settings := include "acp.settings" (dict "root" $ "index" $index) | trim }}
+{{- $_ := set $files (printf "%s-node-%v.toml" $.Release.Name $index) (print $settings "\n") }}
+{{- end }}
+{{- $_ := set $files "restore.sh" (.Files.Get "files/restore.sh") }}
+{{- toYaml $files }}
+{{- end }}

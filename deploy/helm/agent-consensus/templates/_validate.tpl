@@ -1,0 +1,130 @@
+{{/* Checks that values.schema.json cannot express with a useful message. */}}
+
+{{/* Fail if "value", or any value inside it, is set. Takes "path" and "reason". */}}
+{{- define "acp.rejectIfSet" }}
+{{- if kindIs "map" .value }}
+  {{- range $key, $value := .value }}
+    {{- include "acp.rejectIfSet" (dict "path" (printf "%s.%s" $.path $key) "value" $value "reason" $.reason) }}
+  {{- end }}
+{{- else if or .value (has (kindOf .value) (list "bool" "float64" "int64")) }}
+  {{- fail (printf "%s has no effect %s. Remove the value." .path .reason) }}
+{{- end }}
+{{- end }}
+
+{{/* Fail unless "value" is set. Takes "path" and "advice". */}}
+{{- define "acp.require" }}
+{{- if not .value }}{{ fail (printf "%s is required. %s" .path .advice) }}{{ end }}
+{{- end }}
+
+{{- define "acp.validateMode" }}
+{{- $values := .Values }}
+{{- include "acp.require" (dict "path" "mode" "value" $values.mode "advice" "Use --set mode=trial to evaluate the product, or the modes issuer and voter in production.") }}
+{{- if not (regexMatch "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$" .Release.Name) }}
+  {{- fail (printf "The release name %q cannot be part of a Service's name. Use at most 40 lowercase letters, digits and hyphens, starting with a letter." .Release.Name) }}
+{{- end }}
+{{- $unused := dict
+  "trial" (list "voter" "workers.existingSecret" "issuer.founders" "publisher.tokenSecret" "console.tokenSecret" "notifier.tokenSecret")
+  "issuer" (list "voter" "node" "workers" "backup" "publisher" "console" "notifier" "networkPolicy.nodeEgress")
+  "voter" (list "issuer" "publisher.enabled" "console.enabled") }}
+{{- range $path := get $unused $values.mode }}
+  {{- $value := $values.AsMap }}
+  {{- range splitList "." $path }}{{ $value = get $value . }}{{ end }}
+  {{- include "acp.rejectIfSet" (dict "path" $path "value" $value "reason" (print "in mode " $values.mode)) }}
+{{- end }}
+{{- if eq $values.mode "voter" }}
+  {{- include "acp.require" (dict "path" "voter.tokenSecret" "value" $values.voter.tokenSecret "advice" "Name the Secret whose key `token` contains the voter's join token.") }}
+  {{- include "acp.require" (dict "path" "voter.address" "value" $values.voter.address "advice" "Set the HOST:PORT at which the other voters reach this voter.") }}
+  {{- $tokens := compact (list $values.voter.tokenSecret $values.publisher.tokenSecret $values.console.tokenSecret $values.notifier.tokenSecret) }}
+  {{- if ne (len $tokens) (len (uniq $tokens)) }}
+    {{- fail (printf "Two workloads share a tokenSecret in %v. A join token works once, so give each workload its own Secret." $tokens) }}
+  {{- end }}
+{{- else if eq $values.mode "issuer" }}
+  {{- include "acp.require" (dict "path" "issuer.founders" "value" $values.issuer.founders "advice" "List the names of the founding voters, such as {node-1,node-2,node-3,node-4}.") }}
+{{- end }}
+{{- if $values.image.digest }}
+  {{- include "acp.rejectIfSet" (dict "path" "image.tag" "value" $values.image.tag "reason" "with image.digest") }}
+{{- end }}
+{{- end }}
+
+{{- define "acp.validateServices" }}
+{{- $values := .Values }}
+{{- $viewers := include "acp.viewers" . | fromJsonArray }}
+{{- range $component := list "publisher" "console" "notifier" }}
+  {{- if not (has $component $viewers) }}
+    {{- $switch := ternary "tokenSecret" (ternary "configSecret" "enabled" (eq $component "notifier")) (eq $values.mode "voter") }}
+    {{- include "acp.rejectIfSet" (dict "path" $component "value" (omit (get $values $component) "enabled") "reason" (printf "without %s.%s" $component $switch)) }}
+  {{- end }}
+{{- end }}
+{{- if has "notifier" $viewers }}
+  {{- include "acp.require" (dict "path" "notifier.configSecret" "value" $values.notifier.configSecret "advice" "Name the Secret whose key `notify.toml` contains the notifier's configuration.") }}
+{{- end }}
+{{- if $values.console.origin }}
+  {{- include "acp.require" (dict "path" "console.tlsSecret" "value" $values.console.tlsSecret "advice" "Name the TLS Secret with the web server certificate for console.origin.") }}
+{{- else }}
+  {{- include "acp.rejectIfSet" (dict "path" "console" "value" (pick $values.console "tlsSecret" "service") "reason" "without console.origin") }}
+{{- end }}
+{{- if not (include "acp.hasBackups" .) }}
+  {{- include "acp.rejectIfSet" (dict "path" "backup" "value" (omit $values.backup "enabled") "reason" "without backup.enabled") }}
+{{- end }}
+{{- if not (dig "enabled" true $values.networkPolicy) }}
+  {{- include "acp.rejectIfSet" (dict "path" "networkPolicy" "value" (omit $values.networkPolicy "enabled") "reason" "without networkPolicy.enabled") }}
+{{- else if not (has "publisher" $viewers) }}
+  {{- include "acp.rejectIfSet" (dict "path" "networkPolicy.statusListReaders" "value" $values.networkPolicy.statusListReaders "reason" "without a publisher") }}
+{{- end }}
+{{- if and $values.issuer.service.type (ne $values.issuer.service.type "ClusterIP") }}
+  {{- include "acp.require" (dict "path" "issuer.address" "value" $values.issuer.address "advice" "Set the HOST:PORT at which hosts outside Kubernetes reach the issuer's Service.") }}
+{{- end }}
+{{- range $key := list "name" "instance" "component" }}
+  {{- if hasKey $values.podLabels (print "app.kubernetes.io/" $key) }}
+    {{- fail (printf "podLabels contains app.kubernetes.io/%s, by which the chart selects its pods. Use another label." $key) }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{- define "acp.validatePolicy" }}
+{{- $node := .Values.node }}
+{{- $policy := $node.settings.policy | default dict }}
+{{- $file := $policy.file | default "" }}
+{{- if and $file (not (hasKey $node.files $file)) }}
+  {{- fail (printf "node.settings.policy.file is %q, but node.files has no such file. Add its contents to node.files." $file) }}
+{{- end }}
+{{- $references := printf "%s %s" (toJson $node.settings) (get $node.files $file) }}
+{{- range $name, $_ := $node.files }}
+  {{- if or (eq $name "restore.sh") (hasPrefix (print $.Release.Name "-node-") $name) }}
+    {{- fail (printf "node.files contains %q, which is the name of one of the chart's own files. Choose another name." $name) }}
+  {{- end }}
+  {{- $isModule := and (hasSuffix ".py" $name) (contains "entry" $references) }}
+  {{- if not (or $isModule (eq $name $file) (contains (print $name "\"") (get $node.files $file)) (has $name (values ($policy.http | default dict)))) }}
+    {{- fail (printf "node.files contains %q, which has no effect because the policy does not use it. Set node.settings.policy.file, or remove the file." $name) }}
+  {{- end }}
+{{- end }}
+{{- range $node.env }}
+  {{- if has .name (list "POD" "ACP_NODE_DIR" "PYTHONPATH") }}
+    {{- fail (printf "node.env contains %s, which the chart sets itself. Remove the variable." .name) }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The values that the volumes record at the first start. A later change would have no effect. */}}
+{{- define "acp.fixedValues" -}}
+mode: {{ .Values.mode }}
+{{- if include "acp.hasIssuer" . }}
+clusterDomain: {{ quote .Values.clusterDomain }}
+issuer.address: {{ include "acp.issuerAddress" . | quote }}
+issuer.clusterName: {{ .Values.issuer.clusterName | default .Release.Name | quote }}
+issuer.founders: {{ include "acp.founders" . | fromJsonArray | join "," | quote }}
+issuer.rules: {{ toJson .Values.issuer.rules }}
+{{- end }}
+{{- end }}
+
+{{- define "acp.validateUpgrade" }}
+{{- $installed := lookup "v1" "ConfigMap" .Release.Namespace (print .Release.Name "-fixed") }}
+{{- if $installed }}
+  {{- range $path, $value := include "acp.fixedValues" . | fromYaml }}
+    {{- $previous := get $installed.data $path }}
+    {{- if ne $previous $value }}
+      {{- fail (printf "%s cannot change from %q to %q after installation. Restore the value. To change the voters or the voting rules, create a proposal with `acp admin`." $path $previous $value) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- end }}

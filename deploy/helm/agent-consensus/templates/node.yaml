@@ -1,0 +1,223 @@
+{{- if include "acp.hasNodes" . }}
+{{- $context := dict "root" . "component" "node" }}
+{{- $name := print .Release.Name "-node" }}
+{{- $node := .Values.node }}
+{{- $backup := .Values.backup }}
+{{- $isTrial := eq .Values.mode "trial" }}
+{{- $indexes := include "acp.indexes" . | fromJsonArray }}
+{{- $files := include "acp.nodeFiles" . }}
+{{- $resources := $node.resources | default (dict "requests" (dict "cpu" "100m" "memory" "256Mi") "limits" (dict "memory" "1Gi")) }}
+{{- $address := .Values.voter.address | default (printf "$(POD).%s.svc.%s:7001" .Release.Namespace .Values.clusterDomain) -}}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "acp.metadata" $context | nindent 2 }}
+data:
+  {{- $files | nindent 2 }}
+{{- range $index := $indexes }}
+---
+# The address of one voter. Its IP address outlives the pod, so peers never wait for a DNS cache after a restart.
+{{ include "acp.service" (merge (dict "name" (print "node-" $index) "pod" (print $name "-" $index) "service" $.Values.voter.service "port" (include "acp.port" $address) "target" "grpc") $context) }}
+{{- end }}
+---
+# Gives each pod a DNS name for its metrics and health checks, which the voter's own Service does not expose.
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "acp.metadata" $context | nindent 2 }}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector:
+    {{- include "acp.selector" $context | nindent 4 }}
+  ports:
+    - {name: metrics, port: 9101, targetPort: metrics}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  {{- include "acp.metadata" $context | nindent 2 }}
+spec:
+  maxUnavailable: {{ dig "maxUnavailable" 1 $node }}
+  # Evicting a voter that is already unavailable costs no redundancy.
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels:
+      {{- include "acp.selector" $context | nindent 6 }}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  {{- include "acp.metadata" $context | nindent 2 }}
+spec:
+  serviceName: {{ $name }}
+  replicas: {{ len $indexes }}
+  ordinals: {start: 1}
+  # The pods start together, because a voter needs its peers to become ready. An update still replaces one at a time.
+  podManagementPolicy: Parallel
+  updateStrategy: {type: RollingUpdate}
+  minReadySeconds: {{ dig "minReadySeconds" 10 $node }}
+  persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
+  selector:
+    matchLabels:
+      {{- include "acp.selector" $context | nindent 6 }}
+  template:
+    metadata:
+      {{- include "acp.podMetadata" (merge (dict "configuration" (print $files (include "acp.workerChecksums" .))) $context) | nindent 6 }}
+    spec:
+      {{- include "acp.pod" $context | nindent 6 }}
+      {{- if $isTrial }}
+      topologySpreadConstraints:
+        {{- range list "topology.kubernetes.io/zone" "kubernetes.io/hostname" }}
+        - topologyKey: {{ . }}
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              {{- include "acp.selector" $context | nindent 14 }}
+        {{- end }}
+      {{- end }}
+      # Avoid the machines and zones of all other voters in this Kubernetes cluster, whatever their release.
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            {{- range $key, $weight := dict "kubernetes.io/hostname" 100 "topology.kubernetes.io/zone" 50 }}
+            - weight: {{ $weight }}
+              podAffinityTerm:
+                topologyKey: {{ $key }}
+                namespaceSelector: {}
+                labelSelector:
+                  matchLabels: {app.kubernetes.io/name: agent-consensus, app.kubernetes.io/component: node}
+            {{- end }}
+      initContainers:
+        - name: join
+          {{- include "acp.container" . | nindent 10 }}
+          command: [sh, -ec, 'sh /config/restore.sh --finish; exec acp join "$@"', join]
+          args:
+            - --wait
+            - --token-file=/join/token
+            - --role=node
+            - --dir=$(ACP_NODE_DIR)
+            - --address={{ $address }}
+            - --listen=0.0.0.0:7001
+            - --settings=/config/$(POD).toml
+          env: &environment
+            - name: POD
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - {name: ACP_NODE_DIR, value: /var/lib/acp/node}
+            - {name: PYTHONPATH, value: /config}
+            {{- with $node.env }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          resources: {{ toJson $resources }}
+          volumeMounts:
+            - &data {name: data, mountPath: /var/lib/acp}
+            - &config {name: config, mountPath: /config, readOnly: true}
+            - &tmp {name: tmp, mountPath: /tmp}
+            {{- if .Values.workers.replicas }}
+            - &workers {name: workers, mountPath: /run/acp/workers, subPathExpr: $(POD), readOnly: true}
+            {{- end }}
+            {{- if $isTrial }}
+            # The volume has the tokens of all voters, but the container sees only its own.
+            - {name: token, mountPath: /join/token, subPathExpr: $(POD), readOnly: true}
+            {{- else }}
+            - {name: token, mountPath: /join, readOnly: true}
+            {{- end }}
+            {{- if $node.secret }}
+            - &secret {name: secret, mountPath: /run/acp/secrets, readOnly: true}
+            {{- end }}
+            {{- if include "acp.hasBackups" . }}
+            - {name: backups, mountPath: /backups}
+            {{- end }}
+      containers:
+        - name: node
+          {{- include "acp.container" . | nindent 10 }}
+          command: [acp, node, run]
+          env: *environment
+          ports:
+            - {name: grpc, containerPort: 7001}
+            - {name: metrics, containerPort: 9101}
+          startupProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 300
+          # Liveness does not depend on a quorum, because a restart cannot restore a quorum.
+          livenessProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 30
+            timeoutSeconds: 15
+            failureThreshold: 4
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 5
+            timeoutSeconds: 5
+          resources: {{ toJson $resources }}
+          volumeMounts:
+            - *data
+            - *config
+            - *tmp
+            {{- if .Values.workers.replicas }}
+            - *workers
+            {{- end }}
+            {{- if $node.secret }}
+            - *secret
+            {{- end }}
+        {{- if include "acp.hasBackups" . }}
+        # A CronJob could not mount the node's volume, which belongs to one pod.
+        - name: backup
+          {{- include "acp.container" . | nindent 10 }}
+          command: [acp, node, backup, /backups]
+          args:
+            - --every={{ $backup.interval | default "1d" }}
+            - --keep={{ dig "keep" 7 $backup }}
+            - {{ ternary "--data-only" "--passphrase-file=/passphrase/passphrase" (empty $backup.passphraseSecret) }}
+          env: *environment
+          {{- include "acp.resources" $backup.resources | nindent 10 }}
+          volumeMounts:
+            - *data
+            - *config
+            - *tmp
+            {{- if .Values.workers.replicas }}
+            - *workers
+            {{- end }}
+            {{- if $node.secret }}
+            - *secret
+            {{- end }}
+            - {name: backups, mountPath: /backups}
+            {{- if $backup.passphraseSecret }}
+            - {name: passphrase, mountPath: /passphrase, readOnly: true}
+            {{- end }}
+        {{- end }}
+      volumes:
+        - {name: config, configMap: {name: {{ $name }}}}
+        - {name: tmp, emptyDir: {}}
+        {{- if .Values.workers.replicas }}
+        {{- include "acp.workerVolume" . | nindent 8 }}
+        {{- end }}
+        - name: token
+          secret:
+            defaultMode: 0440
+            {{- if $isTrial }}
+            # The pod starts once the issuer has added these keys.
+            secretName: {{ $name }}-tokens
+            items:
+              {{- range $indexes }}
+              - {key: node-{{ . }}, path: {{ $name }}-{{ . }}}
+              {{- end }}
+            {{- else }}
+            secretName: {{ quote .Values.voter.tokenSecret }}
+            optional: true
+            {{- end }}
+        {{- with $node.secret }}
+        - {name: secret, secret: {secretName: {{ quote . }}, defaultMode: 0440}}
+        {{- end }}
+        {{- with $backup.passphraseSecret }}
+        - {name: passphrase, secret: {secretName: {{ quote . }}, defaultMode: 0440, items: [{key: passphrase, path: passphrase}]}}
+        {{- end }}
+  volumeClaimTemplates:
+    {{- include "acp.claim" (dict "root" . "name" "data" "size" ($node.storage | default "10Gi")) | nindent 4 }}
+    {{- if include "acp.hasBackups" . }}
+    {{- include "acp.claim" (dict "root" . "name" "backups" "size" ($backup.storage | default "10Gi")) | nindent 4 }}
+    {{- end }}
+{{- end }}

@@ -1,0 +1,31 @@
+{{- $context := dict "root" . "component" "test" -}}
+apiVersion: v1
+kind: Pod
+metadata:
+  {{- include "acp.metadata" $context | nindent 2 }}
+  annotations:
+    helm.sh/hook: test
+    helm.sh/hook-delete-policy: before-hook-creation
+spec:
+  {{- include "acp.pod" $context | nindent 2 }}
+  restartPolicy: Never
+  containers:
+    - name: test
+      {{- include "acp.container" . | nindent 6 }}
+      command:
+        - python
+        - -c
+        - |
+          {{- .Files.Get "files/check_release.py" | trim | nindent 10 }}
+      args:
+        {{- range $index := include "acp.indexes" . | fromJsonArray }}
+        - http://{{ $.Release.Name }}-node-{{ $index }}.{{ include "acp.host" (dict "root" $ "name" "node") }}:9101/readyz
+        - tcp://{{ $.Values.voter.address | default (printf "%s:7001" (include "acp.host" (dict "root" $ "name" (print "node-" $index)))) }}
+        {{- end }}
+        {{- if include "acp.hasIssuer" . }}
+        - tcp://{{ include "acp.issuerAddress" . }}
+        {{- end }}
+        {{- if has "publisher" (include "acp.viewers" . | fromJsonArray) }}
+        - http://{{ include "acp.host" (dict "root" . "name" "publisher") }}:8080/head.json
+        {{- end }}
+      {{- include "acp.resources" dict | nindent 6 }}

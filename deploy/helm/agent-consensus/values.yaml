@@ -1,0 +1,179 @@
+# The guide for this chart is deploy/docs/operate/kubernetes.md.
+#
+# An empty value selects the default that its comment names. An unknown value is an error, and so is a value that has no
+# effect in the selected mode.
+
+# Required. Selects what the release contains:
+#   trial   The issuer, four voters, the publisher and the console. It tolerates crashes only, because the
+#           administrator of the namespace controls every voter.
+#   issuer  Only the issuer, which gives TLS certificates to `voter` releases and to other hosts.
+#   voter   One voter. Install each voter under a different administrator.
+mode: ""
+
+image:
+  repository: agent-consensus
+  # Default: the chart's appVersion.
+  tag: ""
+  # The image's digest, as sha256:HEX, instead of the tag.
+  digest: ""
+  pullPolicy: IfNotPresent
+  # The names of Secrets with credentials for the registry.
+  pullSecrets: []
+
+# The DNS suffix of this Kubernetes cluster.
+clusterDomain: cluster.local
+
+# The StorageClass of all volumes. Default: the cluster's default class.
+storageClass: ""
+# Two pods must never run with the same signing key. Use ReadWriteOnce only if the storage driver lacks this mode.
+accessMode: ReadWriteOncePod
+
+# These values apply to every pod. Name an existing PriorityClass above that of the agents, so that Kubernetes does not
+# evict a voter to make room for an agent.
+priorityClassName: ""
+nodeSelector: {}
+tolerations: []
+podLabels: {}
+podAnnotations: {}
+
+# The identity of the voter. Mode: voter.
+voter:
+  # Required. The Secret whose key `token` contains the voter's join token. Only a new volume needs the Secret to exist.
+  tokenSecret: ""
+  # Required. The HOST:PORT at which the other voters and the agents reach this voter. The audit log records it.
+  address: ""
+  # The Service behind that address. It uses the address's port, which is also the node port of a NodePort Service.
+  service:
+    # ClusterIP, NodePort or LoadBalancer. Default: ClusterIP.
+    type: ""
+    annotations: {}
+
+# The process that runs each voter. Modes: trial and voter. `helm upgrade` applies a change to one pod at a time.
+node:
+  # The tables of the node's settings file, with the keys in deploy/docs/reference/configuration.md.
+  # Default: the built-in monitor with the profile `balanced`. For example:
+  #   policy: {kind: monitor, file: monitor.toml}
+  #   quarantine: {threshold: 3}
+  #   log: {format: json}
+  settings: {}
+  # The contents of files beside the settings file, by name: the policy file, and Python modules for the policy.
+  files: {}
+  # A Secret whose keys become files in /run/acp/secrets, such as the token for a policy server.
+  secret: ""
+  # More environment variables, in the format of a container's `env`, such as the API key for an LLM judge.
+  env: []
+  # Default: requests of 100m CPU and 256Mi memory, and a limit of 1Gi memory.
+  resources: {}
+  # The size of the volume for the keys, the audit log and the verdict log. Default: 10Gi.
+  storage: ""
+  # How long a restarted voter must be ready before the next voter restarts, so that agents can reconnect. Default: 10.
+  # minReadySeconds: 10
+  # The number of this release's voters that a drain may evict: 1, or 0 to block drains. Default: 1.
+  # maxUnavailable: 1
+
+# Pods that evaluate the built-in monitor for a voter, in place of its node. Modes: trial and voter. Workers use the
+# monitor file, the environment and the Secret in `node`, and hold no signing key.
+workers:
+  # The number of workers for each voter. Each worker uses at most one core. Default: 0.
+  # replicas: 0
+  # Mode: voter. A Secret with the keys `token`, `tls.crt` and `tls.key`. Set it if you render the chart without access
+  # to the cluster, as Argo CD does. Default: the chart creates a Secret, and keeps its contents in an upgrade.
+  existingSecret: ""
+  # Default: requests of 100m CPU and 192Mi memory, and a limit of 1Gi memory.
+  resources: {}
+
+# Scheduled backups of each node to a second volume. Modes: trial and voter.
+backup:
+  # Default: true. Kubernetes cannot add or remove the volume later without recreating the StatefulSet.
+  # enabled: true
+  # The time between backups, such as 30m, 6h or 1d. Default: 1d.
+  interval: ""
+  # The number of backups to keep. Default: 7.
+  # keep: 7
+  # The Secret whose key `passphrase` encrypts the voter's keys. Default: backups contain only the audit log.
+  passphraseSecret: ""
+  # Default: 10Gi.
+  storage: ""
+  # Default: requests of 10m CPU and 96Mi memory, and a limit of 512Mi memory.
+  resources: {}
+
+# The service that issues and renews TLS certificates. Modes: trial and issuer.
+issuer:
+  # Required in mode issuer, and not used in mode trial. The names of the founding voters.
+  founders: []
+  # The name of the cluster. Default: the release's name.
+  clusterName: ""
+  # The initial voting rules, as the text of a TOML file. Default: the built-in rules.
+  rules: ""
+  # The HOST:PORT at which hosts reach the issuer. Default: RELEASE-issuer.NAMESPACE.svc.CLUSTER_DOMAIN:7443.
+  # This value and the three above are fixed at installation.
+  address: ""
+  # The Service behind that address, as for `voter.service`.
+  service:
+    type: ""
+    annotations: {}
+  # The lifetime of TLS certificates. Their holders renew them after two thirds of it. Default: 90d.
+  certificateLifetime: ""
+  # How long the join tokens that the chart creates stay valid. Default: 1d.
+  tokenLifetime: ""
+  # Raise this number to replace the intermediate CA. The Secret RELEASE-root-ca must contain the root CA. Default: 1.
+  # generation: 1
+  # Default: requests of 10m CPU and 96Mi memory, and a limit of 512Mi memory.
+  resources: {}
+
+# The publisher, the console and the notifier each have their own volume and their own viewer certificate.
+# Modes: trial and voter. In mode trial, the chart creates their join tokens. In mode voter, a service runs if its
+# `tokenSecret` names a Secret whose key `token` contains a join token for the role viewer.
+
+# Serves the status list at http://RELEASE-publisher:8080, without authentication.
+publisher:
+  # Mode: trial. Default: true.
+  # enabled: true
+  # Mode: voter.
+  tokenSecret: ""
+  service:
+    # ClusterIP, NodePort or LoadBalancer. Default: ClusterIP.
+    type: ""
+    annotations: {}
+  # Default: requests of 10m CPU and 96Mi memory, and a limit of 512Mi memory.
+  resources: {}
+
+# The web console. By default it is read-only, and you reach it with `kubectl port-forward` and a sign-in link.
+console:
+  # Mode: trial. Default: true.
+  # enabled: true
+  # Mode: voter.
+  tokenSecret: ""
+  # The permanent https://HOST[:PORT] of a shared console, at which approvers vote with their devices.
+  origin: ""
+  # Required with `origin`. The Secret of type kubernetes.io/tls with a web server certificate for that host.
+  tlsSecret: ""
+  # The Service of a shared console, as for `voter.service`.
+  service:
+    type: ""
+    annotations: {}
+  # Default: requests of 10m CPU and 96Mi memory, and a limit of 512Mi memory.
+  resources: {}
+
+# Sends notifications about proposals that need votes.
+notifier:
+  # The Secret whose key `notify.toml` contains the configuration. Default: no notifier.
+  configSecret: ""
+  # Mode: voter.
+  tokenSecret: ""
+  # Default: requests of 10m CPU and 96Mi memory, and a limit of 512Mi memory.
+  resources: {}
+
+# Each list of sources has the format of `from` in a NetworkPolicy. The release's own pods are always admitted.
+networkPolicy:
+  # Default: true.
+  # enabled: true
+  # The sources that may reach the ports with TLS: the voters, the issuer and a shared console. Include the other
+  # voters. Default: any source, so that agents in other namespaces and clusters can connect.
+  clients: []
+  # The sources that may download the status list. Default: all pods of this Kubernetes cluster.
+  statusListReaders: []
+  # The sources that may read metrics. Default: all pods of the namespace `monitoring`.
+  metricsReaders: []
+  # NetworkPolicy egress rules for the voters, in addition to DNS and the release's own pods. Default: no restriction.
+  nodeEgress: []

@@ -1,0 +1,193 @@
+"""The objects that the Helm chart renders. tests/engines installs them, and tests/system checks invalid values."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import shutil
+import typing
+from collections.abc import Callable
+from typing import Any, NoReturn
+
+import pytest
+import yaml
+
+from replication import __version__
+from replication.node.config import NodeConfig, parse_config
+from tests.support.chart import CHART, ISSUER, OLDEST_KUBERNETES, TRIAL, VOTER, Manifest, containers, pods, render
+
+Releases = dict[str, dict[str, Manifest]]
+
+AGENTS = {"namespaceSelector": {"matchLabels": {"team": "agents"}}}
+SETTINGS = {
+    "policy": {
+        "kind": "http",
+        "http": {"protocol": "opa", "url": "http://127.0.0.1:8181/v1/data/a&b", "send_proposals": True},
+    },
+    "permits": {"max_log_mib": 16_000_000},
+    "quarantine": {"mode": "on", "shared_agents": ["support-*"]},
+    "pinned_keys": {"alice.laptop": "a" * 64},
+}
+EVERYTHING: Manifest = {
+    "mode": "voter",
+    "voter": {**VOTER["voter"], "service": {"type": "LoadBalancer", "annotations": {"a": "b"}}},
+    "image": {"digest": f"sha256:{'0' * 64}", "pullSecrets": ["registry"]},
+    "storageClass": "fast",
+    "priorityClassName": "high",
+    "nodeSelector": {"pool": "security"},
+    "tolerations": [{"key": "security", "operator": "Exists"}],
+    "podLabels": {"team": "security"},
+    "node": {"settings": SETTINGS, "secret": "policy", "env": [{"name": "A", "value": "b"}], "maxUnavailable": 0},
+    "backup": {"passphraseSecret": "passphrase"},
+    "publisher": {"tokenSecret": "publisher"},
+    "console": {"tokenSecret": "console", "origin": "https://votes.example.com", "tlsSecret": "web"},
+    "notifier": {"tokenSecret": "notifier", "configSecret": "notify"},
+    "networkPolicy": {"clients": [AGENTS], "nodeEgress": [{"ports": [{"port": 443}]}]},
+}
+
+
+@pytest.fixture(scope="module")
+def releases(not_run: Callable[[str], NoReturn]) -> Releases:
+    if shutil.which("helm") is None:
+        not_run("the program helm is not installed")
+    return {"trial": render(TRIAL), "issuer": render(ISSUER), "voter": render(EVERYTHING)}
+
+
+def secrets_of(pod: Manifest, container: str) -> set[str]:
+    """Return the names of the Secrets that a container mounts."""
+    mounted = {mount["name"] for mount in containers(pod)[container]["volumeMounts"]}
+    volumes = [volume for volume in pod["spec"]["volumes"] if volume["name"] in mounted]
+    return {volume["secret"]["secretName"] for volume in volumes if "secret" in volume}
+
+
+def test_chart_version_equals_package_version() -> None:
+    chart = yaml.safe_load((CHART / "Chart.yaml").read_text(encoding="utf-8"))
+    assert (chart["version"], chart["appVersion"]) == (__version__, __version__)
+
+
+def test_values_schema_for_settings_has_exactly_the_node_configuration_keys() -> None:
+    def compare(schema: Manifest, table: Any, omitted: set[str]) -> None:
+        assert schema["additionalProperties"] is False
+        assert set(schema["properties"]) == {field.name for field in dataclasses.fields(table)} - omitted
+        for key, hint in typing.get_type_hints(table).items():
+            for inner in filter(dataclasses.is_dataclass, (hint, *typing.get_args(hint))):
+                if key not in omitted:
+                    compare(schema["properties"][key], inner, set())
+
+    schema = json.loads((CHART / "values.schema.json").read_text(encoding="utf-8"))["definitions"]["settings"]
+    compare(schema, NodeConfig, {"id", "listen", "join_existing", "settings_file", "monitoring", "status_list"})
+
+
+def test_chart_objects_match_api_schemas_of_oldest_kubernetes(
+    releases: Releases, not_run: Callable[[str], NoReturn]
+) -> None:
+    try:
+        import kubernetes_validate  # type: ignore[import-untyped]  # The package has no type hints.
+    except ImportError:
+        not_run("kubernetes-validate is not installed")
+    for manifest in (releases["trial"] | releases["voter"]).values():
+        kubernetes_validate.validate(manifest, OLDEST_KUBERNETES, strict=True)
+    with pytest.raises(kubernetes_validate.ValidationError):
+        kubernetes_validate.validate({**releases["trial"]["Service/acp-node"], "spec": {"clusterIP": 7}}, "1.31")
+
+
+def test_chart_pods_are_restricted_and_have_resources_and_no_kubernetes_credentials(releases: Releases) -> None:
+    for name, pod in (item for objects in releases.values() for item in pods(objects).items()):
+        assert pod["spec"]["automountServiceAccountToken"] is False
+        assert pod["spec"]["securityContext"]["runAsNonRoot"] is True
+        assert pod["spec"]["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
+        projected = {volume["name"] for volume in pod["spec"].get("volumes", ()) if "projected" in volume}
+        for container in containers(pod).values():
+            assert container["securityContext"] == {
+                "allowPrivilegeEscalation": False,
+                "readOnlyRootFilesystem": True,
+                "capabilities": {"drop": ["ALL"]},
+            }
+            assert container["resources"]["requests"].keys() == {"cpu", "memory"}
+            assert not any("exec" in value for key, value in container.items() if key.endswith("Probe"))
+            has_credentials = any(mount["name"] in projected for mount in container.get("volumeMounts", ()))
+            assert has_credentials == ((name, container["name"]) == ("acp-issuer", "prepare"))
+
+
+def test_trial_containers_see_only_their_own_token_and_volume(releases: Releases) -> None:
+    trial = pods(releases["trial"])
+    del trial["acp-test"]
+    mounted = {(name, container): secrets_of(pod, container) for name, pod in trial.items() for container in containers(pod)}
+    assert {place: secrets for place, secrets in mounted.items() if secrets} == {
+        ("acp-node", "join"): {"acp-node-tokens"},
+        ("acp-publisher", "join"): {"acp-publisher-token"},
+        ("acp-console", "join"): {"acp-console-token"},
+    }
+    [token] = [mount for mount in containers(trial["acp-node"])["join"]["volumeMounts"] if mount["name"] == "token"]
+    assert token["subPathExpr"] == "$(POD)"
+    [data] = [mount for mount in containers(trial["acp-issuer"])["issuer"]["volumeMounts"] if mount["name"] == "data"]
+    assert data["subPath"] == "issuer", "the volume also has the join tokens"
+    assert not any("persistentVolumeClaim" in volume for pod in trial.values() for volume in pod["spec"]["volumes"])
+
+
+def test_issuer_role_covers_only_secrets_of_its_release(releases: Releases) -> None:
+    for mode in ("trial", "issuer"):
+        [rule] = releases[mode]["Role/acp-issuer"]["rules"]
+        own = {name for name in releases[mode] if name.startswith("Secret/")}
+        assert {f"Secret/{name}" for name in rule["resourceNames"]} == own
+        assert rule["verbs"] == ["get", "patch"]
+        assert not any("data" in releases[mode][name] for name in own), "Helm's release record must have no secret"
+
+
+def test_voter_release_has_one_voter_and_no_issuer_or_rbac(releases: Releases) -> None:
+    voter = releases["voter"]
+    kinds = {"ConfigMap", "Service", "StatefulSet", "PodDisruptionBudget", "NetworkPolicy", "Pod"}
+    assert {item["kind"] for item in voter.values()} == kinds
+    assert voter["StatefulSet/acp-node"]["spec"]["replicas"] == 1
+    assert "--address=a.example.com:443" in containers(pods(voter)["acp-node"])["join"]["args"]
+    assert voter["Service/acp-node-1"]["spec"]["ports"] == [{"name": "grpc", "port": 443, "targetPort": "grpc"}]
+    assert voter["PodDisruptionBudget/acp-node"]["spec"]["maxUnavailable"] == 0
+    assert {pod["spec"]["priorityClassName"] for pod in pods(voter).values()} == {"high"}
+    assert set(pods(releases["issuer"])) == {"acp-issuer", "acp-test"}
+
+
+def test_trial_voters_have_stable_addresses_and_update_one_at_a_time(releases: Releases) -> None:
+    trial = releases["trial"]
+    spec = trial["StatefulSet/acp-node"]["spec"]
+    assert (spec["replicas"], spec["podManagementPolicy"]) == (4, "Parallel")
+    assert spec["updateStrategy"] == {"type": "RollingUpdate"}
+    assert trial["PodDisruptionBudget/acp-node"]["spec"]["maxUnavailable"] == 1
+    for name in (f"acp-node-{index}" for index in range(1, 5)):
+        service = trial[f"Service/{name}"]["spec"]
+        assert (service["type"], service["publishNotReadyAddresses"], "clusterIP" in service) == ("ClusterIP", True, False)
+        assert service["selector"]["statefulset.kubernetes.io/pod-name"] == name
+    node_containers = containers(spec["template"])
+    assert "--address=$(POD).security.svc.cluster.local:7001" in node_containers["join"]["args"]
+    paths = [node_containers["node"][f"{kind}Probe"]["httpGet"]["path"] for kind in ("startup", "liveness", "readiness")]
+    assert paths == ["/livez", "/livez", "/readyz"]
+
+
+def test_node_settings_are_valid_configuration_and_change_the_checksum(releases: Releases) -> None:
+    def config_of(mode: str) -> NodeConfig:
+        text = releases[mode]["ConfigMap/acp-node"]["data"]["acp-node-1.toml"]
+        return parse_config(f'id = "a"\nlisten = "0.0.0.0:7001"\n{text}', "the ConfigMap")
+
+    assert (config_of("trial").policy.kind, config_of("trial").monitoring.listen) == ("monitor", "0.0.0.0:9101")
+    config = config_of("voter")
+    assert config.policy.http is not None
+    assert (config.policy.http.url.endswith("a&b"), config.policy.http.send_proposals) == (True, True)
+    assert (config.permits.max_log_mib, config.quarantine.shared_agents) == (16_000_000, ("support-*",))
+    assert config.pinned_keys == SETTINGS["pinned_keys"]
+    changed = render({**TRIAL, "node": {"settings": {"log": {"format": "json"}}}})
+    assert pods(changed)["acp-node"]["metadata"] != pods(releases["trial"])["acp-node"]["metadata"]
+    assert pods(changed)["acp-issuer"] == pods(releases["trial"])["acp-issuer"]
+
+
+def test_network_policies_cover_each_workload_and_open_exactly_its_ports(releases: Releases) -> None:
+    for objects in releases.values():
+        for name, pod in pods(objects).items():
+            if name != "acp-test":
+                policy = objects[f"NetworkPolicy/{name}"]["spec"]
+                assert policy["podSelector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
+                sources = {rule["ports"][0]["port"]: rule.get("from") for rule in policy.get("ingress", ())}
+                ports = [port for container in containers(pod).values() for port in container.get("ports", ())]
+                assert set(sources) == {port["containerPort"] for port in ports}
+                assert all(sources[port["containerPort"]] for port in ports if port["name"] in ("metrics", "http"))
+    assert "from" not in releases["trial"]["NetworkPolicy/acp-node"]["spec"]["ingress"][0]
+    restricted = releases["voter"]["NetworkPolicy/acp-node"]["spec"]
+    assert (restricted["ingress"][0]["from"][0], restricted["policyTypes"]) == (AGENTS, ["Ingress", "Egress"])

@@ -1,0 +1,93 @@
+"""The Helm chart rejects every value that is unknown, invalid or without effect, and names that value."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from collections.abc import Callable
+from typing import NoReturn
+
+import pytest
+
+from tests.support.chart import CHART, ISSUER, TRIAL, VOTER, Manifest, RejectedValuesError, pods, render
+
+MONITOR_FILE = {"kind": "monitor", "file": "monitor.toml"}
+
+REJECTED: list[tuple[Manifest, str]] = [
+    ({}, "mode"),
+    ({"mode": "production"}, "mode"),
+    ({**TRIAL, "replicas": 7}, "replicas"),
+    ({**TRIAL, "image": {"repository": "example.com/acp:0.2.0"}}, "repository"),
+    ({**TRIAL, "image": {"tag": "1", "digest": f"sha256:{'0' * 64}"}}, "image.tag"),
+    ({**TRIAL, "podLabels": {"app.kubernetes.io/component": "x"}}, "podLabels"),
+    ({**TRIAL, "voter": {"address": "a:1"}}, "voter.address"),
+    ({**TRIAL, "issuer": {"founders": ["a"]}}, "issuer.founders"),
+    ({**TRIAL, "issuer": {"service": {"type": "LoadBalancer"}}}, "issuer.address"),
+    ({**TRIAL, "publisher": {"tokenSecret": "a"}}, "publisher.tokenSecret"),
+    ({**TRIAL, "publisher": {"enabled": False, "service": {"type": "NodePort"}}}, "publisher.service.type"),
+    ({**TRIAL, "console": {"origin": "https://a.example.com"}}, "console.tlsSecret"),
+    ({**TRIAL, "console": {"tlsSecret": "a"}}, "console.tlsSecret"),
+    ({**TRIAL, "notifier": {"resources": {"limits": {"cpu": 1}}}}, "notifier.resources"),
+    ({**TRIAL, "backup": {"enabled": False, "keep": 3}}, "backup.keep"),
+    ({**TRIAL, "networkPolicy": {"enabled": False, "clients": [{"podSelector": {}}]}}, "networkPolicy.clients"),
+    ({**TRIAL, "networkPolicy": {"clients": [{"namespaceSelector": {"team": "a"}}]}}, "team"),
+    ({**TRIAL, "node": {"maxUnavailable": 2}}, "maxUnavailable"),
+    ({**TRIAL, "node": {"env": [{"name": "ACP_NODE_DIR", "value": "/tmp"}]}}, "ACP_NODE_DIR"),
+    ({**TRIAL, "node": {"settings": {"quarantine": {"treshold": 3}}}}, "treshold"),
+    ({**TRIAL, "node": {"settings": {"monitoring": {"listen": ""}}}}, "monitoring"),
+    ({**TRIAL, "node": {"settings": {"policy": {"file": "a.toml"}}, "files": {"a.toml": ""}}}, "kind"),
+    ({**TRIAL, "node": {"settings": {"policy": MONITOR_FILE}}}, "monitor.toml"),
+    ({**TRIAL, "node": {"files": {"monitor.toml": "profile = 'strict'"}}}, "monitor.toml"),
+    ({**TRIAL, "node": {"files": {"checks.py": ""}}}, "checks.py"),
+    ({**TRIAL, "node": {"files": {"acp-node-1.toml": ""}}}, "acp-node-1.toml"),
+    ({"mode": "issuer"}, "issuer.founders"),
+    ({**ISSUER, "node": {"minReadySeconds": 0}}, "node.minReadySeconds"),
+    ({**ISSUER, "console": {"enabled": False}}, "console.enabled"),
+    ({"mode": "voter", "voter": {"tokenSecret": "a"}}, "voter.address"),
+    ({"mode": "voter", "voter": {"address": "a:1"}}, "voter.tokenSecret"),
+    ({"mode": "voter", "voter": {"tokenSecret": "a", "address": "example.com"}}, "address"),
+    ({**VOTER, "issuer": {"certificateLifetime": "1d"}}, "issuer.certificateLifetime"),
+    ({**VOTER, "publisher": {"enabled": True}}, "publisher.enabled"),
+    ({**VOTER, "publisher": {"tokenSecret": "join"}}, "tokenSecret"),
+    ({**VOTER, "notifier": {"configSecret": "a"}}, "notifier.tokenSecret"),
+    ({**VOTER, "notifier": {"tokenSecret": "a"}}, "notifier.configSecret"),
+    ({**VOTER, "networkPolicy": {"statusListReaders": [{"podSelector": {}}]}}, "statusListReaders"),
+]
+
+
+@pytest.fixture(autouse=True)
+def helm(not_run: Callable[[str], NoReturn]) -> None:
+    if shutil.which("helm") is None:
+        not_run("the program helm is not installed")
+
+
+@pytest.mark.parametrize(("values", "name"), REJECTED, ids=[name for _, name in REJECTED])
+def test_chart_with_invalid_or_ineffective_value_fails_and_names_it(values: Manifest, name: str) -> None:
+    with pytest.raises(RejectedValuesError) as caught:
+        render(values)
+    assert name in str(caught.value)
+
+
+def test_chart_with_release_name_that_no_service_can_have_fails() -> None:
+    with pytest.raises(RejectedValuesError):
+        render(TRIAL, release="1.acp")
+
+
+def test_chart_with_python_check_ships_its_module() -> None:
+    files = {"monitor.toml": '[[check]]\nname = "limit"\nentry = "checks:limit"\n', "checks.py": "limit = print\n"}
+    objects = render({**VOTER, "node": {"settings": {"policy": MONITOR_FILE}, "files": files}})
+    assert files.items() <= objects["ConfigMap/acp-node"]["data"].items()
+
+
+def test_chart_with_optional_parts_disabled_has_only_voters_and_issuer() -> None:
+    disabled = {key: {"enabled": False} for key in ("publisher", "console", "backup", "networkPolicy")}
+    objects = render(TRIAL | disabled)
+    assert set(pods(objects)) == {"acp-node", "acp-issuer", "acp-test"}
+    assert len(objects["StatefulSet/acp-node"]["spec"]["volumeClaimTemplates"]) == 1
+    assert not any(name.startswith("NetworkPolicy/") for name in objects)
+
+
+def test_chart_passes_helm_lint() -> None:
+    command = ["helm", "lint", "--strict", "--set=mode=trial", str(CHART)]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == 0, result.stdout
