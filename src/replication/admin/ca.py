@@ -7,7 +7,8 @@ To rotate a compromised or expiring CA without downtime:
 
 1. `rotate` creates a new CA. The new CA issues all further certificates and is trusted alongside the old CA.
 2. `trust` installs the bundle with both CAs on every host.
-3. Every TLS certificate is reissued (`enrollment.renew`, `renew_clients`).
+3. Every TLS certificate is reissued (`enrollment.renew`, `renew_clients`). With an issuer, the issuer first gets an
+   intermediate under the new CA, and hosts then renew through it (`renew_through_issuer`).
 4. `rotate` with `finish=True` removes the old CA, and `trust` installs the resulting bundle on every host.
 
 A host rejects a CA bundle that would invalidate its own certificate, but it cannot check the certificates of other
@@ -26,8 +27,10 @@ from typing import Final, TypeVar
 
 from replication._util.escape import shell_quote
 from replication._util.files import read_file, read_private, write_file, write_private
-from replication.admin.enrollment_files import EnrollmentError
+from replication.admin.enrollment_files import EnrollmentError, Invitation, parse_invitation
+from replication.api.credentials import credential_paths
 from replication.api.methods import OPERATORS
+from replication.api.renewal import Renewer, is_joined
 from replication.consensus.model import EVERY_TARGET
 from replication.crypto.pki import (
     LEAF_DAYS,
@@ -38,13 +41,13 @@ from replication.crypto.pki import (
     create_csr,
     expiry,
     fingerprint,
+    identity_from_certificate,
     issuing_ca,
     load_ca_bundle,
     sign_csr,
 )
 from replication.crypto.roles import CertificateForeignError, Identity, Role
 from replication.errors import prefix_errors
-from replication.node.directory import NodeDirectory
 from replication.schema.genesis import Genesis
 from replication.verify.genesis_file import load_genesis
 
@@ -58,43 +61,6 @@ MAX_ISSUED_LOG_BYTES: Final = 64 * 1024 * 1024
 
 _DATE_FORMAT: Final = "%Y-%m-%dT%H:%M:%SZ"
 _ISSUED_LOG_FIELDS: Final = 6
-
-
-@dataclass(frozen=True, slots=True)
-class CredentialPaths:
-    """The paths of the keys and certificates in a node, executor or client directory.
-
-    Attributes:
-        signing_key: The Ed25519 signing key. Only nodes and executors have this file.
-        tls_key: The TLS private key.
-        ca_bundle: The certificates of the trusted CAs.
-    """
-
-    signing_key: Path
-    tls_key: Path
-    ca_bundle: Path
-
-    @property
-    def certificate(self) -> Path:
-        """The path of the TLS certificate."""
-        return self.tls_key.with_suffix(".crt")
-
-    @property
-    def next_key(self) -> Path:
-        """The path of a new TLS private key whose certificate has not been installed yet."""
-        return self.tls_key.with_name(f"{self.tls_key.name}.next")
-
-
-def credential_paths(node_dir: Path, role: Role) -> CredentialPaths:
-    """Return the paths of the keys and certificates for a role. The `enrollment` module documents the layouts."""
-    if role is Role.NODE:
-        node = NodeDirectory(node_dir)
-        return CredentialPaths(node.signing_key, node.tls_key, node.ca_certificate_file)
-    if role is Role.EXECUTOR:
-        return CredentialPaths(node_dir / "signing.pem", node_dir / "executor.key", node_dir / "ca.crt")
-    return CredentialPaths(
-        node_dir / "signing.pem", node_dir / "clients" / f"{role.value}.key", node_dir / "ca" / "ca.crt"
-    )
 
 
 def key_to_keep(directory: Path, role: Role, *, rotate_key: bool) -> bytes | None:
@@ -140,12 +106,20 @@ class CertificateAuthority:
         Raises:
             EnrollmentError: The log of issued certificates cannot be read.
         """
-        issued = read_file(self._issued_log, MAX_ISSUED_LOG_BYTES, EnrollmentError).decode("ascii", "replace")
-        for line in reversed(issued.splitlines()):
-            fields = line.split()
-            if len(fields) == _ISSUED_LOG_FIELDS and fields[2] == name:
+        for fields in reversed(self._issued()):
+            if fields[2] == name:
                 return bytes.fromhex(fields[-1].strip("-"))
         return None
+
+    def holders(self) -> dict[str, Role]:
+        """Return the latest role of each name in the log of issued TLS certificates."""
+        issued = self._issued() if self._issued_log.exists() else []
+        return {name: Role(role) for _, role, name, *_ in issued if role in set(Role)}
+
+    def _issued(self) -> list[list[str]]:
+        """Return the fields of each complete line in the log of issued TLS certificates."""
+        issued = read_file(self._issued_log, MAX_ISSUED_LOG_BYTES, EnrollmentError).decode("ascii", "replace")
+        return [fields for fields in map(str.split, issued.splitlines()) if len(fields) == _ISSUED_LOG_FIELDS]
 
     def certify(
         self, tls_request: bytes, identity: Identity, days: float = LEAF_DAYS, signing_key: bytes = b""
@@ -211,6 +185,12 @@ def load_ca(directory: Path) -> CertificateAuthority:
     )
 
 
+def read_invitation(directory: Path) -> tuple[Invitation, Genesis | None]:
+    """Return the invitation to the cluster of a CA directory, and the genesis file if the directory has one."""
+    genesis_file = directory / "genesis.json"
+    return parse_file(genesis_file if genesis_file.exists() else directory / "invitation.json", parse_invitation)
+
+
 def read_enrollment_file(file: Path) -> bytes:
     """Return the contents of an enrollment file, or raise `EnrollmentError` if it is unreadable or too large."""
     return read_file(file, MAX_FILE_BYTES, EnrollmentError)
@@ -241,22 +221,23 @@ def rotate(directory: Path, *, finish: bool = False) -> Path:
     The operation is safe to repeat after a crash.
 
     Raises:
-        OperatorError: The directory has no cluster, too many CAs would be trusted, or finishing would invalidate the
+        OperatorError: The directory has no CA, too many CAs would be trusted, or finishing would invalidate the
             client certificates in the directory.
     """
     current_ca = load_ca(directory)
-    genesis = load_genesis(directory / "genesis.json")
+    invitation, genesis = read_invitation(directory)
     file = directory / "ca" / "ca.crt"
     if finish:
         remaining = ca_for_key(current_ca.key, current_ca.certificates)
         _require_issued(_certificates(directory, Role.ADMIN), remaining, file)
         write_file(file, remaining)
         return file
-    certificate, key = create_ca(f"{genesis.name} CA")
+    certificate, key = create_ca(f"{invitation.name} CA")
     with prefix_errors(file, EnrollmentError):
         trusted = check_ca_bundle(certificate + current_ca.certificates)
     with wrap_write_errors(directory):
-        (directory / "invitation.json").unlink(missing_ok=True)  # It contains the old CA certificate.
+        if genesis is not None:  # Otherwise an issuer has founded the cluster, and only the invitation identifies it.
+            (directory / "invitation.json").unlink(missing_ok=True)  # It contains the old CA certificate.
         write_file(file, trusted)
         write_private(directory / "ca" / "ca.key", key)
     return file
@@ -265,7 +246,8 @@ def rotate(directory: Path, *, finish: bool = False) -> Path:
 def trust(node_dir: Path, file: Path) -> list[str]:
     """Replace the trusted CAs of a node, executor or client directory with the CAs in `file`.
 
-    A running node loads the new bundle within seconds.
+    Running processes load the new bundle within seconds. If the directory joined through an issuer and none of the CAs
+    issued its TLS certificate, the certificate is renewed in the same step.
 
     Returns:
         The fingerprints of the CAs. The operator must compare them with those on the CA host, because an attacker who
@@ -281,9 +263,28 @@ def trust(node_dir: Path, file: Path) -> list[str]:
         )
     role = _directory_role(node_dir)
     trusted = parse_file(file, check_ca_bundle)
-    _require_issued(_certificates(node_dir, role), trusted, file)
+    try:
+        _require_issued(_certificates(node_dir, role), trusted, file)
+    except EnrollmentError:
+        if not is_joined(node_dir):
+            raise
+        renew_through_issuer(node_dir, trusted)
     write_file(credential_paths(node_dir, role).ca_bundle, trusted)
     return fingerprints(trusted)
+
+
+def renew_through_issuer(directory: Path, authorities: bytes | None = None) -> bytes:
+    """Renew the TLS certificate of a joined directory now, and return the new certificate.
+
+    `authorities` replaces the trusted CAs if the renewal succeeds.
+
+    Raises:
+        OperatorError: The directory does not have exactly one certificate, or the renewal failed.
+    """
+    files = _certificates(directory, _directory_role(directory))
+    if len(files) != 1:
+        raise EnrollmentError(f"{directory} must have exactly one TLS certificate, but has {len(files)}.")
+    return Renewer(directory, parse_file(files[0], identity_from_certificate)).renew_now(authorities)
 
 
 def fingerprints(ca_bundle: bytes) -> list[str]:

@@ -45,7 +45,6 @@ from replication._util.files import read_private, write_file, write_private
 from replication.admin.addresses import wildcard
 from replication.admin.ca import (
     CertificateAuthority,
-    credential_paths,
     first_expiry,
     key_to_keep,
     load_ca,
@@ -65,6 +64,7 @@ from replication.admin.enrollment_files import (
     parse_request,
 )
 from replication.admin.node_options import NodeOptions, validate_policy_file
+from replication.api.credentials import credential_paths, finish_installation, install_certificate
 from replication.crypto.keys import SigningKey
 from replication.crypto.pki import (
     LEAF_DAYS,
@@ -114,9 +114,11 @@ class EnrollmentResult:
 
 
 def require_empty(directory: Path) -> None:
-    """Raise `EnrollmentError` unless a directory is missing or empty."""
+    """Raise `EnrollmentError` unless a directory is missing or empty. A new volume's lost+found does not count."""
     with wrap_write_errors(directory):
-        is_empty = not directory.exists() or (directory.is_dir() and not any(directory.iterdir()))
+        is_empty = not directory.exists() or (
+            directory.is_dir() and all(entry.name == "lost+found" for entry in directory.iterdir())
+        )
     if not is_empty:
         raise EnrollmentError(
             f"{directory} exists and is not an empty directory. Choose a new or empty directory. Nothing was changed."
@@ -204,7 +206,9 @@ def renew(node_dir: Path, *, rotate_key: bool = False) -> Path:
 
 def _save_request(node_dir: Path, role: Role, name: str, request_bytes: bytes, tls_key: bytes) -> Path:
     """Write a join request and its pending TLS key, and return the path of the request."""
-    write_private(credential_paths(node_dir, role).next_key, tls_key)
+    files = credential_paths(node_dir, role)
+    finish_installation(files)
+    write_private(files.next_key, tls_key)
     file = node_dir / f"{name}.join.json"
     write_file(file, request_bytes)
     return file
@@ -257,36 +261,46 @@ def create_genesis(
             "join request with `acp admin enroll sign`, then run `acp admin voters add`."
         )
     invitation, _ = parse_file(directory / "invitation.json", parse_invitation)
-    voters, executor_requests = (
-        sorted(
-            (_read_expected_request(file, role, invitation) for file in files),
-            key=lambda join_request: _natural_sort_key(join_request.name),
-        )
+    requests = [
+        _read_expected_request(file, role, invitation)
         for role, files in ((Role.NODE, nodes), (Role.EXECUTOR, executors))
-    )
+        for file in files
+    ]
+    genesis = found(invitation, requests, rules)
+    with wrap_write_errors(directory):
+        for join_request in requests:
+            _write_bundle(genesis, ca, join_request, LEAF_DAYS)
+        ca.issue_clients(genesis, clients)
+        # The genesis file is written last, so that an interrupted run can be repeated.
+        write_file(directory / "genesis.json", genesis.raw)
+    return genesis
+
+
+def found(invitation: Invitation, requests: Sequence[JoinRequest], rules: ClusterRules) -> Genesis:
+    """Build the genesis file of a new cluster from the verified join requests of its nodes and executors.
+
+    Raises:
+        OperatorError: Two requests conflict, or the voters cannot satisfy the voting rules.
+    """
+    ordered = sorted(requests, key=lambda join_request: _natural_sort_key(join_request.name))
     founders = GenesisDocument(
         name=invitation.name,
         created_ms=time.time_ns() // 1_000_000,
         nonce=invitation.nonce,
         voters=tuple(
             Voter(join_request.name, join_request.public_key, join_request.possession, address=join_request.address)
-            for join_request in voters
+            for join_request in ordered
+            if join_request.role is Role.NODE
         ),
         rules=rules,
         ca_certificate=invitation.ca_certificate,
         executors=tuple(
             ExecutorIdentity(join_request.name, join_request.public_key, join_request.possession)
-            for join_request in executor_requests
+            for join_request in ordered
+            if join_request.role is Role.EXECUTOR
         ),
     )
-    genesis = parse_genesis(build_genesis(founders))
-    with wrap_write_errors(directory):
-        for join_request in (*voters, *executor_requests):
-            _write_bundle(genesis, ca, join_request, LEAF_DAYS)
-        ca.issue_clients(genesis, clients)
-        # The genesis file is written last, so that an interrupted run can be repeated.
-        write_file(directory / "genesis.json", genesis.raw)
-    return genesis
+    return parse_genesis(build_genesis(founders))
 
 
 def sign(
@@ -351,6 +365,12 @@ def _write_bundle(
 def _read_expected_request(file: Path, role: Role, invitation: Invitation) -> JoinRequest:
     """Read a join request, and raise `EnrollmentError` unless it matches `invitation` and `role`."""
     join_request = read_request(file)
+    check_request(join_request, role, invitation, file)
+    return join_request
+
+
+def check_request(join_request: JoinRequest, role: Role, invitation: Invitation, file: Path | str) -> None:
+    """Raise `EnrollmentError` unless a join request matches `invitation` and `role`. The message names `file`."""
     if join_request.nonce != invitation.nonce:
         raise EnrollmentError(
             f"{file} was created from another cluster's invitation. Create a new request from this cluster's "
@@ -366,7 +386,6 @@ def _read_expected_request(file: Path, role: Role, invitation: Invitation) -> Jo
             f"{file}: {join_request.name} requests the role {join_request.role.value}, not {role.value}. "
             "Nothing was signed. Confirm who sent the request before you grant that role."
         )
-    return join_request
 
 
 def renew_locally(
@@ -437,11 +456,20 @@ def install(
     Raises:
         OperatorError: The bundle is invalid or does not match the directory's join request.
     """
+    _last_request(node_dir)  # Reports a wrong directory first.
+    genesis, certificate = parse_file(file, parse_bundle)
+    options = NodeOptions(policy, metrics, pinned_keys, settings_file)
+    return install_bundle(node_dir, genesis, certificate, options, file)
+
+
+def install_bundle(
+    node_dir: Path, genesis: Genesis, certificate: bytes, options: NodeOptions, file: Path | str
+) -> EnrollmentResult:
+    """Verify and install the contents of a bundle, as `install` describes. Error messages name the bundle as `file`."""
     join_request = _last_request(node_dir)
     files = credential_paths(node_dir, join_request.role)
     genesis_file = node_dir / "genesis.json"
     paths = NodeDirectory(node_dir)
-    genesis, certificate = parse_file(file, parse_bundle)
     key = files.next_key if files.next_key.exists() else files.tls_key
     with prefix_errors(file, EnrollmentError):
         identity = _verify_bundle(node_dir, join_request, genesis, certificate)
@@ -450,7 +478,6 @@ def install(
         raise EnrollmentError(f"{file} and {node_dir} belong to different clusters. Nothing was changed.")
     # A known name with a different key is a replacement node. It becomes a voter only through a membership change.
     is_voter = join_request.role is Role.NODE and genesis.epoch.key(join_request.name) == join_request.public_key
-    options = NodeOptions(policy, metrics, pinned_keys, settings_file)
     if options and join_request.role is not Role.NODE:
         raise EnrollmentError(
             f"{node_dir} is not a node directory. A policy, settings, pinned keys and a metrics address apply only to "
@@ -458,7 +485,7 @@ def install(
         )
     is_new = not paths.config.exists()
     renewed = files.certificate.exists()
-    policy = policy or MANUAL_POLICY
+    policy = options.policy or MANUAL_POLICY
     if join_request.role is Role.NODE and is_new:
         config = options.for_new_node(node_dir, _new_config(paths, join_request, policy, join_existing=not is_voter))
         if is_voter:  # The voting rules may have changed by the time that another node joins.
@@ -466,8 +493,7 @@ def install(
     elif options:
         config = options.for_existing_node(node_dir)
     with wrap_write_errors(node_dir):
-        key.replace(files.tls_key)
-        write_file(files.certificate, certificate)
+        install_certificate(files, certificate)
         if not genesis_file.exists():
             write_file(genesis_file, genesis.raw)
         if join_request.role is Role.NODE and is_new:

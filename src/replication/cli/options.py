@@ -47,7 +47,10 @@ DirectoryOption = Annotated[Path | None, typer.Option("--dir", envvar="ACP_DIR",
 EpochOption = Annotated[
     str,
     typer.Option(
-        help="Trusted epoch, as printed by 'acp status'. Keys that were retired before this epoch are rejected.",
+        help=(
+            "Trusted epoch, as printed by 'acp status'. Keys that were retired before this epoch are rejected. "
+            "Default: the epoch in which the directory joined."
+        ),
         metavar="N:DIGEST",
     ),
 ]
@@ -249,6 +252,23 @@ class ConnectionOptions:
             return config
         return replace(config, endpoints=(self._endpoint_of(self.node, config),), discover_voters=False)
 
+    def viewer_config(self, service: str) -> ClientConfig:
+        """Return the client configuration of a service that must not have more rights than a viewer.
+
+        Raises:
+            CallerError: The options select a node directory, or a TLS certificate with another role.
+        """
+        from replication.crypto.pki import identity_from_certificate
+
+        fix = f"Give the {service} its own directory with a viewer certificate, and specify it with --dir DIR."
+        if self.node_dir is not None:
+            raise CallerError(f"The {service} cannot use {self.node_dir}, whose files can cast a vote. {fix}")
+        config = (self if self.cert or self.role else replace(self, role="viewer")).client_config()
+        role = identity_from_certificate(config.certificate).role.value
+        if role != "viewer":
+            raise CallerError(f"The {service} cannot use {config.certificate_name}, which has the role {role}. {fix}")
+        return config
+
     def cluster_config(self) -> tuple[ClientConfig, str]:
         """Return a configuration that can read from every voter, and the voter that these options select.
 
@@ -429,6 +449,13 @@ def load_trusted_genesis(genesis: Path | None, directory: Path | None) -> Genesi
             f"Verification requires a trusted genesis file. Specify --genesis FILE or --dir DIR.{suggest_directory()}"
         )
     return load_genesis(genesis or Path(directory or ".") / "genesis.json")
+
+
+def trusted_epoch(epoch: str, directory: Path | None, genesis: Genesis) -> str:
+    """Return the value of --epoch, or else the epoch that `acp join` saved in the directory."""
+    from replication.verify.genesis_file import load_epochs
+
+    return epoch or ("" if directory is None else load_epochs(directory, genesis).pins[-1])
 
 
 def as_command(function: Callable[..., Any]) -> Callable[..., int]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import datetime as dt
 import re
 import shlex
 from pathlib import Path
@@ -11,9 +10,11 @@ from typing import Annotated
 import typer
 
 from replication._util.logs import configure_logging
+from replication._util.systemd import notify_ready
 from replication.cli.options import (
     ConnectionOptions,
     EpochOption,
+    trusted_epoch,
 )
 from replication.cli.output import note
 from replication.cli.signals import until_stopped
@@ -84,7 +85,8 @@ def execute(
             )
     config = ConnectionOptions(node_dir=node_dir, endpoint=endpoint).client_config()
     configure_logging("debug" if verbose else "info", executor_name(config))
-    sync = StatusListSync(load_genesis(node_dir / "genesis.json"), node_dir / "list", epoch)
+    genesis = load_genesis(node_dir / "genesis.json")
+    sync = StatusListSync(genesis, node_dir / "list", trusted_epoch(epoch, node_dir, genesis))
     actions = action or []
     act = (
         send_webhook(webhook or "", action_timeout)
@@ -115,10 +117,11 @@ async def _run_executor(
             await client.get_proposal(proposal_id)
         executor = Executor(client, name, key, journal, act, sync, actions=actions, retry=retry)
         note(f"Executor {name} is running for {', '.join(actions) or 'all actions'}.")
+        notify_ready()
         await executor.run()
 
 
 def executor_name(config: ClientConfig) -> str:
     """Return the executor ID from the client's TLS certificate."""
-    now = dt.datetime.now(dt.UTC)
-    return check_certificate(config.certificate, config.ca_certificate, now, roles={Role.EXECUTOR}).name
+    config.check()
+    return check_certificate(config.certificate, config.ca_certificate, None, roles={Role.EXECUTOR}).name

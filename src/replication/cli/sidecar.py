@@ -7,6 +7,7 @@ import logging
 import re
 from collections import Counter
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -16,6 +17,7 @@ from replication._util.addresses import is_address, is_loopback, split_address
 from replication._util.escape import shell_quote
 from replication._util.logs import configure_logging
 from replication._util.plural import pluralize
+from replication._util.systemd import notify_unless_start_fails
 from replication.cli.gate import GateDirectoryOption, open_gate
 from replication.cli.options import (
     DirectoryOption,
@@ -24,6 +26,7 @@ from replication.cli.options import (
     parse_agent_name,
     require_directory,
     stored_agent_name,
+    trusted_epoch,
 )
 from replication.cli.output import CommandResult
 from replication.cli.signals import until_stopped
@@ -73,6 +76,9 @@ def sidecar(
     its agent name: --agent or a token from `acp sidecar token` fixes the name. GET /healthz reports the sidecar's
     health, and GET /openapi.json describes its API.
 
+    For each --agent, GET /gate/NAME at the address of --metrics succeeds only while that agent may run. Use it as the
+    liveness probe of the agent's container.
+
     Examples:
         acp sidecar --dir cluster --listen 127.0.0.1:8090
         acp sidecar --dir cluster --listen unix:agent-7.sock --agent agent-7
@@ -81,8 +87,9 @@ def sidecar(
     listeners = parse_listeners(listen, agent or [], forward_auth)
     if gate_only and not listeners:
         raise CallerError("--gate-only has no effect without an address. Specify --listen or --forward-auth.")
-    gate = open_gate(gate_dir, genesis, directory)
+    gate = open_gate(gate_dir or (directory and directory / "gate"), genesis, directory)
     tokens = _tokens(directory, listeners)
+    epoch = trusted_epoch(epoch, directory, gate.genesis)
     follower = Follower(gate.genesis, gate_dir or Path(directory or ".") / "gate", follow or _nodes(directory), epoch)
 
     async def work() -> None:
@@ -94,10 +101,14 @@ def sidecar(
             steps.append(serve(listeners, gate, enforcer, tokens))
         if metrics is not None:
             objections = [] if enforcer is None else [ObjectionMetrics(enforcer.transport.outvoted.counts)]
-            steps.append(serve_metrics(metrics, lambda: {str(follower.directory): follower.sync}, *objections))
+            agents = [listener.agent for listener in listeners if listener.agent is not None]
+            checks = {f"/gate/{name}": partial(_blocking_status, gate, name) for name in agents}
+            steps.append(
+                serve_metrics(metrics, lambda: {str(follower.directory): follower.sync}, *objections, checks=checks)
+            )
         try:
             async with asyncio.TaskGroup() as group:
-                for step in (*steps, follower.run()):
+                for step in (*steps, follower.run(), notify_unless_start_fails()):
                     group.create_task(step)
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
@@ -106,6 +117,12 @@ def sidecar(
     _advise(listeners, directory, tokens)
     with suppress(KeyboardInterrupt):
         until_stopped(work())
+
+
+def _blocking_status(gate: Gate, agent: str) -> str | None:
+    """Return the status that blocks an agent, or None if the agent may run."""
+    result = gate.check(agent)
+    return None if result.allowed else result.status.value
 
 
 def parse_listeners(listen: str | None, agents: list[str], forward_auth: str | None) -> list[ListenerSettings]:

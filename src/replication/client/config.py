@@ -3,7 +3,7 @@
 The settings come from a cluster directory, from explicit arguments, or from both. Explicit arguments take precedence. A
 cluster directory, as created by `acp init`, provides:
 
-* the voter IDs and addresses, in `genesis.json`;
+* the voter IDs and addresses, in `genesis.json`, or in `epochs.json` if the host joined after a membership change;
 * the TLS certificate and key of each role, in `clients/<role>.crt` and `clients/<role>.key`;
 * the certificate of the certificate authority (CA), in `ca/ca.crt`;
 * the local socket of each node whose directory it contains, through which the operator votes.
@@ -11,6 +11,9 @@ cluster directory, as created by `acp init`, provides:
 gRPC reports a rejected TLS certificate only as a closed socket. This module therefore detects local problems before a
 connection is opened: a missing file, a key that other users can read or that does not match the certificate, and a
 certificate that has expired or belongs to another cluster.
+
+Clients follow the files from which their credentials were loaded, and renew the TLS certificate of a directory that
+joined through an issuer (`replication.client.credentials`).
 """
 
 from __future__ import annotations
@@ -24,15 +27,16 @@ from typing import Final
 
 from replication._util.addresses import is_address
 from replication._util.escape import shell_quote
-from replication._util.files import MAX_PEM_BYTES, read_file, read_private
 from replication._util.names import is_voter_id
 from replication._util.toml import parse_toml
 from replication.api.local_socket import SOCKET_PATH, is_accessible
+from replication.client.credentials import CredentialFiles, Credentials
 from replication.crypto.pki import check_certificate, require_key_pair
 from replication.crypto.roles import CertificateError, CertificateExpiredError, Role
 from replication.errors import ConnectionSettingsError, UnknownNodeError, UsageError
+from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
-from replication.verify.genesis_file import load_genesis
+from replication.verify.genesis_file import load_epochs, load_genesis
 
 ROLES: Final = (Role.ADMIN, Role.OPERATOR, Role.VIEWER, Role.EXECUTOR, Role.ENFORCER)
 """The client roles, in the order of preference when the caller does not name one."""
@@ -93,6 +97,7 @@ class ClientConfig:
 
     Writes that do not name a voter then go only to those voters.
     """
+    _files: CredentialFiles | None = field(default=None, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         if not self.endpoints:
@@ -111,7 +116,9 @@ class ClientConfig:
                 the local sockets of the nodes in the directory.
 
         Returns:
-            The settings. No connection is opened.
+            The settings. No connection to a node is opened. If the directory joined through an issuer and the TLS
+            certificate is due, the certificate is renewed first. A client that uses the settings follows later changes
+            to the certificate, the key and the trusted CAs.
 
         Raises:
             UsageError: The role is unknown.
@@ -122,14 +129,21 @@ class ClientConfig:
     def check(self) -> None:
         """Check the TLS credentials locally, without opening a connection.
 
+        The validity period is not checked for a certificate that renews itself. While such a certificate is expired,
+        calls raise `UnavailableError`.
+
         Raises:
             OperatorError: The TLS certificate is malformed, is not currently valid, belongs to another cluster, or does
                 not match the private key.
         """
         cluster = None if self.genesis is None else self.genesis.cluster
+        files = followed_files(self)
+        current = self if files is None else files.current()
+        # A certificate that renews itself may have expired during an outage of the issuer, and will recover.
+        now = None if files is not None and files.renewer is not None else dt.datetime.now(dt.UTC)
         try:
-            check_certificate(self.certificate, self.ca_certificate, dt.datetime.now(dt.UTC), cluster=cluster)
-            require_key_pair(self.certificate, self.private_key)
+            check_certificate(current.certificate, current.ca_certificate, now, cluster=cluster)
+            require_key_pair(current.certificate, current.private_key)
         except CertificateError as error:
             named_error = type(error)(f"{self.certificate_name}: {error}")
             if isinstance(error, CertificateExpiredError) and (file := Path(self.certificate_name)).is_file():
@@ -204,6 +218,13 @@ class ClientConfig:
         return replace(self, endpoints=self.endpoints[offset:] + self.endpoints[:offset])
 
 
+def followed_files(config: ClientConfig) -> CredentialFiles | None:
+    """Return the files that a client follows, or None if the caller supplied or replaced the credentials."""
+    files = config._files
+    own = Credentials(config.certificate, config.private_key, config.ca_certificate)
+    return files if files is not None and files.loaded == own else None
+
+
 def parse_endpoint(text: str) -> Endpoint:
     """Parse an endpoint of the form `VOTER-ID=HOST:PORT`, with square brackets around an IPv6 address.
 
@@ -256,14 +277,18 @@ def resolve(
             f"{', '.join(name for name in options if not options[name])}."
         )
     loaded_genesis = None if genesis is None else load_genesis(genesis)
+    epoch = None if loaded_genesis is None else load_epochs(Path(genesis or "").parent, loaded_genesis).latest
+    parsed_endpoints = _endpoints(endpoints, epoch)
+    files = CredentialFiles(Path(certificate), Path(key), Path(ca_certificate))
     return ClientConfig(
-        endpoints=_endpoints(endpoints, loaded_genesis),
-        certificate=_read(certificate, "--cert"),
-        private_key=read_private(key),
-        ca_certificate=_read(ca_certificate, "--ca"),
+        endpoints=parsed_endpoints,
+        certificate=files.loaded.certificate,
+        private_key=files.loaded.private_key,
+        ca_certificate=files.loaded.ca_certificate,
         genesis=loaded_genesis,
         certificate_name=str(certificate),
         sockets=sockets,
+        _files=files,
     )
 
 
@@ -316,12 +341,8 @@ def _certificate_path(clients: Path, role: str) -> Path:
     return clients / f"{role or available[0]}.crt"
 
 
-def _endpoints(texts: Sequence[str], genesis: Genesis | None) -> tuple[Endpoint, ...]:
-    voters = {} if genesis is None else {voter.address: voter.id for voter in genesis.epoch.voters}
+def _endpoints(texts: Sequence[str], epoch: Epoch | None) -> tuple[Endpoint, ...]:
+    voters = {} if epoch is None else {voter.address: voter.id for voter in epoch.voters}
     if not texts:
         return tuple(Endpoint(address, voter_id) for address, voter_id in voters.items())
     return tuple(parse_endpoint(f"{voters[text]}={text}" if text in voters else text) for text in texts)
-
-
-def _read(path: str | Path, option: str) -> bytes:
-    return read_file(path, MAX_PEM_BYTES, ConnectionSettingsError, f"Specify another file with {option}.")

@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 import os  # noqa: TID251  # this module is the verifier's only I/O
+from pathlib import Path  # noqa: TID251
+from typing import Final
 
 from replication._util.files import read_file  # noqa: TID251
 from replication._util.limits import MAX_GENESIS_BYTES
 from replication.errors import prefix_errors
 from replication.schema.genesis import Genesis, GenesisError, parse_genesis
+from replication.verify.epochs import EpochChain
+
+EPOCHS_FILE: Final = "epochs.json"
+"""The name of the file beside the genesis file with the membership changes that a host knew when it joined."""
+
+MAX_EPOCHS_BYTES: Final = 64 * 1024 * 1024
 
 
 def load_genesis(path: str | os.PathLike[str]) -> Genesis:
@@ -25,3 +33,17 @@ def load_genesis(path: str | os.PathLike[str]) -> Genesis:
     raw = read_file(path, MAX_GENESIS_BYTES, GenesisError)
     with prefix_errors(path):
         return parse_genesis(raw)
+
+
+def load_epochs(directory: Path, genesis: Genesis) -> EpochChain:
+    """Read and verify `EPOCHS_FILE` in a directory. Without that file, the result has only the first epoch.
+
+    Raises:
+        ReplicationError: The file is unreadable, forged or from another cluster. The message starts with the path.
+    """
+    path = directory / EPOCHS_FILE
+    if not path.exists():
+        return EpochChain(genesis)
+    raw = read_file(path, MAX_EPOCHS_BYTES)
+    with prefix_errors(path):
+        return EpochChain.read(raw, genesis)

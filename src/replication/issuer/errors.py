@@ -1,0 +1,79 @@
+"""The errors of the issuer and of `acp join`. The issuer sends the error code, and the host raises the same class."""
+
+from __future__ import annotations
+
+from replication.admin.enrollment_files import EnrollmentError
+from replication.errors import OperatorError, UnavailableError
+
+
+class IssuerError(OperatorError, reason="ISSUER_STATE"):
+    """The issuer's directory is missing or damaged, or its state does not allow the command.
+
+    Check the path in `--issuer-dir`, and run `acp admin issuer list` to see the names and tokens.
+    """
+
+
+class IssuerUnavailableError(UnavailableError, reason="ISSUER_UNAVAILABLE"):
+    """The issuer is unreachable or busy, or it cannot reach the cluster.
+
+    Check that `acp service issue` is running at the token's address, and repeat the command. The token stays valid.
+    """
+
+
+class IssuerUntrustedError(EnrollmentError, reason="ISSUER_UNTRUSTED"):
+    """The server at the token's address could not prove that it is the cluster's issuer, so the token was not sent.
+
+    Another server answers at that address, or an attacker intercepts the connection. The error also occurs if the CA
+    was rotated after the token was created, or if the issuer's certificate has expired.
+    """
+
+
+class IssuerResponseError(EnrollmentError, reason="ISSUER_RESPONSE_INVALID"):
+    """The issuer sent a genesis file, TLS certificate or epoch history that contradicts the token or this host's keys.
+
+    Nothing was installed. The issuer may be compromised. Do not use it until you have found the cause.
+    """
+
+
+class TokenMalformedError(EnrollmentError, reason="TOKEN_MALFORMED"):
+    """The join token is missing, incomplete or mistyped. Copy the whole token again."""
+
+
+class TokenUnknownError(EnrollmentError, reason="TOKEN_UNKNOWN"):
+    """The issuer has no record of the join token.
+
+    A newer token for the same name replaced it, or the name was removed. Create a token with `acp admin issuer token`.
+    """
+
+
+class TokenModifiedError(EnrollmentError, reason="TOKEN_MODIFIED"):
+    """The join token was edited after the issuer created it.
+
+    The original token stays valid. For another role, name or agent, create a token with `acp admin issuer token`.
+    """
+
+
+class TokenExpiredError(EnrollmentError, reason="TOKEN_EXPIRED"):
+    """The join token expired before it was used. Create a new token with `acp admin issuer token`."""
+
+
+class TokenUsedError(EnrollmentError, reason="TOKEN_USED"):
+    """The join token was already used with another key.
+
+    If this host has lost its directory, run the `acp admin issuer readmit` command in the message on the issuer's host.
+    Otherwise another host has used the token: check `acp admin issuer list`, and replace the token.
+    """
+
+
+class TokenMismatchError(EnrollmentError, reason="TOKEN_MISMATCH"):
+    """The join token is for another role, name or cluster than the command or the directory requires.
+
+    The token was not used. Use it on the host for which it was created.
+    """
+
+
+class JoinConflictError(EnrollmentError, reason="JOIN_CONFLICT"):
+    """The name, key or address of the joining host conflicts with another voter or executor.
+
+    Correct the value that the message names, and repeat the command with the same token.
+    """

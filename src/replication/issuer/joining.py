@@ -1,0 +1,497 @@
+"""The host's side of a join: generating keys, applying to the issuer, and verifying and installing its response.
+
+The host trusts the token and its own keys, and checks everything that the issuer sends against them. The policy, the
+settings and the pins never come from the issuer, and the trusted CAs are those that the token names.
+
+A join is safe to repeat after a crash. `UNFINISHED_FILE` marks a directory whose keys a repeated join reuses, because
+the token may already be bound to them. `ISSUER_FILE` is written last, and marks a directory that has joined.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import datetime as dt
+import fcntl
+import os
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Final
+
+from replication._util.addresses import is_address, split_address
+from replication._util.codec import encode_pretty
+from replication._util.escape import shell_quote
+from replication._util.files import read_file, read_private, write_file, write_private
+from replication.admin import enrollment
+from replication.admin.ca import is_ca_dir, read_enrollment_file, wrap_write_errors
+from replication.admin.enrollment_files import EnrollmentError, Invitation, JoinRequest, make_request, parse_request
+from replication.admin.node_options import NodeOptions
+from replication.api.credentials import credential_paths, install_certificate, read_key_pair
+from replication.crypto import pki
+from replication.crypto.keys import SigningKey
+from replication.crypto.renewal_messages import ISSUER_FILE, IssuerFile
+from replication.crypto.roles import SIGNING_ROLES, CertificateError, Identity, Role
+from replication.errors import CallerError, OperatorError, ReplicationError, VerificationError
+from replication.issuer.connection import IssuerConnection, shorten
+from replication.issuer.errors import (
+    IssuerResponseError,
+    IssuerUnavailableError,
+    TokenExpiredError,
+    TokenMalformedError,
+    TokenMismatchError,
+    TokenUnknownError,
+    TokenUsedError,
+)
+from replication.issuer.messages import Admission, holder_key, is_member, signing_key_digest
+from replication.issuer.tokens import MAX_TOKEN_BYTES, Token, parse_token
+from replication.node.config import read_config, write_config
+from replication.node.directory import NodeDirectory
+from replication.schema.genesis import Genesis, parse_genesis
+from replication.verify import EpochChain
+from replication.verify.genesis_file import EPOCHS_FILE, load_epochs, load_genesis
+
+UNFINISHED_FILE: Final = "join.unfinished"
+"""The name of the file that exists during a join. It contains the role."""
+
+READMISSION_FILE: Final = "join.readmission"
+"""The name of the file that records that the host has asked its operator for a readmission."""
+
+POLL_SECONDS: Final = 1.0
+"""The interval between requests to the issuer while the host waits."""
+
+
+@dataclass(frozen=True, slots=True)
+class JoinOptions:
+    """The operator's input to a join.
+
+    Attributes:
+        directory: The directory for the host's keys and state.
+        token: The text of the token, or None.
+        token_file: A file with the token, which is read again for each attempt, or None.
+        role: The role that the token must grant, or None for any role.
+        cluster_id: The ID that the cluster must have, or None.
+        address: The HOST:PORT address at which others reach a node, or None.
+        listen: The HOST:PORT address on which a node listens, or None to derive it from `address`.
+        node: The node's policy and settings.
+        waits: Whether to retry after the failures that an operator can fix without restarting the command.
+        rejoins: Whether a directory that has joined registers its keys again.
+    """
+
+    directory: Path
+    token: str | None = field(default=None, repr=False)
+    token_file: Path | None = None
+    role: Role | None = None
+    cluster_id: str | None = None
+    address: str | None = None
+    listen: str | None = None
+    node: NodeOptions = field(default_factory=NodeOptions)
+    waits: bool = False
+    rejoins: bool = False
+
+    def read_token(self) -> Token:
+        """Return the token, or raise `TokenMalformedError` if it is missing or malformed."""
+        if self.token_file is not None:
+            hint = "Save the output of acp admin issuer token in this file."
+            raw = read_file(self.token_file, 2 * MAX_TOKEN_BYTES, TokenMalformedError, hint)
+            return parse_token(raw.decode("ascii", "replace"))
+        if self.token is None:
+            raise TokenMalformedError(
+                f"{self.directory} needs a join token. Pass TOKEN or --token-file FILE. To create a token, run on the "
+                "issuer's host: acp admin issuer token ROLE NAME"
+            )
+        return parse_token(self.token)
+
+
+@dataclass(frozen=True, slots=True)
+class JoinResult:
+    """The state of a directory that has joined.
+
+    Attributes:
+        identity: The identity in the TLS certificate.
+        key: The digest of the key that identifies the host (see `holder_key`).
+        signing_key: The Ed25519 public key of a node or an executor, and otherwise empty.
+        epochs: The cluster's genesis file, and its membership changes up to the time of the join.
+        is_new: Whether the host joined during this call.
+        is_cluster_confirmed: Whether the token or the operator supplied the cluster ID, and not only the issuer.
+        proposal_id: The proposal that the voters have to approve before the host is a member, or None.
+    """
+
+    identity: Identity
+    key: str
+    signing_key: bytes
+    epochs: EpochChain
+    is_new: bool = False
+    is_cluster_confirmed: bool = True
+    proposal_id: str | None = None
+
+
+async def join(options: JoinOptions, report: Callable[[str], None]) -> JoinResult:
+    """Join a cluster, or apply the options to a directory that has already joined.
+
+    Args:
+        options: The operator's input.
+        report: A function that shows the reason for a wait. It is called once for each reason.
+
+    Raises:
+        CallerError: The options do not suit the token's role.
+        OperatorError: The token, the directory or the issuer's response is refused.
+        IssuerUnavailableError: The issuer is unreachable, and `options.waits` is not set.
+    """
+    if (options.directory / ISSUER_FILE).exists() and not options.rejoins:
+        return _configure_joined(options)
+    reported = {""}
+    while True:
+        try:
+            outcome = await _attempt(options)
+        except ReplicationError as error:
+            is_waiting = options.waits or len(reported) > 1  # A founder outlasts a restart of the issuer.
+            if not (is_waiting and _can_pass(error, options)):
+                raise
+            outcome = f"Waiting: {error}"
+        if isinstance(outcome, JoinResult):
+            return outcome
+        if outcome not in reported:
+            reported.add(outcome)
+            report(outcome)
+        await asyncio.sleep(POLL_SECONDS if outcome else POLL_SECONDS / 10)
+
+
+def _can_pass(error: ReplicationError, options: JoinOptions) -> bool:
+    """Return whether an error can go away while the command keeps running."""
+    if isinstance(error, TokenMalformedError | TokenExpiredError | TokenUnknownError):
+        return options.waits and options.token_file is not None
+    return isinstance(error, IssuerUnavailableError) or (options.waits and isinstance(error, TokenUsedError))
+
+
+async def _attempt(options: JoinOptions) -> JoinResult | str:
+    """Apply to the issuer once, and return the result or the reason to wait."""
+    token = options.read_token()
+    enrolled = _check_input(options, token)
+    connection = await IssuerConnection.open(token)
+    invitation = await connection.invitation()
+    if enrolled is None:
+        raw_request = _prepare_new(options, token, invitation, connection.roots)
+    else:
+        raw_request = _request_for_enrolled(options, enrolled, invitation)
+    request = parse_request(raw_request)
+    try:
+        response = await connection.apply(token, raw_request)
+    except TokenUsedError:
+        if enrolled is None:
+            write_file(options.directory / READMISSION_FILE, b"")
+        raise TokenUsedError(
+            f"The token for {token.name} was already used with another key. If this host replaces the one that used "
+            f"it, for example after a lost volume, run on the issuer's host: acp admin issuer readmit {token.name} "
+            f"--key {holder_key(request)}"
+        ) from None
+    if not isinstance(response, Admission):
+        return shorten(response.message)
+    with _locked(options.directory):
+        epochs = _verify(options, token, request, response)
+        _install(options, token, response, epochs, is_enrolled=enrolled is not None)
+    is_confirmed = bool(token.cluster or options.cluster_id or enrolled)
+    result = _describe(options.directory, token.role)
+    return replace(result, is_new=True, is_cluster_confirmed=is_confirmed, proposal_id=response.proposal_id)
+
+
+# --------------------------------------------------------------------------------------- before the token is sent
+
+
+def _check_input(options: JoinOptions, token: Token) -> Identity | None:
+    """Check everything that does not need the issuer, and return the identity that the directory already has."""
+    directory = options.directory
+    _check_role(options, token.role, f"The token is for {token.role.value} {token.name}")
+    if token.cluster:
+        _check_cluster(options, token.cluster.hex(), "The token")
+    if (directory / UNFINISHED_FILE).exists() and not (directory / ISSUER_FILE).exists():
+        started_as = read_enrollment_file(directory / UNFINISHED_FILE).decode("ascii", "replace")
+        if started_as not in ("", token.role.value):
+            raise TokenMismatchError(
+                f"{directory} has the keys of an unfinished join as {started_as:.20}, but the token is for "
+                f"{token.role.value} {token.name}. Choose another directory, or delete this one."
+            )
+    elif roles := _enrolled_roles(directory):
+        return _check_enrolled(options, token, roles)
+    else:
+        enrollment.require_empty(directory)
+    if token.role is Role.NODE:
+        _check_new_node(options)
+    return None
+
+
+def _check_role(options: JoinOptions, role: Role, subject: str) -> None:
+    if options.role not in (None, role):
+        raise TokenMismatchError(f"{subject}, but --role is {options.role}. Use a token for that role.")
+    if role is not Role.NODE and (options.node or options.address or options.listen):
+        raise TokenMismatchError(
+            f"{subject}, but --address, --listen, --settings, --policy, --metrics and --pin apply only to nodes. Use a "
+            "node's token, or omit these options."
+        )
+    for option, address in (("--address", options.address), ("--listen", options.listen)):
+        if address is not None and not is_address(address):
+            raise CallerError(f"Invalid {option} {address!r:.200}. Use HOST:PORT, or [ADDRESS]:PORT for IPv6.")
+
+
+def _check_cluster(options: JoinOptions, cluster: str, subject: str) -> None:
+    if options.cluster_id not in (None, cluster):
+        raise TokenMismatchError(
+            f"{subject} belongs to the cluster {cluster}, but --cluster-id is {options.cluster_id}. Nothing was "
+            "installed. Check both with the cluster's operators."
+        )
+
+
+def _check_new_node(options: JoinOptions) -> None:
+    if options.address is None or split_address(options.address)[0] in ("0.0.0.0", "::"):  # noqa: S104
+        raise CallerError(
+            "A node needs --address HOST:PORT, at which other nodes and clients reach it. To listen on all interfaces, "
+            "add --listen. The token was not used."
+        )
+    if options.node.policy is None and options.node.settings_file is None:
+        raise CallerError(
+            "A node needs a policy. Add --settings FILE, or --policy such as --policy monitor or --policy manual. The "
+            "token was not used."
+        )
+    options.node.check(options.directory)
+
+
+def _enrolled_roles(directory: Path) -> list[Role]:
+    """Return the roles for which a directory has a TLS certificate."""
+    return [role for role in Role if credential_paths(directory, role).certificate.exists()]
+
+
+def _check_enrolled(options: JoinOptions, token: Token, roles: list[Role]) -> Identity:
+    """Check that a directory with a TLS certificate can start to use the token's issuer, and return its identity."""
+    directory = options.directory
+    if is_ca_dir(directory) or len(roles) > 1:
+        raise EnrollmentError(
+            f"{directory} has a CA key or the certificates of several roles, so it cannot join. Choose a new directory."
+        )
+    current = _describe(directory, roles[0])
+    _require_token_for(directory, current, token)
+    _check_cluster(options, current.identity.cluster, str(directory))
+    if options.node:
+        options.node.for_existing_node(directory)
+    trusted = pki.load_ca_bundle(read_enrollment_file(credential_paths(directory, token.role).ca_bundle))
+    if not any(pki.fingerprint(pki.certificate_to_pem(ca)) in token.authorities for ca in trusted):
+        raise TokenMismatchError(
+            f"{directory} does not trust the token's CA. If the CA was rotated, copy the new ca.crt to this host and "
+            f"run: acp admin certs trust {shell_quote(directory)} ca.crt"
+        )
+    return current.identity
+
+
+def _require_token_for(directory: Path, current: JoinResult, token: Token) -> None:
+    identity = current.identity
+    is_same_cluster = token.describes(current.epochs.genesis)
+    if (identity.role, identity.name) != (token.role, token.name) or not is_same_cluster:
+        raise TokenMismatchError(
+            f"{directory} belongs to {identity.role.value} {identity.name}, but the token is for {token.role.value} "
+            f"{token.name}{'' if is_same_cluster else ' in another cluster'}. Choose another directory. The token was "
+            "not used."
+        )
+
+
+def _prepare_new(options: JoinOptions, token: Token, invitation: Invitation, roots: bytes) -> bytes:
+    """Generate the keys that a directory lacks, and return its join request."""
+    directory = options.directory
+    paths = credential_paths(directory, token.role)
+    with wrap_write_errors(directory):
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        directory.chmod(0o700)  # The directory may have existed with a wider mode.
+    with _locked(directory), wrap_write_errors(directory):
+        if (directory / ISSUER_FILE).exists():
+            raise EnrollmentError(f"Another command has just joined with {directory}. Repeat this command.")
+        (directory / UNFINISHED_FILE).touch()
+        _update(directory / UNFINISHED_FILE, token.role.value.encode())
+        for file in (paths.signing_key, paths.tls_key, paths.ca_bundle):
+            file.parent.mkdir(mode=0o700, exist_ok=True)
+        if token.role in SIGNING_ROLES and not paths.signing_key.exists():
+            SigningKey.generate().save(paths.signing_key)
+        if not paths.tls_key.exists():
+            write_private(paths.tls_key, pki.create_csr(token.name)[1])
+        _update(paths.ca_bundle, roots)
+        return _saved_request(directory, token, invitation, options.address or "")
+
+
+def _saved_request(directory: Path, token: Token, invitation: Invitation, address: str) -> bytes:
+    """Return the directory's join request, and replace it if the operator has corrected the token or the address."""
+    file = directory / f"{token.name}.join.json"
+    for other in directory.glob("*.join.json"):
+        if other != file:
+            other.unlink()
+    if file.exists():
+        saved = enrollment.read_request(file)
+        if (saved.address, saved.nonce) == (address, invitation.nonce):
+            return read_enrollment_file(file)
+    raw = _make_request(directory, token.role, token.name, invitation, address)
+    write_file(file, raw)
+    return raw
+
+
+def _request_for_enrolled(options: JoinOptions, identity: Identity, invitation: Invitation) -> bytes:
+    """Return a join request for the current keys of an enrolled directory."""
+    address = options.address or _joined_address(options.directory, identity)
+    return _make_request(options.directory, identity.role, identity.name, invitation, address)
+
+
+def _joined_address(directory: Path, identity: Identity) -> str:
+    """Return the address with which a node was enrolled, or an empty string for another role."""
+    file = directory / f"{identity.name}.join.json"
+    if file.exists():
+        return enrollment.read_request(file).address
+    founder = load_genesis(directory / "genesis.json").epoch.get(identity.name)
+    return founder.address if founder is not None and identity.role is Role.NODE else ""
+
+
+def _make_request(directory: Path, role: Role, name: str, invitation: Invitation, address: str) -> bytes:
+    paths = credential_paths(directory, role)
+    signing_key = SigningKey.load(paths.signing_key) if role in SIGNING_ROLES else None
+    return make_request(invitation, role, name, address, signing_key, _tls_key(directory, role))[0]
+
+
+def _tls_key(directory: Path, role: Role) -> bytes:
+    paths = credential_paths(directory, role)
+    if paths.certificate.exists():
+        return read_key_pair(paths.certificate, paths.tls_key)[1]
+    return read_private(paths.tls_key)
+
+
+# ------------------------------------------------------------------------------------------ the issuer's response
+
+
+def _verify(options: JoinOptions, token: Token, request: JoinRequest, admission: Admission) -> EpochChain:
+    """Check the issuer's response against the token and the host's keys, and return the cluster's epochs."""
+    directory = options.directory
+    try:
+        genesis = parse_genesis(admission.genesis.encode())
+        epochs = EpochChain.read(admission.epochs.encode(), genesis)
+    except (OperatorError, VerificationError) as error:
+        raise _contradiction(token, f"its genesis file or epoch history is invalid ({error})") from error
+    if not token.describes(genesis) or genesis.nonce != request.nonce:
+        raise _contradiction(token, "its genesis file has another cluster ID, founders or rules than the token")
+    _check_cluster(options, genesis.cluster, "The issuer's genesis file")
+    if (directory / "genesis.json").exists() and load_genesis(directory / "genesis.json").raw != genesis.raw:
+        raise _contradiction(token, f"its genesis file differs from the one in {directory}")
+    _verify_certificate(directory, token, genesis, admission.certificate.encode())
+    if token.role in SIGNING_ROLES:
+        _verify_membership(options, token, request, epochs, admission)
+    return epochs
+
+
+def _verify_certificate(directory: Path, token: Token, genesis: Genesis, certificate: bytes) -> None:
+    roots = read_enrollment_file(credential_paths(directory, token.role).ca_bundle)
+    try:
+        identity = pki.check_certificate(certificate, roots, dt.datetime.now(dt.UTC))
+        pki.require_key_pair(certificate, _tls_key(directory, token.role))
+    except CertificateError as error:
+        raise _contradiction(token, f"its TLS certificate is unusable ({error})") from error
+    if identity != Identity(genesis.cluster, token.role, token.name, token.agents):
+        raise _contradiction(token, "its TLS certificate has another cluster, role, name or agents than the token")
+
+
+def _verify_membership(
+    options: JoinOptions, token: Token, request: JoinRequest, epochs: EpochChain, admission: Admission
+) -> None:
+    """Check the place that the issuer has given to a node or an executor."""
+    first = epochs.genesis.epoch
+    is_founder = is_member(first, request)
+    has_founder_token = not token.cluster and token.name in (*first.ids, *(member.id for member in first.executors))
+    # Only a readmission, which the operator has to request, explains another key under a founder's name.
+    if has_founder_token and not is_founder and not (options.directory / READMISSION_FILE).exists():
+        raise _contradiction(token, f"its genesis file has another key for {token.name} than this host generated")
+    if admission.proposal_id is None and not is_member(epochs.latest, request):
+        raise _contradiction(token, f"{token.name} is not a member with this host's key, and nothing was proposed")
+    voter = first.get(token.name)
+    is_new = not NodeDirectory(options.directory).config.exists()
+    if is_new and is_founder and voter is not None and voter.address != request.address:
+        raise EnrollmentError(
+            f"The genesis file has the address {voter.address} for {token.name}, but --address is {request.address}. "
+            f"If you joined with {voter.address} before, repeat that address, and change it later with acp admin "
+            "voters replace. Otherwise the issuer has changed it: do not start this cluster."
+        )
+
+
+def _contradiction(token: Token, problem: str) -> IssuerResponseError:
+    return IssuerResponseError(
+        f"The response of the issuer at {token.address} was rejected: {problem}. Nothing was installed. The issuer may "
+        "be compromised, so tell the other operators before any node starts."
+    )
+
+
+def _install(
+    options: JoinOptions, token: Token, admission: Admission, epochs: EpochChain, *, is_enrolled: bool
+) -> None:
+    directory = options.directory
+    certificate = admission.certificate.encode()
+    saved = load_epochs(directory, epochs.genesis)
+    saved.learn(epochs)  # An issuer cannot move a host back to an earlier epoch.
+    write_file(directory / EPOCHS_FILE, saved.text)
+    if is_enrolled:
+        install_certificate(credential_paths(directory, token.role), certificate)
+        options.node.apply(directory)
+    else:
+        write_file(directory / "genesis.json", epochs.genesis.raw)
+        enrollment.install_bundle(directory, epochs.genesis, certificate, options.node, "The issuer's response")
+    _set_listen(options)
+    write_file(directory / ISSUER_FILE, encode_pretty(IssuerFile(token.address)))
+    for name in (UNFINISHED_FILE, READMISSION_FILE):
+        (directory / name).unlink(missing_ok=True)
+
+
+# ------------------------------------------------------------------------------------ a directory that has joined
+
+
+def _configure_joined(options: JoinOptions) -> JoinResult:
+    """Apply the options to a directory that has joined. The token may be missing, but not for another host."""
+    directory = options.directory
+    roles = _enrolled_roles(directory)
+    if not roles:
+        raise EnrollmentError(f"{directory} has joined, but its TLS certificate is missing. Restore it from a backup.")
+    result = _describe(directory, roles[0])
+    identity = result.identity
+    _check_role(options, identity.role, f"{directory} belongs to {identity.role.value} {identity.name}")
+    _check_cluster(options, identity.cluster, str(directory))
+    with contextlib.suppress(TokenMalformedError):
+        _require_token_for(directory, result, options.read_token())
+    with _locked(directory):
+        options.node.apply(directory)
+        _set_listen(options)
+    return result
+
+
+def moved_from(options: JoinOptions, identity: Identity) -> str:
+    """Return the address with which a node joined if --address differs from it, and an empty string otherwise."""
+    address = _joined_address(options.directory, identity) if options.address else ""
+    return "" if address == options.address else address
+
+
+def _set_listen(options: JoinOptions) -> None:
+    file = NodeDirectory(options.directory).config
+    if options.listen is not None and (config := read_config(file)).listen != options.listen:
+        write_config(file, replace(config, listen=options.listen))
+
+
+def _describe(directory: Path, role: Role) -> JoinResult:
+    paths = credential_paths(directory, role)
+    certificate = read_enrollment_file(paths.certificate)
+    epochs = load_epochs(directory, load_genesis(directory / "genesis.json"))
+    signing_key = SigningKey.load(paths.signing_key).public_key if role in SIGNING_ROLES else b""
+    key = signing_key_digest(signing_key) if signing_key else pki.key_digest(certificate)
+    return JoinResult(pki.identity_from_certificate(certificate), key, signing_key, epochs)
+
+
+def _update(file: Path, content: bytes) -> None:
+    """Write a file unless it has this content, so that a waiting host does not write to its disk every second."""
+    if not file.exists() or read_enrollment_file(file) != content:
+        write_file(file, content)
+
+
+@contextlib.contextmanager
+def _locked(directory: Path) -> Iterator[None]:
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(descriptor)

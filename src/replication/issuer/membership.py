@@ -1,0 +1,141 @@
+"""The issuer's connection to the cluster: it follows the membership, and proposes the hosts that join as members.
+
+The issuer only proposes. The voters decide, after they have compared the key in the proposal with the key that
+`acp join` printed on the new host.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from typing import Final
+
+from replication._util.codec import digest_of, encode
+from replication._util.files import write_file
+from replication.admin.enrollment_files import JoinRequest
+from replication.api.messages import ProposalInfo, ProposalStatus
+from replication.client import AsyncClient, ClientConfig, Endpoint
+from replication.consensus.approval import GOVERNANCE
+from replication.crypto.roles import Role
+from replication.errors import ReplicationError
+from replication.issuer.directory import IssuerDirectory
+from replication.issuer.errors import IssuerUnavailableError, JoinConflictError
+from replication.issuer.messages import is_member, member_named
+from replication.issuer.registry import Record
+from replication.schema.epochs import (
+    Add,
+    AddExecutor,
+    Approvable,
+    Epoch,
+    ExecutorIdentity,
+    Remove,
+    Replace,
+    Voter,
+)
+from replication.schema.genesis import Genesis
+from replication.verify import EpochChain
+from replication.verify.genesis_file import load_epochs
+
+CALL_SECONDS: Final = 8.0
+"""The time limit of a proposal."""
+
+FOLLOW_SECONDS: Final = 3.0
+"""The time limit for reading the membership from one node."""
+
+
+def next_change(epoch: Epoch, request: JoinRequest) -> Approvable | None:
+    """Return the next change that a node or an executor needs to become a member, or None if it is a member.
+
+    Only a voter's key can be replaced in one step. An executor or a pending voter is removed first.
+
+    Raises:
+        JoinConflictError: A member with the other role has the name.
+    """
+    if is_member(epoch, request):
+        return None
+    member = member_named(epoch, request.name)
+    voter = Voter(request.name, request.public_key, request.possession, address=request.address)
+    if member is None:
+        executor = ExecutorIdentity(request.name, request.public_key, request.possession)
+        return Add(voter) if request.role is Role.NODE else AddExecutor(executor)
+    if isinstance(member, Voter) != (request.role is Role.NODE):
+        raise JoinConflictError(f"A member with another role has the name {request.name}. Use another name.")
+    if isinstance(member, Voter) and request.name in epoch:
+        return Replace(request.name, replace(voter, weight=member.weight))
+    return Remove(request.name)
+
+
+class Membership:
+    """The verified membership of the cluster, which is saved in the issuer's directory.
+
+    Args:
+        directory: The issuer's directory.
+        genesis: The cluster's genesis file.
+        endpoints: Nodes to call in addition to the known voters.
+    """
+
+    def __init__(self, directory: IssuerDirectory, genesis: Genesis, endpoints: Sequence[Endpoint]) -> None:
+        self.epochs = load_epochs(directory.path, genesis)
+        self._directory = directory
+        self._endpoints = tuple(endpoints)
+
+    async def refresh(self) -> None:
+        """Learn the membership changes from all reachable voters, so that no single voter can hide a change.
+
+        Raises:
+            IssuerUnavailableError: No node responded.
+        """
+        async with self._connect() as client:
+            voters = list(dict.fromkeys(endpoint.voter_id for endpoint in client.config.endpoints))
+            results = await asyncio.gather(*(self._follow(client, voter) for voter in voters), return_exceptions=True)
+            if all(isinstance(result, BaseException) for result in results):
+                raise next(result for result in results if isinstance(result, BaseException))
+
+    async def _follow(self, client: AsyncClient, voter: str) -> None:
+        epochs: EpochChain = self.epochs.copy()
+        await client.follow_epochs(epochs, node=voter, timeout_seconds=FOLLOW_SECONDS)
+        if self.epochs.learn(epochs):
+            write_file(self._directory.epochs_file, self.epochs.text)
+
+    async def propose(self, record: Record, change: Approvable) -> str:
+        """Propose a change for the holder of a name, unless its proposal is still open, and return the proposal's ID.
+
+        Raises:
+            JoinConflictError: The voters rejected the holder's last proposal, or are voting on another address.
+            IssuerUnavailableError: The cluster is unreachable or has no quorum.
+        """
+        evidence = json.loads(encode(change))
+        async with self._connect() as client:
+            previous = await client.get_proposal(record.proposal_id) if record.proposal_id else None
+            if previous is None or _is_finished(previous):
+                # A repeat after a crash has the same request ID, and therefore creates no second proposal.
+                request_id = f"join-{digest_of((record.grant, record.proposal_id, change))[:32]}"
+                proposal = await client.propose(
+                    GOVERNANCE, record.name, evidence, window_ms=0, expiry_ms=0, request_id=request_id
+                )
+                return proposal.id
+        if previous.decided or previous.evidence != evidence:
+            state = "was rejected" if previous.decided else "is open, and has another address or weight"
+            raise JoinConflictError(
+                f"The proposal {previous.id} for {record.name} {state}. For another proposal, create a new token with "
+                "--replace."
+            )
+        return previous.id
+
+    @asynccontextmanager
+    async def _connect(self) -> AsyncIterator[AsyncClient]:
+        try:
+            config = ClientConfig.from_directory(self._directory.path, Role.OPERATOR)
+            config = replace(config, endpoints=self._endpoints + config.endpoints)
+            async with AsyncClient(config, rounds=1, timeout_seconds=CALL_SECONDS) as client:
+                yield client
+        except ReplicationError as error:
+            raise IssuerUnavailableError(f"The issuer's request to the cluster failed: {error}") from error
+
+
+def _is_finished(proposal: ProposalInfo) -> bool:
+    """Return whether a proposal has ended in any other way than by rejection."""
+    return proposal.approved or proposal.status is ProposalStatus.EXPIRED

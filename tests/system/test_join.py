@@ -1,0 +1,185 @@
+"""`acp join` with a real issuer and real nodes: founding, later hosts, replacement and rotation."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from replication import PermitClient
+from replication.crypto import pki
+from replication.issuer.tokens import parse_token
+from replication.node.config import read_config
+from tests.support.issuer import SECONDS, IssuedCluster, free_address, issued_cluster, wait_for
+
+FOUNDERS = ("node-1", "node-2", "node-3", "node-4")
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[IssuedCluster]:
+    with issued_cluster(tmp_path_factory.mktemp("join"), executors=["executor-1"]) as founded:
+        yield founded
+
+
+def members(cluster: IssuedCluster, kind: str = "voters") -> dict[str, str]:
+    """Return the key of each member, as a client that has just joined sees it."""
+    listing = cluster.json("admin", "voters", "list", "--dir", cluster.issuer_dir, "--timeout", SECONDS / 2)
+    return {member["id"]: member["public_key"] for member in listing.get(kind, ())}
+
+
+def require_permit(cluster: IssuedCluster, name: str) -> None:
+    """Join as an agent host, and get a permit through a sidecar that has no option but its directory."""
+    directory = cluster.client("enforcer", name, ["crew"])
+    address = free_address()
+    cluster.start(name, "sidecar", "--dir", directory, "--listen", address, "--agent", "crew")
+    wait_for(lambda: "is up to date" in cluster.log(name), "the status list")
+    with PermitClient.from_sidecar(address) as client:
+        client.permit("crew", "read_file", {"path": "a"})
+    cluster.stop(name)
+
+
+def test_join_founders_get_one_genesis_file_and_print_its_id(cluster: IssuedCluster) -> None:
+    cluster_id = cluster.json("admin", "issuer", "list")["cluster_id"]
+
+    assert all(f"Cluster ID: {cluster_id}" in cluster.log(f"join-{name}") for name in (*FOUNDERS, "executor-1"))
+    assert tuple(members(cluster)) == FOUNDERS
+    assert tuple(members(cluster, "executors")) == ("executor-1",)
+
+
+def test_join_agent_host_gets_permits(cluster: IssuedCluster) -> None:
+    require_permit(cluster, "crew-host")
+
+
+def test_join_lost_volume_needs_only_readmit_and_votes(cluster: IssuedCluster) -> None:
+    old_key = members(cluster)["node-4"]
+    directory = cluster.root / "node-4"
+    cluster.stop("node-4")
+    shutil.rmtree(directory)
+
+    options = ("--dir", directory, *cluster.node_options("node-4"), "--wait")
+    process = cluster.start("again", "join", cluster.tokens["node-4"], *options)
+    command = wait_for(lambda: re.search(r"acp (admin issuer readmit \S+ --key \w{64})", cluster.log("again")), "a hint")
+    cluster.run(*command[1].split())
+    assert process.wait(SECONDS) == 0
+
+    log = cluster.log("again")
+    proposal_id, key = re.findall(r"proposed it as (\S+)\.\nKey: (\S+)", log)[0]
+    assert log.count("readmit") == 1
+    assert "compromised" not in log
+    assert key in cluster.run("show", proposal_id, "--node-dir", cluster.root / "node-1").stdout
+    assert members(cluster)["node-4"] == old_key
+
+    cluster.start_node("node-4")
+    cluster.approve(proposal_id, *FOUNDERS[:3])
+    cluster.wait_until_ready("node-4")
+    assert members(cluster)["node-4"] != old_key
+    assert read_config(directory / "config.toml").policy.kind == "cel"
+
+
+def test_join_replaced_executor_is_removed_and_then_added(cluster: IssuedCluster) -> None:
+    old_key = members(cluster, "executors")["executor-1"]
+    token = cluster.token("executor", "executor-1", "--replace")
+
+    process = cluster.start("executor", "join", token, "--dir", cluster.root / "executor-new")
+    removal = wait_for(lambda: re.search(r"approve (prop-\d+), which removes", cluster.log("executor")), "the removal")
+    cluster.approve(removal[1], *FOUNDERS[:3])
+    assert process.wait(SECONDS) == 0, cluster.log("executor")
+    cluster.approve(re.findall(r"proposed it as (\S+)\.", cluster.log("executor"))[0], *FOUNDERS[:3])
+
+    wait_for(lambda: members(cluster, "executors").get("executor-1", old_key) != old_key, "the new executor")
+
+
+def test_join_repeated_by_a_candidate_makes_one_proposal_and_none_after_a_rejection(cluster: IssuedCluster) -> None:
+    proposal_id = cluster.join("node", "node-9")["proposal_id"]
+    rejoin = ("join", cluster.tokens["node-9"], "--dir", cluster.root / "node-9", "--rejoin")
+    assert cluster.json(*rejoin)["proposal_id"] == proposal_id
+    assert "[JOIN_CONFLICT]" in cluster.run(*rejoin, "--address", free_address(), check=False).stderr
+
+    for voter in FOUNDERS:
+        cluster.run("vote", proposal_id, "reject", "--reason", "no", "--node-dir", cluster.root / voter, check=False)
+
+    assert "[JOIN_CONFLICT]" in cluster.run(*rejoin, check=False).stderr
+    assert "node-9" not in members(cluster)
+
+
+def test_join_with_the_address_of_a_voter_is_refused_and_keeps_its_token(cluster: IssuedCluster) -> None:
+    command = ("join", cluster.token("node", "node-8"), "--dir", cluster.root / "node-8", *cluster.policy)
+
+    refused = cluster.run(*command, "--address", cluster.addresses["node-1"], check=False)
+    shutil.rmtree(cluster.root / "node-8")
+
+    assert "[JOIN_CONFLICT]" in refused.stderr
+    assert cluster.json(*command, "--address", free_address())["proposal_id"]
+
+
+def test_join_waiting_for_a_token_file_ends_on_sigterm(cluster: IssuedCluster) -> None:
+    options = ("--token-file", cluster.root / "missing", "--dir", cluster.root / "waiting", "--wait")
+    process = cluster.start("waiting", "join", *options)
+    wait_for(lambda: "Waiting" in cluster.log("waiting"), "the wait")
+
+    process.send_signal(signal.SIGTERM)
+
+    assert process.wait(SECONDS) == 130
+
+
+def test_join_after_all_founders_left_and_the_root_was_rotated_succeeds(tmp_path: Path) -> None:
+    with issued_cluster(tmp_path, voters=1) as cluster:
+        cluster.run("admin", "certs", "rotate", cluster.ca_dir)
+        trust = ("admin", "certs", "trust")
+        cluster.run(*trust, tmp_path / "node-1", cluster.ca_dir / "ca" / "ca.crt")
+        cluster.run("admin", "issuer", "rotate", "--ca-dir", cluster.ca_dir)
+        proposal_id = cluster.join("node", "node-2")["proposal_id"]
+        assert len(parse_token(cluster.tokens["node-2"]).authorities) == 2
+        cluster.start_node("node-2")
+        cluster.approve(proposal_id, "node-1")
+        cluster.wait_until_ready("node-2")
+        removal = cluster.json("admin", "voters", "remove", "node-1", "--node-dir", tmp_path / "node-2")["id"]
+        cluster.approve(removal, "node-1", "node-2")
+        wait_for(lambda: list(members(cluster)) == ["node-2"], "the removal")
+        cluster.stop("node-1")
+        cluster.run("admin", "certs", "rotate", cluster.ca_dir, "--finish")
+        cluster.run(*trust, tmp_path / "node-2", cluster.ca_dir / "ca" / "ca.crt")
+        cluster.run("admin", "issuer", "rotate", "--ca-dir", cluster.ca_dir)
+
+        require_permit(cluster, "late-host")
+        joined = cluster.join("node", "node-3")
+        cluster.start_node("node-3")
+        cluster.approve(joined["proposal_id"], "node-2")
+        cluster.wait_until_ready("node-3")
+
+        assert not joined["epoch"].startswith("0:")
+        assert len(pki.load_ca_bundle((tmp_path / "node-3" / "tls" / "ca.crt").read_bytes())) == 1
+        assert cluster.json("status", "--dir", cluster.client("viewer", "late-viewer"))
+
+
+def test_join_adds_renewal_to_a_cluster_from_the_file_flow(tmp_path: Path) -> None:
+    cluster = IssuedCluster(tmp_path)
+    node = tmp_path / "node-1"
+    cluster.addresses["node-1"] = free_address()
+    try:
+        cluster.run("admin", "enroll", "invite", cluster.ca_dir)
+        invitation = ("--invitation", cluster.ca_dir / "invitation.json")
+        cluster.run("admin", "enroll", "key", node, *invitation, "--name=node-1", "--address", cluster.addresses["node-1"])
+        cluster.run("admin", "enroll", "genesis", "--ca-dir", cluster.ca_dir, node / "node-1.join.json")
+        cluster.run("admin", "enroll", "install", node, cluster.ca_dir / "bundles" / "node-1.bundle.json")
+        cluster.start_node("node-1")
+        cluster.create()
+        cluster.start_issuer()
+        token = cluster.token("node", "node-1")
+
+        stranger = cluster.run("join", token, "--dir", tmp_path / "other", *cluster.node_options("node-1"), check=False)
+        joined = cluster.json("join", token, "--dir", node)
+        first = (node / "tls" / "node.crt").read_bytes()
+        cluster.run("admin", "certs", "renew", node)
+
+        assert "[JOIN_CONFLICT]" in stranger.stderr
+        assert joined["proposal_id"] is None
+        assert (node / "tls" / "node.crt").read_bytes() != first
+        assert "[ISSUER_STATE]" in cluster.run("admin", "issuer", "token", "admin", "admin", check=False).stderr
+        cluster.wait_until_ready("node-1")
+    finally:
+        cluster.close()
