@@ -1,41 +1,53 @@
-# Build from the root of the repository: docker build -f deploy/container/Dockerfile -t agent-consensus .
-# For reproducible builds, pin PYTHON_IMAGE to a digest (python:3.13-slim@sha256:...).
+# Build this image with `make image`. For a reproducible build, pin PYTHON_IMAGE to a digest.
 ARG PYTHON_IMAGE=python:3.13-slim
 
-FROM ${PYTHON_IMAGE} AS build
+FROM ${PYTHON_IMAGE} AS tools
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
-RUN python -m venv /opt/acp
+COPY deploy/requirements/build.lock /source/
+RUN python -m venv /opt/build \
+    && /opt/build/bin/pip install --require-hashes --only-binary :all: -r /source/build.lock \
+    && python -m venv --without-pip /opt/acp
+
+# The dependencies and the project are separate layers, so a change to the source rebuilds only the small one.
+FROM tools AS dependencies
+# The lock file in deploy/requirements. `monitor` adds the packages of the `models` profile and of the LLM judge.
+ARG LOCK=runtime
+COPY deploy/requirements/${LOCK}.lock /source/
+RUN /opt/build/bin/pip --python /opt/acp/bin/python install --require-hashes --only-binary :all: -r /source/${LOCK}.lock
+
+FROM tools AS project
 WORKDIR /source
-# The lock file pins every dependency by hash. The project itself is installed without dependencies.
-COPY requirements.lock ./
-RUN /opt/acp/bin/pip install --require-hashes --only-binary :all: -r requirements.lock
 COPY pyproject.toml README.md ./
-COPY src ./src
-# The monitor's `models` profile needs --build-arg WITH_MODELS=true.
-ARG WITH_MODELS=false
-RUN /opt/acp/bin/pip install --no-deps --no-build-isolation --no-index . \
-    && /opt/acp/bin/pip uninstall --yes hypothesis import-linter kubernetes-validate mypy mypy-protobuf \
-       pillow playwright pytest pytest-timeout pytest-xdist ruff types-grpcio types-protobuf types-pyyaml z3-solver grpcio-tools \
-       griffelib ml-dtypes ocsf-json-schema onnx pymdown-extensions zensical zensical-ui \
-    && if [ "$WITH_MODELS" != true ]; then /opt/acp/bin/pip uninstall --yes \
-       filelock flatbuffers fsspec hf-xet huggingface-hub numpy onnxruntime tokenizers tqdm; fi \
-    && /opt/acp/bin/pip uninstall --yes pip
+COPY src/replication src/replication
+COPY deploy/container/acp-probe /project/opt/acp/bin/
+COPY deploy/examples/executors/kubernetes.py /project/opt/acp/executors/
+# The last command makes the image independent of the umask with which the repository was cloned.
+RUN /opt/build/bin/pip wheel --no-deps --no-build-isolation --no-index --wheel-dir dist . \
+    && /opt/build/bin/pip --python /opt/acp/bin/python install --no-deps --no-index --no-warn-script-location \
+        --root /project dist/*.whl \
+    && chmod -R u=rwX,go=rX /project \
+    && chmod 0755 /project/opt/acp/bin/* /project/opt/acp/executors/*
 
 FROM ${PYTHON_IMAGE}
-RUN useradd --system --uid 10001 --home-dir /var/lib/acp --create-home --shell /usr/sbin/nologin acp \
-    && chmod 0700 /var/lib/acp
-COPY --from=build /opt/acp /opt/acp
-COPY deploy/container/node.sh deploy/container/bootstrap.sh /opt/acp/bin/
+# The base image has no bytecode for the standard library, and a read-only container could never cache it.
+RUN python -m compileall -q -x '/(test|site-packages|idlelib|tkinter|turtledemo)/' \
+        "$(python -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')" \
+    && groupadd --gid 10001 acp \
+    && useradd --uid 10001 --gid 10001 --home-dir /var/lib/acp --no-create-home --shell /usr/sbin/nologin acp \
+    && install -d -o acp -g acp -m 0700 /var/lib/acp
+COPY --from=dependencies /opt/acp /opt/acp
+COPY --from=project /project/opt/acp /opt/acp
 ENV PATH=/opt/acp/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
-# Every acp command in the container uses the node's credentials.
-ENV ACP_NODE_DIR=/var/lib/acp/node
 USER 10001:10001
+# Mount a volume here. Processes write only to this directory and to /tmp, so the root file system can be read-only.
 WORKDIR /var/lib/acp
-# The node writes only to this volume, so the container can run with a read-only root file system.
-VOLUME ["/var/lib/acp"]
-EXPOSE 7001
-# Check only liveness. Restarting a node cannot restore a lost quorum.
-HEALTHCHECK --interval=30s --timeout=10s --start-period=30s --retries=3 \
-    CMD ["acp", "node", "health"]
-STOPSIGNAL SIGTERM
-ENTRYPOINT ["sh", "/opt/acp/bin/node.sh"]
+EXPOSE 7001 9101
+# Check only liveness, because restarting a node cannot restore a lost quorum.
+HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["acp-probe", "9101", "/livez"]
+CMD ["acp", "--help"]
+
+ARG REVISION=""
+LABEL org.opencontainers.image.title="Agent Consensus" \
+    org.opencontainers.image.description="Byzantine fault-tolerant approvals and a kill switch for AI agents" \
+    org.opencontainers.image.version="0.2.0" \
+    org.opencontainers.image.revision="${REVISION}"

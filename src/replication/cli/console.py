@@ -36,6 +36,14 @@ def console(
         int,
         typer.Option(help="Port of a console for this host, or 0 for a free port.", metavar="PORT", min=0, max=65535),
     ] = 0,
+    forwarded: Annotated[
+        bool,
+        typer.Option(
+            "--forwarded",
+            help="Listen on all interfaces of a container whose --port is forwarded to the same port of the browser's "
+            "host. Such a console cannot vote.",
+        ),
+    ] = False,
     origin: Annotated[str, "Public URL of a shared console, as https://HOST[:PORT]. Requires --listen.", "URL"] = "",
     listen: Annotated[
         str, "Listen address of a shared console: HOST:PORT, or unix:PATH behind a proxy.", "ADDRESS"
@@ -66,12 +74,15 @@ def console(
     Examples:
         acp console --node-dir /var/lib/acp/node
         acp console --dir cluster --node node-1
+        acp console --dir operator --port 8080 --forwarded
         acp console --dir viewer --origin https://acp.example.com --listen unix:/run/acp/console.sock
     """
     if bool(origin) != bool(listen) or (not origin and any((tls_cert, tls_key, proxy_header, proxy_cert))):
         raise CallerError("A shared console requires both --origin https://HOST[:PORT] and --listen ADDRESS.")
     if origin and port:
         raise CallerError("--port has no effect on a shared console. Put the port in --listen and in --origin.")
+    if forwarded and not port:
+        raise CallerError("--forwarded requires --port, and has no effect on a shared console.")
     if origin:
         config, directory = _shared_console_config(options)
         address = ConsoleAddress(listen, _normalize_origin(origin), tls_cert, tls_key, proxy_header, proxy_cert)
@@ -80,11 +91,17 @@ def console(
         server = serve_shared(config, directory, address, lambda: print_results(result, as_json=as_json))
     else:
         config, voter = options.cluster_config()
+        if forwarded and voter:
+            raise CallerError(
+                f"A console that votes for {voter} listens only on the loopback interface. Omit --forwarded, or use "
+                "--dir without --node."
+            )
         server = serve_local(
             config,
             [voter] if voter else [],
             port=port,
-            ready=lambda link: print_results(_link_result(link, voter), as_json=as_json),
+            is_forwarded=forwarded,
+            ready=lambda link: print_results(_link_result(link, voter, is_forwarded=forwarded), as_json=as_json),
         )
     try:
         until_stopped(server)
@@ -92,9 +109,11 @@ def console(
         note("The console has stopped.")
 
 
-def _link_result(link: str, voter: str) -> CommandResult:
+def _link_result(link: str, voter: str, *, is_forwarded: bool) -> CommandResult:
     rights = f"You vote for {voter}." if voter else "To vote, start the console with --node or --node-dir."
     message = f"Open the link to sign in. The link works once, and only on this host. {rights}"
+    if is_forwarded:
+        message = "Open the link on the host to which the port is forwarded. The link works once."
     return CommandResult({"link": link}, link, messages=message)
 
 

@@ -227,6 +227,8 @@ def test_console_command_with_json_prints_a_working_sign_in_link(cluster: FakeCl
     [
         ("--origin https://a --listen unix:s --port 8443", "--port has no effect"),
         ("--node node-1 --listen 0.0.0.0:8443", "requires both"),
+        ("--node node-1 --port 8443 --forwarded", "only on the loopback interface"),
+        ("--forwarded", "requires --port"),
         ("--origin http://a --listen unix:s", "must be https"),
         ("--origin https://a --listen a:1", "requires --tls-cert"),
         ("--origin https://a --listen unix:s --node-dir {}/node-1", "cannot be used together"),

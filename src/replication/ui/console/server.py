@@ -9,13 +9,14 @@ import ssl
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
 from replication._util.addresses import split_address, unix_socket_path
 from replication._util.http import serve_http
 from replication._util.listener import ListenError, listen_at
+from replication._util.systemd import notify_ready
 from replication.admin.addresses import pick_free_ports
 from replication.client import AsyncClient, ClientConfig
 from replication.errors import CallerError, OperatorError
@@ -113,6 +114,7 @@ async def serve_local(
     *,
     port: int = 0,
     is_development: bool = False,
+    is_forwarded: bool = False,
     links: SessionStore | None = None,
     ready: Callable[[str], object],
 ) -> None:
@@ -123,13 +125,17 @@ async def serve_local(
         voters: The voters for which the operator votes. With exactly one, the console trusts that voter's node.
         port: The port on the loopback interface, or 0 for a free port.
         is_development: Whether the console belongs to `acp dev`.
+        is_forwarded: Whether to listen on all interfaces, because a container engine forwards the port to the
+            loopback interface of the browser's host.
         links: The store of sign-in links, with which the caller can create more links. Defaults to a temporary store.
         ready: A function that receives a single-use sign-in link once the console is listening.
 
     Raises:
         OperatorError: The port cannot be used.
     """
-    address = random_loopback_address(port, is_forwardable=is_development)
+    address = random_loopback_address(port, is_forwardable=is_development or is_forwarded)
+    if is_forwarded:
+        address = replace(address, listen=f"0.0.0.0:{split_address(address.listen)[1]}")
     reservation = _reserve_ipv6_port(split_address(address.listen)[1]) if is_development else nullcontext()
     with reservation, tempfile.TemporaryDirectory(prefix="acp-console-") as scratch:
         sessions = links or SessionStore(Path(scratch))
@@ -183,6 +189,7 @@ async def _serve(
             console = Console(cache, address.url, sign_in, is_development=is_development)
             async with cache.running():
                 ready()
+                notify_ready()
                 await serve_http(SecurityMiddleware(application(console), address.url), listener, tls=tls)
 
 

@@ -1,0 +1,117 @@
+"""Static checks of the deployment's lock files, the Dockerfile and the Compose file. tests/engines runs them."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+import tomllib
+from collections import defaultdict
+from http import HTTPStatus
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from starlette.requests import Request
+from starlette.responses import Response
+from tests.support.policy_servers import scripted_server
+
+ROOT = Path(__file__).parents[2]
+DEPLOY = ROOT / "deploy"
+PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
+PROJECT = PYPROJECT["project"]
+EXTRAS = PROJECT["optional-dependencies"]
+DOCKERFILE = (DEPLOY / "container" / "Dockerfile").read_text()
+NODES = ["node-1", "node-2", "node-3", "node-4"]
+
+
+def read_lock(path: Path) -> dict[tuple[str, str], set[str]]:
+    """Return the hashes of each name and version in a lock file."""
+    lines = re.sub(r"\\\n", "", path.read_text()).splitlines()
+    entries = [line for line in lines if line.strip() and not line.lstrip().startswith("#")]
+    return {
+        (entry.partition("==")[0], entry.partition("==")[2].split()[0]): set(re.findall(r"--hash=(\S+)", entry))
+        for entry in entries
+    }
+
+
+def names_of(requirements: list[str]) -> set[str]:
+    return {re.split(r"[\[=<>]", requirement)[0] for requirement in requirements}
+
+
+@pytest.fixture(scope="module")
+def services() -> dict[str, dict[str, Any]]:
+    return dict(yaml.safe_load((DEPLOY / "compose" / "compose.yaml").read_text())["services"])
+
+
+@pytest.mark.parametrize(
+    ("name", "requirements"),
+    [
+        ("runtime", PROJECT["dependencies"] + EXTRAS["notify"]),
+        ("monitor", PROJECT["dependencies"] + EXTRAS["notify"] + EXTRAS["models"] + EXTRAS["judge"]),
+        ("build", PYPROJECT["build-system"]["requires"]),
+    ],
+)
+def test_deployment_lock_pins_its_requirements_to_tested_versions(name: str, requirements: list[str]) -> None:
+    lock = read_lock(DEPLOY / "requirements" / f"{name}.lock")
+    tested = read_lock(ROOT / "requirements.lock")
+    if name == "monitor":
+        tested = read_lock(ROOT / "tests" / "frameworks" / "requirements.lock") | tested
+    assert all(lock.values())
+    assert [pin for pin, hashes in lock.items() if hashes != tested.get(pin)] == [], "run `make lock`"
+    locked_names = {package for package, _ in lock}
+    assert names_of(requirements) <= locked_names, "run `make lock`"
+    assert locked_names & names_of(EXTRAS["dev"]) <= {"griffelib", "markdown-it-py"}  # For Pydantic AI and rich.
+
+
+def test_dockerfile_installs_only_hashed_or_local_packages_and_runs_as_non_root() -> None:
+    steps = re.sub(r"\\\n\s*", "", DOCKERFILE).splitlines()
+    installs = [command for step in steps for command in step.split("&&") if re.search(r"/pip .*(install|wheel)", command)]
+    assert installs
+    assert all("--require-hashes" in command or "--no-index" in command for command in installs)
+    assert [step for step in steps if step.startswith(("USER ", "ENTRYPOINT "))] == ["USER 10001:10001"]
+
+
+def test_image_label_and_compose_tag_match_project_version(services: dict[str, dict[str, Any]]) -> None:
+    version = PROJECT["version"]
+    assert f'org.opencontainers.image.version="{version}"' in DOCKERFILE
+    assert {service["image"] for service in services.values()} == {f"${{ACP_IMAGE:-agent-consensus:{version}}}"}
+
+
+def test_probe_succeeds_only_for_status_200_or_open_port() -> None:
+    async def respond(request: Request) -> Response:
+        return Response(status_code=HTTPStatus.OK if request.url.path == "/livez" else HTTPStatus.SERVICE_UNAVAILABLE)
+
+    def probe(*arguments: str) -> int:
+        command = [sys.executable, "-IS", str(DEPLOY / "container" / "acp-probe"), *arguments]
+        return subprocess.run(command, capture_output=True, check=False).returncode
+
+    with scripted_server(respond) as server:
+        port = str(server.port)
+        assert [probe(port, "/livez"), probe(port, "/readyz"), probe(port)] == [0, 1, 0]
+    assert probe(port) == 1
+
+
+def test_compose_services_are_hardened_and_publish_only_on_loopback(services: dict[str, dict[str, Any]]) -> None:
+    for name, service in services.items():
+        assert service["read_only"] is True
+        assert service["cap_drop"] == ["ALL"]
+        assert service["security_opt"] == ["no-new-privileges:true"]
+        assert all(port.startswith("127.0.0.1:") for port in service.get("ports", ()))
+        assert name == "setup" or not {"user", "cap_add"} & set(service)
+    assert services["setup"]["network_mode"] == "none"
+
+
+def test_compose_services_share_no_keys_or_tokens(services: dict[str, dict[str, Any]]) -> None:
+    readers = defaultdict[str, list[str]](list)
+    for name, service in services.items():
+        for volume, _, *options in (mount.split(":") for mount in service["volumes"]):
+            readers[volume].append(name)
+            is_read_only = bool(options) and "ro" in options[0].split(",")
+            assert is_read_only or name in (volume, "setup")
+    assert readers.pop("./config") == NODES
+    assert readers.pop("root-ca") == ["setup"]
+    assert readers.pop("issuer") == ["setup", "issuer"]
+    for volume, names in readers.items():
+        assert names == (["setup", volume.removesuffix("-token")] if volume.endswith("-token") else [volume])
