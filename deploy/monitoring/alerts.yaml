@@ -172,12 +172,20 @@ groups:
           description: There were {{ $value }} view changes in ten minutes. Check for a restarting node, a slow disk, a bad network link or clock skew.
           runbook: deploy/docs/operate/troubleshooting.md#diagnose-a-slow-cluster
       - alert: AcpCertificateExpiring
-        expr: acp_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        expr: acp_tls_certificate_expiry_timestamp_seconds - time() < clamp_max(acp_tls_certificate_lifetime_seconds / 4, 14 * 86400)
         labels: {severity: warning}
         annotations:
-          summary: The {{ $labels.certificate }} TLS certificate of {{ $labels.instance }} expires in less than 14 days.
+          summary: The {{ $labels.certificate }} TLS certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
           description: Nodes reject connections that rely on an expired TLS certificate.
           runbook: deploy/docs/operate/certificates.md#renew-a-tls-certificate
+      - alert: AcpCertificateRenewalFailing
+        expr: acp_tls_renewal_failing == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.instance }} cannot renew its TLS certificate through the issuer.'
+          description: The process retries, and works until its certificate expires. Its log has the cause.
+          runbook: deploy/docs/operate/certificates.md#diagnose-a-failing-renewal
       - alert: AcpSlowDisk
         expr: histogram_quantile(0.99, sum by (cluster, instance, le) (rate(acp_write_duration_seconds_bucket[5m]))) > 0.25
         for: 5m

@@ -31,7 +31,7 @@ ADDED_BY_PROMETHEUS = {"cluster", "instance", "job"}
 FUNCTIONS = {
     *("sum", "max", "min", "count", "by", "rate", "increase", "time", "floor", "and", "or", "bool", "vector"),
     *("label_values", "histogram_quantile", "predict_linear", "ignoring", "group_left"),
-    *("quantile", "scalar", "topk", "abs", "clamp_min", "unless", "on", "offset"),
+    *("quantile", "scalar", "topk", "abs", "clamp_max", "clamp_min", "unless", "on", "offset"),
 }
 NODES = ("a", "b", "c", "d")
 
@@ -128,6 +128,13 @@ def executions(unconfirmed: str, executors: str) -> Series:
 
 def commands(pending: str, blocks: str) -> Series:
     return {**per_node("acp_pending_commands", pending), **per_node("acp_blocks_total", blocks)}
+
+
+def certificate_series(days_left: int, lifetime_days: int) -> Series:
+    return {
+        **per_node("acp_tls_certificate_expiry_timestamp_seconds", f"{days_left * DAY}x60", certificate="node"),
+        **per_node("acp_tls_certificate_lifetime_seconds", f"{lifetime_days * DAY}x60", certificate="node"),
+    }
 
 
 def source_age_series(seconds: str) -> Series:
@@ -239,8 +246,12 @@ CASES: Final[dict[str, tuple[Series, Series]]] = {
         per_node("acp_view_changes_total", "0x20 0 1 2 3x40"),
     ),
     "AcpCertificateExpiring": (
-        per_node("acp_tls_certificate_expiry_timestamp_seconds", f"{13 * DAY}x60", certificate="node"),
-        per_node("acp_tls_certificate_expiry_timestamp_seconds", f"{15 * DAY}x60", certificate="node"),
+        certificate_series(13, 365),
+        certificate_series(13, 40),
+    ),
+    "AcpCertificateRenewalFailing": (
+        per_node("acp_tls_renewal_failing", "1x60"),
+        per_node("acp_tls_renewal_failing", "0x20 1x10"),
     ),
     "AcpStatusListUnusable": (
         per_node("acp_status_list_unusable", "0x28 1x9", cause="stale"),

@@ -3,8 +3,9 @@
 A backup is a single file with three parts:
 
 * A JSON header line with the genesis file, the block height and the creation time.
-* A line with the files of the node directory (keys, configuration, policy, trusted CAs and notification settings),
-  encrypted with a passphrase. The line is empty in a backup without keys.
+* A line with the files of the node directory (keys, configuration, policy and trusted CAs),
+  encrypted with a passphrase. It also has a self-contained copy of the node's settings and policy files, wherever
+  the originals are. The line is empty in a backup without keys.
 * Every committed block and its commit certificate, one line each. This part is optional, because the other nodes have
   the same blocks.
 
@@ -29,7 +30,7 @@ import os
 import secrets
 import time
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import BinaryIO, Final
@@ -37,13 +38,22 @@ from typing import BinaryIO, Final
 import grpc
 
 from replication._util.codec import MalformedError, Number, TaggedStruct, decode, encode
-from replication._util.files import atomic_write, seal, unseal, write_private
+from replication._util.files import atomic_write, read_file, seal, unseal, write_file, write_private
 from replication._util.limits import MAX_INTEGER
 from replication.admin.health import local_channel
 from replication.crypto.keys import SigningKey
+from replication.crypto.renewal_messages import ISSUER_FILE
 from replication.errors import OperatorError, PeerError
 from replication.ledger.application import VotingApplication
-from replication.node.config import NodeConfig, read_config
+from replication.node.config import (
+    TABLES,
+    NodeConfig,
+    format_config,
+    format_settings,
+    input_files,
+    parse_config,
+    read_config,
+)
 from replication.node.directory import (
     CheckedNodeDirectory,
     NodeDirectory,
@@ -66,6 +76,11 @@ MAX_LINE_BYTES: Final = 16 * 1024 * 1024
 """The maximum length of a line in a backup. It fits the largest block, and the other lines are shorter."""
 
 RPC_TIMEOUT_SECONDS: Final = 30.0
+
+SETTINGS_FILE: Final = "settings.toml"
+TOKEN_FILE: Final = "policy.token"  # noqa: S105  # a file name
+_SETTINGS_COPY: Final = "restored-settings/"
+"""The directory of the self-contained copy of the settings, in a backup and in a node directory that needs the copy."""
 
 _CertifiedBlocks = Iterator[tuple[bytes, bytes]]
 
@@ -109,7 +124,9 @@ class RestoredNodeDirectory:
     problems: tuple[str, ...]
 
 
-def back_up(path: Path, file: Path, passphrase: str | None, *, with_audit_log: bool = True) -> int:
+def back_up(
+    path: Path, file: Path, passphrase: str | None, *, with_audit_log: bool = True, may_lock: bool = True
+) -> int:
     """Write a backup of a node directory. The node may be running or stopped.
 
     Args:
@@ -119,6 +136,7 @@ def back_up(path: Path, file: Path, passphrase: str | None, *, with_audit_log: b
             and cannot replace a lost host.
         with_audit_log: Whether to include the committed blocks. A backup without blocks can still replace a lost host
             while a quorum of the other nodes is available.
+        may_lock: Whether to read the database of a stopped node, which keeps the node from starting meanwhile.
 
     Returns:
         The height of the last block in the backup.
@@ -133,16 +151,19 @@ def back_up(path: Path, file: Path, passphrase: str | None, *, with_audit_log: b
         raise BackupError(
             f"Backup file {file} already exists. Choose another name, because backups are never overwritten."
         )
-    checked = check_node_dir(path)
+    checked = check_node_dir(path, allow_expired=True)
     if not with_audit_log:
         return _write_backup(checked, file, 0, iter(()), passphrase)
-    try:
-        with open_node_dir(path), contextlib.closing(Store.open(checked.node_dir.ledger, checked.genesis)) as store:
+    if may_lock:
+        with (
+            contextlib.suppress(NodeDirectoryInUseError),
+            open_node_dir(path, allow_expired=True),
+            contextlib.closing(Store.open(checked.node_dir.ledger, checked.genesis)) as store,
+        ):
             return _write_backup(checked, file, store.state.height, _stored_blocks(store), passphrase)
-    except NodeDirectoryInUseError:
-        with local_channel(checked) as channel:
-            height = _fetch_page(channel, MAX_INTEGER).height
-            return _write_backup(checked, file, height, _fetched_blocks(channel, height), passphrase)
+    with local_channel(checked) as channel:
+        height = _fetch_page(channel, MAX_INTEGER).height
+        return _write_backup(checked, file, height, _fetched_blocks(channel, height), passphrase)
 
 
 def restore(file: Path, path: Path, passphrase: Callable[[], str]) -> RestoredNodeDirectory:
@@ -164,21 +185,11 @@ def restore(file: Path, path: Path, passphrase: Callable[[], str]) -> RestoredNo
             f"{path} already has a database, which may be newer than the backup. If the database is damaged, "
             f"move {node_dir.data} elsewhere and try again."
         )
-    try:
-        with file.open("rb") as stream:
-            line, encrypted = (stream.readline(MAX_LINE_BYTES).removesuffix(b"\n") for _ in range(2))
-            try:
-                header = decode(line, _BackupHeader)
-                genesis = parse_genesis(header.genesis.encode())
-            except (MalformedError, OperatorError) as error:
-                raise BackupError(f"{file} is not a valid acp backup: {error}") from error
-            missing = [str(item.relative_to(path)) for item in node_dir.required if not item.exists()]
-            files = _decrypt_files(file, line, encrypted, passphrase, missing) if missing else {}
-            address = _restore(file, stream, genesis, header.height, node_dir, files)
-    except OSError as error:
-        raise BackupError(
-            f"Cannot read or write {error.filename or file}: {error.strerror}. Check the path and the free disk space."
-        ) from error
+    with _opened(file) as (stream, line, encrypted):
+        header, genesis = _parse_header(file, line)
+        missing = [str(item.relative_to(path)) for item in node_dir.required if not item.exists()]
+        files = _select_files(node_dir, _decrypt_files(file, line, encrypted, passphrase, missing)) if missing else {}
+        address = _restore(file, stream, genesis, header.height, node_dir, files)
     config = read_config(node_dir.config)
     created = dt.datetime.fromtimestamp(header.created_ms / 1000, dt.UTC)
     problems = (*external_policy_warnings(config), *_startup_errors(node_dir))
@@ -187,21 +198,83 @@ def restore(file: Path, path: Path, passphrase: Callable[[], str]) -> RestoredNo
     )
 
 
+def restore_settings(file: Path, directory: Path, passphrase: Callable[[], str]) -> list[Path]:
+    """Write a backup's settings file and policy files to a directory, and return their paths. No key is written.
+
+    Raises:
+        KeyFileError: The passphrase is wrong, or the encrypted files were modified.
+        BackupError: The backup has no settings, or the directory has other files with the same names.
+    """
+    with _opened(file) as (_, line, encrypted):
+        _parse_header(file, line)
+        files = _decrypt_files(file, line, encrypted, passphrase, []) if encrypted else {}
+        contents = {
+            directory / name.removeprefix(_SETTINGS_COPY): text.encode()
+            for name, text in files.items()
+            if name.startswith(_SETTINGS_COPY)
+        }
+        if not contents:
+            raise BackupError(f"{file} contains no settings. Use a backup that was created without --data-only.")
+        for path, content in contents.items():
+            if path.exists() and path.read_bytes() != content:
+                raise BackupError(f"{path} exists and differs from the backup. Move it away. Nothing was changed.")
+        directory.mkdir(mode=0o755, parents=True, exist_ok=True)
+        for path, content in contents.items():
+            if path.name == TOKEN_FILE:
+                write_private(path, content)
+            else:
+                write_file(path, content, BackupError)
+                path.chmod(path.stat().st_mode & 0o644)
+    return sorted(contents)
+
+
+@contextlib.contextmanager
+def _opened(file: Path) -> Iterator[tuple[BinaryIO, bytes, bytes]]:
+    """Yield a backup's stream, its header line and its encrypted line, and convert I/O errors to `BackupError`."""
+    try:
+        with file.open("rb") as stream:
+            line, encrypted = (stream.readline(MAX_LINE_BYTES).removesuffix(b"\n") for _ in range(2))
+            yield stream, line, encrypted
+    except OSError as error:
+        raise BackupError(
+            f"Cannot read or write {error.filename or file}: {error.strerror}. Check the path and the free disk space."
+        ) from error
+
+
+def _parse_header(file: Path, line: bytes) -> tuple[_BackupHeader, Genesis]:
+    try:
+        header = decode(line, _BackupHeader)
+        return header, parse_genesis(header.genesis.encode())
+    except (MalformedError, OperatorError) as error:
+        raise BackupError(f"{file} is not a valid acp backup: {error}") from error
+
+
+def _select_files(node_dir: NodeDirectory, files: dict[str, str]) -> dict[str, str]:
+    """Return the files to restore. The node uses the copy of its settings only if this host lacks the originals."""
+    own = {name: text for name, text in files.items() if not name.startswith(_SETTINGS_COPY)}
+    name = node_dir.config.name
+    config = parse_config(files[name], "the backup's config.toml")
+    restored = {node_dir.path / item for item in own}
+    if node_dir.config.exists() or all(
+        path.exists() or path in restored for path in input_files(node_dir.path, config)
+    ):
+        return own
+    others = {item: text for item, text in files.items() if item != name}
+    # config.toml is last, so that an interrupted restore can be repeated.
+    return others | {name: format_config(replace(config, settings_file=_SETTINGS_COPY + SETTINGS_FILE), TABLES)}
+
+
 def external_policy_warnings(config: NodeConfig) -> list[str]:
-    """Return a warning if the node's policy is outside the node directory and therefore missing from backups."""
-    policy = config.policy
-    if not policy.runs_in_worker or (policy.file is not None and _is_inside(policy.file)):
+    """Return a warning if the node's policy is Python code, which is missing from backups."""
+    entry = config.policy.entry
+    if entry is None:
         return []
     return [
         (
-            f"The policy {policy.file or policy.entry} is outside the node directory and is not included in "
-            "backups. Install it on the host separately."
+            f"The policy {entry} is outside the node directory and is not included in backups. Install it on the host "
+            "separately."
         )
     ]
-
-
-def _is_inside(file: str) -> bool:
-    return not Path(file).is_absolute() and ".." not in Path(file).parts
 
 
 def _startup_errors(node_dir: NodeDirectory) -> list[str]:
@@ -285,14 +358,37 @@ def _replay(file: Path, stream: BinaryIO, genesis: Genesis, height: int, target:
 def _files_to_encrypt(checked: CheckedNodeDirectory) -> dict[str, str]:
     """Return the contents of the node directory's keys and configuration files, by relative path."""
     node_dir = checked.node_dir
-    policy = checked.config.policy.file
+    config = checked.config
     paths = {*node_dir.required, *node_dir.ca_certificate_file.parent.glob("[!.]*")}
-    paths.update(
-        path for name in (node_dir.notify.name, RECORD_FILE, "*.join.json") for path in node_dir.path.glob(name)
-    )
-    if policy is not None and _is_inside(policy):
-        paths.add(node_dir.path / policy)
-    return {str(path.relative_to(node_dir.path)): path.read_text(encoding="utf-8") for path in sorted(paths)}
+    paths.update(path for name in (RECORD_FILE, ISSUER_FILE, "*.join.json") for path in node_dir.path.glob(name))
+    root = node_dir.path.absolute()
+    inputs = (path.relative_to(root) for path in input_files(root, config) if path.is_relative_to(root))
+    paths.update(node_dir.path / path for path in inputs if ".." not in path.parts)
+    texts = {path: _read_text(path) for path in paths - {node_dir.tls_certificate, node_dir.tls_key}}
+    # These two were read as a pair. On disk, a renewal may be replacing them.
+    texts |= {node_dir.tls_certificate: checked.tls.certificate.decode(), node_dir.tls_key: checked.tls.key.decode()}
+    files = {str(path.relative_to(node_dir.path)): texts[path] for path in sorted(texts)}
+    return files | {_SETTINGS_COPY + name: text for name, text in _settings_copy(node_dir, config).items()}
+
+
+def _settings_copy(node_dir: NodeDirectory, config: NodeConfig) -> dict[str, str]:
+    """Return a settings file with all of a node's tables, and the policy's files, by file name."""
+    names = {
+        "file": node_dir.policy_file(config.policy.kind).name,
+        "token_file": TOKEN_FILE,
+        "pinned_certificate": "policy-server.crt",
+    }
+    renamed = {path: names[key] for key, path in config.policy.files.items()}
+    policy = config.policy.with_paths(lambda path: renamed.get(path) or str(node_dir.path.absolute() / path))
+    files = {name: _read_text(node_dir.path / path) for path, name in renamed.items()}
+    return files | {SETTINGS_FILE: format_settings(replace(config, policy=policy))}
+
+
+def _read_text(file: Path) -> str:
+    try:
+        return read_file(file, MAX_LINE_BYTES, BackupError).decode("utf-8")
+    except UnicodeDecodeError as error:
+        raise BackupError(f"{file} is not UTF-8 text (byte {error.start}). Correct or remove the file.") from error
 
 
 def _write_backup(

@@ -16,16 +16,16 @@ from typing import Final
 
 from replication._util.plural import pluralize
 from replication.api.messages import ApproverInfo, ClusterStatus, Membership, Summary, VoterState
+from replication.api.renewal import describe_seconds, expiry_warning_seconds, write_problem
+from replication.client.config import ClientConfig, followed_files
 from replication.client.status import ClusterOverview, merge
 from replication.consensus.approval import APPROVER
+from replication.crypto.pki import expiry, lifetime
 from replication.schema.status_list import count_trust_domains
 from replication.schema.voting_rules import ClusterRules
 
 MAX_CLOCK_SKEW_MS: Final = 1_000
 """The clock skew above which the doctor reports a warning. NTP keeps hosts within a few milliseconds."""
-
-EXPIRY_WARNING_MS: Final = 14 * 24 * 3600 * 1000
-"""How long before a TLS certificate expires the doctor starts to warn about it."""
 
 VIEW_CHANGE_WARNING_COUNT: Final = 10
 """The number of view changes within one hour at which the doctor reports a warning."""
@@ -43,8 +43,8 @@ limit.
 HOUR_MS: Final = 3600 * 1000
 
 RENEWAL_ADVICE: Final = (
-    "Run acp admin certs renew on this host, acp admin enroll sign on the CA host, and then acp admin enroll install "
-    "on this host."
+    "Run acp admin certs renew on its host. Without an issuer, then run acp admin enroll sign on the CA host, and acp "
+    "admin enroll install on its host. No restart is needed."
 )
 
 
@@ -74,6 +74,26 @@ class Finding:
     advice: str
 
 
+@dataclass(frozen=True, slots=True)
+class CertificateState:
+    """The expiry time and the lifetime of a TLS certificate, and the reason why it cannot renew itself, if any."""
+
+    expires_ms: int
+    lifetime_ms: int
+    renewal_error: str = ""
+
+    @classmethod
+    def of(cls, config: ClientConfig) -> CertificateState:
+        """Return the state of a client's certificate. Loading `config` has renewed the certificate if it was due."""
+        files = followed_files(config)
+        renewer = None if files is None else files.renewer
+        return cls(
+            round(expiry(config.certificate).timestamp() * 1000),
+            round(lifetime(config.certificate).total_seconds() * 1000),
+            "" if renewer is None else renewer.error or write_problem(renewer.paths.tls_key.parent),
+        )
+
+
 _critical = partial(Finding, Severity.CRITICAL)
 _warning = partial(Finding, Severity.WARNING)
 
@@ -91,7 +111,7 @@ class Observations:
         membership: The current voters and executors.
         summary: The proposal counts of the cluster.
         cluster_id: The cluster ID according to the local genesis file.
-        client_expires_ms: The expiry of the client's own TLS certificate.
+        client_certificate: The state of the client's own TLS certificate.
         view_changes_ms: The block times of recent view changes.
         hashes: The head hash of each audit log prefix, by prefix size and then by node (see `prefixes_to_compare`). A
             hash is empty if the node did not return it.
@@ -105,7 +125,7 @@ class Observations:
     membership: Membership | None = None
     summary: Summary | None = None
     cluster_id: str | None = None
-    client_expires_ms: int | None = None
+    client_certificate: CertificateState | None = None
     view_changes_ms: Sequence[int] = ()
     hashes: Mapping[int, Mapping[str, str]] = field(default_factory=dict)
     approvers: Sequence[ApproverInfo] | None = None
@@ -422,19 +442,26 @@ def _divergence(size: int, heads_by_node: Mapping[str, str]) -> Finding:
 
 
 def _check_tls_expiry(observed: Observations) -> Iterator[Finding]:
-    expiries = {node: status.certificate_expires_ms for node, status in observed.statuses.items()}
-    if observed.client_expires_ms is not None:
-        expiries["this client"] = observed.client_expires_ms
-    for owner, end_ms in expiries.items():
-        yield from check_expiry(owner, end_ms, observed.requested_ms, f"{RENEWAL_ADVICE} No restart is needed.")
+    for node, status in observed.statuses.items():
+        state = CertificateState(status.certificate_expires_ms, status.certificate_lifetime_ms, status.renewal_error)
+        yield from check_expiry(node, state, observed.requested_ms)
+    if observed.client_certificate is not None:
+        yield from check_expiry("this client", observed.client_certificate, observed.requested_ms)
 
 
-def check_expiry(owner: str, end_ms: int, now_ms: int, advice: str) -> Iterator[Finding]:
-    """Report a TLS certificate that has expired or expires soon."""
-    if end_ms and end_ms - now_ms < EXPIRY_WARNING_MS:
-        days = (end_ms - now_ms) / 86_400_000
-        when = f"expires in {days:.1f} days" if days > 0 else f"expired {-days:.1f} days ago"
-        yield Finding(Severity.CRITICAL if days < 1 else Severity.WARNING, owner, f"the TLS certificate {when}", advice)
+def check_expiry(owner: str, state: CertificateState, now_ms: int) -> Iterator[Finding]:
+    """Report a TLS certificate that cannot renew itself, has expired, or is near the end of its lifetime."""
+    left = (state.expires_ms - now_ms) / 1000
+    warning = expiry_warning_seconds(state.lifetime_ms / 1000)
+    if not state.expires_ms or (left >= warning and not state.renewal_error):
+        return
+    severity = Severity.CRITICAL if left < min(warning / 2, 86_400) else Severity.WARNING
+    when = f"expires in {describe_seconds(left)}" if left > 0 else f"expired {describe_seconds(-left)} ago"
+    if state.renewal_error:
+        message = f"the TLS certificate {when}, and cannot renew itself: {state.renewal_error[:1000].rstrip('.')}"
+        yield Finding(severity, owner, message, "Fix the cause. The renewal is retried automatically.")
+    else:
+        yield Finding(severity, owner, f"the TLS certificate {when}", RENEWAL_ADVICE)
 
 
 def _check_membership(observed: Observations) -> Iterator[Finding]:

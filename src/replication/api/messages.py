@@ -722,6 +722,10 @@ class ClusterStatus(Struct, frozen=True):
     """Whether the voting rules set shadow mode, in which no policy blocks a tool call."""
     policy: PolicyInfo | None = None
     """The policy of this node's voter."""
+    certificate_lifetime_ms: int = 0
+    """The time from the issuing of this node's TLS certificate to its expiry."""
+    renewal_error: str = ""
+    """The reason why the automatic renewal of this node's TLS certificate is failing, or an empty string."""
 
     def voter(self, voter_id: str) -> VoterState | None:
         """Return the state that the node reports for a voter, or None if the node does not list the voter."""

@@ -8,8 +8,13 @@ from typing import Annotated
 import typer
 
 from replication.admin import ca, enrollment
-from replication.cli.admin_enroll import DEFAULT_DAYS, DaysOption, NodeDirArgument, installation_result
+from replication.api.renewal import is_joined
+from replication.cli.admin_enroll import DEFAULT_DAYS, NodeDirArgument, installation_result
+from replication.cli.options import reject_options
 from replication.cli.output import CommandResult
+from replication.crypto.pki import expiry
+from replication.crypto.revocation import KEY_PREFIX, NAME_PREFIX
+from replication.crypto.roles import SIGNING_ROLES
 from replication.node.directory import NodeDirectory, add_revoked
 
 
@@ -22,23 +27,39 @@ def renew(
             "installed in one step."
         ),
     ] = None,
-    days: DaysOption = DEFAULT_DAYS,
+    days: Annotated[
+        float | None,
+        typer.Option(help="Validity period of the TLS certificate in days. Default: 365.", metavar="DAYS", min=0.0001),
+    ] = None,
     rotate_key: Annotated[
         bool, "Replace the key of an operator or administrator too. Nodes that pin the old key must pin the new key."
     ] = False,
 ) -> CommandResult:
-    """Create a renewal request for a TLS certificate.
+    """Renew a TLS certificate, or create a renewal request.
 
-    The node keeps running. Complete the renewal with `acp admin enroll sign` and `acp admin enroll install`, or use
-    --ca-dir to run all three steps at once. If NODE_DIR is the CA directory, the command renews the client certificates
-    in that directory immediately.
+    A directory that joined through an issuer renews its certificate automatically. This command renews it now.
 
-    An operator or administrator keeps its key, so that its pins stay valid. Every other role gets a new key.
+    For any other directory, the command creates a request. Complete the renewal with `acp admin enroll sign` and
+    `acp admin enroll install`, or use --ca-dir to run all three steps at once. If NODE_DIR is the CA directory, the
+    command renews the client certificates in that directory immediately.
+
+    An operator or administrator keeps its key, so that its pins stay valid. With an issuer, viewers and enforcers keep
+    their keys too. Every other role gets a new key.
 
     Examples:
         acp admin certs renew /var/lib/acp/node-1
         acp admin certs renew cluster/node-1 --ca-dir cluster --days 90
     """
+    if is_joined(node_dir) and ca_dir is None:
+        reject_options(f"{node_dir} renews through its issuer", days=days, rotate_key=rotate_key or None)
+        expires = expiry(ca.renew_through_issuer(node_dir))
+        return CommandResult(
+            {"node_dir": node_dir, "renewed": True, "expires": expires.isoformat()},
+            messages=f"Renewed the TLS certificate in {node_dir}. It is valid until {expires:%Y-%m-%d %H:%M:%S} UTC.",
+        )
+    if ca_dir is None and not ca.is_ca_dir(node_dir):
+        reject_options("acp admin enroll sign sets the validity period", days=days)
+    days = days or DEFAULT_DAYS
     if ca.is_ca_dir(node_dir):
         names = ca.renew_clients(node_dir, days, rotate_key=rotate_key)
         return CommandResult(
@@ -63,7 +84,7 @@ def rotate(
     A rotation has five steps:
       1. Run this command to create the new CA.
       2. Run `acp admin certs trust` on every host, so that it trusts both CAs.
-      3. Renew every TLS certificate.
+      3. Run `acp admin issuer rotate` if the cluster has an issuer, and renew every TLS certificate.
       4. Run this command with --finish.
       5. Run `acp admin certs trust` on every host again, to drop the old CA.
 
@@ -85,7 +106,7 @@ def trust(
 ) -> CommandResult:
     """Set the CA certificates that a node or a client trusts.
 
-    The certificates in the file replace all previously trusted CA certificates. A running node loads them within
+    The certificates in the file replace all previously trusted CA certificates. Running processes load them within
     seconds.
 
     Examples:
@@ -100,20 +121,36 @@ def revoke(
     node_dir: NodeDirArgument,
     certificate: Annotated[
         str,
-        typer.Argument(
-            help="Certificate file, or the certificate's SHA-256 fingerprint from the CA's list of issued certificates."
-        ),
+        typer.Argument(help="Certificate file, name:NAME, key:DIGEST, or the SHA-256 fingerprint of one certificate."),
     ],
+    intermediate: Annotated[
+        bool, "Revoke the intermediate CA in the certificate file, and with it every certificate that it issued."
+    ] = False,
 ) -> CommandResult:
-    """Revoke a TLS certificate on one node.
+    """Revoke a name, a key or a TLS certificate on one node.
 
-    Use this command if a private key may be compromised, and run it for every node. A running node closes the
-    connections that use the certificate within seconds. If a node pins the key, also run `acp node unpin`, and renew
-    the certificate with --rotate-key.
+    Use this command if a private key may be compromised, and run it for every node. A running node closes the affected
+    connections within seconds. A certificate file stands for its key, so the revocation also covers renewals with that
+    key. A name covers every key. If a node pins the key, also run `acp node unpin`.
 
     Examples:
         acp admin certs revoke /var/lib/acp/node-1 stolen.crt
+        acp admin certs revoke /var/lib/acp/node-1 name:alice
+        acp admin certs revoke /var/lib/acp/node-1 old-chain.crt --intermediate
     """
-    paths = NodeDirectory(node_dir)
-    line = add_revoked(paths.revoked, paths.tls_certificate, certificate)
-    return CommandResult({"node_dir": node_dir, "revoked": line}, messages=f"Revoked on {node_dir}: {line}")
+    line = add_revoked(NodeDirectory(node_dir), certificate, intermediate=intermediate)
+    messages = [f"Revoked on {node_dir}: {line}"]
+    if is_joined(node_dir) and _can_be_renewed(line):
+        messages.append(
+            "The holder can still get another certificate from the issuer. To prevent that, revoke name:NAME, or run: "
+            "acp admin issuer remove NAME"
+        )
+    return CommandResult({"node_dir": node_dir, "revoked": line}, messages=tuple(messages))
+
+
+def _can_be_renewed(line: str) -> bool:
+    """Return whether a renewal can yield a certificate that a line of the revocation list does not cover."""
+    entry, *comment = line.split()
+    if entry.startswith(KEY_PREFIX):
+        return bool(comment) and comment[0] in SIGNING_ROLES
+    return not entry.startswith(NAME_PREFIX)

@@ -177,7 +177,7 @@ def installation_result(node_dir: Path, result: enrollment.EnrollmentResult) -> 
     if result.renewed:
         is_node = result.identity.role is Role.NODE
         node_hint = "A running node loads it within seconds. Other settings, such as --metrics, require a restart"
-        hint = node_hint if is_node else "Restart any process that uses the old certificate"
+        hint = node_hint if is_node else "Running processes load it within seconds"
         message = f"Installed a new TLS certificate in {node_dir}. {hint}."
     elif result.identity.role is Role.EXECUTOR:
         message = f"Start the executor with: acp service execute --node-dir {shell_quote(node_dir)} --command COMMAND"

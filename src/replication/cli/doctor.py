@@ -19,7 +19,15 @@ import typer
 from replication._util.addresses import split_address
 from replication._util.escape import shell_quote
 from replication._util.limits import MAX_PAGE_SIZE
-from replication.admin.doctor import Finding, Observations, Severity, diagnose, is_in_shadow_mode, prefixes_to_compare
+from replication.admin.doctor import (
+    CertificateState,
+    Finding,
+    Observations,
+    Severity,
+    diagnose,
+    is_in_shadow_mode,
+    prefixes_to_compare,
+)
 from replication.admin.doctor_permits import (
     ProbeResult,
     check_probe,
@@ -42,7 +50,6 @@ from replication.cli.options import ConnectionOptions
 from replication.cli.output import CommandResult, note, table
 from replication.client import Client, ClientConfig, Endpoint
 from replication.client.status import merge
-from replication.crypto.pki import expiry
 from replication.errors import RemoteError, ReplicationError, ResponseError, UsageError, VerificationError
 from replication.gate.cache import StatusListCache
 from replication.gate.sources import DirectorySource, StatusListSource, WebSource
@@ -231,7 +238,7 @@ def collect_observations(config: ClientConfig, seconds: float) -> Observations:
         membership=membership,
         summary=summary,
         cluster_id=None if config.genesis is None else config.genesis.cluster,
-        client_expires_ms=round(expiry(config.certificate).timestamp() * 1000),
+        client_certificate=CertificateState.of(config),
         view_changes_ms=changes_ms,
         hashes=hashes,
         approvers=approvers,

@@ -9,17 +9,16 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from replication.admin.doctor import RENEWAL_ADVICE, Finding, Severity, check_expiry
+from replication.admin.doctor import RENEWAL_ADVICE, CertificateState, Finding, Severity, check_expiry
 from replication.api.messages import GetStatusListFileRequest
 from replication.cli.output import note
 from replication.client import Client, ClientConfig, Endpoint
-from replication.crypto.pki import expiry, identity_from_certificate
+from replication.crypto.pki import identity_from_certificate
 from replication.crypto.roles import Role
 from replication.errors import NotFoundError, ReplicationError
 from replication.permits.store import REPAIR_ADVICE, STORE_FILE, inspect_store, now_ms
 
 _SUBJECT = "enforcer"
-_RENEWAL_ADVICE = f"{RENEWAL_ADVICE} Then restart the enforcement point."
 
 
 def is_enforcer(config: ClientConfig) -> bool:
@@ -44,9 +43,9 @@ def check_enforcer(directory: Path | None, nodes: Sequence[Endpoint], seconds: f
         config.check()
     except ReplicationError as error:
         message = f"the enforcement point cannot request permits: {str(error).rstrip('.')}"
-        yield Finding(Severity.CRITICAL, _SUBJECT, message, _RENEWAL_ADVICE)
+        yield Finding(Severity.CRITICAL, _SUBJECT, message, RENEWAL_ADVICE)
         return
-    yield from check_expiry(_SUBJECT, round(expiry(config.certificate).timestamp() * 1000), now_ms(), _RENEWAL_ADVICE)
+    yield from check_expiry(_SUBJECT, CertificateState.of(config), now_ms())
     yield from _check_acceptance(config, nodes, seconds)
 
 

@@ -23,7 +23,7 @@ from replication.verify import EpochChain
 
 NODE_LOCAL_FIELDS = {
     *("counters", "signing_disabled_reason", "suspected", "can_progress", "version"),
-    *("clock_ms", "clock_skew_ms", "certificate_expires_ms", "policy"),
+    *("clock_ms", "clock_skew_ms", "certificate_expires_ms", "certificate_lifetime_ms", "renewal_error", "policy"),
 }
 """The fields of `ClusterStatus` that describe only the responding node, which `acp status --json` omits."""
 

@@ -15,7 +15,7 @@ from typing import Any, Final, Self, TypedDict, TypeVar, Unpack
 
 import msgspec
 
-from replication._util.codec import encode
+from replication._util.codec import MalformedError, encode
 from replication._util.limits import DEFAULT_PAGE_SIZE, parse_proposal_id
 from replication.api import convert, messages
 from replication.api.messages import (
@@ -28,11 +28,12 @@ from replication.api.messages import (
     VoteValue,
 )
 from replication.client.config import ClientConfig, Endpoint
-from replication.client.transport import Transport
+from replication.client.transport import SignatureCheck, Transport
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.canonical import canonical_json, copy_evidence, parse_canonical
 from replication.consensus.families import is_family
 from replication.consensus.holds import RELEASE
+from replication.crypto.keys import verify
 from replication.errors import (
     ConflictError,
     DeadlineExceededError,
@@ -60,6 +61,9 @@ EXPORT_TIMEOUT_SECONDS: Final = 600.0
 """The default time limit for exporting or verifying the whole audit log, which can take minutes."""
 
 SURVEY_TIMEOUT_SECONDS: Final = 2.0
+
+KEY_QUERY_SECONDS: Final = 5.0
+"""The time limit for fetching a page of the epochs that prove a voter's new key."""
 
 FINAL_QUERY_SECONDS: Final = 1.0
 """The time limit of the last query that is made after a wait has timed out."""
@@ -160,7 +164,8 @@ class AsyncClient:
         """
         self.config = config
         self._timeout_seconds = timeout_seconds
-        self._transport = Transport(config, rounds=rounds)
+        signatures = None if config.genesis is None else SignatureCheck(config.genesis.cluster, self._is_signed_by)
+        self._transport = Transport(config, rounds=rounds, signatures=signatures)
         self._epochs: EpochChain | None = None
         """The epochs verified so far, against which later certificates are checked."""
 
@@ -592,7 +597,8 @@ class AsyncClient:
     ) -> AsyncGenerator[EntryInfo, None]:
         """Stream audit entries as they are committed.
 
-        If a node becomes unavailable, the stream resumes at another node. Each entry arrives once and in order.
+        If a node becomes unavailable, the stream resumes at another node. The stream also survives a renewal of the TLS
+        certificate. Each entry arrives once and in order.
 
         Args:
             from_sequence: The sequence number of the first entry.
@@ -605,6 +611,7 @@ class AsyncClient:
         next_sequence = from_sequence
         while True:
             has_progressed = False
+            credentials = self._transport.credentials()
             try:
                 async for entry in self._transport.stream(
                     _checked(messages.WatchRequest(next_sequence)), timeout_seconds, node
@@ -615,8 +622,9 @@ class AsyncClient:
                     has_progressed = True
                     yield entry
                 return
-            except UnavailableError:
-                if not has_progressed:
+            except RemoteError as error:
+                can_fail_over = has_progressed and isinstance(error, UnavailableError)
+                if not can_fail_over and not self._transport.is_fixed_by_renewal(error, credentials):
                     raise
 
     def history(
@@ -770,6 +778,17 @@ class AsyncClient:
                 return self._transport.endpoint_list.know(known.latest)
             if known.latest.number == from_epoch:  # No concurrent call has extended the chain.
                 known.follow(read_epoch_proofs(page.proofs))
+
+    async def _is_signed_by(self, voter_id: str, signature: bytes, message: bytes, timeout_seconds: float) -> bool:
+        """Return whether a voter has signed a message. The voter's node can prove a key that this client lacks."""
+        known = self.epoch_chain()
+        if verify(known.latest.node_key(voter_id) or b"", signature, message):
+            return True
+        if not signature or timeout_seconds <= 0:
+            return False
+        with suppress(RemoteError, ResponseError, VerificationError, MalformedError):
+            await self.follow_epochs(known, node=voter_id, timeout_seconds=min(timeout_seconds, KEY_QUERY_SECONDS))
+        return verify(known.latest.node_key(voter_id) or b"", signature, message)
 
     async def get_status_list_file(
         self, name: str, if_none_match: str = "", wait_ms: int = 0, **options: Unpack[CallOptions]
@@ -1047,7 +1066,8 @@ class AsyncClient:
             OperatorError: The client's own TLS credentials are invalid.
         """
         started_at = time.monotonic()
-        self.config.check()
+        if not (self.config.prefer_sockets and self.config.sockets):  # A local socket needs no TLS certificate.
+            self.config.check()
         known = self._transport.endpoint_list.endpoints
         statuses = await self._statuses(known, timeout_seconds)
         elapsed = 0.0  # The time from the first round of calls to the latest round.

@@ -34,6 +34,8 @@ _HANDSHAKE: Final = re.compile(
 )
 """The lowercase phrases with which gRPC reports a connection that the peer closed before it was usable."""
 
+_TIMEOUT: Final = re.compile("endpoint closing|handshaker shutdown|handshake timed out")
+"""The lowercase phrases with which gRPC reports that it gave up on a TCP connection or on a TLS handshake."""
 
 _CLASS_BY_STATUS: Final = {subclass.reason: subclass for subclass in RemoteError.__subclasses__()} | {
     "ALREADY_EXISTS": ConflictError,
@@ -70,7 +72,7 @@ def translate(error: grpc.aio.AioRpcError, endpoint: Endpoint, was_ready: bool) 
         return error_class(text, **details)
     if error_class is UnavailableError:
         diagnostics = f"{text} {error.debug_error_string() or ''}".lower()
-        if "endpoint closing" in diagnostics:  # gRPC closed the connection because the handshake timed out.
+        if _TIMEOUT.search(diagnostics):
             return unreachable(endpoint, "the connection timed out")
         is_handshake = "handshake" in diagnostics
         if is_handshake or (
@@ -92,6 +94,15 @@ def translate(error: grpc.aio.AioRpcError, endpoint: Endpoint, was_ready: bool) 
 def unreachable(endpoint: Endpoint, cause: str) -> UnavailableError:
     """Return the error for a node to which no connection can be established."""
     return UnavailableError(f"{endpoint} cannot be reached ({cause}). Check that the node is running.")
+
+
+def unproven(endpoint: Endpoint) -> UnavailableError:
+    """Return the error for a node whose response lacks the signature of its voter."""
+    return UnavailableError(
+        f"{endpoint} did not prove the voter key of {endpoint.voter_id}. If the voters have not yet approved that "
+        "node's key, or have removed it, use another node. Otherwise the node is an impostor: check the address and "
+        "the issuer."
+    )
 
 
 def _details(error: grpc.aio.AioRpcError) -> dict[str, Any]:

@@ -344,12 +344,22 @@ def load_chain(pem: bytes) -> list[x509.Certificate]:
     """Parse one certificate, optionally followed by the intermediate that signed it."""
     chain = [_require_supported(certificate) for certificate in _load_pem(pem)]
     leaf, *rest = chain
-    if len(rest) > 1 or (rest and not _is_signed_by(leaf, rest[0])):
+    if len(rest) > 1 or (rest and (rest[0].issuer == rest[0].subject or not _is_signed_by(leaf, rest[0]))):
         raise CertificateMalformedError(
             f"expected one certificate, found {len(chain)}. Only the intermediate that signed a certificate may follow "
             "it. Check the file."
         )
     return [leaf, *map(_require_intermediate, rest)]
+
+
+def presented_chain(pem: bytes) -> bytes:
+    """Return the leaf and the intermediate that signed it, from the certificates that a TLS peer sent.
+
+    A peer can send any other certificates after its own, and some TLS libraries add the root.
+    """
+    leaf, *others = map(_require_supported, _load_pem(pem))
+    signers = [ca for ca in others if ca.issuer != ca.subject and _is_signed_by(leaf, ca)]
+    return b"".join(map(certificate_to_pem, (leaf, *signers[:1])))
 
 
 def load_ca_bundle(pem: bytes) -> list[x509.Certificate]:
@@ -373,9 +383,12 @@ def _load_pem(pem: bytes) -> list[x509.Certificate]:
 def _require_supported(certificate: x509.Certificate) -> x509.Certificate:
     try:
         public_key = certificate.public_key()
-        _ = certificate.extensions
+        _ = certificate.extensions, certificate.subject, certificate.issuer
+        _ = certificate.not_valid_before_utc, certificate.not_valid_after_utc
     except (
         ValueError,
+        TypeError,
+        KeyError,
         UnsupportedAlgorithm,
         x509.DuplicateExtension,
         x509.UnsupportedGeneralNameType,
@@ -411,6 +424,11 @@ def _require_intermediate(ca: x509.Certificate) -> x509.Certificate:
             "and path length 0. Check the file."
         )
     return ca
+
+
+def is_ca(certificate: x509.Certificate) -> bool:
+    """Return whether a certificate is that of a root or an intermediate CA."""
+    return _path_length(certificate) is not None
 
 
 def _path_length(certificate: x509.Certificate) -> int | None:

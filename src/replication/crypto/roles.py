@@ -45,7 +45,8 @@ class CertificateMalformedError(CertificateError, reason="CERTIFICATE_MALFORMED"
 class CertificateExpiredError(CertificateError, reason="CERTIFICATE_EXPIRED"):
     """A TLS certificate or the CA certificate has expired.
 
-    Renew a TLS certificate with `acp admin certs renew`. Replace the CA with `acp admin certs rotate`.
+    Renew a TLS certificate with `acp admin certs renew`. In a directory that joined through an issuer, renewal is
+    automatic, and that command shows why it fails. Replace the CA with `acp admin certs rotate`.
     """
 
 
@@ -57,7 +58,7 @@ class CertificateNotYetValidError(CertificateError, reason="CERTIFICATE_NOT_YET_
 
 
 class CertificateForeignError(CertificateError, reason="CERTIFICATE_FOREIGN"):
-    """A TLS certificate was issued by an untrusted CA or for another cluster.
+    """A TLS certificate was issued by an untrusted or revoked CA, or for another cluster.
 
     Use a certificate of this cluster. After a CA rotation, install the current ca.crt.
     """

@@ -7,14 +7,14 @@
 | keys/signing.pem | The voter's Ed25519 key (mode 0600) |
 | tls/node.crt, tls/node.key | The node's TLS certificate and its key (mode 0600) |
 | tls/ca.crt | The trusted CA certificates |
-| tls/revoked | The revoked TLS certificates (optional) |
+| tls/revoked | The revoked names, keys and TLS certificates (optional) |
+| issuer.json | The address of the issuer that renews the TLS certificate, if the node joined through one |
 | data/ | The lock file, and ledger.db with everything that the voter has signed (mode 0700) |
 | data/node.sock | The local socket of the running node, on which its operator votes (mode 0600) |
 | node.pid, node.log | The process ID and the log of the running node |
 | policy.cel.toml | The rules of a CEL policy, unless config.toml names another file |
 | monitor.toml | The settings of the built-in monitor, unless config.toml names another file |
 | policy-source.json | In a local cluster, the file from which the policy file was copied |
-| notify.toml | The recipients for `acp service notify` (optional, mode 0600) |
 
 A founding voter's key must match the genesis file. A voter that is added later has `join_existing` in its config.toml,
 and only follows the cluster until its admission is committed.
@@ -32,7 +32,6 @@ import contextlib
 import datetime as dt
 import fcntl
 import os
-import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -43,15 +42,16 @@ from replication._util.codec import normalize_text_file
 from replication._util.files import (
     MAX_PEM_BYTES,
     read_file,
-    read_private,
     require_protected,
     require_safe_parents,
     write_file,
 )
+from replication.api.credentials import read_key_pair
 from replication.api.local_socket import SOCKET_PATH, is_accessible
+from replication.api.renewal import is_joined
 from replication.crypto import pki
 from replication.crypto.keys import SigningKey
-from replication.crypto.pki import fingerprint, identity_from_certificate
+from replication.crypto.revocation import NAME_PREFIX, certificate_entries, key_entry, parse_entry
 from replication.crypto.roles import CertificateMalformedError, Role
 from replication.errors import OperatorError, prefix_errors
 from replication.node.config import NodeConfig, input_files, read_config
@@ -97,7 +97,6 @@ class NodeDirectory:
         self.log = path / "node.log"
         self.policy = path / "policy.cel.toml"
         self.monitor = path / "monitor.toml"
-        self.notify = path / "notify.toml"
         credentials = (self.signing_key, self.tls_certificate, self.tls_key)
         self.required = (self.config, self.genesis, *credentials, self.ca_certificate_file)
         """The files that must exist before a node can start."""
@@ -115,13 +114,13 @@ class TlsFiles:
         certificate: The node's TLS certificate in PEM format.
         key: The certificate's private key in PEM format.
         authorities: The trusted CA certificates in PEM format.
-        revoked: The SHA-256 fingerprints of the revoked TLS certificates.
+        revoked: The entries of the revocation list (see `crypto.revocation`).
     """
 
     certificate: bytes
     key: bytes
     authorities: bytes
-    revoked: frozenset[bytes] = frozenset()
+    revoked: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,8 +140,10 @@ class CheckedNodeDirectory(NodeDirAccess):
     signing_key: SigningKey
 
 
-def check_node_dir(path: str | os.PathLike[str]) -> CheckedNodeDirectory:
+def check_node_dir(path: str | os.PathLike[str], *, allow_expired: bool = False) -> CheckedNodeDirectory:
     """Read and validate a node directory. This changes nothing, and works while the node is running.
+
+    An expired TLS certificate is accepted with `allow_expired`, and in a directory that renews its certificate itself.
 
     Raises:
         NodeDirectoryError: The directory or a file is missing, or the voter ID or key does not match the genesis file.
@@ -154,7 +155,8 @@ def check_node_dir(path: str | os.PathLike[str]) -> CheckedNodeDirectory:
     signing_key = SigningKey.load(node_dir.signing_key)
     if not config.join_existing:
         _require_voter(node_dir, config, genesis, signing_key)
-    return CheckedNodeDirectory(node_dir, config, genesis, read_tls_files(node_dir, genesis, config.id), signing_key)
+    tls = read_tls_files(node_dir, genesis, config.id, allow_expired=allow_expired or is_joined(node_dir.path))
+    return CheckedNodeDirectory(node_dir, config, genesis, tls, signing_key)
 
 
 def check_access(path: str | os.PathLike[str]) -> NodeDirAccess:
@@ -184,14 +186,14 @@ def _read(node_dir: NodeDirectory, required: Sequence[Path], *protected: Path) -
 
 
 @contextlib.contextmanager
-def open_node_dir(path: str | os.PathLike[str]) -> Iterator[CheckedNodeDirectory]:
+def open_node_dir(path: str | os.PathLike[str], *, allow_expired: bool = False) -> Iterator[CheckedNodeDirectory]:
     """Validate a node directory, create its data directory, and hold its lock while the node runs.
 
     Raises:
         NodeDirectoryInUseError: Another process holds the lock.
         OperatorError: `check_node_dir` failed, or the data directory cannot be created or used.
     """
-    checked = check_node_dir(path)
+    checked = check_node_dir(path, allow_expired=allow_expired)
     node_dir = checked.node_dir
     owner = os.getpid()
     lock = _take_lock(node_dir)
@@ -208,18 +210,19 @@ def open_node_dir(path: str | os.PathLike[str]) -> Iterator[CheckedNodeDirectory
         os.close(lock)
 
 
-def read_tls_files(node_dir: NodeDirectory, genesis: Genesis, voter_id: str) -> TlsFiles:
+def read_tls_files(
+    node_dir: NodeDirectory, genesis: Genesis, voter_id: str, *, allow_expired: bool = False
+) -> TlsFiles:
     """Read and validate the TLS files of a node directory.
 
     Raises:
         OperatorError: A file is missing or invalid.
     """
-    now = dt.datetime.now(dt.UTC)
+    now = None if allow_expired else dt.datetime.now(dt.UTC)
     bundle = read_file(node_dir.ca_certificate_file, MAX_PEM_BYTES, NodeDirectoryError)
     with prefix_errors(node_dir.ca_certificate_file):
         authorities = pki.check_ca_bundle(bundle)
-    certificate = read_file(node_dir.tls_certificate, MAX_PEM_BYTES, NodeDirectoryError)
-    key = read_private(node_dir.tls_key)
+    certificate, key = read_key_pair(node_dir.tls_certificate, node_dir.tls_key, NodeDirectoryError)
     with prefix_errors(node_dir.tls_certificate):
         pki.check_certificate(certificate, authorities, now, cluster=genesis.cluster, roles=(Role.NODE,), name=voter_id)
     with prefix_errors(node_dir.tls_key):
@@ -299,18 +302,16 @@ def read_pid(file: Path) -> int | None:
 
 
 # ------------------------------------------------------------------------------------------------- revoked certificates
-# tls/revoked is a local revocation list. Each line has the SHA-256 fingerprint of a TLS certificate, and optionally a
-# comment. Every host keeps its own list, so that no single machine can lock others out. A running node reloads the list
-# when it changes.
+# tls/revoked is a local revocation list. Each line has an entry (see `crypto.revocation`), and optionally a comment.
+# Every host keeps its own list, so that no single machine can lock others out. A running node reloads the list when it
+# changes.
 
 MAX_REVOCATION_LIST_BYTES: Final = 16 * 1024 * 1024
-"""The maximum size of the revocation list, which is enough for 100,000 TLS certificates."""
-
-_FINGERPRINT: Final = re.compile(r"[0-9a-f]{64}", re.ASCII)
+"""The maximum size of the revocation list, which is enough for 100,000 entries."""
 
 
-def read_revoked(file: Path) -> frozenset[bytes]:
-    """Return the SHA-256 fingerprints in a revocation list, or an empty set if the file does not exist.
+def read_revoked(file: Path) -> frozenset[str]:
+    """Return the entries of a revocation list, or an empty set if the file does not exist.
 
     Raises:
         OperatorError: The file is unreadable or has an invalid line.
@@ -319,54 +320,69 @@ def read_revoked(file: Path) -> frozenset[bytes]:
         return frozenset()
     lines = normalize_text_file(read_file(file, MAX_REVOCATION_LIST_BYTES)).decode("utf-8", "replace").splitlines()
     words = {number: line.split() for number, line in enumerate(lines, start=1)}
-    return frozenset(
-        _parse_fingerprint(fields[0], f"{file}, line {number}") for number, fields in words.items() if fields
-    )
+    return frozenset(_parse_entry(fields[0], f"{file}, line {number}") for number, fields in words.items() if fields)
 
 
-def add_revoked(file: Path, own_certificate: Path, certificate_ref: str) -> str:
-    """Add a TLS certificate to a revocation list, and return its line in the list.
+def add_revoked(node_dir: NodeDirectory, reference: str, *, intermediate: bool = False) -> str:
+    """Add an entry to a node's revocation list, and return its line in the list.
 
     Args:
-        file: The revocation list.
-        own_certificate: The path of the node's own TLS certificate, which cannot be revoked.
-        certificate_ref: The path of a PEM file, or a SHA-256 fingerprint in hex with an optional comment.
+        node_dir: The node directory.
+        reference: An entry with an optional comment, or the path of a certificate file, whose key is revoked.
+        intermediate: Whether to revoke the intermediate CA in the certificate file instead of the TLS certificate.
 
     Raises:
-        OperatorError: `certificate_ref` is invalid or is the node's own TLS certificate, or the list cannot be read or
+        OperatorError: `reference` is invalid or names the node itself or a root CA, or the list cannot be read or
             written.
     """
-    words = certificate_ref.split() or [""]
-    if _normalize_fingerprint(words[0]) is None and Path(certificate_ref).is_file():
-        certificate = Path(certificate_ref).read_bytes()
-        identity = identity_from_certificate(certificate)
-        words = [fingerprint(certificate).hex(), identity.role.value, identity.name]
-    digest = _parse_fingerprint(words[0], repr(certificate_ref))
-    if not own_certificate.is_file():
-        raise OperatorError(f"{own_certificate} does not exist. Specify the directory of a node.")
-    if digest == fingerprint(own_certificate.read_bytes()):
-        raise OperatorError(
-            f"{certificate_ref} is this node's own TLS certificate. Renew it first with `acp admin certs renew`."
-        )
-    line = " ".join((digest.hex(), *words[1:]))
+    if not node_dir.tls_certificate.is_file():
+        raise OperatorError(f"{node_dir.tls_certificate} does not exist. Specify the directory of a node.")
+    words = reference.split() or [""]
+    if intermediate or (parse_entry(words[0]) is None and Path(reference).is_file()):
+        words = _entry_for_file(Path(reference), intermediate=intermediate)
+    entry = _parse_entry(words[0], repr(reference))
+    _require_revocable(node_dir, entry, reference)
+    line = " ".join((entry, *words[1:]))
+    file = node_dir.revoked
     known = read_revoked(file)
-    if digest not in known:
+    if entry not in known:
         # A manually edited file may lack the final newline.
         before = normalize_text_file(file.read_bytes()) + b"\n" if known else b""
         write_file(file, before + f"{line}\n".encode())
     return line
 
 
-def _normalize_fingerprint(text: str) -> str | None:
-    """Return a fingerprint as 64 lowercase hex digits, or None if it is invalid. OpenSSL's colon format is accepted."""
-    plain = text.replace(":", "").lower()
-    return plain if _FINGERPRINT.fullmatch(plain) else None
+def _entry_for_file(file: Path, *, intermediate: bool) -> list[str]:
+    """Return the entry for the key in a certificate file, followed by the words of a comment."""
+    pem = read_file(file, MAX_PEM_BYTES)
+    with prefix_errors(file):
+        chain = pki.load_chain(pem)
+        if pki.is_ca(chain[-1]) and (intermediate or len(chain) == 1):
+            return [key_entry(chain[-1]), "intermediate", "CA"]
+        if intermediate:
+            raise CertificateMalformedError("the file has no intermediate CA certificate. Omit --intermediate.")
+        identity = pki.identity_from_certificate(pem)
+    return [key_entry(chain[0]), identity.role.value, identity.name]
 
 
-def _parse_fingerprint(text: str, where: str) -> bytes:
-    plain = _normalize_fingerprint(text)
-    if plain is None:
-        raise CertificateMalformedError(
-            f"{where}: {text!r:.80} is neither a TLS certificate file nor a SHA-256 fingerprint of 64 hex digits"
+def _require_revocable(node_dir: NodeDirectory, entry: str, reference: str) -> None:
+    own = read_file(node_dir.tls_certificate, MAX_PEM_BYTES)
+    if entry == NAME_PREFIX + pki.identity_from_certificate(own).name:
+        raise OperatorError(f"{reference} is this node's own name. Revoke it on the other nodes.")
+    if entry in certificate_entries(pki.load_certificate(own)):
+        raise OperatorError(
+            f"{reference} is this node's own TLS certificate. Renew it first with `acp admin certs renew`."
         )
-    return bytes.fromhex(plain)
+    roots = pki.load_ca_bundle(read_file(node_dir.ca_certificate_file, MAX_PEM_BYTES))
+    if any(entry in certificate_entries(root) for root in roots):
+        raise OperatorError(f"{reference} is a root CA, which cannot be revoked. Run `acp admin certs rotate` instead.")
+
+
+def _parse_entry(text: str, where: str) -> str:
+    entry = parse_entry(text)
+    if entry is None:
+        raise CertificateMalformedError(
+            f"{where}: {text!r:.80} is neither a TLS certificate file, name:NAME, key:DIGEST nor a SHA-256 fingerprint "
+            "of 64 hex digits"
+        )
+    return entry

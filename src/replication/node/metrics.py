@@ -2,7 +2,7 @@
 
 * `/metrics`: the metrics in the Prometheus text format. `describe_metrics` lists them.
 * `/livez`: 200 while the node's event loop is running. Losing the quorum is not a reason to restart a node.
-* `/readyz`: 200 while the node is signing, can reach a commit quorum, and is not catching up.
+* `/readyz`: 200 while the cluster can rely on this voter, so that a rolling update may stop the next voter.
 
 Both health checks return JSON, and `/readyz` includes the reason for a failure. The node's own event loop serves the
 requests, so a response shows that the loop is running.
@@ -38,7 +38,7 @@ from replication._util.version import package_version
 from replication.api.messages import ClusterStatus, PermitHealth, PolicyInfo, Summary, VoterState
 from replication.consensus import VoteValue
 from replication.crypto import keys
-from replication.crypto.pki import expiry
+from replication.crypto.pki import expiry, lifetime
 from replication.node.core.call_counts import Cause
 from replication.node.core.permit_evaluator import Problem
 from replication.node.core.quarantine import QUARANTINE, RESTRICT, QuarantineStats
@@ -61,6 +61,7 @@ class Snapshot:
 
     Attributes:
         certificates: The TLS certificates in PEM format, by the value of the `certificate` label.
+        renewals: The number of automatic renewals of the TLS certificate by result.
         queues: The send queue of each peer.
         awaiting_vote: The start and the deadline, in milliseconds, of each open proposal that lacks this voter's vote.
         permits: The fullest instance of each permit quota.
@@ -88,6 +89,7 @@ class Snapshot:
     quarantine: QuarantineStats = field(default_factory=QuarantineStats)
     held_agents: Counter[str] = field(default_factory=Counter)
     pending_call_age_ms: int = 0
+    renewals: Counter[str] = field(default_factory=Counter)
 
     def quota_used(self, quota: str) -> int:
         """Return the amount that is in use of a permit quota."""
@@ -504,9 +506,26 @@ _SNAPSHOT_METRICS: Final = (
     # TLS
     _gauge(
         "acp_tls_certificate_expiry_timestamp_seconds",
-        "The Unix time at which the TLS certificate of the node or of its CA expires.",
+        "The Unix time at which the TLS certificate of the node, of its intermediate CA or of its root CA expires.",
         lambda node: {name: expiry(pem).timestamp() for name, pem in node.certificates.items()},
         label="certificate",
+    ),
+    _gauge(
+        "acp_tls_certificate_lifetime_seconds",
+        "The time from the issuing of the certificate to its expiry.",
+        lambda node: {name: lifetime(pem).total_seconds() for name, pem in node.certificates.items()},
+        label="certificate",
+    ),
+    _gauge(
+        "acp_tls_renewal_failing",
+        "1 if the TLS certificate is due and the latest attempt to renew it through the issuer failed, otherwise 0.",
+        lambda node: bool(node.status.renewal_error),
+    ),
+    _counter(
+        "acp_tls_renewals_total",
+        "The number of attempts to renew the TLS certificate through the issuer, by result: success or failure.",
+        lambda node: {result: node.renewals[result] for result in ("success", "failure")},
+        label="result",
     ),
 )
 """The metrics that are computed from a `Snapshot`, each with the function that reads its value."""
@@ -589,23 +608,40 @@ def _block_lag(status: ClusterStatus) -> int:
     return heights[status.f] - (0 if own is None else own.height) if len(heights) > status.f else 0
 
 
+def health_response(path: str, readiness: Callable[[], str | None]) -> HttpResponse:
+    """Return the response to a health check. `readiness` returns the reason why the node is not ready, or None."""
+    if path == "/livez":
+        return _json_response(HTTPStatus.OK, live=True)
+    if path == "/readyz":
+        reason = readiness() or ""
+        status = HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK
+        return _json_response(status, ready=not reason, reason=reason)
+    return _json_response(
+        HTTPStatus.NOT_FOUND, error="Not found. The available paths are /metrics, /livez and /readyz."
+    )
+
+
+def _json_response(status: HTTPStatus, **body: object) -> HttpResponse:
+    return status, {"Content-Type": "application/json"}, json.dumps(body).encode() + b"\n"
+
+
 class MonitoringServer:
     """The HTTP handler for a node's metrics and health checks.
 
     Args:
         take_snapshot: A function that returns the data for the metrics.
-        status: A function that returns the data for the readiness check.
+        readiness: A function that returns the reason why the node is not ready, or None.
         names: The host names that `/metrics` accepts in the Host header, in addition to IP addresses.
     """
 
     def __init__(
         self,
         take_snapshot: Callable[[], Awaitable[Snapshot]],
-        status: Callable[[], ClusterStatus],
+        readiness: Callable[[], str | None],
         names: Collection[str] = (),
     ) -> None:
         self._take_snapshot = take_snapshot
-        self._status = status
+        self._readiness = readiness
         self._names = {"localhost", *map(str.lower, names)}
         self._process_collectors = _process_collectors()
         self._text = b""
@@ -618,25 +654,11 @@ class MonitoringServer:
 
     async def handle(self, _method: str, path: str, headers: Mapping[str, str]) -> HttpResponse:
         """Return the response to an HTTP request."""
-        status = HTTPStatus.OK
-        body = dict[str, object]()
-        match path:
-            case "/metrics":
-                reason = self._forbidden_reason(headers)
-                if not reason:
-                    return status, {"Content-Type": CONTENT_TYPE_LATEST}, await self._metrics()
-                status = HTTPStatus.FORBIDDEN
-                body = {"error": reason}
-            case "/livez":
-                body = {"live": True}
-            case "/readyz":
-                reason = not_ready_reason(self._status())
-                body = {"ready": not reason, "reason": reason or ""}
-                status = HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK
-            case _:
-                status = HTTPStatus.NOT_FOUND
-                body = {"error": "Not found. The available paths are /metrics, /livez and /readyz."}
-        return status, {"Content-Type": "application/json"}, json.dumps(body).encode() + b"\n"
+        if path != "/metrics":
+            return health_response(path, self._readiness)
+        if reason := self._forbidden_reason(headers):
+            return _json_response(HTTPStatus.FORBIDDEN, error=reason)
+        return HTTPStatus.OK, {"Content-Type": CONTENT_TYPE_LATEST}, await self._metrics()
 
     def _forbidden_reason(self, headers: Mapping[str, str]) -> str | None:
         """Return the reason to reject a metrics request, or None to allow the request.

@@ -1,8 +1,11 @@
-"""Reloading of a node's TLS certificate, trusted CAs and revocation list without a restart.
+"""Renewal and reloading of a node's TLS certificate, trusted CAs and revocation list without a restart.
 
 The node polls its tls/ directory, and after SIGHUP reads the files even if they appear unchanged. New files are
 validated in the same way as at startup. Valid files apply to all later handshakes, and the connections to peers are
 reopened. Invalid files are logged and ignored.
+
+A node that joined through an issuer also renews its certificate (`api.renewal`). Such a node starts even with an
+expired certificate. It then serves its local socket and its metrics, and is not ready until the renewal succeeds.
 
 The interceptor checks every call against the current files, including calls on existing connections.
 """
@@ -13,40 +16,96 @@ import asyncio
 import contextlib
 import datetime as dt
 import logging
-import os
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from threading import Lock
 from typing import Final
 
 import grpc
 
+from replication._util.escape import shell_quote
+from replication._util.files import MAX_PEM_BYTES, read_file
+from replication._util.logs import configure_logging
 from replication._util.ratelimit import RateLimiter
-from replication.crypto.pki import expiry, issuing_ca
-from replication.errors import OperatorError
-from replication.node.directory import CheckedNodeDirectory, read_tls_files
-
-POLL_SECONDS: Final = 2.0
-"""The interval between checks for changed TLS files. Each check costs four stat(2) calls."""
-
-WARN_BEFORE: Final = dt.timedelta(days=14)
-"""How long before the TLS certificate expires the node starts to log warnings."""
+from replication.api.credentials import POLL_SECONDS, FileStamps, file_stamps
+from replication.api.renewal import Renewer, expiry_warning_seconds, is_joined
+from replication.crypto.pki import (
+    certificate_to_pem,
+    check_ca_bundle,
+    check_certificate,
+    expiry,
+    issuing_ca,
+    lifetime,
+    load_chain,
+)
+from replication.crypto.roles import CertificateError, Identity, Role
+from replication.errors import OperatorError, prefix_errors
+from replication.node.directory import (
+    CheckedNodeDirectory,
+    NodeDirAccess,
+    TlsFiles,
+    check_access,
+    read_revoked,
+    read_tls_files,
+)
 
 WARN_EVERY_SECONDS: Final = 86_400
 
 _log = logging.getLogger(__name__)
 
 
+def renew_at_start(path: Path) -> None:
+    """Renew the TLS certificate of a joined node if it is due, and wait for the issuer if the node cannot start.
+
+    The node cannot start if its certificate is damaged, does not match its key, or is from a CA that it does not trust.
+    """
+    if not is_joined(path):
+        return
+    access = check_access(path)
+    config = access.config
+    configure_logging(config.log.level, config.id, log_format=config.log.format)
+    renewer = Renewer(path, Identity(access.genesis.cluster, Role.NODE, config.id))
+    renewer.poll()
+    if problem := _certificate_problem(access):
+        _log.warning("waiting for the issuer to replace the TLS certificate: %s", problem)
+    while _certificate_problem(access):
+        time.sleep(POLL_SECONDS)
+        renewer.poll()
+
+
+def _certificate_problem(access: NodeDirAccess) -> str:
+    """Return why the node cannot start with its TLS certificate, if a renewal would help, or an empty string."""
+    node_dir = access.node_dir
+    read_revoked(node_dir.revoked)  # The issuer cannot repair these two files, so their errors stop the node.
+    with prefix_errors(node_dir.ca_certificate_file):
+        check_ca_bundle(read_file(node_dir.ca_certificate_file, MAX_PEM_BYTES))
+    try:
+        read_tls_files(node_dir, access.genesis, access.config.id, allow_expired=True)
+    except CertificateError as error:
+        return str(error)
+    return ""
+
+
 class CertificateReloader:
-    """The source of a node's TLS credentials. `files` always holds the latest valid set of TLS files."""
+    """The source of a node's TLS credentials.
+
+    Attributes:
+        files: The latest valid set of TLS files.
+        renewer: The renewer of the TLS certificate, or None if the node did not join through an issuer.
+        expires_ms: The expiry time of the TLS certificate, in milliseconds since the Unix epoch.
+        lifetime_ms: The lifetime of the TLS certificate.
+    """
 
     def __init__(self, checked: CheckedNodeDirectory) -> None:
         self._checked = checked
-        self.files = checked.tls
+        self._set_files(checked.tls)
         self._presented = self.files
         self._presented_lock = Lock()
-        self._seen = self._signature()
+        self._seen: FileStamps = ()  # The files may have changed since they were checked.
         self._warnings = RateLimiter(1 / WARN_EVERY_SECONDS, 1)
+        self.renewer: Renewer | None = None
 
     def server_credentials(self) -> grpc.ServerCredentials:
         """Return server credentials that present the current TLS certificate in each handshake."""
@@ -62,50 +121,76 @@ class CertificateReloader:
         return grpc.ssl_channel_credentials(files.authorities, files.key, files.certificate)
 
     @property
-    def authority(self) -> bytes:
-        """The certificate of the CA that issued the node's TLS certificate, in PEM format."""
-        return issuing_ca(self.files.certificate, self.files.authorities)
+    def certificates(self) -> dict[str, bytes]:
+        """The node's TLS certificate and the certificates of the CAs that issued it, by the label of their metrics."""
+        files = self.files
+        chain = zip(("node", "intermediate"), map(certificate_to_pem, load_chain(files.certificate)), strict=False)
+        return dict(chain, ca=issuing_ca(files.certificate, files.authorities))
 
     @property
-    def expires_ms(self) -> int:
-        """The expiry time of the node's TLS certificate, in milliseconds since the Unix epoch."""
-        return round(expiry(self.files.certificate).timestamp() * 1000)
+    def renewal_error(self) -> str:
+        """The reason why the automatic renewal is failing, or an empty string."""
+        return "" if self.renewer is None else self.renewer.error
+
+    @property
+    def renewal_attempts(self) -> Counter[str]:
+        """The number of attempts to renew the TLS certificate, by result."""
+        return Counter() if self.renewer is None else self.renewer.attempts
 
     def force_reload(self) -> None:
         """Reload the TLS files at the next poll, even if they appear unchanged."""
-        self._seen = []
+        self._seen = ()
 
     async def follow(self, renewed: Callable[[grpc.ChannelCredentials], Awaitable[None]]) -> None:
-        """Watch the TLS files for changes until canceled.
+        """Renew the TLS certificate when it is due, and watch the TLS files for changes, until canceled.
 
         `renewed` is called after each valid change to the TLS certificate or the trusted CAs.
         """
-        while True:
-            self._warn()
-            if self._reload():
-                await renewed(self.channel_credentials())
-            await asyncio.sleep(POLL_SECONDS)
+        checked = self._checked
+        with contextlib.ExitStack() as stack:
+            while True:
+                if self.renewer is None and is_joined(checked.node_dir.path):
+                    identity = Identity(checked.genesis.cluster, Role.NODE, checked.config.id)
+                    self.renewer = Renewer(checked.node_dir.path, identity, lambda: self.files.revoked)
+                    stack.callback(self.renewer.start())
+                if self._reload():
+                    await renewed(self.channel_credentials())
+                self._warn()
+                await asyncio.sleep(POLL_SECONDS)
+
+    def _set_files(self, files: TlsFiles) -> None:
+        self.files = files
+        self.expires_ms = round(expiry(files.certificate).timestamp() * 1000)
+        self.lifetime_ms = round(lifetime(files.certificate).total_seconds() * 1000)
+
+    def _read(self) -> TlsFiles:
+        """Read the TLS files. An unchanged certificate may have expired, which must not hold back a revocation."""
+        checked = self._checked
+        files = read_tls_files(checked.node_dir, checked.genesis, checked.config.id, allow_expired=True)
+        if files.certificate != self.files.certificate:
+            with prefix_errors(checked.node_dir.tls_certificate):
+                check_certificate(files.certificate, files.authorities, dt.datetime.now(dt.UTC))
+        return files
 
     def _reload(self) -> bool:
         """Reload the TLS files if they have changed, and return whether connections need new credentials.
 
         Invalid files are not loaded.
         """
-        signature = self._signature()
-        if signature == self._seen:
+        paths = self._checked.node_dir
+        stamps = file_stamps(paths.tls_certificate, paths.tls_key, paths.ca_certificate_file, paths.revoked)
+        if stamps == self._seen:
             return False
-        self._seen = signature
+        self._seen = stamps
         try:
-            files = read_tls_files(self._checked.node_dir, self._checked.genesis, self._checked.config.id)
+            files = self._read()
         except OperatorError as error:
-            # A renewal takes two renames. The key and the certificate do not match in between, but the next poll
-            # succeeds.
             _log.warning("failed to reload the TLS files, keeping the previous ones: %s", error)
             return False
         if files == self.files:
             return False
         before = self.files
-        self.files = files
+        self._set_files(files)
         if files.authorities != before.authorities:
             _log.info("reloaded trusted CAs: %d", files.authorities.count(b"BEGIN"))
         if files.revoked != before.revoked:
@@ -115,11 +200,13 @@ class CertificateReloader:
         return (files.certificate, files.authorities) != (before.certificate, before.authorities)
 
     def _warn(self) -> None:
-        end = expiry(self.files.certificate)
-        node_dir = self._checked.node_dir.path
-        if end - dt.datetime.now(dt.UTC) < WARN_BEFORE and self._warnings.try_acquire("", time.monotonic()):
+        """Warn about a certificate that an operator must renew. A renewer logs its own failures."""
+        is_expiring = self.expires_ms / 1000 - time.time() < expiry_warning_seconds(self.lifetime_ms / 1000)
+        if is_expiring and self.renewer is None and self._warnings.try_acquire("", time.monotonic()):
             _log.warning(
-                "the TLS certificate expires at %s; renew it with: acp admin certs renew %s", end.isoformat(), node_dir
+                "the TLS certificate expires at %s; renew it with: acp admin certs renew %s",
+                expiry(self.files.certificate).isoformat(),
+                shell_quote(self._checked.node_dir.path),
             )
 
     def _new_server_configuration(self) -> grpc.ServerCertificateConfiguration | None:
@@ -138,9 +225,3 @@ class CertificateReloader:
     def _server_configuration(self) -> grpc.ServerCertificateConfiguration:
         files = self.files
         return grpc.ssl_server_certificate_configuration([(files.key, files.certificate)], files.authorities)
-
-    def _signature(self) -> list[tuple[str, int, int]]:
-        """Return the name, inode and modification time of each file in tls/, for change detection."""
-        with contextlib.suppress(OSError), os.scandir(self._checked.node_dir.tls_key.parent) as files:
-            return sorted((file.name, file.inode(), file.stat().st_mtime_ns) for file in files)
-        return []  # A file was being replaced. The next poll picks it up.

@@ -15,6 +15,7 @@ from google.protobuf.message import DecodeError
 
 from replication.api import methods
 from replication.client.config import Endpoint
+from replication.client.credentials import Credentials
 from replication.client.errors import translate
 from replication.client.transport import Transport
 from replication.errors import ReplicationError, ResponseError
@@ -59,22 +60,23 @@ class _VoterStream:
 
     def __init__(
         self,
-        channel: grpc.aio.Channel,
+        transport: Transport,
         endpoint: Endpoint,
         on_verdicts: Callable[[bytes], int],
         on_failure: Callable[[str], None],
+        uploads: Uploads,
     ) -> None:
         self.outbox: dict[str, bytes] = {}
         self.failure = ""
         """The error that currently keeps the stream closed, or an empty string."""
         self._outstanding = 0
-        self._uploads = Uploads()
+        self._uploads = uploads
         self._allowed_notices = 0
         """How many more times the voter may ask for a transcript, or respond without a verdict."""
         self._awaits_response = False
         self._should_send = asyncio.Event()
         self._lingering: asyncio.TimerHandle | None = None
-        self._open: Any = channel.stream_stream(methods.REQUEST_PERMITS_PATH)
+        self._transport = transport
         self._endpoint = endpoint
         self._on_verdicts = on_verdicts
         self._on_failure = on_failure
@@ -91,6 +93,14 @@ class _VoterStream:
         elif self._lingering is None:
             self._lingering = asyncio.get_running_loop().call_later(LINGER_SECONDS, self._flush)
 
+    def successor(self, pending: list[str], calls: PendingCalls) -> _VoterStream:
+        """Return a new stream for later requests. From now on, this stream can fail only the `pending` requests."""
+        stream = _VoterStream(
+            self._transport, self._endpoint, self._on_verdicts, self._on_failure, self._uploads.successor()
+        )
+        self._on_failure = partial(calls.fail, [self._endpoint.voter_id], digests=pending)
+        return stream
+
     def _flush(self) -> None:
         self._awaits_response = False
         if self._lingering is not None:
@@ -101,18 +111,11 @@ class _VoterStream:
 
     async def _run(self) -> None:
         while await self._should_send.wait():
-            call = self._open()
-            writing = asyncio.create_task(self._write(call))
             try:
-                await self._read(call)
-                self.failure = "the node closed the stream"
-            except grpc.aio.AioRpcError as error:
-                self.failure = str(translate(error, self._endpoint, True)) or "the node closed the stream"
-            except (ReplicationError, DecodeError) as error:
-                self.failure = f"the node sent an invalid verdict: {error}"
-            finally:
-                writing.cancel()
-                call.cancel()
+                with self._transport.channel(self._endpoint) as channel:
+                    self.failure = await self._exchange(channel)
+            except ReplicationError as error:  # The TLS credentials are unusable.
+                self.failure = str(error)
             self.outbox.clear()
             self._uploads.reset()
             self._allowed_notices = 0
@@ -122,6 +125,23 @@ class _VoterStream:
             self._on_failure(self.failure)
             await asyncio.sleep(REOPEN_SECONDS)
             self.failure = ""
+
+    async def _exchange(self, channel: Any) -> str:
+        """Send requests and receive verdicts until the stream ends, and return why it ended."""
+        call = channel.stream_stream(methods.REQUEST_PERMITS_PATH)()
+        writing = asyncio.create_task(self._write(call))
+        try:
+            await self._read(call)
+        except grpc.aio.AioRpcError as error:
+            failure = translate(error, self._endpoint, True)
+            self._transport.report_failure(failure)
+            return str(failure) or "the node closed the stream"
+        except (ReplicationError, DecodeError) as error:
+            return f"the node sent an invalid verdict: {error}"
+        finally:
+            writing.cancel()
+            call.cancel()
+        return "the node closed the stream"
 
     async def _write(self, call: Any) -> None:
         with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # The reader reports the error.
@@ -222,6 +242,9 @@ class PermitTransport:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._voters: tuple[Voter, ...] = ()
         self._streams: dict[Voter, _VoterStream] = {}
+        self._credentials: Credentials | None = None
+        self._draining: set[asyncio.Task[None]] = set()
+        """The tasks of the streams with previous credentials, which still receive verdicts on earlier requests."""
         self._calls = PendingCalls(cluster)
         self.outvoted = self._calls.outvoted
         """The objections to calls that a quorum allowed."""
@@ -240,6 +263,8 @@ class PermitTransport:
         """Close all streams, and end the waiting requests without a verdict."""
         with self._lock:
             self._is_closed = True
+        for task in self._draining:
+            task.cancel()
         self._set_voters(())
 
     async def collect(self, collector: VerdictCollector) -> None:
@@ -287,6 +312,9 @@ class PermitTransport:
     def _send(self, collector: VerdictCollector, settled: Callable[[], object]) -> None:
         request = collector.request
         voters = collector.voters
+        if not self._is_closed and (credentials := self._transport.credentials()) is not self._credentials:
+            self._credentials = credentials
+            self._replace_streams()
         self._calls.open(collector, settled)
         if self._is_closed:
             self._calls.fail(voters.ids, _CLOSED)
@@ -300,6 +328,25 @@ class PermitTransport:
                 self._calls.fail([voter.id], stream.failure, [request.digest])
             else:
                 stream.send(request, collector.transcript)
+
+    def _replace_streams(self) -> None:
+        """Send later requests over new streams, and close each old stream once it has no waiting request."""
+        pending = [collector.request.digest for collector in self._calls.collectors()]
+        old_tasks = [stream.task for stream in self._streams.values()]
+        self._streams = {voter: stream.successor(pending, self._calls) for voter, stream in self._streams.items()}
+        self._draining.update(old_tasks)
+        loop = asyncio.get_running_loop()
+
+        def close_if_drained() -> None:
+            if any(digest in self._calls for digest in pending):
+                loop.call_later(GRACE_SECONDS, close_if_drained)
+                return
+            self._draining.difference_update(old_tasks)
+            for task in old_tasks:
+                task.cancel()
+
+        if old_tasks:
+            loop.call_later(GRACE_SECONDS, close_if_drained)
 
     def _sweep(self) -> None:
         """End the requests that have timed out, and keep finished requests from piling up for a stalled voter."""
@@ -327,5 +374,5 @@ class PermitTransport:
             endpoint = Endpoint(added.address, added.id)
             on_verdicts = partial(self._calls.receive, added)
             on_failure = partial(self._calls.fail, [added.id])
-            self._streams[added] = _VoterStream(self._transport.channel(endpoint), endpoint, on_verdicts, on_failure)
+            self._streams[added] = _VoterStream(self._transport, endpoint, on_verdicts, on_failure, Uploads())
         self._voters = voters

@@ -130,6 +130,16 @@ class Uploads:
             offer.is_asked = True
             self._enqueue(offer, now)
 
+    def successor(self) -> Uploads:
+        """Return the uploads of a second stream to the same voter, which does not send the same entries again."""
+        uploads = Uploads()
+        uploads._is_wanted = self._is_wanted
+        uploads._sent = self._sent.copy()
+        uploads._resends = self._resends
+        uploads._account_bytes = self._account_bytes
+        uploads._voter_bytes = self._voter_bytes
+        return uploads
+
     def reset(self) -> None:
         """Forget the requests of a stream that has ended. The voter keeps its cache, unless it has restarted."""
         self._is_wanted = False

@@ -2088,6 +2088,8 @@ class ClusterStatus(_message.Message):
     MAX_STATUS_LIST_AGE_MS_FIELD_NUMBER: _builtins.int
     SHADOW_MODE_FIELD_NUMBER: _builtins.int
     POLICY_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_LIFETIME_MS_FIELD_NUMBER: _builtins.int
+    RENEWAL_ERROR_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The ID of the cluster, which is the SHA-256 digest of its genesis file."""
     name: _builtins.str
@@ -2132,6 +2134,10 @@ class ClusterStatus(_message.Message):
     """The status list age above which gates block all agents, from the voting rules."""
     shadow_mode: _builtins.bool
     """Whether the voting rules set shadow mode, in which no policy blocks a tool call."""
+    certificate_lifetime_ms: _builtins.int
+    """The time from the issuing of this node's TLS certificate to its expiry."""
+    renewal_error: _builtins.str
+    """The reason why the automatic renewal of this node's TLS certificate is failing, or empty."""
     @_builtins.property
     def voters(self) -> _containers.RepeatedCompositeFieldContainer[Global___VoterState]:
         """The state of each voter, as this node observes it."""
@@ -2191,10 +2197,12 @@ class ClusterStatus(_message.Message):
         max_status_list_age_ms: _builtins.int = ...,
         shadow_mode: _builtins.bool = ...,
         policy: Global___PolicyInfo | None = ...,
+        certificate_lifetime_ms: _builtins.int = ...,
+        renewal_error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["approver_policy", b"approver_policy", "counters", b"counters", "missing_evidence", b"missing_evidence", "policy", b"policy", "unrecorded_votes", b"unrecorded_votes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approver_policy", b"approver_policy", "can_progress", b"can_progress", "certificate_expires_ms", b"certificate_expires_ms", "clock_ms", b"clock_ms", "clock_skew_ms", b"clock_skew_ms", "cluster_id", b"cluster_id", "commit_quorum", b"commit_quorum", "coordinator", b"coordinator", "counters", b"counters", "epoch", b"epoch", "f", b"f", "max_status_list_age_ms", b"max_status_list_age_ms", "missing_evidence", b"missing_evidence", "n", b"n", "name", b"name", "node_id", b"node_id", "pending_commands", b"pending_commands", "pinned_keys", b"pinned_keys", "policy", b"policy", "shadow_mode", b"shadow_mode", "signing_disabled_reason", b"signing_disabled_reason", "status_list_age_ms", b"status_list_age_ms", "suspected", b"suspected", "tally_quorum", b"tally_quorum", "unrecorded_votes", b"unrecorded_votes", "version", b"version", "view", b"view", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approver_policy", b"approver_policy", "can_progress", b"can_progress", "certificate_expires_ms", b"certificate_expires_ms", "certificate_lifetime_ms", b"certificate_lifetime_ms", "clock_ms", b"clock_ms", "clock_skew_ms", b"clock_skew_ms", "cluster_id", b"cluster_id", "commit_quorum", b"commit_quorum", "coordinator", b"coordinator", "counters", b"counters", "epoch", b"epoch", "f", b"f", "max_status_list_age_ms", b"max_status_list_age_ms", "missing_evidence", b"missing_evidence", "n", b"n", "name", b"name", "node_id", b"node_id", "pending_commands", b"pending_commands", "pinned_keys", b"pinned_keys", "policy", b"policy", "renewal_error", b"renewal_error", "shadow_mode", b"shadow_mode", "signing_disabled_reason", b"signing_disabled_reason", "status_list_age_ms", b"status_list_age_ms", "suspected", b"suspected", "tally_quorum", b"tally_quorum", "unrecorded_votes", b"unrecorded_votes", "version", b"version", "view", b"view", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

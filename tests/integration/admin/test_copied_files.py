@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from tests.support.certificates import issue
 from tests.support.recorder import Recorder
 
 from replication.admin.enrollment import create_genesis, install, invite, request, sign
@@ -17,7 +18,7 @@ from replication.cli.main import ExitCode, main
 from replication.cli.propose import parse_evidence
 from replication.crypto.pki import create_ca
 from replication.crypto.roles import Role
-from replication.node.directory import add_revoked, read_revoked
+from replication.node.directory import NodeDirectory, add_revoked, read_revoked
 from replication.verify.genesis_file import load_genesis
 
 CHANGES: dict[str, Callable[[bytes], bytes]] = {
@@ -86,12 +87,15 @@ def test_revocation_list_with_changed_line_endings_keeps_every_entry(
     change: Callable[[bytes], bytes], tmp_path: Path
 ) -> None:
     """If a fingerprint were appended to an unterminated last line, its certificate would still be accepted."""
-    revoked = tmp_path / "revoked"
-    own = tmp_path / "node.crt"
-    own.write_bytes(create_ca("any")[0])
-    add_revoked(revoked, own, f"{'ab' * 32} admin mallory")
-    add_revoked(transferred(revoked, change), own, "cd" * 32)
-    assert read_revoked(revoked) == {b"\xab" * 32, b"\xcd" * 32}
+    node = NodeDirectory(tmp_path)
+    ca = create_ca("any")
+    node.revoked.parent.mkdir()
+    node.ca_certificate_file.write_bytes(ca[0])
+    node.tls_certificate.write_bytes(issue(*ca, "00" * 32, Role.NODE, "node-1")[0])
+    add_revoked(node, f"{'ab' * 32} admin mallory")
+    node.revoked.write_bytes(change(node.revoked.read_bytes()))
+    add_revoked(node, "cd" * 32)
+    assert read_revoked(node.revoked) == {"ab" * 32, "cd" * 32}
 
 
 @each_way

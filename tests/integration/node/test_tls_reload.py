@@ -34,12 +34,12 @@ def test_tls_reloader_loads_only_valid_ca_files(tmp_path: Path) -> None:
     provision_cluster(directory, nodes=1)
     with open_node_dir(directory / "node-1") as opened:
         reloader = CertificateReloader(opened)
-        first = reloader.authority
+        first = reloader.certificates["ca"]
         assert not reloader._reload()
         trust(directory / "node-1", rotate(directory))
         assert reloader._reload()
         assert not reloader._reload()
-        assert reloader.authority == first, "the issuer of the node's certificate is unchanged"
+        assert reloader.certificates["ca"] == first, "the issuer of the node's certificate is unchanged"
         assert reloader._new_server_configuration() is not None
         opened.node_dir.ca_certificate_file.write_bytes(b"corrupt")
         assert not reloader._reload()

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from replication.admin.doctor import STALLED_VOTE_MS, Observations, diagnose, prefixes_to_compare
+from replication.admin.doctor import STALLED_VOTE_MS, CertificateState, Observations, diagnose, prefixes_to_compare
 from replication.api.messages import (
     Backlog,
     ClusterStatus,
@@ -46,6 +46,7 @@ def status(node: str, **changes: Any) -> ClusterStatus:
         version="1.0",
         clock_ms=NOW_MS,
         certificate_expires_ms=NOW_MS + 100 * DAY_MS,
+        certificate_lifetime_ms=365 * DAY_MS,
     )
     return replace(base, **changes)
 
@@ -57,7 +58,7 @@ def observations(statuses: dict[str, ClusterStatus] | None = None, **more: Any) 
         "requested_ms": NOW_MS,
         "failures": {},
         "cluster_id": "01" * 32,
-        "client_expires_ms": NOW_MS + 100 * DAY_MS,
+        "client_certificate": CertificateState(NOW_MS + 100 * DAY_MS, 365 * DAY_MS),
     }
     return Observations(**{**values, **more})
 
@@ -149,7 +150,7 @@ def test_doctor_warns_about_clock_skew(skew: int, expected_text: str) -> None:
     ("days", "severity", "expected_text"),
     [
         (3, "warning", "expires in 3.0 days"),
-        (0.5, "critical", "expires in 0.5"),
+        (0.5, "critical", "expires in 12.0 hours"),
         (-2, "critical", "expired 2.0 days ago"),
     ],
 )
@@ -159,9 +160,21 @@ def test_doctor_raises_severity_as_tls_certificate_nears_expiry(days: float, sev
         severity,
         "node-1",
     )
-    findings = only_finding(observations(client_expires_ms=end_ms))
+    findings = only_finding(observations(client_certificate=CertificateState(end_ms, 365 * DAY_MS)))
     assert (findings[0], findings[1]) == (severity, "this client")
     assert expected_text in findings[2]
+
+
+def test_doctor_with_short_lifetime_warns_only_after_the_renewal_was_due() -> None:
+    def state(seconds_left: int, error: str = "") -> Observations:
+        end_ms = NOW_MS + 1000 * seconds_left
+        fields = {"certificate_expires_ms": end_ms, "certificate_lifetime_ms": 120_000, "renewal_error": error}
+        return observations(statuses_with("node-1", **fields))
+
+    assert diagnose(state(35)) == []
+    assert only_finding(state(25))[:2] == ("warning", "node-1")
+    assert only_finding(state(10))[:2] == ("critical", "node-1")
+    assert "the issuer is down" in only_finding(state(35, "the issuer is down"))[2]
 
 
 def test_doctor_reports_why_a_node_has_stopped_signing() -> None:
@@ -200,7 +213,9 @@ def test_doctor_reports_ten_view_changes_within_an_hour() -> None:
 
 
 def test_doctor_reports_expired_client_certificate_when_no_node_responds() -> None:
-    findings = diagnose(observations({}, failures={"node-1": "no"}, client_expires_ms=NOW_MS - DAY_MS))
+    findings = diagnose(
+        observations({}, failures={"node-1": "no"}, client_certificate=CertificateState(NOW_MS - DAY_MS, 365 * DAY_MS))
+    )
     assert {item.subject for item in findings} == {"node-1", "this client"}
 
 

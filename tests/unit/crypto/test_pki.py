@@ -60,14 +60,14 @@ def san(pem: bytes) -> x509.SubjectAlternativeName:
 # ---------------------------------------------------------------------------------------- certificate contents
 
 
-def test_ca_certificate_can_sign_only_leaf_certificates(ca: PemPair) -> None:
+def test_ca_certificate_allows_one_intermediate(ca: PemPair) -> None:
     certificate = x509.load_pem_x509_certificate(ca[0])
     key = certificate.public_key()
     assert isinstance(key, ec.EllipticCurvePublicKey)
     assert isinstance(key.curve, ec.SECP256R1)
     constraints = extension(certificate, x509.BasicConstraints)
     assert constraints.critical
-    assert (constraints.value.ca, constraints.value.path_length) == (True, 0)
+    assert (constraints.value.ca, constraints.value.path_length) == (True, 1)
     usage = extension(certificate, x509.KeyUsage)
     assert usage.critical
     assert (usage.value.key_cert_sign, usage.value.digital_signature) == (True, False)
@@ -511,7 +511,7 @@ def test_check_ca_with_invalid_constraints_or_signature_raises() -> None:
     for constraints in (
         None,
         x509.BasicConstraints(ca=False, path_length=None),
-        x509.BasicConstraints(ca=True, path_length=1),
+        x509.BasicConstraints(ca=True, path_length=2),
         x509.BasicConstraints(ca=True, path_length=None),
     ):
         with pytest.raises(CertificateMalformedError, match="CA:TRUE and path length 0"):

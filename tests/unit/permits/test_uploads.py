@@ -127,7 +127,7 @@ def test_stream_with_flood_of_responses_without_verdicts_ends(response: RequestP
             yield response.SerializeToString()
 
     async def read() -> None:
-        stream = _VoterStream(Mock(), Mock(), Mock(), Mock())
+        stream = _VoterStream(Mock(), Mock(), Mock(), Mock(), Uploads())
         stream.task.cancel()
         stream.send(request_for("0" * 64, 0, transcript=EMPTY_HEAD), Transcript())
         await stream._read(flood())

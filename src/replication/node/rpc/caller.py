@@ -9,8 +9,9 @@ from typing import Any, Final
 
 import grpc
 
-from replication.crypto.pki import expiry, fingerprint, identity_from_certificate, key_digest
-from replication.crypto.roles import Identity, Role
+from replication._util.files import MAX_PEM_BYTES
+from replication.crypto.pki import expiry, fingerprint, identity_from_certificate, key_digest, presented_chain
+from replication.crypto.roles import CertificateMalformedError, Identity, Role
 from replication.node.config import LOCAL_OPERATOR
 
 Context = grpc.aio.ServicerContext[Any, Any]
@@ -29,6 +30,13 @@ class Caller:
     """The SHA-256 hash of the caller's TLS certificate."""
     key_digest: str
     """The SHA-256 hash of the public key in the TLS certificate, in hex. The handshake proves possession of the key."""
+    voter_key: bytes = b""
+    """The voter key that the caller has proved for this call, or empty bytes. Only calls between peers prove a key."""
+
+    @property
+    def account(self) -> str:
+        """The name under which the caller's quotas are kept. A TLS certificate alone never uses those of a voter."""
+        return f"voter {self.identity.name}" if self.voter_key else self.identity.uri
 
     @property
     def is_local(self) -> bool:
@@ -59,20 +67,22 @@ def caller_of(context: Context) -> Caller:
     if properties.get("transport_security_type") == [b"local"]:
         return LOCAL_CALLER
     leaf = b"".join(properties.get("x509_pem_cert", ()))
-    # The chain is what the caller sent, not the path that the handshake verified. It may start with the leaf.
-    rest = b"".join(properties.get("x509_pem_cert_chain", ())).removeprefix(leaf)
-    return caller_with(leaf + rest)
+    # The chain is what the caller sent, not the path that the handshake verified. The interceptor verifies it again.
+    return caller_with(leaf + b"".join(properties.get("x509_pem_cert_chain", ())))
 
 
 @lru_cache(maxsize=4096)
-def caller_with(certificate: bytes) -> Caller:
-    """Return the caller that a TLS certificate identifies.
+def caller_with(presented: bytes) -> Caller:
+    """Return the caller that a TLS certificate identifies, given all certificates that the caller sent.
 
     The certificate is parsed here because gRPC's own list of names mixes URIs and DNS names.
 
     Raises:
         CertificateMalformedError: The data is not a TLS certificate, or the certificate names no identity.
     """
+    if len(presented) > MAX_PEM_BYTES:
+        raise CertificateMalformedError(f"The TLS certificate chain is larger than {MAX_PEM_BYTES} bytes.")
+    certificate = presented_chain(presented)
     identity = identity_from_certificate(certificate)
     valid_until = expiry(certificate).timestamp()
     return Caller(identity, valid_until, certificate, fingerprint(certificate), key_digest(certificate))

@@ -11,6 +11,9 @@ Before it reads a request, `AuthInterceptor` checks the following, in order:
 4. If the method controls the voter's vote, the node pins the caller's key.
 5. A unary call has a deadline.
 
+A node has the quotas of a voter only in a call that proves the voter's key. Otherwise it counts as a client. A response
+is signed with this node's voter key if the call has a challenge (`replication.api.key_proofs`).
+
 A caller on the local socket has no TLS certificate, has its own quotas, and may call `LOCAL_METHODS`.
 
 The interceptor also converts exceptions to gRPC statuses, and records metrics.
@@ -25,6 +28,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, nullcontext
+from dataclasses import replace
 from functools import lru_cache, partial
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, NoReturn
@@ -35,12 +39,15 @@ from google.protobuf.message import DecodeError, Message
 
 from replication._util.ratelimit import RateLimiter
 from replication.api.convert import FieldError
+from replication.api.key_proofs import CHALLENGE_KEY, HELLO_KEY, SIGNATURE_KEY, metadata_value
 from replication.api.methods import CALLS, ENFORCERS, READERS, REQUEST_PERMITS_PATH
-from replication.crypto.pki import expiry, issuing_ca
-from replication.crypto.roles import CertificateError, CertificateExpiredError, CertificateForeignError, Identity, Role
+from replication.crypto.pki import check_certificate, load_chain, verified_path
+from replication.crypto.revocation import certificate_entries, revocation_entries
+from replication.crypto.roles import CertificateError, CertificateExpiredError, CertificateForeignError, Role
 from replication.node import quotas
 from replication.node.config import LOCAL_OPERATOR
 from replication.node.directory import TlsFiles
+from replication.node.peers import EXCHANGE_PATH, FETCH_BLOCKS_PATH
 from replication.node.quotas import CALLER, NODE, Account, ConcurrencyQuota
 from replication.node.rpc.status import (
     RequestRejectedError,
@@ -54,25 +61,24 @@ from replication.node.rpc.status import (
 if TYPE_CHECKING:
     from replication.node.counters import RpcMetrics
     from replication.node.pinned_keys import PinnedKeys
+    from replication.node.voter_keys import VoterKeys
 from replication.node.rpc.caller import Caller, Context, caller_of
 
 _REFLECTION: Final = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
+
+PEER_METHODS: Final = frozenset({EXCHANGE_PATH, FETCH_BLOCKS_PATH})
 
 ACCESS: Final[Mapping[str, frozenset[Role]]] = MappingProxyType(
     {
         **{call.path: call.roles for call in CALLS.values()},
         REQUEST_PERMITS_PATH: ENFORCERS,
         **dict.fromkeys(("/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch", _REFLECTION), READERS),
-        **dict.fromkeys(
-            ("/replication.v1.PeerService/Exchange", "/replication.v1.PeerService/FetchBlocks"), frozenset({Role.NODE})
-        ),
+        **dict.fromkeys(PEER_METHODS, frozenset({Role.NODE})),
     }
 )
 """The roles that may call each gRPC method, by the method's full path."""
 
-LOCAL_METHODS: Final = frozenset(
-    {*(path for path, roles in ACCESS.items() if Role.ADMIN in roles), "/replication.v1.PeerService/FetchBlocks"}
-)
+LOCAL_METHODS: Final = frozenset({*(path for path, roles in ACCESS.items() if Role.ADMIN in roles), FETCH_BLOCKS_PATH})
 """The methods that the local socket serves: those of an administrator, and the method that a backup needs."""
 
 RESTRICTED_METHODS: Final = frozenset(call.path for call in CALLS.values() if call.is_restricted)
@@ -83,15 +89,31 @@ UNKNOWN_METHOD: Final = "/Other/Methods"
 
 
 @lru_cache(maxsize=4096)
-def _issuer_until(certificate: bytes, authorities: bytes) -> float | None:
-    """Return the time at which the CA that issued a TLS certificate expires.
+def _verify_chain(certificate: bytes, authorities: bytes) -> tuple[float, frozenset[str]]:
+    """Return the Unix time at which a caller's chain expires, and the entries that would revoke the chain.
 
-    The time is in seconds since the Unix epoch. It is None if the CA is not trusted.
+    The handshake is not enough. A compromised intermediate can sign a certificate of any shape, and can sign another CA
+    with its own subject, which does not count toward its path length (RFC 5280, section 4.2.1.9).
+
+    Raises:
+        CertificateError: The chain does not lead to a trusted CA, or does not have the format that `acp` issues.
     """
-    try:
-        return expiry(issuing_ca(certificate, authorities)).timestamp()
-    except CertificateForeignError:
-        return None
+    check_certificate(certificate, authorities, None)
+    path = verified_path(certificate, authorities)
+    return min(link.not_valid_after_utc for link in path).timestamp(), revocation_entries(path)
+
+
+def _revoked_error(caller: Caller, entries: frozenset[str]) -> CertificateError:
+    name = caller.identity.name
+    if any(entries & certificate_entries(ca) for ca in load_chain(caller.certificate)[1:]):
+        return CertificateForeignError(
+            f"The TLS certificate of {name} was issued by an intermediate CA that is revoked on this node. Renew the "
+            "certificate with `acp admin certs renew`."
+        )
+    return CertificateError(
+        f"The TLS certificate of {name} is revoked on this node. Use another certificate, or contact "
+        "the node's operator."
+    )
 
 
 class _Slots:
@@ -107,39 +129,40 @@ class _Slots:
         self._counts: Counter[str] = Counter()
         self._total = 0
 
-    def take(self, identity: Identity, context: Context) -> None:
+    def take(self, caller: Caller, context: Context) -> None:
         """Count a call against the concurrency limits, or reject the call if a limit is reached.
 
         The call counts until its response is read or the call is canceled.
         """
         share = self._share
-        in_use = self._counts[identity.uri]
-        is_client = identity.role is not Role.NODE
+        account = caller.account
+        in_use = self._counts[account]
+        is_client = not caller.voter_key
         has_room = in_use < share.guaranteed or (in_use < share.per_client and self._total < share.total)
         if not (has_room if is_client else in_use < share.per_voter):
             raise RequestRejectedError(
                 self._reason,
                 (
-                    f"Too many concurrent {self._kind} on this node: {in_use} from {identity.name}, and "
+                    f"Too many concurrent {self._kind} on this node: {in_use} from {caller.identity.name}, and "
                     f"{self._total} from all clients. Wait for pending responses, or use another node."
                 ),
             )
-        self._counts[identity.uri] += 1
+        self._counts[account] += 1
         self._total += is_client
-        _on_call_done(context, lambda: self._release(identity.uri, is_client))
+        _on_call_done(context, lambda: self._release(account, is_client))
 
-    def _release(self, uri: str, is_client: bool) -> None:
+    def _release(self, account: str, is_client: bool) -> None:
         self._total -= is_client
-        self._counts[uri] -= 1
-        if not self._counts[uri]:
-            del self._counts[uri]
+        self._counts[account] -= 1
+        if not self._counts[account]:
+            del self._counts[account]
 
 
 class AuthInterceptor(grpc.aio.ServerInterceptor):
     """The gRPC interceptor that authenticates, authorizes and rate-limits every call.
 
     Args:
-        cluster: The cluster's ID.
+        voter_keys: The cluster's ID, this node's signing key and the keys of its peers.
         trusted: A function that returns the current trusted CAs and revoked TLS certificates.
         metrics: The metrics that record each call.
         pinned_keys: The keys that may call `RESTRICTED_METHODS`.
@@ -150,12 +173,13 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
     """
 
     def __init__(
-        self, cluster: str, trusted: Callable[[], TlsFiles], metrics: RpcMetrics, pinned_keys: PinnedKeys
+        self, voter_keys: VoterKeys, trusted: Callable[[], TlsFiles], metrics: RpcMetrics, pinned_keys: PinnedKeys
     ) -> None:
         self.callers: dict[str, Caller] = {}
         self.to_evict: set[str] = set()
         self.eviction_requested = asyncio.Event()
-        self._cluster = cluster
+        self._cluster = voter_keys.cluster
+        self._voter_keys = voter_keys
         self._trusted = trusted
         self._metrics = metrics
         self._pinned_keys = pinned_keys
@@ -192,7 +216,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
     def check_certificate_of(self, caller: Caller) -> None:
         """Raise `CertificateError` unless a caller's TLS certificate is valid for this cluster.
 
-        A certificate is invalid if it is for another cluster, revoked, issued by an untrusted CA, or expired.
+        A certificate is invalid if it is for another cluster, malformed, revoked, untrusted or expired.
         """
         if caller.is_local:
             return
@@ -208,18 +232,15 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
             raise CertificateError(
                 f"The name {name} is reserved for the local socket. Use a TLS certificate with another name."
             )
-        if caller.fingerprint in trusted.revoked:
-            raise CertificateError(
-                f"The TLS certificate of {name} is revoked on this node. Use another certificate, or contact "
-                "the node's operator."
-            )
-        issuer_until = _issuer_until(caller.certificate, trusted.authorities)
-        if issuer_until is None:
+        try:
+            valid_until, entries = _verify_chain(caller.certificate, trusted.authorities)
+        except CertificateForeignError:
             raise CertificateForeignError(
                 f"The TLS certificate of {name} was issued by a CA that is no longer trusted. Get a new "
                 "certificate and reconnect."
-            )
-        valid_until = min(caller.valid_until, issuer_until)
+            ) from None
+        if not entries.isdisjoint(trusted.revoked):
+            raise _revoked_error(caller, entries & trusted.revoked)
         if time.time() > valid_until:
             expired_at = dt.datetime.fromtimestamp(valid_until, dt.UTC)
             raise CertificateExpiredError(
@@ -227,14 +248,19 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
                 "certificate and reconnect."
             )
 
+    def is_voter(self, caller: Caller) -> bool:
+        """Return whether a caller has proved a voter key that is still current."""
+        return bool(caller.voter_key) and caller.voter_key == self._voter_keys.key_of(caller.identity.name)
+
     @asynccontextmanager
     async def _entered(self, method: str, context: Context, *, stream: bool) -> AsyncIterator[Caller]:
         """Wrap the handling of one gRPC call in access checks, metrics and error conversion.
 
         Any exception from the handler is converted to a gRPC status.
         """
-        self._limit_abandoned_calls(context)
-        with nullcontext() if method == UNKNOWN_METHOD else self._metrics.counted(method, context, is_stream=stream):
+        account = self._limit_abandoned_calls(method, context)
+        is_counted = method != UNKNOWN_METHOD
+        with self._metrics.counted(method, context, account, is_stream=stream) if is_counted else nullcontext():
             try:
                 yield self._enter(method, context, stream=stream)
             except grpc.aio.AbortError:
@@ -242,20 +268,29 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
             except Exception as error:
                 await self._reject(context, error)
 
-    def _limit_abandoned_calls(self, context: Context) -> None:
-        """Drop a call and close its connection if the caller has abandoned too many calls."""
+    def _identify(self, method: str, context: Context) -> Caller:
+        """Return the caller of a gRPC call, with its voter key if it is a peer that proves the key."""
+        caller = caller_of(context)
+        if method not in PEER_METHODS or caller.identity.role is not Role.NODE:
+            return caller
+        hello = metadata_value(context.invocation_metadata(), HELLO_KEY)
+        return replace(caller, voter_key=self._voter_keys.proven_key(caller.identity.name, caller.fingerprint, hello))
+
+    def _limit_abandoned_calls(self, method: str, context: Context) -> str:
+        """Drop a call and close its connection if the caller has abandoned too many calls, or return its account."""
         try:
-            caller = caller_of(context)
+            caller = self._identify(method, context)
         except CertificateError:  # `_enter` rejects the call.
-            return
+            return ""
+        name = caller.account
         if caller.is_local:  # The evictor closes only TCP connections.
-            return
-        name = caller.identity.uri
+            return name
         if not self._abandoned.try_acquire(name, time.monotonic()):
             self.to_evict.add(context.peer())
             self.eviction_requested.set()
             raise asyncio.CancelledError
         _on_call_done(context, lambda: self._abandoned.refund(name) if context.done() else None)
+        return name
 
     def _enter(self, method: str, context: Context, *, stream: bool) -> Caller:
         """Check that a gRPC call may proceed, and return its authenticated caller.
@@ -267,12 +302,12 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
             CertificateError: The TLS certificate is invalid.
             RequestRejectedError: A quota is exceeded, the method is unknown, or the caller may not call the method.
         """
-        caller = caller_of(context)
-        identity = caller.identity
-        self._calls.take(identity, context)
+        caller = self._identify(method, context)
+        self._calls.take(caller, context)
         if not caller.is_local:
             self.callers[context.peer()] = caller
-        CALLER.set(self._accounts.setdefault(identity.uri, Account(identity.uri, cpu=self._cpu_limiter)))
+        account = Account(caller.account, cpu=self._cpu_limiter, is_voter=bool(caller.voter_key))
+        CALLER.set(self._accounts.setdefault(account.name, account))
         self.check_certificate_of(caller)
         if method == UNKNOWN_METHOD:
             raise RequestRejectedError(
@@ -283,7 +318,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         if method in RESTRICTED_METHODS:
             self._pinned_keys.require(caller)
         if stream:
-            self._streams.take(identity, context)
+            self._streams.take(caller, context)
         return caller
 
     def _wrap(self, method: str, handler: Any) -> grpc.RpcMethodHandler[Any, Any]:
@@ -299,8 +334,9 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
             handler.response_serializer,
         )
         if not handler.response_streaming:
-            unary = self._unary(method, inner, parse, stream=handler.request_streaming)
-            return grpc.stream_unary_rpc_method_handler(unary, *codec)
+            serialize = handler.response_serializer or bytes
+            unary = self._unary(method, inner, parse, serialize, stream=handler.request_streaming)
+            return grpc.stream_unary_rpc_method_handler(unary, codec[0])
         # A streaming handler is either a generator or, as in the health service, a coroutine that writes its responses.
         make = self._streaming if inspect.isasyncgenfunction(inner) else partial(self._unary, stream=True)
         return grpc.stream_stream_rpc_method_handler(make(method, inner, parse), *codec)
@@ -310,11 +346,18 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         method: str,
         inner: Callable[[Any, Context], Awaitable[Any]],
         parse: Callable[[bytes], Any] | None,
+        serialize: Callable[[Any], bytes] | None = None,
         *,
         stream: bool,
     ) -> Any:
         async def handle(request: Any, context: Context) -> Any:
-            return await inner(_parsed(request, parse), context)
+            response = await inner(_parsed(request, parse), context)
+            if serialize is None:  # The handler has written its responses.
+                return response
+            encoded = serialize(response)
+            if parse is not None:
+                self._sign_if_challenged(method, request, encoded, context)
+            return encoded
 
         async def behavior(requests: Any, context: Context) -> Any:
             async with self._entered(method, context, stream=stream):
@@ -327,7 +370,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
                         ),
                     )
                 if parse is None:  # A request stream, which its handler rate-limits.
-                    response = await inner(requests, context)
+                    response = await handle(requests, context)
                 else:
                     request = await self._received(method, context)
                     free_ms = 0 if _is_read(method) else quotas.FREE_WRITE_STEP_MS
@@ -339,6 +382,11 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
                 return response
 
         return behavior
+
+    def _sign_if_challenged(self, method: str, request: bytes, response: bytes, context: Context) -> None:
+        if challenge := metadata_value(context.invocation_metadata(), CHALLENGE_KEY):
+            signature = self._voter_keys.sign_response(method, challenge, request, response)
+            context.set_trailing_metadata((*(context.trailing_metadata() or ()), (SIGNATURE_KEY, signature)))
 
     def _streaming(
         self, method: str, inner: Callable[[Any, Context], Any], parse: Callable[[bytes], Any] | None

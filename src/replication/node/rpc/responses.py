@@ -23,6 +23,7 @@ from replication.crypto import keys
 from replication.ledger.state import HoldSummary, State
 from replication.node.driver import Driver
 from replication.node.quotas import PAGE_BYTES
+from replication.node.tls_reload import CertificateReloader
 from replication.schema.epochs import Voter
 from replication.schema.records import (
     CommittedBallot,
@@ -275,7 +276,7 @@ def approvers(state: State) -> messages.Approvers:
 def status(
     driver: Driver,
     name: str,
-    certificate_expires_ms: int,
+    tls: CertificateReloader,
     pinned_keys: Mapping[str, str],
     policy_info: messages.PolicyInfo,
 ) -> messages.ClusterStatus:
@@ -318,7 +319,9 @@ def status(
             policy.group, policy.min_approvals, policy.min_rejections, policy.vote_on_governance
         ),
         pinned_keys=tuple(messages.PinnedKey(*pin) for pin in sorted(pinned_keys.items())),
-        certificate_expires_ms=certificate_expires_ms,
+        certificate_expires_ms=tls.expires_ms,
+        certificate_lifetime_ms=tls.lifetime_ms,
+        renewal_error=tls.renewal_error,
         unrecorded_votes=_backlog(core.local_voter.unrecorded_since_ms(), driver.clock()),
         missing_evidence=_backlog([item.proposed_ms for item in core.missing_evidence], driver.clock()),
         status_list_age_ms=core.status_list_age_ms(driver.clock()),

@@ -192,7 +192,7 @@ class Notifier:
         """Poll the node and deliver notifications until the task is canceled.
 
         Raises:
-            CertificateError: The client's TLS certificate expired. A restart loads the renewed certificate.
+            CertificateError: The client's TLS certificate has expired, and does not renew itself.
         """
         deliveries = (
             self._deliver_forever(service, collect)
