@@ -20,9 +20,10 @@ pytestmark = pytest.mark.cluster
 
 
 @contextmanager
-def notifier(node_dir: Path) -> Iterator[None]:
-    """Run `acp service notify` for a node directory, and stop the service with SIGTERM when the context exits."""
-    process = acp_processes.start("service", "notify", "--node-dir", str(node_dir), log=node_dir.parent / "notify.log")
+def notifier(directory: Path) -> Iterator[None]:
+    """Run `acp service notify` for the vote of node-2, and stop the service with SIGTERM when the context exits."""
+    options = ("--dir", str(directory), "--node", "node-2")
+    process = acp_processes.start("service", "notify", *options, log=directory / "notify.log")
     try:
         yield
     finally:
@@ -30,26 +31,35 @@ def notifier(node_dir: Path) -> Iterator[None]:
         assert process.wait(WAIT_SECONDS) == 0
 
 
-def notifier_state(node_dir: Path) -> str:
+def notifier_state(directory: Path) -> str:
     """Return the content of the file in which the notifier records the notifications that it has sent."""
-    state = node_dir / "notify.state"
+    state = directory / "notify.state"
     return state.read_text() if state.exists() else ""
 
 
 def test_notifier_reports_pending_vote_approval_and_missing_execution(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(executors=["fence-1"], metrics=True)  # The executor is never started.
-    node_dir = cluster.node_dir("node-2")
+    directory = cluster.directory
     with webhook() as approvers, cluster.client() as client:
         settings = (
             f'urls = ["{approvers.url}"]\nconsole = "https://votes.example"\n'
             "vote_delay_seconds = 0\nexecution_timeout_seconds = 0"
         )
-        write_private(node_dir / "notify.toml", settings.encode())
-        assert run_acp("service", "notify", "--node-dir", str(node_dir), "--test").out == "JSON (URL 1): sent\n"
+        write_private(directory / "notify.toml", settings.encode())
+        assert run_acp("service", "notify", "--dir", str(directory), "--test").out == "JSON (URL 1): sent\n"
 
-        with notifier(node_dir):
+        admin = [str(directory / "clients" / f"admin.{suffix}") for suffix in ("crt", "key")]
+        for service in (("notify", "--config", str(directory / "notify.toml")), ("publish", str(directory / "list"))):
+            for credentials in (
+                ("--node-dir", str(cluster.node_dir("node-2"))),
+                ("--dir", str(directory), "--role", "admin"),
+                ("--dir", str(directory), "--cert", admin[0], "--key", admin[1]),
+            ):
+                assert run_acp("service", *service, *credentials).code == 2, "only a viewer certificate is accepted"
+
+        with notifier(directory):
             proposal = client.propose("terminate", "agent-42 <!channel> @here", {"score": 0.97}, node="node-1")
-            until(lambda: "prop-0001" in notifier_state(node_dir), "the vote notification is sent")
+            until(lambda: "prop-0001" in notifier_state(directory), "the vote notification is sent")
             subject = 'terminate "agent-42 [<]!channel> [@]here"'
             assert approvers.titles[1] == f"{subject}: your vote is needed"
             proposer, missing, command, link = approvers.received[1]["message"].split("\n")
@@ -59,8 +69,8 @@ def test_notifier_reports_pending_vote_approval_and_missing_execution(make_clust
             assert link == "https://votes.example/proposals/prop-0001"
             assert metric(metrics_port(cluster, "node-2"), "acp_proposals_awaiting_vote") == 1
             assert metric(metrics_port(cluster, "node-2"), "acp_vote_midpoint_timestamp_seconds") > time.time()
-            assert run_acp(*command.split()[1:]).out.count("agent-42") == 1
-        with notifier(node_dir):
+            assert cluster.acp(*command.split()[1:]).out.count("agent-42") == 1
+        with notifier(directory):
             for node in ("node-2", "node-3", "node-4"):
                 client.vote(proposal.id, "approve", node=node)
             until(lambda: len(approvers.received) == 4, "the outcome notifications are sent")

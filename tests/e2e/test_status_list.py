@@ -99,25 +99,21 @@ def test_documented_systemd_units_and_nginx_mirror_deliver_status_list_to_gate(
         not_run("nginx is not installed")
     web, metrics = (f"127.0.0.1:{port}" for port in pick_free_ports(2))
     replacements = {
-        "/var/lib/acp/%i": str(cluster.node_dir("node-1")),
+        "/var/lib/acp-publish/viewer": str(cluster.directory),
+        "/var/lib/acp-sidecar/enforcer": str(tmp_path),
         "/var/lib/acp-": f"{tmp_path}/",
         "/etc/acp": str(cluster.directory),
-        "$ACP_PUBLISH": f"--watch http://{web} --metrics {metrics}",
-        "$ACP_SIDECAR": f"--follow http://{web} --epoch {cluster.acp('status', '--json').json['epoch_pin']}",
     }
-
-    def with_test_paths(name: str) -> str:
-        return re.sub(
-            "|".join(map(re.escape, replacements)),
-            lambda placeholder: replacements[placeholder[0]],
-            (DEPLOY / name).read_text(),
-        )
-
+    options = {
+        "acp-publish.service": f"--watch http://{web} --metrics {metrics}",
+        "acp-sidecar.service": f"--follow http://{web} --epoch {cluster.acp('status', '--json').json['epoch_pin']}",
+    }
     stack.enter_context(mirror(tmp_path / "list", web))
-    for name in ("acp-publish@.service", "acp-sidecar.service"):
-        unit = dict(re.findall(r"^(\w+)=(.*)$", with_test_paths(f"systemd/{name}"), re.M))
-        assert unit["StateDirectoryMode"] == "0755", "the web server and the agents run as other users"
-        stack.enter_context(running(acp_processes.start(*unit["ExecStart"].split()[1:], log=tmp_path / f"{name}.log")))
+    for name, unit_options in options.items():
+        [command] = re.findall(r"^ExecStart=(.*)$", (DEPLOY / "systemd" / name).read_text(), re.M)
+        command = re.sub("|".join(map(re.escape, replacements)), lambda path: replacements[path[0]], command)
+        arguments = command.replace("$ACP_OPTIONS", unit_options).split()[1:]
+        stack.enter_context(running(acp_processes.start(*arguments, log=tmp_path / f"{name}.log")))
 
     gate = Gate(cluster.genesis, tmp_path / "gate")
     until(lambda: gate.check("agent-7").allowed, "the gate has a status list")

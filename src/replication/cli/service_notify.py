@@ -6,9 +6,9 @@ import asyncio
 from pathlib import Path
 from typing import Annotated
 
-from replication._util.escape import shell_quote
 from replication._util.files import read_private, require_safe_parents
 from replication._util.logs import configure_logging
+from replication._util.systemd import notify_ready
 from replication._util.toml import read_toml
 from replication.cli.main import ExitCode
 from replication.cli.options import ConnectionOptions, require_extra
@@ -16,51 +16,43 @@ from replication.cli.output import CommandResult, note
 from replication.cli.signals import until_stopped
 from replication.client import AsyncClient, ClientConfig
 from replication.errors import CallerError
-from replication.node.directory import NodeDirectory
 from replication.ui.notify.messages import NotificationBuilder, NotifySettings
 from replication.ui.notify.notifier import Notifier, create_services
 
 
 def notify(
     options: ConnectionOptions,
-    config: Annotated[
-        Path | None,
-        "Notification configuration (TOML). Default: notify.toml in --node-dir.",
-    ] = None,
+    config: Annotated[Path | None, "Notification configuration (TOML). Default: notify.toml in --dir."] = None,
     state: Annotated[Path | None, "File that stores the delivery state. Default: next to the configuration."] = None,
     test: Annotated[bool, "Send a test notification to every configured URL and exit."] = False,
 ) -> CommandResult | None:
     """Send chat, email or pager notifications about proposals.
 
-    The service sends a notification when a proposal needs a vote and when it is resolved. With --node-dir, it covers
-    only the votes of that node. With a client certificate, it covers every missing vote.
+    The service sends a notification when a proposal needs a vote and when it is resolved. It needs a viewer
+    certificate. It covers every missing vote, or with --node only the vote of that node.
 
     The configuration file lists Apprise URLs, such as `urls = ["slack://...", "mailto://..."]`. This command requires
     the notify extra.
 
     Examples:
-        acp service notify --node-dir cluster/node-1
+        acp service notify --dir viewer --config notify.toml
         acp service notify --config notify.toml --test
     """
     require_extra("notify", "apprise")
     if config is None:
-        if options.node_dir is None:
+        if options.directory is None:
             raise CallerError(
-                "No notification configuration was specified. Use --config FILE, or --node-dir with a "
-                "directory that contains notify.toml."
+                "No notification configuration was specified. Use --config FILE, or --dir with a directory that "
+                "contains notify.toml."
             )
-        config = NodeDirectory(options.node_dir).notify
+        config = options.directory / "notify.toml"
     require_safe_parents(config)
     settings = read_toml(read_private(config), NotifySettings, str(config))  # URLs contain passwords
     configure_logging("info", "notify")
     if test:
         return asyncio.run(_send_test(settings))
-    client_config = options.client_config()
-    voter = (
-        "" if client_config.discover_voters else client_config.endpoints[0].voter_id
-    )  # a single node reports only its own vote
-    node_dir_flag = "" if options.node_dir is None else f" --node-dir {shell_quote(options.node_dir.resolve())}"
-    builder = NotificationBuilder(settings, voter, node_dir_flag)
+    client_config = options.viewer_config("notifier")
+    builder = NotificationBuilder(settings, options.node or "")
     try:
         until_stopped(_notify(client_config, builder, state or config.with_suffix(".state")))
     except KeyboardInterrupt:
@@ -88,4 +80,5 @@ async def _notify(config: ClientConfig, builder: NotificationBuilder, state: Pat
     async with AsyncClient(config) as client:
         scope = f"the vote of {builder.voter}" if builder.voter else "every vote"
         note(f"Sending notifications about {scope} to {', '.join(service.name for service in services)}.")
+        notify_ready()
         await Notifier(client, builder, services, state).run()

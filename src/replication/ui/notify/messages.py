@@ -187,12 +187,10 @@ class NotificationBuilder:
     Attributes:
         settings: The settings from notify.toml.
         voter: The voter whose missing vote triggers notifications. If empty, every open proposal triggers them.
-        options: Command-line options that are appended to suggested commands.
     """
 
     settings: NotifySettings
     voter: str = ""
-    options: str = ""
 
     def next_event(
         self, proposal: ProposalInfo, awaits_receipt: bool, sent: Collection[str], now_ms: int
@@ -234,9 +232,7 @@ class NotificationBuilder:
             return parts[0][0], "\n".join(parts[0][1])
         paragraphs = ["\n".join((headline, *details)) for headline, details in parts]
         if len(notifications) > MAX_NOTIFICATIONS_PER_MESSAGE:
-            paragraphs.append(
-                f"And {len(notifications) - MAX_NOTIFICATIONS_PER_MESSAGE} more: acp proposal list{self.options}"
-            )
+            paragraphs.append(f"And {len(notifications) - MAX_NOTIFICATIONS_PER_MESSAGE} more: acp proposal list")
         urgent = max(
             notifications[:MAX_NOTIFICATIONS_PER_MESSAGE],
             key=lambda notification: list(EventType).index(notification.event),
@@ -264,7 +260,7 @@ class NotificationBuilder:
     def _details(self, notification: Notification, membership: Membership | None, now_ms: int) -> list[str]:
         proposal = notification.proposal
         if proposal is None:
-            return [defang(notification.problem), f"acp doctor{self.options}"]
+            return [defang(notification.problem), "acp doctor"]
         changes = describe_proposal(proposal, notification.epochs).differences
         lines = [f"{proposal.id}, proposed by {on_behalf(proposal.proposer_id, proposal.requested_by)}"]
         lines += [
@@ -294,7 +290,7 @@ class NotificationBuilder:
             text = json.dumps(plain(proposal.evidence), ensure_ascii=False)
             more = "..." if len(text) > MAX_EVIDENCE_CHARS else ""
             safe_lines.append(f"evidence: {_bracket_triggers(printable_json(text[:MAX_EVIDENCE_CHARS]))}{more}")
-        safe_lines.append(f"acp show {proposal.id}{self.options}")
+        safe_lines.append(f"acp show {proposal.id}")
         return safe_lines + [f"{console}/proposals/{proposal.id}" for console in self.settings.consoles]
 
 

@@ -1,0 +1,28 @@
+"""The readiness notification of systemd's `Type=notify` units, as specified in sd_notify(3)."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+from contextlib import suppress
+
+
+def notify_ready() -> None:
+    """Tell systemd that this service has started, so that `systemctl start` returns. Without systemd, do nothing."""
+    address = os.environ.pop("NOTIFY_SOCKET", "")
+    if address.startswith("@"):
+        address = f"\0{address[1:]}"
+    if address:
+        # An inherited variable can name a socket that this process cannot reach, for example in a container.
+        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as connection:
+            connection.sendto(b"READY=1", address)
+
+
+async def notify_unless_start_fails() -> None:
+    """Call `notify_ready` after the tasks that started before this one have bound their addresses.
+
+    Run this coroutine as the last task of a group. If another task fails at once, the group cancels the notification.
+    """
+    await asyncio.sleep(0.1)
+    notify_ready()

@@ -1,0 +1,78 @@
+"""Validate the files in deploy/systemd. `tests/engines/test_systemd.py` runs them on real hosts."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+from typing import NoReturn
+
+import pytest
+
+from replication.admin.host_services import ISSUER, SIDECAR, VIEWERS, Service, select_service
+from replication.crypto.roles import Role
+
+SYSTEMD = Path(__file__).parents[2] / "deploy" / "systemd"
+NODE = select_service(Role.NODE, "NAME", None)
+OTHERS = [ISSUER, SIDECAR, *VIEWERS.values(), select_service(Role.EXECUTOR, "NAME", None)]
+
+
+def tool(*command: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+
+
+def settings_of(service: Service) -> dict[str, str]:
+    text = (SYSTEMD / service.unit.replace("NAME", "")).read_text(encoding="utf-8")
+    return dict(re.findall(r"^(\w+)=(.*)$", text.replace("%i", "NAME"), re.M))
+
+
+def rows_of(name: str) -> list[list[str]]:
+    return [line.split() for line in (SYSTEMD / name).read_text(encoding="utf-8").splitlines() if line[:1].isalpha()]
+
+
+def test_units_pass_verification_and_security_analysis(tmp_path: Path, not_run: Callable[[str], NoReturn]) -> None:
+    if shutil.which("systemd-analyze") is None:
+        not_run("the program systemd-analyze is not installed")
+    for source in SYSTEMD.glob("*.service"):
+        (tmp_path / source.name).write_text(source.read_text(encoding="utf-8").replace("/opt/acp/bin/acp", "/bin/sh"))
+    units = [str(unit) for unit in tmp_path.iterdir()]
+    result = tool("systemd-analyze", "verify", *units)
+    assert (result.returncode, result.stderr) == (0, "")
+    for unit in units:
+        result = tool("systemd-analyze", "security", "--offline=yes", "--threshold=15", unit)
+        assert result.returncode == 0, result.stdout[-200:]
+
+
+@pytest.mark.parametrize("service", [NODE, *OTHERS], ids=lambda service: service.unit)
+def test_unit_matches_the_user_directory_and_options_file_of_join(service: Service) -> None:
+    unit = settings_of(service)
+    home = str(service.directory.parent)
+    assert (unit["Type"], unit["User"], unit["Group"]) == ("notify", service.user, service.user)
+    assert (f"/var/lib/{unit['StateDirectory']}", unit["StateDirectoryMode"], unit["UMask"]) == (home, "0700", "0077")
+    assert unit["ExecStart"].startswith(f"/opt/acp/bin/acp {service.command} ")
+    assert str(service.directory) in unit["ExecStart"].split()
+    assert unit.get("EnvironmentFile", "").removeprefix("-") == str(service.options_file or "")
+    assert unit["ExecStart"].endswith(" $ACP_OPTIONS") == (service.options_file is not None)
+    assert [service.user, home] in [[row[1], row[-2]] for row in rows_of("sysusers.conf")]
+    assert ["d", home, "0700", service.user, service.user] in rows_of("tmpfiles.conf")
+
+
+def test_services_share_no_user_and_cannot_see_node_directories() -> None:
+    assert len({service.user for service in (NODE, *OTHERS)}) == len(OTHERS) + 1
+    for service in OTHERS:
+        assert "-/var/lib/acp" in settings_of(service)["InaccessiblePaths"].split()
+
+
+@pytest.mark.parametrize("service", [NODE, *OTHERS], ids=lambda service: service.unit)
+def test_unit_after_bind_failure_or_unreachable_issuer_keeps_restarting(service: Service) -> None:
+    unit = settings_of(service)
+    assert unit["StartLimitIntervalSec"] == "0"
+    assert unit["RestartPreventExitStatus"] == ("9" if service is NODE else "2")
+
+
+def test_install_script_with_unknown_option_fails_before_any_change() -> None:
+    assert tool("sh", str(SYSTEMD / "install.sh"), "--help").returncode == 0
+    result = tool("sh", str(SYSTEMD / "install.sh"), "--unknown")
+    assert (result.returncode, result.stderr.splitlines()[-1]) == (1, "error: Unknown option --unknown.")

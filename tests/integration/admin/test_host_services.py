@@ -1,0 +1,113 @@
+"""The choice of a systemd service for a token, and the files that `acp join` writes for it as root."""
+
+from __future__ import annotations
+
+import grp
+import os
+from pathlib import Path
+
+import pytest
+
+from replication.admin import host_services
+from replication.admin.host_services import format_options, installing_settings, select_service, settings_files
+from replication.admin.node_options import NodeOptions
+from replication.admin.provision import parse_policy
+from replication.cli.main import ExitCode, main
+from replication.crypto.roles import Role
+from replication.errors import CallerError
+from replication.node.config import read_settings
+
+GROUP = grp.getgrgid(os.getegid()).gr_name
+MONITOR = NodeOptions(parse_policy("monitor"))
+SETTINGS = '[policy]\nkind = "monitor"\nfile = "{}"\n'
+
+
+def install(directory: Path, options: NodeOptions) -> bool:
+    with installing_settings(directory, settings_files(directory, options), GROUP) as has_changed:
+        return has_changed
+
+
+@pytest.mark.parametrize(
+    ("role", "name", "viewer"),
+    [
+        (Role.NODE, "node-1", "notify"),
+        (Role.ADMIN, "anna", "console"),
+        (Role.ADMIN, "anna", None),
+        (Role.VIEWER, "anna", None),
+        (Role.NODE, "..", None),
+        (Role.NODE, "gate", None),
+        (Role.NODE, "notify.toml", None),
+        (Role.EXECUTOR, "a/b", None),
+    ],
+)
+def test_select_service_with_unsuitable_token_raises(role: Role, name: str, viewer: str | None) -> None:
+    with pytest.raises(CallerError):
+        select_service(role, name, viewer)
+
+
+def test_format_options_with_line_break_raises() -> None:
+    assert format_options(["--listen", "[::1]:8090"]) == b"ACP_OPTIONS=--listen [::1]:8090\n"
+    with pytest.raises(CallerError):
+        format_options(["--command", "true\nLD_PRELOAD=x"])
+
+
+def test_settings_from_options_are_complete_read_only_and_kept(tmp_path: Path) -> None:
+    source = tmp_path / "source.toml"
+    source.write_text('profile = "strict"\n')
+    directory = tmp_path / "node-1"
+    options = NodeOptions(parse_policy(f"monitor:{source}", "oncall:2:1"), "127.0.0.1:9101", {"anna": "a" * 64})
+    assert install(directory, options)
+    tables = read_settings(directory / "settings.toml")
+    assert (Path(tables["policy"].file).parent, tables["policy"].group) == (directory, "oncall")
+    assert (tables["monitoring"].listen, tables["pinned_keys"]) == ("127.0.0.1:9101", {"anna": "a" * 64})
+    assert {path.stat().st_mode & 0o777 for path in directory.iterdir()} == {0o640}
+    assert not install(directory, options)
+    assert not install(directory, NodeOptions())
+
+    source.write_text('profile = "balanced"\n')
+    for other in (options, MONITOR, NodeOptions(metrics="127.0.0.1:1")):
+        with pytest.raises(CallerError):
+            install(directory, other)
+
+
+@pytest.mark.parametrize("options", [NodeOptions(), NodeOptions(metrics="127.0.0.1:9101")])
+def test_settings_without_policy_raise(tmp_path: Path, options: NodeOptions) -> None:
+    with pytest.raises(CallerError):
+        settings_files(tmp_path, options)
+
+
+def test_settings_file_is_copied_with_its_policy_file(tmp_path: Path) -> None:
+    source = tmp_path / "source" / "node.toml"
+    (source.parent / "rules").mkdir(parents=True)
+    for file in (source.parent / "rules" / "a.toml", source.parent / "monitor", tmp_path / "a.toml"):
+        file.write_text("")
+    directory = tmp_path / "node-1"
+    source.write_text(SETTINGS.format("rules/a.toml"))
+    assert settings_files(directory, NodeOptions(settings_file=source)).keys() == {
+        directory / "settings.toml",
+        directory / "rules" / "a.toml",
+    }
+    with pytest.raises(CallerError):
+        settings_files(directory, NodeOptions(metrics="127.0.0.1:1", settings_file=source))
+    source.write_text(SETTINGS.format("../a.toml"))
+    with pytest.raises(CallerError):
+        settings_files(directory, NodeOptions(settings_file=source))
+
+
+def test_settings_after_failed_join_are_restored(tmp_path: Path) -> None:
+    install(tmp_path, MONITOR)
+    before = (tmp_path / "settings.toml").read_bytes()
+    files = {tmp_path / "settings.toml": b"other", tmp_path / "monitor.toml": b""}
+    with pytest.raises(KeyboardInterrupt), installing_settings(tmp_path, files, GROUP):
+        raise KeyboardInterrupt
+    assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == {"settings.toml": before}
+
+
+@pytest.mark.parametrize("command", ["join", "admin issuer list", "admin issuer rotate"])
+@pytest.mark.parametrize("is_installed", [False, True])
+def test_command_without_directory_needs_root_on_installed_host(
+    command: str, is_installed: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(host_services, "TMPFILES", tmp_path if is_installed else tmp_path / "absent")
+    monkeypatch.setattr(os, "geteuid", lambda: 1000 if is_installed else 0)
+    assert main(command.split()) == ExitCode.USAGE
