@@ -1,45 +1,81 @@
-"""Measures the CPU usage of an idle cluster.
+"""Measures the CPU usage of idle voters, as a container runtime would.
 
 Usage: `python -m tests.benchmarks.bench_idle [VOTERS ...]`
 
-The benchmark also prints the CPU time of one event loop wake-up, which is a lower bound for the cost of a heartbeat.
+Each voter runs the built-in monitor, and is probed and scraped over HTTP. Its CPU time includes its policy processes.
+The goal is 25 millicores per voter in a cluster of four. The benchmark also prints the CPU time of one event loop
+wake-up, which is a lower bound for the cost of a heartbeat.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 import tempfile
 import time
 from pathlib import Path
 
 from acp_harness.bench import running_cluster
+from replication._util.addresses import split_address
 from replication.cli.signals import StoppableRunner
-from replication.client import AsyncClient
+from replication.node.config import read_config
+from replication.policy.settings import PolicyKind, PolicySettings
 
-SECONDS = 20
+SECONDS = 30
+SETTLE_SECONDS = 3
 WAKE_UPS = 100
+REQUEST_INTERVALS = {"/readyz": 2, "/livez": 10, "/metrics": 15}
+"""The seconds between two requests for each path."""
 
 
-async def measure(directory: Path) -> str:
-    async with AsyncClient.from_directory(directory) as client:
-        before = await client.survey()
-        cpu_started = time.thread_time()
-        for _ in range(WAKE_UPS):
-            await asyncio.sleep(SECONDS / WAKE_UPS)
-        wake_up_ms = 1000 * (time.thread_time() - cpu_started) / WAKE_UPS
-        after = await client.survey()
-    pairs = [(before[name].counters, after[name].counters) for name in before]
-    cores = sum(new.cpu_seconds - old.cpu_seconds for old, new in pairs) / SECONDS
-    return f"{cores:.3f} cores (one event loop wake-up: {wake_up_ms:.2f} ms)"
+def cpu_seconds(root: int) -> float:
+    """Return the CPU time of a process and its children."""
+    ticks = 0
+    for file in Path("/proc").glob("[0-9]*/stat"):
+        try:
+            fields = file.read_text().rpartition(")")[2].split()
+        except OSError:
+            continue
+        if root in (int(file.parent.name), int(fields[1])):
+            ticks += sum(map(int, fields[11:15]))
+    return ticks / os.sysconf("SC_CLK_TCK")
+
+
+async def request_repeatedly(address: str, path: str, seconds: int) -> None:
+    for _ in range(SECONDS // seconds):
+        reader, writer = await asyncio.open_connection(*split_address(address))
+        writer.write(f"GET {path} HTTP/1.1\r\n\r\n".encode())
+        assert (await reader.read()).startswith(b"HTTP/1.1 200"), path
+        writer.close()
+        await asyncio.sleep(seconds)
+
+
+async def measure(pids: dict[Path, int]) -> str:
+    cpu_started = time.thread_time()
+    for _ in range(WAKE_UPS):
+        await asyncio.sleep(SETTLE_SECONDS / WAKE_UPS)
+    wake_up_ms = 1000 * (time.thread_time() - cpu_started) / WAKE_UPS
+    addresses = [read_config(node_dir / "config.toml").monitoring.listen for node_dir in pids]
+    before = {pid: cpu_seconds(pid) for pid in pids.values()}
+    started = time.monotonic()
+    await asyncio.gather(
+        *(request_repeatedly(address, *request) for address in addresses for request in REQUEST_INTERVALS.items())
+    )
+    millicores = [1000 * (cpu_seconds(pid) - used) / (time.monotonic() - started) for pid, used in before.items()]
+    return (
+        f"{min(millicores):.1f} to {max(millicores):.1f} millicores each, {sum(millicores) / 1000:.3f} cores in total "
+        f"(one event loop wake-up: {wake_up_ms:.2f} ms)"
+    )
 
 
 def main() -> None:
     for voters in map(int, sys.argv[1:] or ["4", "13"]):
         with tempfile.TemporaryDirectory(prefix="acp-idle-") as scratch, StoppableRunner() as runner:
             directory = Path(scratch) / "cluster"
-            with running_cluster(runner, directory, nodes=voters, name="idle"):
-                print(f"{voters} idle voters: {runner.run(measure(directory))}")
+            policy = PolicySettings(PolicyKind.MONITOR)
+            with running_cluster(runner, directory, nodes=voters, name="idle", policy=policy, metrics=True) as cluster:
+                print(f"{voters} idle voters: {runner.run(measure(cluster.pids()))}")
 
 
 if __name__ == "__main__":

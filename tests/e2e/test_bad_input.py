@@ -261,6 +261,6 @@ def test_node_explains_why_its_directory_is_invalid(tmp_path: Path) -> None:
             key.chmod(0o600)
         host, _, port = address.rpartition(":")
         with socket.create_server((host, int(port))):
-            assert_start_fails(node_dir, ExitCode.OPERATOR, "[CANNOT_LISTEN]", address)
+            assert_start_fails(node_dir, ExitCode.UNAVAILABLE, "[CANNOT_LISTEN]", address)
         cluster.start()
         assert client.get_proposal("prop-0001").approved

@@ -10,9 +10,17 @@ from typing import Final
 from tests.mutation.runner import Mutant
 
 APPROVERS: Final = "tests/unit/ledger/test_approvers.py"
+SETTINGS_FILE: Final = "tests/integration/admin/test_settings_file.py"
+MOUNTS: Final = "tests/system/test_mounted_files.py"
+NODE_OPERATIONS: Final = "tests/system/test_node_operations.py"
+COMPROMISED_ISSUER: Final = "tests/system/test_compromised_issuer.py"
+PEERS: Final = "tests/integration/node/test_peers.py"
 DEV: Final = "tests/system/test_dev.py"
 DEV_DIRECTORY: Final = "tests/integration/cli/test_dev.py"
+HOST_SERVICES: Final = "tests/integration/admin/test_host_services.py"
 RULES: Final = "tests/unit/ledger/test_rules.py"
+CHAINS: Final = "tests/integration/node/test_certificate_chains.py"
+RENEWER: Final = "tests/integration/client/test_renewer.py"
 MONITOR: Final = "tests/unit/policy/test_monitor.py"
 ARGUMENT_CHECKS: Final = "tests/unit/policy/monitor/test_argument_checks.py"
 TRANSCRIPT_CHECKS: Final = "tests/unit/policy/monitor/test_conversation_checks.py"
@@ -95,6 +103,50 @@ MUTANTS_BY_TOPIC: Final = {
                "storage/seen_agents.py", "(1 if is_full else MAX_SUB_AGENTS)", "MAX_SUB_AGENTS"),
         Mutant("enforcer-has-no-row-limit", SEEN_AGENTS, "invented_agents",
                "storage/seen_agents.py", "self._rows[enforcer] >= MAX_ENFORCER_ROWS", "False"),
+    ),
+    "renewal": (
+        Mutant("intermediate-not-revoked", CHAINS, "revoked_intermediate",
+               "crypto/revocation.py", "path[:-1]", "path[:1]"),
+        Mutant("negated-signature-evades-revocation", CHAINS, "revoked_name_or_key",
+               "crypto/revocation.py", ", sha256(twin).hexdigest()", ""),
+        Mutant("caller-shape-unchecked", CHAINS, "forged_certificate_shapes",
+               "node/rpc/interceptor.py", "    check_certificate(certificate, authorities, None)\n", ""),
+        Mutant("renewal-with-any-tls-key", "tests/unit/crypto/test_renewal_messages.py", "forged_request",
+               "crypto/renewal_messages.py", "pki.public_key_digest(tls_key) == tls_key_digest", "True"),
+        Mutant("issuer-changes-agents", RENEWER, "hostile_response",
+               "api/renewal.py", "if identity.agents != agents:", "if False:"),
+        Mutant("issuer-shortens-validity", RENEWER, "hostile_response",
+               "api/renewal.py", "if pki.expiry(certificate) <= pki.expiry(current):", "if False:"),
+        Mutant("issuer-causes-renewal-loop", RENEWER, "hostile_response",
+               "api/renewal.py", "if time.time() >= renewal_time(certificate):", "if False:"),
+        Mutant("client-loads-another-identity", RENEWER, "own_identity",
+               "client/credentials.py", "self._check(credentials)", "pass"),
+        Mutant("permit-streams-keep-old-certificate", "tests/system/test_self_renewal.py", "short_lifetimes",
+               "permits/transport.py", "            self._replace_streams()\n", ""),
+    ),
+    "voter keys": (
+        Mutant("hello-needs-no-signature", COMPROMISED_ISSUER, "neither_displace",
+               "node/voter_keys.py", 'key if verify(key, signature, message) else b""', "key"),
+        Mutant("hello-is-not-bound-to-certificate", PEERS, "impostor_with_voters_name",
+               "api/key_proofs.py", '"certificate": fingerprint.hex(), ', ""),
+        Mutant("hello-is-not-bound-to-recipient", PEERS, "impostor_with_voters_name",
+               "api/key_proofs.py", '"recipient": recipient, ', ""),
+        Mutant("response-ignores-challenge", PEERS, "false_node",
+               "api/key_proofs.py", '"challenge": challenge.hex(),', ""),
+        Mutant("block-page-needs-no-signature", PEERS, "unverified_nodes_exchange",
+               "node/peers.py", "must_be_signed=peer == stream.peer", "must_be_signed=False"),
+        Mutant("retired-key-keeps-its-stream", COMPROMISED_ISSUER, "key_is_replaced",
+               "node/server.py", "self._peer_service.end_outdated_streams()", "pass"),
+        Mutant("impostor-uses-voters-page-quota", PEERS, "share_one_page_quota",
+               "node/rpc/peer_service.py", "caller.is_local or bool(self._proven_key(caller, context))", "True"),
+        Mutant("node-certificate-is-never-evicted", "tests/integration/node/test_eviction.py", "certificates_alone",
+               "node/rpc/eviction.py", "self._interceptor.is_voter(caller)", 'caller.identity.role == "node"'),
+        Mutant("node-certificate-has-voters-quota", "tests/integration/node/test_interceptor.py", "limit",
+               "node/rpc/interceptor.py", "not caller.voter_key", "caller.identity.role is not Role.NODE"),
+        Mutant("client-trusts-false-node", COMPROMISED_ISSUER, "false_nodes",
+               "client/transport.py", "self.signatures if call.is_signed else None", "None"),
+        Mutant("policy-approves-governance", COMPROMISED_ISSUER, "catch_all_rule",
+               "node/driver.py", " and not self._evaluates_governance:", " and False:"),
     ),
     "authority": (
         Mutant("any-key-matches-a-pin", VOTE_AUTHORITY, "certificate_alone",
@@ -867,6 +919,38 @@ MUTANTS_BY_TOPIC: Final = {
                "Comparison.SAME, Comparison.AHEAD)"),
         Mutant("report-reads-unlimited-bytes", LOG_VERIFICATION, "floods",
                "ui/console/report/sources.py", "self._bytes > self._max_bytes", "False"),
+    ),
+    "hosts": (
+        Mutant("notifier-accepts-any-role", "tests/e2e/test_notify.py", "pending_vote",
+               "cli/options.py", 'if role != "viewer":', "if False:"),
+        Mutant("service-accepts-any-token", HOST_SERVICES, "unsuitable_token",
+               "admin/host_services.py", "if viewer is not None and role is not Role.VIEWER:", "if False:"),
+        Mutant("replacement-without-policy", HOST_SERVICES, "without_policy",
+               "admin/host_services.py", "if options.policy is None and not target.exists():", "if False:"),
+        Mutant("options-overwrite-settings", HOST_SERVICES, "kept",
+               "admin/host_services.py", "if target.exists() and any(", "if False and any("),
+        Mutant("options-inject-variables", HOST_SERVICES, "line_break",
+               "admin/host_services.py", "if not all(word.isprintable() for word in words):", "if False:"),
+    ),
+    "settings": (
+        Mutant("empty-settings-select-manual", SETTINGS_FILE, "invalid_settings_file",
+               "node/config.py", 'if "kind" not in document.get("policy", {}):', 'if "policy" not in document:'),
+        Mutant("table-in-both-files-ignored", SETTINGS_FILE, "both_files",
+               "node/config.py", "if name in own:", "if False:"),
+        Mutant("edit-of-settings-table-ignored", SETTINGS_FILE, "changes_nothing",
+               "node/config.py", "if getattr(config, name) != table:", "if False:"),
+        Mutant("writable-settings-accepted", SETTINGS_FILE, "other_users",
+               "node/directory.py", "*protected, *inputs", "*protected"),
+        Mutant("writable-pins-accepted", SETTINGS_FILE, "other_users",
+               "node/pinned_keys.py", "require_protected(self._node_dir.path, *files)", "pass"),
+        Mutant("any-read-only-directory-trusted", MOUNTS, "forged",
+               "_util/files.py", " and link.lstat().st_uid == 0", ""),
+        Mutant("local-user-taken-for-host-user", MOUNTS, "local-user",
+               "_util/files.py", "not _is_known(pwd.getpwuid, status.st_uid) and ", ""),
+        Mutant("stop-drops-requests", NODE_OPERATIONS, "before_it_stops",
+               "node/server.py", "await self._permits.drain()", "pass"),
+        Mutant("ready-without-policy-server", NODE_OPERATIONS, "workers_answer",
+               "node/server.py", "if self._permits.awaits_policy_server:", "if False:"),
     ),
     "console": (
         Mutant("page-served-without-session", CONSOLE, "without_its_own_check",

@@ -284,7 +284,7 @@ def test_worker_without_voters_token_evaluates_nothing_but_reports_health(token_
         running_worker(token_file, address=f"unix:{socket_path}"),
         httpx2.Client(transport=httpx2.HTTPTransport(uds=socket_path), base_url="http://localhost") as client,
     ):
-        assert client.get("/healthz").status_code == 200
+        assert client.get("/livez").status_code == client.get("/readyz").status_code == 200
         assert client.post("/v1/evaluate", content=b"{}").status_code == 401
         for body in (b"", b"{}", b'{"input": 1, "transcript": null}', b"[" * 100_000):
             assert client.post("/v1/evaluate", content=body, headers=authorization).status_code == 400

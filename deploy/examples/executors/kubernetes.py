@@ -5,7 +5,8 @@
 
 The script handles these actions:
 
-- `terminate` scales the Deployment to zero and waits until its last pod is gone.
+- `terminate` scales the Deployment to zero, deletes its pods with a grace period of one second, and waits until the
+  last pod is gone.
 - `isolate` blocks the pods' network traffic, and checks whether another NetworkPolicy still allows some traffic.
 - `reconnect` removes that block. It does not scale a Deployment back up.
 
@@ -14,8 +15,8 @@ The annotation `agent-consensus/agent` gives a Deployment's agent name, which de
 executor.
 
 The exit code is 0 for success, 75 for partial success and 1 for failure. The service account needs to get and list
-deployments and pods, patch deployments/scale, and manage networkpolicies. The script cannot check that the network
-plugin enforces NetworkPolicies, so test the isolation once.
+deployments and pods, delete pods, patch deployments/scale, and manage networkpolicies. The script cannot check that the
+network plugin enforces NetworkPolicies, so test the isolation once.
 """
 
 import hashlib
@@ -32,6 +33,7 @@ ACCOUNT = Path(os.environ.get("SERVICE_ACCOUNT", "/var/run/secrets/kubernetes.io
 API = os.environ.get("KUBERNETES_API", "https://kubernetes.default.svc")
 NAMESPACE = os.environ.get("AGENTS_NAMESPACE", "agents")
 SECONDS = float(os.environ.get("SECONDS_FOR_PODS", "50"))
+GRACE_SECONDS = 1  # With 0, the API server would remove a pod before its containers have stopped.
 DEPLOYMENTS = f"/apis/apps/v1/namespaces/{NAMESPACE}/deployments"
 PODS = f"/api/v1/namespaces/{NAMESPACE}/pods"
 POLICIES = f"/apis/networking.k8s.io/v1/namespaces/{NAMESPACE}/networkpolicies"
@@ -59,6 +61,9 @@ def terminate(name, labels):
     call("PATCH", f"{DEPLOYMENTS}/{name}/scale", {"spec": {"replicas": 0}})
     deadline = time.monotonic() + SECONDS
     while left := [pod for pod in call("GET", PODS)["items"] if covers(labels, pod["metadata"].get("labels", {}))]:
+        for pod in left:  # An agent that ignores SIGTERM must not run for its own grace period.
+            if pod["metadata"].get("deletionGracePeriodSeconds", GRACE_SECONDS + 1) > GRACE_SECONDS:
+                call("DELETE", f"{PODS}/{pod['metadata']['name']}?gracePeriodSeconds={GRACE_SECONDS}")
         if time.monotonic() > deadline:
             return f"{name} still has {len(left)} pods"
         time.sleep(0.2)

@@ -317,6 +317,12 @@ def read_private(path: str | os.PathLike[str]) -> bytes:
     return data
 
 
+def require_long_passphrase(passphrase: str) -> None:
+    """Raise `KeyFileError` if a new passphrase is shorter than `MIN_PASSPHRASE_LENGTH`."""
+    if len(passphrase) < MIN_PASSPHRASE_LENGTH:
+        raise KeyFileError(f"The passphrase is too short. Use at least {MIN_PASSPHRASE_LENGTH} characters.")
+
+
 def seal(data: bytes, passphrase: str, associated_data: bytes) -> bytes:
     """Encrypt and authenticate `data` with AES-256-GCM, under a key derived from `passphrase` by scrypt.
 
@@ -325,8 +331,7 @@ def seal(data: bytes, passphrase: str, associated_data: bytes) -> bytes:
     Raises:
         KeyFileError: The passphrase is shorter than `MIN_PASSPHRASE_LENGTH`.
     """
-    if len(passphrase) < MIN_PASSPHRASE_LENGTH:
-        raise KeyFileError(f"The passphrase is too short. Use at least {MIN_PASSPHRASE_LENGTH} characters.")
+    require_long_passphrase(passphrase)
     salt = os.urandom(_SALT_BYTES)
     nonce = os.urandom(_NONCE_BYTES)
     return salt + nonce + AESGCM(_derive_key(passphrase, salt)).encrypt(nonce, data, associated_data)

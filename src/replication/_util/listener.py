@@ -79,6 +79,12 @@ class ListenError(OperatorError, reason="CANNOT_LISTEN"):
     another address with the option or setting that the message names.
     """
 
+    @property
+    def is_address_missing(self) -> bool:
+        """Whether the host lacks the address or cannot resolve its name, as happens before the network is up."""
+        cause = self.__cause__
+        return isinstance(cause, socket.gaierror) or (isinstance(cause, OSError) and cause.errno == errno.EADDRNOTAVAIL)
+
 
 def listen_at(address: str, setting: str) -> socket.socket:
     """Return a socket that listens on a ``host:port`` address.
@@ -254,6 +260,7 @@ class Listener:
         self._capacity = Capacity(limit)
         self._tls = tls
         self._connections: set[Connection] = set()
+        self._has_connections = asyncio.Event()
         self._warning_limiter = RateLimiter(1 / WARNING_INTERVAL_SECONDS, 1)
 
     async def serve(self, *sockets: socket.socket) -> None:
@@ -263,8 +270,16 @@ class Listener:
                 listener.setblocking(False)
                 tasks.create_task(self._accept(listener, tasks))
             while True:
+                await self._has_connections.wait()
                 await asyncio.sleep(SWEEP_SECONDS)
                 self._sweep()
+                if not self._connections:
+                    self._has_connections.clear()
+
+    def close_connections(self) -> None:
+        """Close the connections that are still open after `serve` has ended."""
+        for connection in self._connections:
+            connection.end()
 
     async def _accept(self, listener: socket.socket, tasks: asyncio.TaskGroup) -> None:
         while True:
@@ -280,6 +295,7 @@ class Listener:
                 continue
             connection = Connection(accepted)
             self._connections.add(connection)
+            self._has_connections.set()
             if self._capacity.is_near_limit(len(self._connections)):
                 self._sweep()
             tasks.create_task(self._start_protocol(connection))

@@ -13,6 +13,21 @@ _PART: Final = re.compile(r"([0-9]{1,9})([smhdw])")
 _AGE: Final = re.compile(f"(?:{_PART.pattern})+")
 
 
+def parse_duration_ms(text: str, option: str) -> int:
+    """Convert a positive duration such as `90s` or `1h30m` to milliseconds.
+
+    Raises:
+        UsageError: The text has another form. The message names `option`.
+    """
+    if not _AGE.fullmatch(text) or not _sum_ms(text):
+        raise UsageError(f"{text!r:.80} is not valid for {option}. Use a positive duration such as 30m, 6h or 7d.")
+    return _sum_ms(text)
+
+
+def _sum_ms(text: str) -> int:
+    return sum(int(count) * _UNIT_MS[unit] for count, unit in _PART.findall(text))
+
+
 def parse_time(text: str, now_ms: int) -> int:
     """Convert an age such as `90s` or `1h30m`, or an ISO 8601 time, to milliseconds since the Unix epoch.
 
@@ -22,7 +37,7 @@ def parse_time(text: str, now_ms: int) -> int:
         UsageError: The text has neither form.
     """
     if _AGE.fullmatch(text):
-        return max(now_ms - sum(int(count) * _UNIT_MS[unit] for count, unit in _PART.findall(text)), 1)
+        return max(now_ms - _sum_ms(text), 1)
     try:
         moment = datetime.fromisoformat(text)
     except ValueError:

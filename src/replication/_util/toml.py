@@ -62,7 +62,7 @@ def read_toml(text: str | bytes, kind: type[T], origin: str, error_class: type[O
 
 
 class ConfigError(OperatorError, ValueError, reason="CONFIG_INVALID"):
-    """A setting is invalid, or config.toml cannot be read or written.
+    """A setting is invalid, or config.toml or the settings file cannot be read or written.
 
     Correct the key or the file that the message names. The configuration reference lists the valid values.
     """

@@ -261,7 +261,7 @@ def _check_approver_groups(observed: Observations, cluster: ClusterStatus) -> It
             yield _warning(
                 node,
                 f"the node's policy follows the group {group}, which does not exist in the voting rules",
-                "Correct policy.group in the node's config.toml, or add the group to the voting rules.",
+                "Correct policy.group in the node's settings, or add the group to the voting rules.",
             )
             continue
         needed = max(status.approver_policy.approve, status.approver_policy.reject, cluster.f + 1)

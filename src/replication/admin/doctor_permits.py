@@ -27,11 +27,11 @@ MAX_CLOCK_LEAD_MS: Final = 5_000
 _CLOCK_ADVICE: Final = "Run a time service such as chrony or systemd-timesyncd on the node's host and on its clients."
 _AGENT_ADVICE: Final = "Issue a TLS certificate that names the agent, or investigate the enforcement point."
 _POLICY_ADVICE: Final = "Read the policy's errors in the node's log, and check the policy with acp policy test."
-_CAPACITY_ADVICE: Final = "Slow down or quarantine the agent, or increase permits.workers in the node's config.toml."
-_BUDGET_ADVICE: Final = "Quarantine the agent, or increase permits.policy_cpu_percent in the node's config.toml."
+_CAPACITY_ADVICE: Final = "Slow down or quarantine the agent, or increase permits.workers in the node's settings."
+_BUDGET_ADVICE: Final = "Quarantine the agent, or increase permits.policy_cpu_percent in the node's settings."
 _DENIAL_ADVICE: Final = "List the denied calls with acp permits --agent NAME, and correct or quarantine the agent."
 _TRANSCRIPT_ADVICE: Final = "Check the network from the enforcement point to the node, or slow down the agent."
-_LOG_ADVICE: Final = "Increase permits.max_log_mib or reduce permits.retention_days in the node's config.toml."
+_LOG_ADVICE: Final = "Increase permits.max_log_mib or reduce permits.retention_days in the node's settings."
 _PENDING_ADVICE: Final = "Decide the calls that acp proposal inbox lists, or quarantine the agent to close its calls."
 
 _PROBLEMS: Final[Mapping[str, tuple[str, str]]] = {
@@ -137,7 +137,7 @@ def diagnose_recording(probes: Mapping[str, ProbeResult], is_shadow: bool) -> It
                 Severity.WARNING,
                 node,
                 "permits.record has no effect, because the cluster is not in shadow mode",
-                "Remove the key from the node's config.toml, and delete the recordings that you no longer need.",
+                "Remove the key from the node's settings, and delete the recordings that you no longer need.",
             )
 
 

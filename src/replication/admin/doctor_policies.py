@@ -14,7 +14,7 @@ from replication.api.messages import PolicyInfo, QuarantineInfo
 from replication.policy.settings import PolicyKind
 
 _ADVICE = "Give every voter the same monitor file, and run acp policy reload."
-_QUARANTINE_ADVICE = "Use the same [quarantine] table in every node's config.toml, and run acp policy reload."
+_QUARANTINE_ADVICE = "Use the same [quarantine] table in every node's settings, and run acp policy reload."
 _AUTOMATIC_KINDS = (PolicyKind.MONITOR, PolicyKind.CEL, PolicyKind.PYTHON, PolicyKind.HTTP)
 
 
@@ -31,18 +31,24 @@ def describe_quarantine(policies: Mapping[str, PolicyInfo]) -> list[str]:
 
 
 def diagnose_automation(policies: Mapping[str, PolicyInfo], voters: int, quorum: int) -> Iterator[Finding]:
-    """Report that tool calls need approvers already, or after one fault, because too few voters decide automatically.
+    """Report that tool calls need approvers already, or within f faults, because too few voters decide automatically.
 
     The arguments are those of `diagnose_policies`. A cluster without any automatic voter relies on approvers by design.
     """
     automatic = sorted(node for node, policy in policies.items() if policy.kind in _AUTOMATIC_KINDS)
     possible = len(automatic) + max(voters - len(policies), 0)
-    needed = min(quorum + 1, voters)
+    needed = min(quorum + (voters - 1) // 3, voters)
     if automatic and possible < needed:
-        consequence = "every call needs approvers" if possible < quorum else "one fault sends every call to approvers"
+        faults = possible - quorum + 1
+        cause = "one fault sends" if faults == 1 else f"{faults} faults send"
+        consequence = "every call needs approvers" if faults < 1 else f"{cause} every call to approvers"
         names = ", ".join(automatic)
         message = f"only {names} can decide automatically, and a permit needs {quorum} voters, so {consequence}"
-        advice = f"Give at least {needed} voters a monitor, CEL, Python or HTTP policy, and run acp policy reload."
+        others = ", ".join(sorted(policies.keys() - automatic))
+        advice = (
+            f"Give at least {needed} voters a monitor, CEL, Python or HTTP policy, and run acp policy reload. If one "
+            f"of {others} was replaced, recover its policy with acp node restore --settings-dir."
+        )
         yield Finding(Severity.WARNING, "cluster", message, advice)
 
 

@@ -81,9 +81,9 @@ def _check_agent(gate: Gate, agent: str) -> CommandResult:
 
 def open_gate(gate_dir: Path | None, genesis: Path | None, directory: Path | None) -> Gate:
     """Open the gate in --gate-dir, or else the gate of the local cluster in --dir."""
-    from replication.gate.gate import Gate  # imported here so that an import error also blocks the agent
+    from replication.gate.gate import Gate, default_cache  # imported here so that an import error blocks the agent
 
     trusted = load_trusted_genesis(genesis, directory)
     if gate_dir is None and directory is None:
         raise CallerError(f"No gate directory was specified. Use --gate-dir DIR or --dir DIR.{suggest_directory()}")
-    return Gate(trusted, gate_dir or Path(directory or ".") / "gate")
+    return Gate(trusted, gate_dir or default_cache(Path(directory or "."), trusted))

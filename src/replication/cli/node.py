@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Literal, NoReturn
 
 import typer
 
 from replication._util.escape import shell_quote
-from replication._util.files import MIN_PASSPHRASE_LENGTH, read_private, require_safe_parents
+from replication._util.files import MIN_PASSPHRASE_LENGTH, read_private, require_long_passphrase, require_safe_parents
+from replication._util.logs import configure_logging
+from replication._util.times import parse_duration_ms
 from replication.admin import backups
+from replication.admin.backup_schedule import BackupSeries
 from replication.admin.health import check_health
 from replication.cli.main import ExitCode
 from replication.cli.options import ConnectionOptions, reject_options
 from replication.cli.output import CommandResult
+from replication.cli.signals import exiting_on_sigterm, interruptible
 from replication.errors import CallerError, OperatorError
 from replication.node.config import read_config
 from replication.node.directory import NodeDirectory, check_access
@@ -22,17 +28,14 @@ from replication.node.directory import NodeDirectory, check_access
 NodeDirOption = Annotated[Path, typer.Option(envvar="ACP_NODE_DIR", help="Node directory, such as cluster/node-1.")]
 PassphraseOption = Annotated[
     Path | None,
-    (
-        f"File with mode 0600 that contains the passphrase (at least {MIN_PASSPHRASE_LENGTH} characters). "
-        "Default: prompt."
-    ),
+    (f"Private file that contains the passphrase (at least {MIN_PASSPHRASE_LENGTH} characters). Default: prompt."),
 ]
 
 
 def run(node_dir: NodeDirOption) -> None:
     """Run a node in the foreground.
 
-    The node shuts down gracefully on SIGTERM or Ctrl-C.
+    On SIGTERM or Ctrl-C, the node answers the permit requests that it has received, for at most 3 seconds, and exits.
 
     Examples:
         acp node run --node-dir cluster/node-1
@@ -42,23 +45,25 @@ def run(node_dir: NodeDirOption) -> None:
             f"The node directory {node_dir} does not exist. Specify a directory created by 'acp init' or 'acp "
             "admin enroll', such as cluster/node-1."
         )
-    from replication.node.server import run as serve  # imported here to keep health checks fast
+    with exiting_on_sigterm():  # The node's event loop installs its own handler.
+        from replication.node.server import run as serve  # imported here to keep health checks fast
 
-    raise typer.Exit(serve(node_dir))
+        raise typer.Exit(serve(node_dir))
 
 
 def health(
     node_dir: NodeDirOption,
     service: Annotated[
         Literal["live", "ready"],
-        "Check to run: live (the process responds) or ready (the node can also serve clients).",
+        "Check to run: live (the process responds) or ready (a rolling update may stop the next voter).",
     ] = "live",
     timeout: Annotated[float, typer.Option(help="Timeout of the health check in seconds.", min=0.1)] = 5.0,
 ) -> CommandResult:
     """Check the health of the node on this host.
 
-    The command connects to the node's local socket and exits with code 6 if the node is unhealthy. Use it for
-    liveness and readiness probes. The liveness check ignores a lost quorum, which a restart would not fix.
+    The command connects to the node's local socket and exits with code 6 if the node is unhealthy. The liveness
+    check ignores a lost quorum, which a restart would not fix. For periodic probes, use the cheaper HTTP endpoints
+    /livez and /readyz.
 
     Examples:
         acp node health --node-dir cluster/node-1
@@ -92,29 +97,56 @@ def log_level(
 
 
 def backup(
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="Backup file to create.")],
+    file: Annotated[
+        Path, typer.Argument(metavar="PATH", help="Backup file to create, or with --keep the directory of the backups.")
+    ],
     node_dir: NodeDirOption,
     data_only: Annotated[bool, "Back up only the audit log. Such a backup cannot replace a lost host."] = False,
     keys_only: Annotated[
         bool, "Back up only the keys and configuration. A restored node fetches the audit log from its peers."
     ] = False,
     passphrase_file: PassphraseOption = None,
+    keep: Annotated[
+        int | None, typer.Option(help="Number of backups to keep in the directory PATH.", metavar="COUNT", min=1)
+    ] = None,
+    every: Annotated[
+        str | None, "Interval between backups, such as 6h. The command then runs until it is stopped.", "DURATION"
+    ] = None,
 ) -> CommandResult:
     """Back up a node to a file.
 
     The node can keep running. Its keys and configuration are encrypted with a passphrase. A backup never includes the
     node's safety state, which records what the node has signed. See `acp node restore`.
 
+    With --keep, the command names the file after the node and the time, and then deletes the node's oldest backups of
+    the same kind. With --every, it backs up only a running node, and retries after a failure.
+
     Examples:
         acp node backup node-1.backup --node-dir cluster/node-1
         acp node backup node-1.backup --node-dir cluster/node-1 --data-only
+        acp node backup backups --node-dir cluster/node-1 --every 6h --keep 28 --passphrase-file passphrase
     """
     if data_only and keys_only:
         raise CallerError("--data-only and --keys-only cannot be used together. Omit both for a complete backup.")
     if data_only:
         reject_options("a backup with --data-only has no keys to encrypt", passphrase_file=passphrase_file)
+    if every is not None and keep is None:
+        raise CallerError("--every needs a limit, or the backups would fill the disk. Add --keep COUNT.")
+    interval_ms = None if every is None else parse_duration_ms(every, "--every")
     passphrase = None if data_only else _passphrase(passphrase_file, new=True)
-    height = backups.back_up(node_dir, file, passphrase, with_audit_log=not keys_only)
+
+    def write(target: Path) -> int:
+        current = passphrase if passphrase_file is None else _passphrase(passphrase_file, new=True)  # It may rotate.
+        return backups.back_up(node_dir, target, current, with_audit_log=not keys_only, may_lock=every is None)
+
+    if keep is None:
+        height = write(file)
+    else:
+        suffix = ".data.backup" if data_only else ".keys.backup" if keys_only else ".backup"
+        series = BackupSeries(file, check_access(node_dir).config.id, suffix, keep)
+        if interval_ms is not None:
+            _run_schedule(series, write, interval_ms)
+        file, height = series.add(write)
     warnings = [] if data_only else backups.external_policy_warnings(read_config(node_dir / "config.toml"))
     contents = (
         f"the keys and configuration of {node_dir}"
@@ -135,9 +167,23 @@ def backup(
     )
 
 
+def _run_schedule(series: BackupSeries, write: Callable[[Path], int], interval_ms: int) -> NoReturn:
+    series.prepare()
+    configure_logging("info", series.voter)
+    with suppress(KeyboardInterrupt), interruptible():
+        series.run(write, interval_ms / 1000)
+    raise typer.Exit
+
+
 def restore(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="Backup file to restore.")],
-    node_dir: NodeDirOption,
+    ctx: typer.Context,
+    node_dir: Annotated[
+        Path | None, typer.Option(envvar="ACP_NODE_DIR", help="Node directory to create or complete.")
+    ] = None,
+    settings_dir: Annotated[
+        Path | None, "Directory to which only the settings file and the policy files are restored.", "DIR"
+    ] = None,
     passphrase_file: PassphraseOption = None,
 ) -> CommandResult:
     """Restore a node directory or its database from a backup.
@@ -145,9 +191,19 @@ def restore(
     A backup does not contain the messages that the node signed after the backup was created. To avoid signing
     conflicting messages, the restored node runs as an observer until the other voters readmit it.
 
+    To replace the voter with a new key instead, recover its settings with --settings-dir, and pass them to `acp join`.
+
     Examples:
         acp node restore node-1.backup --node-dir /var/lib/acp/node-1
+        acp node restore node-1.backup --settings-dir /etc/acp/node-1
     """
+    if settings_dir is not None:
+        source = ctx.get_parameter_source("node_dir")
+        is_entered = source is not None and source.name == "COMMANDLINE"
+        reject_options("--settings-dir restores no node directory", node_dir=node_dir if is_entered else None)
+        return _restore_settings(file, settings_dir, passphrase_file)
+    if node_dir is None:
+        raise CallerError("No destination was specified. Use --node-dir DIR, or --settings-dir DIR for a new key.")
     if all(path.exists() for path in NodeDirectory(node_dir).required):
         reject_options(f"{node_dir} has its keys, and only the database is restored", passphrase_file=passphrase_file)
     restored = backups.restore(file, node_dir, lambda: _passphrase(passphrase_file, new=False))
@@ -185,6 +241,24 @@ def restore(
     )
 
 
+def _restore_settings(file: Path, directory: Path, passphrase_file: Path | None) -> CommandResult:
+    files = backups.restore_settings(file, directory, lambda: _passphrase(passphrase_file, new=False))
+    settings_file = directory / backups.SETTINGS_FILE
+    token_file = directory / backups.TOKEN_FILE
+    token_hint = f"Make {token_file} readable by the node's user, and replace the token if the host was compromised."
+    return CommandResult(
+        {"settings_file": settings_file, "files": files},
+        messages=(
+            f"Restored {', '.join(path.name for path in files)} to {directory}.",
+            *([token_hint] if token_file in files else []),
+            (
+                "Review the policy, the pinned keys and the addresses, which date from the backup. Then pass this "
+                f"option to acp join or to acp admin enroll install: --settings {shell_quote(settings_file)}"
+            ),
+        ),
+    )
+
+
 def _passphrase(file: Path | None, *, new: bool) -> str:
     """Read the backup passphrase from a private file, or prompt for it.
 
@@ -193,7 +267,10 @@ def _passphrase(file: Path | None, *, new: bool) -> str:
     """
     if file is not None:
         require_safe_parents(file)
-        return read_private(file).decode("utf-8-sig", "replace").rstrip("\r\n")
+        passphrase = read_private(file).decode("utf-8-sig", "replace").rstrip("\r\n")
+        if new:
+            require_long_passphrase(passphrase)
+        return passphrase
     if not sys.stdin.isatty():
         raise CallerError(
             ("Cannot prompt for the backup passphrase because stdin is not a terminal. Use --passphrase-file FILE")

@@ -29,7 +29,7 @@ def reload(
     """Activate an edited policy without a restart.
 
     Each node loads the new policy first, and keeps its old policy if that fails. No permit request is lost. A reload
-    covers the policy file, Python modules, and the [policy] and [quarantine] tables of config.toml.
+    covers the policy file, Python modules, and the [policy] and [quarantine] tables of the node's settings.
 
     In a cluster on this machine, edit monitor.toml in the cluster directory, or the file that you passed to --policy.
     The command copies that file to every node, or only to --node. To switch to another policy, specify --policy,
@@ -55,7 +55,7 @@ def reload(
     elif change or force:
         raise CallerError(
             "--policy, --profile, --effects, --approvers and --force need --dir with the directories of the nodes. "
-            "Otherwise, edit the node's config.toml and policy file on its host, and omit these options."
+            "Otherwise, edit the node's settings and policy file on its host, and omit these options."
         )
     else:
         with options.open() as client:

@@ -17,7 +17,7 @@ from replication.cli.output import CommandResult
 from replication.cli.signals import until_stopped
 from replication.errors import CallerError, OperatorError
 from replication.node.config import PermitSettings
-from replication.node.policy_server import MIN_TOKEN_CHARACTERS, PolicyServer
+from replication.node.policy_server import DRAIN_SECONDS, MIN_TOKEN_CHARACTERS, PolicyServer
 from replication.policy.remote.connection import read_pin, read_token
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.worker import PolicyProcess
@@ -41,7 +41,8 @@ def serve(
 
     The worker holds no signing key, and any number of workers can run behind a load balancer. The voter reaches them
     with a policy of kind "http" and the protocol "monitor". Give each voter its own workers, token and TLS key.
-    GET /healthz reports the worker's health and needs no token.
+    GET /livez and GET /readyz are health checks, and need no token. After SIGTERM, the worker finishes its evaluations.
+    Unless it listens on a local address, it first serves for 5 more seconds, until the load balancer has removed it.
 
     Examples:
         acp policy serve --listen 127.0.0.1:8443 --token-file worker.token
@@ -57,13 +58,14 @@ def serve(
         )
     settings = PolicySettings(PolicyKind.MONITOR, file=None if file is None else str(file))
     policy = PolicyProcess(settings, Path(), timeout_seconds=policy_timeout)
+    is_local = listen.startswith(UNIX) or is_loopback(split_address(listen)[0])
 
     async def work() -> None:
         try:
             await policy.start()
             with listening(listen, "--listen") as socket:
                 _log.info("listening on %s with the checks %s", listen, ", ".join(policy.checks))
-                await PolicyServer(policy, token, policy_timeout).serve([socket], tls)
+                await PolicyServer(policy, token, policy_timeout).serve([socket], tls, 0 if is_local else DRAIN_SECONDS)
         finally:
             await policy.end()
 

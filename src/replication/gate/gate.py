@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
@@ -10,7 +11,7 @@ from typing import Final
 
 from replication.consensus.families import AGENT_FORM, decode_name, is_agent, lineage
 from replication.consensus.model import EVERY_TARGET
-from replication.errors import AgentBlockedError, ReplicationError
+from replication.errors import AgentBlockedError, OperatorError, ReplicationError
 from replication.gate.cache import StatusListCache, StatusListClock, file_version
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
@@ -28,6 +29,9 @@ from replication.verify.status_list import (
     read_head,
     verify_head,
 )
+
+HOST_DIRECTORY: Final = Path("/etc/acp")
+"""The directory with the genesis file and the status list cache of the sidecar that systemd runs."""
 
 MAX_CACHED_RESULTS: Final = 10_000
 """The maximum number of results that are cached per status list. The cache is bounded because agents choose names."""
@@ -115,6 +119,15 @@ class _Contents:
     results: dict[str, GateResult] = field(default_factory=dict)
 
 
+def default_cache(directory: Path, genesis: Genesis) -> Path:
+    """Return the status list cache for the readers of a directory. A gate verifies either cache in the same way."""
+    own = directory / "gate"
+    with suppress(OperatorError, OSError):
+        if not own.exists() and load_genesis(HOST_DIRECTORY / "genesis.json").cluster == genesis.cluster:
+            return HOST_DIRECTORY / "gate"
+    return own
+
+
 class Gate:
     """A local check of whether an agent may run.
 
@@ -163,7 +176,8 @@ class Gate:
         """Create a gate from a cluster directory, such as the one that `acp up` maintains.
 
         Args:
-            directory: A directory that contains `genesis.json` and the status list cache `gate/`.
+            directory: A directory that contains `genesis.json` and the status list cache `gate/`. Without `gate/`,
+                the gate reads the cache of this host's `acp-sidecar` service, if that follows the same cluster.
 
         Returns:
             The gate.
@@ -171,7 +185,8 @@ class Gate:
         Raises:
             OperatorError: The genesis file is missing or invalid.
         """
-        return cls(load_genesis(Path(directory) / "genesis.json"), Path(directory) / "gate")
+        genesis = load_genesis(Path(directory) / "genesis.json")
+        return cls(genesis, default_cache(Path(directory), genesis))
 
     def check(self, agent: str) -> GateResult:
         """Return the status of an agent.

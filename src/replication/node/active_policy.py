@@ -59,8 +59,8 @@ class ActivePolicy:
         self.inline: InlineRules | None = None
         self.errors = PolicyErrorLog("" if self.proposal_worker is None else self.proposal_worker.name)
         self._node_dir = node_dir
-        token_files = [node_dir / settings.http.token_file] if settings.http and settings.http.token_file else []
-        self._tokens = {file: _content_of(file, MAX_SOURCE_BYTES) for file in token_files}
+        http_files = [node_dir / path for path in settings.files.values()] if settings.http else []
+        self._http_files = {file: _content_of(file, MAX_SOURCE_BYTES) for file in http_files}
         self._info = PolicyInfo(settings.kind)
 
     async def start(self) -> None:
@@ -110,7 +110,7 @@ class ActivePolicy:
         worker = self.proposal_worker
         if worker is None:
             return
-        files = self._tokens | {Path(module.path): module.source for module in worker.modules.values()}
+        files = self._http_files | {Path(module.path): module.source for module in worker.modules.values()}
         if self.settings.file:
             files[self._node_dir / self.settings.file] = worker.text.encode()
         yield from (path for path, content in files.items() if _content_of(path, MAX_SOURCE_BYTES) != content)

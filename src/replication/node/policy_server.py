@@ -41,6 +41,12 @@ A load balancer such as a Kubernetes Service assigns whole connections. Without 
 connections to the existing workers, and a new worker would get no requests.
 """
 
+DRAIN_SECONDS: Final = 5.0
+"""The time for which a worker behind a load balancer keeps serving after it is told to stop.
+
+Kubernetes sends SIGTERM before every node has removed the pod from its Service.
+"""
+
 
 class PolicyServer:
     """Evaluates the requests of the voter that knows `token`, with fair queuing among its agents."""
@@ -49,21 +55,37 @@ class PolicyServer:
         self._policy = policy
         self._authorization = f"Bearer {token}".encode()
         self._timeout_seconds = timeout_seconds
+        self._is_stopping = False
+        self._answers: set[asyncio.Future[Evaluation]] = set()
         self._transcripts = TranscriptCache(CACHE_BYTES)
         self._queue = PolicyQueue[asyncio.Future[Evaluation]]([policy], lambda answer: not answer.done(), _resolve)
 
-    async def serve(self, sockets: Sequence[socket.socket], tls: ssl.SSLContext | None) -> None:
-        """Serve requests until the task is cancelled."""
+    async def serve(self, sockets: Sequence[socket.socket], tls: ssl.SSLContext | None, drain_seconds: float) -> None:
+        """Serve requests until `drain_seconds` after the task is cancelled, and then finish the evaluations."""
         routes = [
             Route(EVALUATE_PATH, self._evaluate, methods=["POST"]),
-            Route("/healthz", self._report_health, methods=["GET"]),
+            Route("/livez", _report_liveness, methods=["GET"]),
+            Route("/readyz", self._report_readiness, methods=["GET"]),
         ]
+        serving = asyncio.create_task(
+            serve_http(Starlette(routes=routes), *sockets, tls=tls, keep_alive_seconds=2 * KEEP_ALIVE_SECONDS)
+        )
         try:
-            await serve_http(Starlette(routes=routes), *sockets, tls=tls, keep_alive_seconds=2 * KEEP_ALIVE_SECONDS)
+            await asyncio.shield(serving)
+        except asyncio.CancelledError:
+            self._is_stopping = True
+            await asyncio.sleep(drain_seconds)
+            if self._answers:
+                await asyncio.wait({*self._answers})
+            raise
         finally:
+            serving.cancel()
+            await asyncio.wait([serving])
             self._queue.close()
 
-    async def _report_health(self, _: Request) -> Response:
+    async def _report_readiness(self, _: Request) -> Response:
+        if self._is_stopping:
+            return PlainTextResponse("the worker is stopping\n", HTTPStatus.SERVICE_UNAVAILABLE)
         try:
             await self._policy.start()
         except PolicyError:
@@ -90,7 +112,7 @@ class PolicyServer:
             evaluation = await self._await_evaluation(policy_input)
         except TimeoutError:
             return _refuse(HTTPStatus.SERVICE_UNAVAILABLE)
-        is_old = time.monotonic() - connection.opened > MAX_CONNECTION_SECONDS
+        is_old = self._is_stopping or time.monotonic() - connection.opened > MAX_CONNECTION_SECONDS
         return Response(
             encode(WorkerAnswer(evaluation, self._policy.checks)),
             headers={"Connection": "close"} if is_old else None,
@@ -109,11 +131,17 @@ class PolicyServer:
     async def _await_evaluation(self, policy_input: PolicyInput) -> Evaluation:
         answer: asyncio.Future[Evaluation] = asyncio.get_running_loop().create_future()
         self._queue.ask(answer, policy_input, policy_input.target.partition("/")[0])
+        self._answers.add(answer)
         try:
             async with asyncio.timeout(self._timeout_seconds):  # The voter has given up by then.
                 return await answer
         finally:
+            self._answers.remove(answer)
             self._queue.discard(answer)
+
+
+async def _report_liveness(_: Request) -> Response:
+    return PlainTextResponse("ok\n")
 
 
 def _resolve(answer: asyncio.Future[Evaluation], evaluation: Evaluation) -> None:

@@ -82,7 +82,11 @@ class PolicySettings:
     rejects once the rejections come from f + 1 trust domains.
     """
     vote_on_governance: bool = False
-    """Whether the voter also follows `group` on changes to voters, approvers and voting rules."""
+    """Whether the voter votes automatically on changes to voters, executors, approvers and voting rules.
+
+    A voter with a `group` then follows that group. Otherwise the policy decides. A compromised issuer can propose any
+    change, so such a policy must approve only the keys and rules that it knows.
+    """
     http: HttpSettings | None = None
     """The `[policy.http]` table, which names the policy server. Required for kind "http"."""
 
@@ -91,8 +95,8 @@ class PolicySettings:
         for key, count in ("min_approvals", self.min_approvals), ("min_rejections", self.min_rejections):
             if count is not None and not 1 <= count <= 1000:
                 reject_setting(key, count, "it must be a number of approvers, from 1 to 1000")
-        if self.vote_on_governance and not self.group:
-            reject_setting("vote_on_governance", self.vote_on_governance, "a policy without a group does not use it")
+        if self.vote_on_governance and self.kind == PolicyKind.MANUAL:
+            reject_setting("vote_on_governance", self.vote_on_governance, 'a policy of kind "manual" does not use it')
         if self.group and not is_action(self.group):
             reject_setting("group", self.group, "it must be the name of a group in the cluster's voting rules")
         required = _REQUIRED_KEYS[self.kind]
@@ -116,14 +120,31 @@ class PolicySettings:
         """Return these settings with `convert` applied to each path."""
         http = self.http
         if http is not None:
-            token_file = http.token_file and convert(http.token_file)
-            http = replace(http, token_file=token_file, unix_socket=http.unix_socket and convert(http.unix_socket))
+            http = replace(
+                http,
+                token_file=http.token_file and convert(http.token_file),
+                pinned_certificate=http.pinned_certificate and convert(http.pinned_certificate),
+                unix_socket=http.unix_socket and convert(http.unix_socket),
+            )
         return replace(self, file=self.file and convert(self.file), http=http)
+
+    @property
+    def files(self) -> dict[str, str]:
+        """The path of each file that the policy reads when it is loaded, by key."""
+        paths = {"file": self.file}
+        if self.http is not None:
+            paths |= {"token_file": self.http.token_file, "pinned_certificate": self.http.pinned_certificate}
+        return {key: path for key, path in paths.items() if path is not None}
 
     @property
     def deciding_kind(self) -> PolicyKind:
         """The kind of policy that decides: "monitor" also for remote monitor workers, and otherwise `kind`."""
         return PolicyKind.MONITOR if self.http and self.http.protocol == HttpProtocol.MONITOR else self.kind
+
+    @property
+    def evaluates_governance(self) -> bool:
+        """Whether the policy's program evaluates governance proposals. With a group, only approvers decide them."""
+        return self.vote_on_governance and not self.group
 
     @property
     def reads_transcripts(self) -> bool:

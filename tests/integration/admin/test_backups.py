@@ -139,28 +139,34 @@ def test_restore_of_lost_database_keeps_existing_files(setup: BackupSetup, tmp_p
     assert (result.includes_keys, files(node_dir)) == (False, before)
 
 
-def test_restore_includes_notification_settings_and_revocation_list(setup: BackupSetup, tmp_path: Path) -> None:
+def test_restore_includes_revocation_list(setup: BackupSetup, tmp_path: Path) -> None:
     restore(setup.file, tmp_path / "node_dir", lambda: PASSPHRASE)
     node_dir = NodeDirectory(tmp_path / "node_dir")
-    write_private(node_dir.notify, b'urls = ["slack://a/b/c"]')
     node_dir.revoked.write_text("")
     assert back_up(node_dir.path, tmp_path / "file", PASSPHRASE, with_audit_log=False) == 0
     result = restore(tmp_path / "file", tmp_path / "new", lambda: PASSPHRASE)
     assert (result.height, result.includes_keys, result.problems) == (0, True, ())
     assert files(tmp_path / "new") == files(node_dir.path)
-    assert {"notify.toml", "tls/revoked"} < set(files(node_dir.path))
+    assert "tls/revoked" in set(files(node_dir.path))
 
 
-@pytest.mark.parametrize(
-    ("policy", "named"),
-    [
-        (PolicySettings(PolicyKind.CEL, file="/etc/acp/rules.toml"), "rules.toml"),
-        (PolicySettings(PolicyKind.PYTHON, entry="a:b"), "a:b"),
-    ],
-)
-def test_backup_and_restore_warn_about_a_policy_outside_the_node_directory(
-    setup: BackupSetup, tmp_path: Path, capsys: pytest.CaptureFixture[str], policy: PolicySettings, named: str
+def test_restore_on_a_host_without_the_external_policy_file_uses_the_copy(setup: BackupSetup, tmp_path: Path) -> None:
+    node_dir = NodeDirectory(tmp_path / "node_dir")
+    restore(setup.file, node_dir.path, lambda: PASSPHRASE)
+    external = node_dir.policy.rename(tmp_path / "rules.toml")
+    policy = PolicySettings(PolicyKind.CEL, str(external))
+    write_config(node_dir.config, replace(read_config(node_dir.config), policy=policy))
+    back_up(node_dir.path, tmp_path / "file", PASSPHRASE)
+    external.unlink()
+    assert restore(tmp_path / "file", tmp_path / "new", lambda: PASSPHRASE).problems == ()
+    assert Path(str(read_config(tmp_path / "new" / "config.toml").policy.file)).read_text() == POLICY
+
+
+def test_backup_and_restore_warn_about_a_python_policy(
+    setup: BackupSetup, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    named = "a:b"
+    policy = PolicySettings(PolicyKind.PYTHON, entry=named)
     node_dir = NodeDirectory(tmp_path / "node_dir")
     restore(setup.file, node_dir.path, lambda: PASSPHRASE)
     write_config(node_dir.config, replace(read_config(node_dir.config), policy=policy))

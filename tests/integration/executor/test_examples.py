@@ -59,16 +59,22 @@ class Kubernetes:
         self.annotations = {"helper": {"agent-consensus/agent": "agent-7/helper"}}
         self.is_stuck = False
         """Whether scaling a Deployment leaves its pods running."""
+        self.deleted: set[str] = set()
 
     def pods(self) -> list[dict[str, Any]]:
-        names = [name for name, count in self.replicas.items() for _ in range(count)]
-        return [{"metadata": {"labels": {"app": name, "pod-template-hash": "x"}}} for name in names]
+        return [
+            {"metadata": {"name": f"{name}-{number}", "labels": {"app": name, "pod-template-hash": "x"}}}
+            for name, count in self.replicas.items()
+            for number in range(count)
+        ]
 
     def answer(self, method: str, path: str, body: bytes, authorization: str) -> Any:
         assert authorization == "Bearer secret"
         resource, _, name = path.partition("/namespaces/agents/")[2].partition("/")
         payload = json.loads(body) if body else {}
         if resource == "pods":
+            if method == "DELETE":
+                self.deleted.add(name)
             return {"items": self.pods()}
         if resource == "deployments":
             if method == "PATCH":
@@ -116,6 +122,7 @@ def test_kubernetes_example_reports_success_only_after_verifying_effect(
 
     cluster.is_stuck = True
     assert act("terminate", "agent-7") == (1, "agent-7 still has 2 pods")
+    assert cluster.deleted == {"agent-7-0?gracePeriodSeconds=1", "agent-7-1?gracePeriodSeconds=1"}
     cluster.is_stuck = False
     assert act("terminate", "agent-7") == (0, "terminate: done and checked")
     assert cluster.replicas == {"agent-7": 0, "agent-8": 1}

@@ -56,6 +56,21 @@ def test_gate_reports_agent_status_after_sequence_of_decisions(actions: str, sta
             gate.require("agent-7")
 
 
+def test_gate_from_directory_without_a_cache_reads_that_of_the_hosts_sidecar(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    builder = LedgerBuilder()
+    for name in ("host", "client"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "genesis.json").write_bytes(builder.genesis.raw)
+    gate_after(builder, tmp_path / "host" / "gate", "quarantine agent-7")
+    monkeypatch.setattr("replication.gate.gate.HOST_DIRECTORY", tmp_path / "host")
+    gate = Gate.from_directory(tmp_path / "client")
+    assert (gate.check("agent-7").allowed, gate.check("agent-8").allowed) == (False, True)
+    (tmp_path / "client" / "gate").mkdir()
+    assert not Gate.from_directory(tmp_path / "client").check("agent-8").allowed
+
+
 def test_gate_ignores_rejected_proposals_and_actions_that_create_no_hold(tmp_path: Path) -> None:
     builder = LedgerBuilder()
     builder.decide("terminate", reject=True)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import datetime as dt
 import fcntl
 import os
-import re
 import shutil
 import stat
 import subprocess
@@ -132,19 +131,6 @@ def test_check_node_dir_succeeds_while_a_node_holds_the_lock(node_dir: NodeDirec
         assert check_node_dir(node_dir.path).config.id == "node-1"
 
 
-@pytest.mark.parametrize("unit", ["acp-notify@.service", "acp-publish@.service"])
-def test_auxiliary_service_loads_config_inside_systemd_sandbox(
-    unit: str, node_dir: NodeDirectory, tmp_path: Path
-) -> None:
-    text = (Path(__file__).parents[3] / "deploy" / "systemd" / unit).read_text(encoding="utf-8")
-    visible = re.findall(r"%i/(\S+)", " ".join(re.findall(r"^BindReadOnlyPaths=(.*)", text, re.M)))
-    sandbox = tmp_path / "sandbox"
-    hidden = [path.name for path in node_dir.path.iterdir() if path.name not in visible]
-    shutil.copytree(node_dir.path, sandbox, ignore=shutil.ignore_patterns(*hidden))
-    config = ConnectionOptions(node_dir=sandbox).client_config()
-    assert (config.single().voter_id, config.sockets) == ("node-1", {})
-
-
 def test_open_node_dir_with_missing_directory_raises(tmp_path: Path) -> None:
     with pytest.raises(NodeDirectoryError, match="does not exist"), open_node_dir(tmp_path / "absent"):
         pass
@@ -247,6 +233,7 @@ def test_open_node_dir_with_invalid_config_or_genesis_raises(node_dir: NodeDirec
     node_dir.genesis.write_bytes(cluster.raw[:-10])
     with pytest.raises(GenesisError), open_node_dir(node_dir.path):
         pass
+    node_dir.genesis.write_bytes(cluster.raw)
     node_dir.config.write_text("id = 1")
     with pytest.raises(ConfigError), open_node_dir(node_dir.path):
         pass

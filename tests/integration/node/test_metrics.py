@@ -133,7 +133,8 @@ class FakeNode:
         return snapshot(**self.status)
 
     async def serve(self, listening_socket: socket.socket) -> None:
-        pages = MonitoringServer(self.take_snapshot, lambda: status(**self.status), ["Node-1", "vote.example"])
+        names = ["Node-1", "vote.example"]
+        pages = MonitoringServer(self.take_snapshot, lambda: not_ready_reason(status(**self.status)), names)
         await Listener(pages.protocol, MAX_CONNECTIONS).serve(listening_socket)
 
 

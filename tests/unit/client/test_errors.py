@@ -108,6 +108,8 @@ def test_translating_grpc_error_ignores_malformed_details(raw: bytes) -> None:
     ("text", "was_ready", "kind"),
     [
         ("Socket closed", False, errors.TlsHandshakeError),
+        ("last error: UNKNOWN: ipv4:10.0.0.9:7001: tcp handshaker shutdown", False, errors.UnavailableError),
+        ("last error: UNKNOWN: ipv4:10.0.0.9:7001: Handshake timed out", True, errors.UnavailableError),
         ("Socket closed", True, errors.UnavailableError),
         ("last error: UNAVAILABLE: Handshake read failed (Endpoint closing)", False, errors.UnavailableError),
         ("last error: UNKNOWN: ipv4:1.2.3.4:5: Tls handshake failed", False, errors.TlsHandshakeError),

@@ -76,3 +76,10 @@ def test_diagnose_automation_reports_voters_that_cannot_survive_a_fault(
 ) -> None:
     policies = {f"node-{number}": policy for number, policy in enumerate([MONITOR] * automatic + [MANUAL] * manual)}
     assert bool(list(diagnose_automation(policies, 4, 3))) == is_reported
+
+
+def test_diagnose_automation_with_one_manual_voter_of_seven_reports_that_two_faults_are_too_many() -> None:
+    policies = {f"node-{number}": policy for number, policy in enumerate([MONITOR] * 6 + [MANUAL], 1)}
+    [finding] = diagnose_automation(policies, 7, 5)
+    assert "2 faults" in finding.message
+    assert "node-7" in finding.advice

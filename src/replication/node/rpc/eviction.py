@@ -23,7 +23,7 @@ from typing import Final
 from urllib.parse import quote
 
 from replication._util.listener import ANONYMOUS, Capacity
-from replication.crypto.roles import CertificateError, Role
+from replication.crypto.roles import CertificateError
 from replication.node.rpc.caller import Caller
 from replication.node.rpc.interceptor import AuthInterceptor
 
@@ -33,6 +33,11 @@ COUNT_SECONDS: Final = 0.1
 At 5,000 new connections per second, the spare quarter of 2,048 connections lasts this long.
 """
 
+QUIET_COUNT_SECONDS: Final = 0.5
+"""The interval between counts after `QUIET_SECONDS` in which the process used at most `QUIET_FRACTION` of the limit."""
+QUIET_SECONDS: Final = 10.0
+QUIET_FRACTION: Final = 1 / 16
+
 PAUSE_FACTOR: Final = 9
 """The pause after a scan, as a multiple of its duration. Scans use at most a tenth of the event loop's time."""
 
@@ -40,7 +45,7 @@ CERTIFICATE_CHECK_SECONDS: Final = 1.0
 """The interval between checks of the TLS certificates of connected callers."""
 
 RESERVED_PER_VOTER: Final = 8
-"""The number of connections per voter that are never evicted to make room."""
+"""The number of connections per voter that are never evicted to make room. They must have proved the voter's key."""
 
 
 class ConnectionEvictor:
@@ -52,6 +57,7 @@ class ConnectionEvictor:
     def __init__(self, port: int, max_connections: int, interceptor: AuthInterceptor) -> None:
         self._port = port
         self._capacity = Capacity(max_connections)
+        self._quiet_files = QUIET_FRACTION * max_connections
         self._callers = interceptor.callers
         self._interceptor = interceptor
         self._other_files = 0
@@ -61,9 +67,10 @@ class ConnectionEvictor:
     async def watch(self) -> None:
         """Scan the incoming connections and evict excess or invalid connections until canceled."""
         last_checked = time.monotonic()
+        busy_until = last_checked + QUIET_SECONDS
         while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(COUNT_SECONDS):
+                async with asyncio.timeout(COUNT_SECONDS if time.monotonic() < busy_until else QUIET_COUNT_SECONDS):
                     await self._interceptor.eviction_requested.wait()
             started = time.perf_counter()
             to_close = self._interceptor.to_evict.copy()
@@ -71,7 +78,10 @@ class ConnectionEvictor:
                 last_checked = time.monotonic()
                 to_close |= {peer for peer, caller in self._callers.items() if not self._has_valid_certificate(caller)}
             with contextlib.suppress(OSError):  # Out of file descriptors. Retry in the next round.
-                count = len(_open_files()) - self._other_files
+                files = len(_open_files())
+                if files > self._quiet_files:
+                    busy_until = time.monotonic() + QUIET_SECONDS
+                count = files - self._other_files
                 if to_close or self._capacity.is_near_limit(max(count, len(self._callers) // 2)):
                     self._evict(to_close)
             self._interceptor.to_evict.clear()
@@ -109,8 +119,8 @@ class ConnectionEvictor:
         per_voter: Counter[str] = Counter()
         for peer in sorted(self._since, key=self._since.__getitem__, reverse=True):
             caller = self._callers.get(peer)
-            holder = ANONYMOUS if caller is None else caller.identity.uri
-            if caller is not None and caller.identity.role is Role.NODE:
+            holder = ANONYMOUS if caller is None else caller.account
+            if caller is not None and self._interceptor.is_voter(caller):
                 per_voter[holder] += 1
                 if per_voter[holder] <= RESERVED_PER_VOTER:
                     continue
@@ -119,7 +129,7 @@ class ConnectionEvictor:
 
 
 def _open_files() -> list[str]:
-    return os.listdir("/dev/fd")  # noqa: PTH208  # Faster than pathlib, and runs ten times per second.
+    return os.listdir("/dev/fd")  # noqa: PTH208  # Faster than pathlib, and runs up to ten times per second.
 
 
 def _incoming(port: int) -> tuple[dict[str, int], int]:

@@ -92,6 +92,9 @@ MAX_PAUSE_SECONDS: Final = 5.0
 
 MAX_CACHED_AGENTS: Final = 4096
 
+PROBE_RETRY_SECONDS: Final = 1.0
+DRAIN_CHECK_SECONDS: Final = 0.02
+
 TRANSCRIPT_WAIT_FRACTION: Final = 1 / 6
 """The fraction of a permit's lifetime for which a request waits for its transcript."""
 
@@ -194,11 +197,30 @@ class PermitService:
         driver.on_hold = self._clear_family
 
     def start(self) -> None:
-        """Ask remote monitor workers for their checks. The node also starts if the workers are down."""
+        """Start probing the policy server, which also reports the checks of monitor workers. The server may be down."""
         if self._recorder is not None and not self._core.application.epoch.rules.shadow_mode:
             self._recorder.warn_unused()
-        if self._policy.has_monitor_workers:
-            self._first_probe = asyncio.create_task(self._policy.permit_workers[0].evaluate([self.probe_input()]))
+        if self._policy.settings.kind == PolicyKind.HTTP:
+            self._first_probe = asyncio.create_task(self._probe_until_answered())
+
+    async def _probe_until_answered(self) -> None:
+        while True:
+            [evaluation] = await self._policy.permit_workers[0].evaluate([self.probe_input()])
+            if not evaluation.is_lost:
+                return
+            await asyncio.sleep(PROBE_RETRY_SECONDS)
+
+    @property
+    def awaits_policy_server(self) -> bool:
+        """Whether the policy server has not answered since the node started."""
+        return self._first_probe is not None and not self._first_probe.done()
+
+    async def drain(self) -> None:
+        """Wait until the requests that the node has received so far are answered. The caller limits the time."""
+        waiting = [queued for stream in self._handlers for queued in stream.queued]
+        while waiting:
+            waiting = [queued for queued in waiting if queued in queued.stream.queued]
+            await asyncio.sleep(DRAIN_CHECK_SECONDS)  # The last pause lets the streams send their verdicts.
 
     def probe_input(self) -> PolicyInput:
         """Return a tool call with which the node can test a policy."""
@@ -211,6 +233,8 @@ class PermitService:
         No denial of the old policy stays cached, even if the digests are equal: a digest covers neither data files nor
         a policy server.
         """
+        if self._first_probe is not None:  # A reload has probed the new policy's server.
+            self._first_probe.cancel()
         previous = self._policy
         self._policy = policy
         self._reads_transcripts = policy.settings.reads_transcripts

@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from replication._util.files import read_file
 from replication._util.http_client import REQUEST_HEADERS, fetch, tls_context
 from replication.policy.engine import PolicyError
-from replication.policy.remote.settings import PIN_PREFIX, HttpSettings
+from replication.policy.remote.settings import PIN_PREFIX, HttpProtocol, HttpSettings
 
 T = TypeVar("T")
 
@@ -35,6 +35,13 @@ MAX_CERTIFICATE_BYTES: Final = 256 * 1024
 
 KEEP_ALIVE_SECONDS: Final = 30
 """The time for which a voter keeps an idle connection."""
+
+WORKER_POOLS: Final = 16
+"""The number of separate connection pools to monitor workers.
+
+A Kubernetes Service assigns whole connections. A single pool would reuse its first idle connection, and send all
+consecutive requests to one worker.
+"""
 
 
 class ServerError(Exception):
@@ -112,22 +119,27 @@ class Server:
         pins = set(settings.pinned_keys)
         if settings.pinned_certificate is not None:
             pins.add(read_pin(node_dir / settings.pinned_certificate, "Check policy.http.pinned_certificate."))
-        self._transport = httpx2.AsyncHTTPTransport(
-            verify=_pinned_context(pins) if pins else tls_context(uses_tls=False),
-            uds=None if settings.unix_socket is None else str(node_dir / settings.unix_socket),
-            # The node bounds the requests of each account. A limit here would make accounts wait for each other.
-            limits=httpx2.Limits(
-                max_connections=None, max_keepalive_connections=32, keepalive_expiry=KEEP_ALIVE_SECONDS
-            ),
-        )
+        tls = _pinned_context(pins) if pins else tls_context(uses_tls=False)
+        unix_socket = None if settings.unix_socket is None else str(node_dir / settings.unix_socket)
+        # The node bounds the requests of each account. A limit here would make accounts wait for each other.
+        limits = httpx2.Limits(max_connections=None, max_keepalive_connections=32, keepalive_expiry=KEEP_ALIVE_SECONDS)
+        self._pools = [
+            httpx2.AsyncHTTPTransport(verify=tls, uds=unix_socket, limits=limits)
+            for _ in range(WORKER_POOLS if settings.protocol == HttpProtocol.MONITOR else 1)
+        ]
 
-    async def post(self, url: str, body: bytes, kind: type[T], headers: Mapping[str, str] | None = None) -> T:
+    async def post(
+        self, url: str, body: bytes, kind: type[T], headers: Mapping[str, str] | None = None, *, route: int = 0
+    ) -> T:
         """Send a JSON request, and return the answer as a value of type `kind`. The caller limits the time.
+
+        Requests with the same `route` use the same pool of connections.
 
         Raises:
             ServerError: The request failed, or the answer is not a JSON value of that type.
         """
-        response, content = await self._exchange(url, body, {**self._headers, **(headers or {})})
+        pool = self._pools[route % len(self._pools)]
+        response, content = await _exchange(pool, url, body, {**self._headers, **(headers or {})})
         if response.status_code != HTTPStatus.OK:
             raise StatusError(response.status_code)
         if len(content) > MAX_ANSWER_BYTES:
@@ -137,17 +149,18 @@ class Server:
         except (ValueError, RecursionError, msgspec.ValidationError) as error:
             raise ServerError("the server's answer does not have the format of policy.http.protocol") from error
 
-    async def _exchange(
-        self, url: str, body: bytes, headers: Mapping[str, str], *, may_retry: bool = True
-    ) -> tuple[httpx2.Response, bytes]:
-        """Send a request. A second attempt covers a server that closed an idle connection or is being replaced."""
-        request = httpx2.Request("POST", url, headers=headers, content=body)
-        try:
-            return await fetch(self._transport, request, MAX_ANSWER_BYTES + 1)
-        except (httpx2.TransportError, OSError) as error:
-            if not may_retry:
-                raise ServerError(f"the connection to the server failed ({type(error).__name__})") from error
-        return await self._exchange(url, body, headers, may_retry=False)
+
+async def _exchange(
+    pool: httpx2.AsyncHTTPTransport, url: str, body: bytes, headers: Mapping[str, str], *, may_retry: bool = True
+) -> tuple[httpx2.Response, bytes]:
+    """Send a request. A second attempt covers a server that closed an idle connection or is being replaced."""
+    request = httpx2.Request("POST", url, headers=headers, content=body)
+    try:
+        return await fetch(pool, request, MAX_ANSWER_BYTES + 1)
+    except (httpx2.TransportError, OSError) as error:
+        if not may_retry:
+            raise ServerError(f"the connection to the server failed ({type(error).__name__})") from error
+    return await _exchange(pool, url, body, headers, may_retry=False)
 
 
 def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from collections import OrderedDict
 from dataclasses import replace
 from hashlib import sha256
 from http import HTTPStatus
+from itertools import count
 from typing import Annotated, Final
 from weakref import WeakSet, WeakValueDictionary
 
@@ -69,6 +70,7 @@ class WorkerClient:
         self._server = server
         self._url = settings.url.rstrip("/") + EVALUATE_PATH
         self._sent = WeakSet[Transcript]()
+        self._turns = count()
         self._reports: dict[tuple[str, ...], float] = {}
         """The time at which a worker last reported each set of checks."""
 
@@ -101,7 +103,9 @@ class WorkerClient:
         increment = None if transcript is None else Increment(base.head, transcript.since(len(base)), transcript.head)
         body = encode(WorkerRequest(Raw(encode(replace(policy_input, transcript=None))), increment))
         affinity = sha256(encode((policy_input.proposer, policy_input.target))).hexdigest()[:16]
-        return await self._server.post(self._url, body, WorkerAnswer, {AFFINITY_HEADER: affinity})
+        # An agent's calls follow its transcript to the worker that has cached it. Other calls take turns.
+        route = next(self._turns) if transcript is None else int(affinity, 16)
+        return await self._server.post(self._url, body, WorkerAnswer, {AFFINITY_HEADER: affinity}, route=route)
 
 
 def _bounded(answer: WorkerAnswer) -> Evaluation:

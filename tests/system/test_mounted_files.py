@@ -1,0 +1,61 @@
+"""Tests of the permission checks on real mounts, as an unprivileged user in a private mount namespace."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import NoReturn
+
+import pytest
+
+CHECK = """
+import os, pathlib, sys
+from replication._util.files import KeyFileError, read_private, require_protected
+os.setgroups([20002])
+os.setgid(20001)
+os.setuid(20001)
+file = pathlib.Path("/mnt/volume/file")
+try:
+    require_protected(pathlib.Path("/missing"), file)
+    print("protected")
+    read_private(file)
+    print("private")
+except KeyFileError:
+    pass
+"""
+PROJECTED = "mkdir -m 2755 ..1; touch ..1/file; ln -s ..1 ..data; ln -s ..data/file file; chmod 2777 ."
+READ_ONLY = "mount --bind . /mnt/volume; mount -o remount,bind,ro /mnt/volume"
+HOST_FILE = "touch file; chown -R 30001:30001 ."
+
+
+@pytest.mark.parametrize(
+    ("script", "expected"),
+    [
+        pytest.param(f"{PROJECTED}; {READ_ONLY}", "protected", id="config-map"),
+        pytest.param(f"{PROJECTED}; chgrp 20002 file; chmod 440 file; {READ_ONLY}", "protected private", id="secret"),
+        pytest.param(f"{PROJECTED}; chmod 666 file; {READ_ONLY}", "", id="writable-item"),
+        pytest.param(PROJECTED, "", id="writable-mount"),
+        pytest.param(f"{PROJECTED}; chown -h 65534 ..data; {READ_ONLY}", "", id="forged-link"),
+        pytest.param(f"touch file; chmod 777 .; {READ_ONLY}", "", id="shared-directory-under-protect-system"),
+        pytest.param("touch file", "protected", id="root-owned"),
+        pytest.param("touch file; chgrp 20001 file; chmod 640 file", "protected private", id="own-group"),
+        pytest.param("touch file; chgrp 20002 file; chmod 640 file", "protected", id="supplementary-group"),
+        pytest.param(f"{HOST_FILE}; chmod 775 . file; {READ_ONLY}", "protected", id="host-user"),
+        pytest.param(f"{HOST_FILE}; chmod 666 file; {READ_ONLY}", "", id="host-user-world-writable"),
+        pytest.param(HOST_FILE, "", id="host-user-writable-mount"),
+        pytest.param(f"touch file; chown 65534 file; {READ_ONLY}", "", id="local-user"),
+    ],
+)
+def test_permission_checks_on_mounts_accept_only_files_that_no_other_user_controls(
+    script: str, expected: str, not_run: Callable[[str], NoReturn]
+) -> None:
+    unshare = shutil.which("unshare") or not_run("unshare not found")
+    if os.geteuid() or not Path("/mnt").is_dir() or subprocess.run([unshare, "-m", "true"], check=False).returncode:
+        not_run("a mount namespace needs root")
+    prepare = "umask 022; mount -t tmpfs -o mode=755 none /mnt; mkdir /mnt/volume; cd /mnt/volume"
+    command = [unshare, "-m", "sh", "-ec", f'{prepare}; {script}; exec "$0" -c "$1"', sys.executable, CHECK]
+    assert subprocess.run(command, capture_output=True, text=True, check=True).stdout.split() == expected.split()

@@ -1,0 +1,269 @@
+"""Tests of running nodes with a mounted settings file: updates, probes, rolling restarts and scheduled backups."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import secrets
+import shutil
+import socket
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from threading import Event
+from typing import Any
+
+import httpx2
+import pytest
+from msgspec import Raw
+from msgspec.json import encode
+from starlette.requests import Request
+from starlette.responses import Response
+from tests.support import acp_processes
+from tests.support.policy_servers import call, evaluate_all, http_policy, running_worker, scripted_server
+from tests.support.real_cluster import APPROVE_ALL, Cluster, provisioned_cluster, run_acp, until
+
+from replication import PermitClient
+from replication._util.files import write_private
+from replication._util.listener import listen_at
+from replication.admin.addresses import pick_free_ports
+from replication.admin.node_options import NodeOptions
+from replication.admin.provision import configure
+from replication.cli.main import ExitCode
+from replication.errors import PermitDeniedError
+from replication.node import probes
+from replication.node.config import MonitoringSettings, StatusListSettings, read_config
+from replication.node.policy_server import PolicyServer
+from replication.policy.remote.workers import WorkerRequest
+from replication.policy.settings import PolicyKind, PolicySettings
+from replication.policy.worker import PolicyProcess
+
+pytestmark = pytest.mark.cluster
+
+CEL = '[policy]\nkind = "cel"\nfile = "rules.toml"\n'
+DENY_SHELL = f'[[rule]]\nwhen = \'evidence.tool == "shell"\'\nvote = "reject"\nreason = "no"\n{APPROVE_ALL}'
+WAITING_POLICY = """
+import pathlib, time
+
+def wait_for(name):
+    (pathlib.Path(__file__).parent / f"awaits-{name}").touch()
+    while not (pathlib.Path(__file__).parent / name).exists():
+        time.sleep(0.01)
+
+def decide(_):
+    wait_for("verdict")
+    return "approve"
+
+wait_for("import")
+"""
+
+
+def project(volume: Path, files: dict[str, str]) -> None:
+    """Replace the files of a volume as the kubelet does."""
+    previous = list(volume.glob("..version-*"))
+    version = volume / f"..version-{secrets.token_hex(4)}"
+    version.mkdir(parents=True)
+    for name, text in files.items():
+        (version / name).write_text(text)
+        if not (volume / name).is_symlink():
+            (volume / name).symlink_to(f"..data/{name}")
+    (volume / "..data_tmp").symlink_to(version.name)
+    (volume / "..data_tmp").replace(volume / "..data")
+    for directory in previous:
+        shutil.rmtree(directory)
+
+
+def probe(cluster: Cluster, node: str, path: str) -> tuple[int, str]:
+    """Return the HTTP status of a health check and its reason, or the status 0 if the node does not respond."""
+    address = read_config(cluster.node_dir(node) / "config.toml").monitoring.listen
+    try:
+        response = httpx2.get(f"http://{address}{path}", trust_env=False)
+    except httpx2.TransportError:
+        return 0, ""
+    return response.status_code, response.json().get("reason", "")
+
+
+def wait_for_readiness(cluster: Cluster, node: str) -> None:
+    until(lambda: probe(cluster, node, "/readyz")[0] == 200, f"{node} is ready")
+
+
+@contextmanager
+def mounted_cluster(directory: Path, nodes: int, files: dict[str, str]) -> Iterator[Cluster]:
+    project(directory / "volume", files)
+    with provisioned_cluster(directory / "cluster", start=False, nodes=nodes, metrics=True) as cluster:
+        for node in cluster.ids:
+            NodeOptions(settings_file=directory / "volume" / "node.toml").apply(cluster.node_dir(node))
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with mounted_cluster(tmp_path_factory.mktemp("mounted"), 4, {"node.toml": CEL, "rules.toml": APPROVE_ALL}) as nodes:
+        nodes.start()
+        nodes.start_gate()
+        yield nodes
+
+
+def test_volume_update_is_reported_and_takes_effect_on_reload(cluster: Cluster) -> None:
+    def policies() -> list[Any]:
+        with cluster.client() as client:
+            return [client.status(node=node).policy for node in cluster.ids]
+
+    with PermitClient.from_directory(cluster.directory) as permits:
+        permits.permit("agent-7", "shell", {})
+        settings = f"{CEL}[permits]\nworkers = 2\n"
+        project(cluster.directory.parent / "volume", {"node.toml": settings, "rules.toml": DENY_SHELL})
+        until(lambda: all(policy.changed_files == ("rules.toml",) for policy in policies()), "the edit is reported")
+        assert cluster.acp("doctor").code == ExitCode.CONFLICT
+        for node in cluster.ids:
+            assert run_acp("policy", "reload", "--node-dir", str(cluster.node_dir(node))).code == 0
+        with pytest.raises(PermitDeniedError):
+            permits.permit("agent-7", "shell", {})
+    assert {(policy.pending_change, policy.restart_keys) for policy in policies()} == {(False, ("permits.workers",))}
+
+
+def test_rolling_restart_that_waits_for_readiness_refuses_no_permit(cluster: Cluster) -> None:
+    finished = Event()
+
+    def request_permits() -> None:
+        with PermitClient.from_directory(cluster.directory) as permits:
+            while not finished.wait(0.02):
+                permits.permit("agent-7", "read_file", {})
+
+    with ThreadPoolExecutor(1) as threads:
+        requesting = threads.submit(request_permits)
+        try:
+            for node in cluster.ids:
+                assert cluster.stop(node) == 0
+                cluster.start_node(node)
+                wait_for_readiness(cluster, node)
+        finally:
+            finished.set()
+        requesting.result()
+
+
+def test_scheduled_backup_keeps_the_newest_files_and_recovers_the_settings(cluster: Cluster, tmp_path: Path) -> None:
+    write_private(tmp_path / "passphrase", b"a long passphrase")
+    secret = ("--passphrase-file", str(tmp_path / "passphrase"))
+    command = ("node", "backup", str(tmp_path / "backups"), "--node-dir", str(cluster.node_dir("node-1")), *secret)
+    for options in (("--every", "1s"), ("--every", "0s", "--keep", "2"), ("--keep", "0")):
+        assert run_acp(*command, *options).code == ExitCode.USAGE
+    process = acp_processes.start(*command, "--every", "1s", "--keep", "2", log=tmp_path / "log")
+    try:
+        until(lambda: (tmp_path / "log").read_text().count("saved") >= 3, "three backups were saved")
+    finally:
+        process.terminate()
+    assert process.wait(30) == 0
+    assert run_acp(*command, "--keep", "2").code == 0
+    _, newest = sorted((tmp_path / "backups").iterdir())
+    assert run_acp("node", "restore", str(newest), "--settings-dir", str(tmp_path / "etc"), *secret).code == 0
+    NodeOptions(settings_file=tmp_path / "etc" / "settings.toml").check(tmp_path / "replacement")
+
+
+def test_node_is_live_while_it_loads_and_answers_its_requests_before_it_stops(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "waiting_policy.py").write_text(WAITING_POLICY)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    settings = '[policy]\nkind = "python"\nentry = "waiting_policy:decide"\n'
+    with mounted_cluster(tmp_path, 1, {"node.toml": settings}) as cluster:
+        cluster.local.start()  # A forked test process would not read PYTHONPATH.
+        until((tmp_path / "awaits-import").exists, "the policy is loading")
+        assert [probe(cluster, "node-1", path)[0] for path in ("/livez", "/readyz")] == [200, 503]
+        assert cluster.stop("node-1") == 0
+
+        (tmp_path / "import").touch()
+        cluster.local.start()
+        wait_for_readiness(cluster, "node-1")
+        cluster.start_gate()
+        with PermitClient.from_directory(cluster.directory) as permits, ThreadPoolExecutor(1) as threads:
+            permit = threads.submit(permits.permit, "agent-7", "read_file", {})
+            until((tmp_path / "awaits-verdict").exists, "the policy has the request")
+            cluster.local.children[cluster.node_dir("node-1")].terminate()
+            until(lambda: probe(cluster, "node-1", "/readyz")[0] != 200, "the node is stopping")
+            (tmp_path / "verdict").touch()
+            permit.result()
+        assert cluster.wait_for_exit("node-1") == 0
+
+
+def test_node_is_not_ready_until_its_workers_answer_and_reports_a_rotated_token(tmp_path: Path) -> None:
+    address = f"127.0.0.1:{pick_free_ports(1)[0]}"
+    http = f'protocol = "monitor"\nurl = "http://{address}"\ntoken_file = "token"\n'
+    files = {"node.toml": f'[policy]\nkind = "http"\n[policy.http]\n{http}', "token": secrets.token_hex(32)}
+    with mounted_cluster(tmp_path, 1, files) as cluster:
+        cluster.start()
+        assert "policy server" in probe(cluster, "node-1", "/readyz")[1]
+        with running_worker(tmp_path / "volume" / "token", address=address):
+            wait_for_readiness(cluster, "node-1")
+        project(tmp_path / "volume", files | {"token": secrets.token_hex(32)})
+        with cluster.client() as client:
+            until(lambda: (policy := client.status().policy) and policy.changed_files == ("token",), "a pending edit")
+
+
+def test_node_votes_while_its_http_addresses_are_not_up(tmp_path: Path) -> None:
+    with provisioned_cluster(tmp_path / "cluster", start=False, nodes=1, approving=True) as cluster:
+        missing = {
+            "monitoring": MonitoringSettings("192.0.2.1:9101"),
+            "status_list": StatusListSettings("192.0.2.1:80"),
+        }
+        configure(cluster.node_dir("node-1"), **missing)
+        cluster.start()
+        cluster.decide()
+        until(lambda: cluster.log("node-1").count("Retrying") == 2, "the node reports both addresses")
+        assert cluster.stop("node-1") == 0
+        with socket.create_server(("127.0.0.1", 0)) as taken:
+            configure(cluster.node_dir("node-1"), monitoring=MonitoringSettings(f"127.0.0.1:{taken.getsockname()[1]}"))
+            cluster.start_node("node-1")
+            assert cluster.wait_for_exit("node-1") == ExitCode.UNAVAILABLE
+
+
+def test_voter_spreads_consecutive_requests_over_connections_and_replaces_closed_ones(tmp_path: Path) -> None:
+    (tmp_path / "token").write_text(secrets.token_hex(32))
+    connections = Counter[int]()
+
+    async def respond(request: Request) -> Response:
+        assert request.client is not None
+        connections[request.client.port] += 1
+        is_old = connections[request.client.port] == 2
+        body = json.dumps({"evaluation": {"result": None}, "checks": []})
+        return Response(body, headers={"Connection": "close"} if is_old else None)
+
+    with scripted_server(respond) as server:
+        policy = http_policy("monitor", f"http://127.0.0.1:{server.port}", token_file=str(tmp_path / "token"))
+        evaluate_all(policy, *[call()] * 48)
+    assert Counter(connections.values()) == {2: 16, 1: 16}
+
+
+def test_worker_that_is_told_to_stop_is_not_ready_but_still_answers(tmp_path: Path) -> None:
+    token = secrets.token_hex(32)
+    headers = {"Authorization": f"Bearer {token}"}
+    body = encode(WorkerRequest(Raw(encode(call())), None))
+
+    async def work() -> None:
+        policy = PolicyProcess(PolicySettings(PolicyKind.MONITOR), tmp_path)
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            serving = asyncio.create_task(PolicyServer(policy, token, 60).serve([listener], None, drain_seconds=600))
+            url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+            try:
+                async with httpx2.AsyncClient(base_url=url, trust_env=False, timeout=60) as client:
+                    assert (await client.get("/readyz")).status_code == 200
+                    serving.cancel()
+                    assert [(await client.get(path)).status_code for path in ("/livez", "/readyz")] == [200, 503]
+                    response = await client.post("/v1/evaluate", content=body, headers=headers)
+                    assert (response.status_code, response.headers["Connection"]) == (200, "close")
+            finally:
+                serving.cancel()
+                await asyncio.wait([serving])
+                await policy.end()
+
+    asyncio.run(work())
+
+
+def test_listen_when_up_returns_once_the_address_can_be_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+    addresses = iter(["192.0.2.1:9101", "192.0.2.1:9101", f"127.0.0.1:{pick_free_ports(1)[0]}"])
+    monkeypatch.setattr(probes, "BIND_RETRY_SECONDS", 0)
+    monkeypatch.setattr(probes, "listen_at", lambda _, setting: listen_at(next(addresses), setting))
+    with asyncio.run(probes.listen_when_up("", "monitoring.listen")) as listener:
+        assert listener.getsockname()[0] == "127.0.0.1"
