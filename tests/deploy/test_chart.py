@@ -11,10 +11,10 @@ from typing import Any, NoReturn
 
 import pytest
 import yaml
+from tests.support.chart import CHART, ISSUER, OLDEST_KUBERNETES, TRIAL, VOTER, Manifest, containers, pods, render
 
 from replication import __version__
 from replication.node.config import NodeConfig, parse_config
-from tests.support.chart import CHART, ISSUER, OLDEST_KUBERNETES, TRIAL, VOTER, Manifest, containers, pods, render
 
 Releases = dict[str, dict[str, Manifest]]
 
@@ -112,7 +112,9 @@ def test_chart_pods_are_restricted_and_have_resources_and_no_kubernetes_credenti
 def test_trial_containers_see_only_their_own_token_and_volume(releases: Releases) -> None:
     trial = pods(releases["trial"])
     del trial["acp-test"]
-    mounted = {(name, container): secrets_of(pod, container) for name, pod in trial.items() for container in containers(pod)}
+    mounted = {
+        (name, container): secrets_of(pod, container) for name, pod in trial.items() for container in containers(pod)
+    }
     assert {place: secrets for place, secrets in mounted.items() if secrets} == {
         ("acp-node", "join"): {"acp-node-tokens"},
         ("acp-publisher", "join"): {"acp-publisher-token"},
@@ -154,11 +156,17 @@ def test_trial_voters_have_stable_addresses_and_update_one_at_a_time(releases: R
     assert trial["PodDisruptionBudget/acp-node"]["spec"]["maxUnavailable"] == 1
     for name in (f"acp-node-{index}" for index in range(1, 5)):
         service = trial[f"Service/{name}"]["spec"]
-        assert (service["type"], service["publishNotReadyAddresses"], "clusterIP" in service) == ("ClusterIP", True, False)
+        assert (service["type"], service["publishNotReadyAddresses"], "clusterIP" in service) == (
+            "ClusterIP",
+            True,
+            False,
+        )
         assert service["selector"]["statefulset.kubernetes.io/pod-name"] == name
     node_containers = containers(spec["template"])
     assert "--address=$(POD).security.svc.cluster.local:7001" in node_containers["join"]["args"]
-    paths = [node_containers["node"][f"{kind}Probe"]["httpGet"]["path"] for kind in ("startup", "liveness", "readiness")]
+    paths = [
+        node_containers["node"][f"{kind}Probe"]["httpGet"]["path"] for kind in ("startup", "liveness", "readiness")
+    ]
     assert paths == ["/livez", "/livez", "/readyz"]
 
 

@@ -19,6 +19,7 @@ def test_doctor_reports_stopped_nodes_lost_quorum_and_readable_keys(make_cluster
     cluster.settle()
     healthy = until(lambda: run_doctor_if_healthy(cluster), "the doctor reports no findings")
     assert (healthy.out, "4 nodes responded" in healthy.err) == ("", True)
+    assert "Permit probe passed on node-1, node-2, node-3, node-4" in cluster.acp("doctor", "--node", "node-1").err
 
     leader = cluster.coordinator()
     other = next(node for node in cluster.ids if node != leader)

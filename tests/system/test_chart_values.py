@@ -8,7 +8,6 @@ from collections.abc import Callable
 from typing import NoReturn
 
 import pytest
-
 from tests.support.chart import CHART, ISSUER, TRIAL, VOTER, Manifest, RejectedValuesError, pods, render
 
 MONITOR_FILE = {"kind": "monitor", "file": "monitor.toml"}

@@ -40,7 +40,8 @@ podAnnotations: {}
 voter:
   # Required. The Secret whose key `token` contains the voter's join token. Only a new volume needs the Secret to exist.
   tokenSecret: ""
-  # Required. The HOST:PORT at which the other voters and the agents reach this voter. The audit log records it.
+  # Required. The HOST:PORT at which the other voters and the agents reach this voter. The audit log records it,
+  # so a change also needs the voters' approval of `acp admin voters replace NAME --address HOST:PORT`.
   address: ""
   # The Service behind that address. It uses the address's port, which is also the node port of a NodePort Service.
   service:

@@ -183,7 +183,7 @@ def distribute_tokens(plan: Plan, secrets: Secrets, directory: Path) -> None:
     tokens_dir = directory.with_name("tokens")
     tokens_dir.mkdir(exist_ok=True)
     records = json.loads(acp_issuer(directory, "list", "--json"))["names"]
-    expired = {record["name"] for record in records if record["token"] == "expired"}
+    expired = {record["name"] for record in records if record["token"] == "expired"}  # noqa: S105
     places = [("node", name, FOUNDERS_SECRET, name) for name in plan.founders]
     places += [("viewer", name, f"{name}-token", "token") for name in plan.viewers]
     updates: dict[str, dict[str, bytes]] = {}

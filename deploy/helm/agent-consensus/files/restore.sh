@@ -1,7 +1,7 @@
 #!/bin/sh
 # Restores a node's backup onto a new volume, while the pod's init container waits to join.
 #
-#   restore.sh [FILE]     Restore FILE, or the newest file in /backups, beside the node directory. The passphrase is
+#   restore.sh [FILE]     Restore FILE, or the newest full backup in /backups, beside the node directory. The passphrase is
 #                         read from standard input.
 #   restore.sh --finish   Move a restored directory into place. The pod runs this before it joins.
 set -eu
@@ -19,9 +19,9 @@ if [ -e "$ACP_NODE_DIR/config.toml" ]; then
     echo "error: $ACP_NODE_DIR already contains a node. Delete the pod's volume claim and the pod first." >&2
     exit 1
 fi
-backup=${1:-$(find /backups -maxdepth 1 -name '*.backup' | sort | tail -n 1)}
+backup=${1:-$(find /backups -maxdepth 1 -name '*Z.backup' | sort | tail -n 1)}
 if [ -z "$backup" ]; then
-    echo "error: /backups contains no backup. Copy one there with kubectl cp, or replace the voter." >&2
+    echo "error: /backups contains no backup with keys. Copy one there with kubectl cp, or replace the voter." >&2
     exit 1
 fi
 umask 077

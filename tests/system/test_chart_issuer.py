@@ -1,0 +1,124 @@
+"""The chart's init container for the issuer, with the real `acp` command and Secrets in memory."""
+
+from __future__ import annotations
+
+import importlib.util
+import io
+import os
+import shutil
+import sys
+import tarfile
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from tests.support.chart import CHART
+from tests.support.real_cluster import until
+
+from replication.issuer.tokens import parse_token
+
+
+class CrashError(Exception):
+    """The container was killed."""
+
+
+class WaitingError(Exception):
+    """The container waits for the administrator."""
+
+
+class MemorySecrets:
+    """Secrets that can crash the container before or after a write."""
+
+    def __init__(self) -> None:
+        self.data: dict[str, dict[str, bytes]] = {}
+        self.crash = ""
+
+    def read(self, name: str) -> dict[str, bytes]:
+        return self.data.get(name, {})
+
+    def write(self, name: str, data: dict[str, bytes]) -> None:
+        if self.crash == f"before {name}":
+            raise CrashError
+        self.data[name] = self.read(name) | data
+        if self.crash == f"after {name}":
+            raise CrashError
+
+
+@pytest.fixture
+def script(monkeypatch: pytest.MonkeyPatch) -> Any:
+    def wait_for(condition: Callable[[], object], _: str) -> None:
+        if not condition():
+            raise WaitingError
+
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    monkeypatch.setattr(os, "sync", lambda: None)
+    spec = importlib.util.spec_from_file_location("prepare_issuer", CHART / "files" / "prepare_issuer.py")
+    assert spec is not None
+    assert spec.loader is not None
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    monkeypatch.setattr(module, "wait_for", wait_for)
+    return module
+
+
+@pytest.fixture
+def plan(script: Any) -> Any:
+    return script.Plan("acp", "issuer.example.com:7443", "acp", ["a"], "", ["console"], "1h", 1)
+
+
+def root_file(secrets: MemorySecrets, name: str) -> bytes:
+    with tarfile.open(fileobj=io.BytesIO(secrets.data["root-ca"]["ca.tar"])) as archive:
+        file = archive.extractfile(f"ca/ca/{name}")
+        assert file is not None
+        return file.read()
+
+
+def test_prepare_after_crashes_ends_with_one_root_ca_that_is_not_on_the_volume(
+    script: Any, plan: Any, tmp_path: Path
+) -> None:
+    secrets = MemorySecrets()
+    for secrets.crash in ("before root-ca", "after root-ca", "after node-tokens"):
+        with pytest.raises(CrashError):
+            script.prepare(plan, secrets, tmp_path)
+    secrets.crash = ""
+    founder = secrets.data["node-tokens"]["a"]
+    script.prepare(plan, secrets, tmp_path)
+    assert secrets.data["node-tokens"] == {"a": founder}
+    assert parse_token(secrets.data["console-token"]["token"].decode()).role == "viewer"
+    assert root_file(secrets, "ca.crt") == (tmp_path / "issuer" / "ca" / "ca.crt").read_bytes()
+    key = root_file(secrets, "ca.key")
+    assert not any(key in file.read_bytes() for file in tmp_path.rglob("*") if file.is_file())
+
+
+def test_prepare_with_lost_volume_or_missing_root_waits_and_changes_no_secret(
+    script: Any, plan: Any, tmp_path: Path
+) -> None:
+    secrets = MemorySecrets()
+    script.prepare(plan, secrets, tmp_path)
+    complete = secrets.data
+    secrets.data = {name: data for name, data in complete.items() if name != "root-ca"}
+    with pytest.raises(WaitingError):
+        script.prepare(replace(plan, generation=2), secrets, tmp_path)
+    with pytest.raises(SystemExit):
+        script.prepare(replace(plan, founders=["b"]), secrets, tmp_path)
+    shutil.rmtree(tmp_path / "issuer")
+    for remaining in ("root-ca", "node-tokens"):
+        secrets.data = {remaining: complete[remaining]}
+        with pytest.raises(WaitingError):
+            script.prepare(plan, secrets, tmp_path)
+        assert secrets.data == {remaining: complete[remaining]}
+
+
+def test_prepare_with_expired_unused_token_replaces_it(script: Any, plan: Any, tmp_path: Path) -> None:
+    secrets = MemorySecrets()
+    script.prepare(replace(plan, token_lifetime="1s", viewers=[]), secrets, tmp_path)
+    first = secrets.data["node-tokens"]["a"]
+
+    def is_replaced() -> bool:
+        script.distribute_tokens(plan, secrets, tmp_path / "issuer")
+        return secrets.data["node-tokens"]["a"] != first
+
+    until(is_replaced, "the expired token is replaced")
