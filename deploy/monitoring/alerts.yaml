@@ -186,6 +186,13 @@ groups:
           summary: '{{ $labels.instance }} cannot renew its TLS certificate through the issuer.'
           description: The process retries, and works until its certificate expires. Its log has the cause.
           runbook: deploy/docs/operate/certificates.md#diagnose-a-failing-renewal
+      - alert: AcpIssuerExpiring
+        expr: acp_issuer_expiry_timestamp_seconds - time() < 90 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: The intermediate CA of the issuer {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
+          description: Every TLS certificate that the issuer has signed expires by then. The rotation needs the root CA.
+          runbook: deploy/docs/operate/issuer.md#rotate-the-issuers-key
       - alert: AcpSlowDisk
         expr: histogram_quantile(0.99, sum by (cluster, instance, le) (rate(acp_write_duration_seconds_bucket[5m]))) > 0.25
         for: 5m

@@ -16,3 +16,8 @@ scrape_configs:
     static_configs:
       - targets: ["a.example:9102", "b.example:9102", "agents-1.example:9102"]
         labels: {cluster: agent-consensus}
+  # The --metrics address of `acp service issue`.
+  - job_name: agent-consensus-issuer
+    static_configs:
+      - targets: ["issuer.example:9102"]
+        labels: {cluster: agent-consensus}

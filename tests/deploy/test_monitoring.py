@@ -23,6 +23,7 @@ from tests.support.snapshots import snapshot
 from replication.cli.status_list import StatusListMetrics
 from replication.gate.sources import StatusListSource
 from replication.gate.sync import Progress, StatusListSync
+from replication.issuer.metrics import METRICS as ISSUER_METRICS
 from replication.node.metrics import node_metrics
 
 DIRECTORY = Path(__file__).parents[2] / "deploy" / "monitoring"
@@ -47,7 +48,8 @@ def exported_labels() -> dict[str, set[str]]:
     follower.sources["a"] = Progress(StatusListSource())
     registry.register(StatusListMetrics({"gate": follower}.copy))
     samples = [sample for metric in (*node_metrics(snapshot()), *registry.collect()) for sample in metric.samples]
-    return {sample.name: set(sample.labels) for sample in samples} | {"up": set()}
+    issuer = {metric.name: set(metric.labels) for metric in ISSUER_METRICS}
+    return {sample.name: set(sample.labels) for sample in samples} | issuer | {"up": set()}
 
 
 @cache
@@ -252,6 +254,10 @@ CASES: Final[dict[str, tuple[Series, Series]]] = {
     "AcpCertificateRenewalFailing": (
         per_node("acp_tls_renewal_failing", "1x60"),
         per_node("acp_tls_renewal_failing", "0x20 1x10"),
+    ),
+    "AcpIssuerExpiring": (
+        {"acp_issuer_expiry_timestamp_seconds": f"{89 * 86400}x60"},
+        {"acp_issuer_expiry_timestamp_seconds": f"{91 * 86400}x60"},
     ),
     "AcpStatusListUnusable": (
         per_node("acp_status_list_unusable", "0x28 1x9", cause="stale"),

@@ -18,6 +18,7 @@ PEERS: Final = "tests/integration/node/test_peers.py"
 DEV: Final = "tests/system/test_dev.py"
 DEV_DIRECTORY: Final = "tests/integration/cli/test_dev.py"
 HOST_SERVICES: Final = "tests/integration/admin/test_host_services.py"
+ISSUER: Final = "tests/system/test_issuer.py"
 RULES: Final = "tests/unit/ledger/test_rules.py"
 CHAINS: Final = "tests/integration/node/test_certificate_chains.py"
 RENEWER: Final = "tests/integration/client/test_renewer.py"
@@ -338,6 +339,10 @@ MUTANTS_BY_TOPIC: Final = {
                "permits/collector.py", "if self.is_allowed:  # This", "if False:  # This"),
     ),
     "sidecar": (
+        Mutant("probe-ignores-holds", SIDECAR, "gate_probe",
+               "cli/sidecar.py", "None if result.allowed else result.status.value", "None"),
+        Mutant("misspelled-probe-succeeds", SIDECAR, "gate_probe",
+               "cli/status_list.py", "return 404, ", "return 200, "),
         Mutant("caller-names-other-agent", SIDECAR, "outside_its_family",
                "sidecar/callers.py", "if not covers(self.family, name):", "if False:"),
         Mutant("call-not-bound-to-caller", SIDECAR, "outside_its_family",
@@ -951,6 +956,32 @@ MUTANTS_BY_TOPIC: Final = {
                "node/server.py", "await self._permits.drain()", "pass"),
         Mutant("ready-without-policy-server", NODE_OPERATIONS, "workers_answer",
                "node/server.py", "if self._permits.awaits_policy_server:", "if False:"),
+    ),
+    "issuer": (
+        Mutant("used-token-accepted", ISSUER, "used_by_another",
+               "issuer/admission.py", "if holder_key(request) != grant.readmitted_key:", "if False:"),
+        Mutant("token-not-checked-under-lock", ISSUER, "race",
+               "issuer/admission.py", "            _require_usable(record, grant, request)\n            genesis", "            genesis"),
+        Mutant("edited-token-accepted", ISSUER, "edited",
+               "issuer/admission.py", "not hmac.compare_digest(grant.digest, token.digest)", "False"),
+        Mutant("expired-token-accepted", ISSUER, "expired",
+               "issuer/admission.py", "time.time() * 1000 > grant.expires_ms", "False"),
+        Mutant("request-chooses-name", ISSUER, "another_role",
+               "issuer/admission.py", "(request.role, request.name) != (token.role, token.name)", "False"),
+        Mutant("node-passes-as-issuer", ISSUER, "false_endpoint",
+               "issuer/connection.py", "self._tls.hostname_checks_common_name = False", "self._tls.check_hostname = False"),
+        Mutant("unnamed-ca-trusted", ISSUER, "trusts_no_ca",
+               "issuer/connection.py", " if pki.fingerprint(ca) in token.authorities", ""),
+        Mutant("genesis-not-compared", ISSUER, "forged",
+               "issuer/joining.py", "not token.describes(genesis) or ", ""),
+        Mutant("founder-weight-chosen", ISSUER, "forged_genesis",
+               "issuer/tokens.py", "has_equal_weights and ", ""),
+        Mutant("founder-key-replaced", ISSUER, "forged_genesis",
+               "issuer/joining.py", "if has_founder_token and", "if False and"),
+        Mutant("identity-not-compared", ISSUER, "forged_response",
+               "issuer/joining.py", "identity != Identity(genesis.cluster, token.role, token.name, token.agents)", "False"),
+        Mutant("name-taken-without-replace", ISSUER, "held_name",
+               "issuer/administration.py", "is_held and not may_replace", "False"),
     ),
     "console": (
         Mutant("page-served-without-session", CONSOLE, "without_its_own_check",

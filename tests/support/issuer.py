@@ -20,7 +20,7 @@ from replication.admin.addresses import pick_free_ports
 
 T = TypeVar("T")
 
-SECONDS = 120.0
+SECONDS = 90.0
 """The limit of every wait. Only a failing test reaches it."""
 
 ALLOW_ALL = """[[rule]]

@@ -9,12 +9,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from tests.support.issuer import SECONDS, IssuedCluster, free_address, issued_cluster, wait_for
 
 from replication import PermitClient
 from replication.crypto import pki
 from replication.issuer.tokens import parse_token
 from replication.node.config import read_config
-from tests.support.issuer import SECONDS, IssuedCluster, free_address, issued_cluster, wait_for
 
 FOUNDERS = ("node-1", "node-2", "node-3", "node-4")
 
@@ -62,7 +62,9 @@ def test_join_lost_volume_needs_only_readmit_and_votes(cluster: IssuedCluster) -
 
     options = ("--dir", directory, *cluster.node_options("node-4"), "--wait")
     process = cluster.start("again", "join", cluster.tokens["node-4"], *options)
-    command = wait_for(lambda: re.search(r"acp (admin issuer readmit \S+ --key \w{64})", cluster.log("again")), "a hint")
+    command = wait_for(
+        lambda: re.search(r"acp (admin issuer readmit \S+ --key \w{64})", cluster.log("again")), "a hint"
+    )
     cluster.run(*command[1].split())
     assert process.wait(SECONDS) == 0
 
@@ -163,7 +165,9 @@ def test_join_adds_renewal_to_a_cluster_from_the_file_flow(tmp_path: Path) -> No
     try:
         cluster.run("admin", "enroll", "invite", cluster.ca_dir)
         invitation = ("--invitation", cluster.ca_dir / "invitation.json")
-        cluster.run("admin", "enroll", "key", node, *invitation, "--name=node-1", "--address", cluster.addresses["node-1"])
+        cluster.run(
+            "admin", "enroll", "key", node, *invitation, "--name=node-1", "--address", cluster.addresses["node-1"]
+        )
         cluster.run("admin", "enroll", "genesis", "--ca-dir", cluster.ca_dir, node / "node-1.join.json")
         cluster.run("admin", "enroll", "install", node, cluster.ca_dir / "bundles" / "node-1.bundle.json")
         cluster.start_node("node-1")

@@ -70,7 +70,7 @@ from replication.schema.genesis import Genesis, parse_genesis
 from replication.schema.records import Block, QuorumCertificate
 from replication.storage.database import Store, Write
 from replication.v1 import peer_pb2
-from replication.verify.genesis_file import load_genesis
+from replication.verify.genesis_file import EPOCHS_FILE, load_genesis
 
 MAX_LINE_BYTES: Final = 16 * 1024 * 1024
 """The maximum length of a line in a backup. It fits the largest block, and the other lines are shorter."""
@@ -360,7 +360,9 @@ def _files_to_encrypt(checked: CheckedNodeDirectory) -> dict[str, str]:
     node_dir = checked.node_dir
     config = checked.config
     paths = {*node_dir.required, *node_dir.ca_certificate_file.parent.glob("[!.]*")}
-    paths.update(path for name in (RECORD_FILE, ISSUER_FILE, "*.join.json") for path in node_dir.path.glob(name))
+    paths.update(
+        path for name in (RECORD_FILE, ISSUER_FILE, EPOCHS_FILE, "*.join.json") for path in node_dir.path.glob(name)
+    )
     root = node_dir.path.absolute()
     inputs = (path.relative_to(root) for path in input_files(root, config) if path.is_relative_to(root))
     paths.update(node_dir.path / path for path in inputs if ".." not in path.parts)

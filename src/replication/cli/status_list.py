@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, NamedTuple
+from typing import Annotated
 
 import typer
 from prometheus_client import CollectorRegistry, make_asgi_app
@@ -19,6 +19,7 @@ from prometheus_client.registry import Collector
 
 from replication._util.listener import listen_at
 from replication._util.logs import configure_logging
+from replication._util.metrics import MetricDescription
 from replication._util.systemd import notify_unless_start_fails
 from replication.api.renewal import is_renewal_failing
 from replication.cli.options import ConnectionOptions, EpochOption, trusted_epoch
@@ -139,15 +140,6 @@ async def serve_metrics(
 
     with listen_at(address, "--metrics") as listener:
         await serve_http(application, listener, connections=16)
-
-
-class MetricDescription(NamedTuple):
-    """The declaration of a Prometheus metric family."""
-
-    name: str
-    type: str
-    labels: tuple[str, ...]
-    help: str
 
 
 _AGE = MetricDescription(

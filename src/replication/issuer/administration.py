@@ -172,7 +172,7 @@ def create(directory: IssuerDirectory, plan: IssuerPlan, delegation: Delegation 
         directory.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         directory.path.chmod(0o700)  # The directory may have existed with a wider mode.
         create_registry(directory.registry_file)
-        for file in (directory.roots_file, directory.server_file, directory.client_key):
+        for file in (directory.roots_file, directory.server_file, directory.client.tls_key):
             file.parent.mkdir(mode=0o700, exist_ok=True)
     with directory.registry(writes=True) as registry:
         _install(directory, delegation)

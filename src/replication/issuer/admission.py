@@ -1,7 +1,7 @@
 """The issuer's decisions: which host may join, and which host may renew its TLS certificate.
 
 Every check of a join precedes the binding of its token, so a refused host can correct its request and use the same
-token. A stranger's request costs one lookup and at most one signature check, and never takes the registry's write lock.
+token. A stranger's request costs one lookup and a few signature checks, and never takes the registry's write lock.
 """
 
 from __future__ import annotations
@@ -81,27 +81,29 @@ class Issuer:
             self._membership = Membership(self.directory, genesis, self._endpoints)
         return self._membership
 
-    def check_token(self, token: Token) -> None:
-        """Authenticate the holder of a token, and charge the request to its name.
+    def check_application(self, token: Token, raw_request: bytes) -> JoinRequest:
+        """Authenticate a host that applies with a token, and return its join request.
 
-        Raises:
-            EnrollmentError: The token is unknown, edited or expired.
-            IssuerUnavailableError: The holder sends too many requests.
-        """
-        with self.directory.registry() as registry:
-            _look_up(registry, token)
-        _charge(self._applications, token.name)
-
-    async def join(self, token: Token, raw_request: bytes) -> Admission | Pending:
-        """Bind a token to the key in a join request, and return the host's certificate once the cluster exists.
+        Only a host that may use the token is charged, so a stolen used token cannot exhaust its name's quota.
 
         Raises:
             OperatorError: The token or the request is refused.
+            IssuerUnavailableError: The host sends too many requests.
+        """
+        with self.directory.registry() as registry:
+            record, grant = _look_up(registry, token)
+        request = self._read_request(token, raw_request)
+        _require_usable(record, grant, request)
+        _charge(self._applications, token.name)
+        return request
+
+    async def join(self, token: Token, request: JoinRequest) -> Admission | Pending:
+        """Bind a token to the key in a request from `check_application`, and admit the host once the cluster exists.
+
+        Raises:
+            OperatorError: Another host has just used the token, or the request conflicts with a member.
             IssuerUnavailableError: The host has to try again later.
         """
-        request = self._read_request(token, raw_request)
-        with self.directory.registry() as registry:
-            _require_usable(*_look_up(registry, token), request)
         genesis = self.directory.genesis()
         if genesis is not None:
             await self._refresh_membership(genesis, request)

@@ -77,15 +77,10 @@ class IssuerConnection:
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         tls.check_hostname = False
         tls.verify_mode = ssl.CERT_NONE  # The fingerprints authenticate the response.
-        _, body = await _exchange(token.address, tls, AUTHORITIES_PATH, None, MAX_PEM_BYTES)
-        try:
-            offered = [pki.certificate_to_pem(ca) for ca in pki.load_ca_bundle(body)]
-        except CertificateError:
-            offered = []
-        trusted = [ca for ca in offered if pki.fingerprint(ca) in token.authorities]
-        if not trusted:
-            raise _untrusted(token.address, "it does not have the CA that the token names")
-        return cls(token.address, b"".join(trusted))
+        connection = cls(token.address, await _fetch_roots(token, tls))
+        if len(token.authorities) > 1:  # An attacker could have withheld one CA from the unauthenticated response.
+            connection = cls(token.address, await _fetch_roots(token, connection._tls))
+        return connection
 
     async def invitation(self) -> Invitation:
         """Fetch the data that the host needs to create its join request."""
@@ -117,6 +112,19 @@ class IssuerConnection:
         raise _REFUSALS.get(refusal.reason, EnrollmentError)(shorten(refusal.message))
 
 
+async def _fetch_roots(token: Token, tls: ssl.SSLContext) -> bytes:
+    """Return those of the server's root CAs that a token names. The server lacks one after a rotation has finished."""
+    _, body = await _exchange(token.address, tls, AUTHORITIES_PATH, None, MAX_PEM_BYTES)
+    try:
+        offered = [pki.certificate_to_pem(ca) for ca in pki.load_ca_bundle(body)]
+    except CertificateError:
+        offered = []
+    trusted = [ca for ca in offered if pki.fingerprint(ca) in token.authorities]
+    if not trusted:
+        raise _untrusted(token.address, "it does not have the CA that the token names")
+    return b"".join(trusted)
+
+
 def shorten(message: str) -> str:
     """Return a message from the issuer as one printable line of limited length."""
     return printable(message[:MAX_MESSAGE_LENGTH])
@@ -138,6 +146,8 @@ async def _exchange(address: str, tls: ssl.SSLContext, path: str, body: bytes | 
         cause = _root_cause(error)
         if isinstance(cause, ssl.SSLCertVerificationError):
             raise _untrusted(address, f"its TLS certificate was rejected ({cause.verify_message})") from error
+        if body is None and type(cause) is ssl.SSLError:  # A subclass would mean that the connection was lost.
+            raise _untrusted(address, f"the TLS handshake failed ({cause.reason})") from error
         is_timeout = isinstance(error, TimeoutError | httpx2.TimeoutException)
         problem = "no response in time" if is_timeout else shorten(str(cause) or type(cause).__name__)
         raise errors.IssuerUnavailableError(

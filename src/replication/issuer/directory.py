@@ -26,7 +26,9 @@ from replication._util.escape import shell_quote
 from replication._util.files import read_file, read_private, require_protected, write_private
 from replication._util.limits import MAX_GENESIS_BYTES
 from replication.admin.ca import CertificateAuthority, read_enrollment_file
+from replication.api.credentials import credential_paths
 from replication.crypto import pki
+from replication.crypto.roles import Role
 from replication.issuer.errors import IssuerError
 from replication.issuer.registry import Registry, open_registry
 from replication.issuer.tokens import Charter
@@ -70,8 +72,7 @@ class IssuerDirectory:
         self.genesis_file = path / "genesis.json"
         self.epochs_file = path / EPOCHS_FILE
         self.server_file = path / "tls" / "server.pem"
-        self.client_certificate = path / "clients" / "operator.crt"
-        self.client_key = path / "clients" / "operator.key"
+        self.client = credential_paths(path, Role.OPERATOR)
         self._genesis: Genesis | None = None
 
     def settings(self) -> IssuerSettings:
@@ -116,10 +117,12 @@ class IssuerDirectory:
         expires = pki.expiry(self.intermediate().certificates)
         if expires - now > EXPIRY_WARNING:
             return ""
+        is_root_due = max(ca.not_valid_after_utc for ca in pki.load_ca_bundle(self.roots())) - now <= EXPIRY_WARNING
+        root_advice = " The root CA expires too, so rotate it first with acp admin certs rotate." * is_root_due
         return (
             f"The issuer's intermediate CA {'expires' if expires > now else 'expired'} on {expires:%Y-%m-%d %H:%M} "
-            "UTC, and so does every TLS certificate that it has signed. Run: acp admin issuer rotate --issuer-dir "
-            f"{shell_quote(self.path)} --ca-dir CA_DIR"
+            "UTC. No TLS certificate that it signs is valid after that time."
+            f"{root_advice} Run: acp admin issuer rotate --issuer-dir {shell_quote(self.path)} --ca-dir CA_DIR"
         )
 
 

@@ -14,6 +14,7 @@ import contextlib
 import datetime as dt
 import fcntl
 import os
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -201,7 +202,7 @@ async def _attempt(options: JoinOptions) -> JoinResult | str:
 def _check_input(options: JoinOptions, token: Token) -> Identity | None:
     """Check everything that does not need the issuer, and return the identity that the directory already has."""
     directory = options.directory
-    _check_role(options, token.role, f"The token is for {token.role.value} {token.name}")
+    check_role(options, token.role, f"The token is for {token.role.value} {token.name}")
     if token.cluster:
         _check_cluster(options, token.cluster.hex(), "The token")
     if (directory / UNFINISHED_FILE).exists() and not (directory / ISSUER_FILE).exists():
@@ -220,7 +221,8 @@ def _check_input(options: JoinOptions, token: Token) -> Identity | None:
     return None
 
 
-def _check_role(options: JoinOptions, role: Role, subject: str) -> None:
+def check_role(options: JoinOptions, role: Role, subject: str) -> None:
+    """Raise `ReplicationError` unless the options suit a role. `subject` is a clause that names the role."""
     if options.role not in (None, role):
         raise TokenMismatchError(f"{subject}, but --role is {options.role}. Use a token for that role.")
     if role is not Role.NODE and (options.node or options.address or options.listen):
@@ -370,6 +372,8 @@ def _verify(options: JoinOptions, token: Token, request: JoinRequest, admission:
         raise _contradiction(token, f"its genesis file or epoch history is invalid ({error})") from error
     if not token.describes(genesis) or genesis.nonce != request.nonce:
         raise _contradiction(token, "its genesis file has another cluster ID, founders or rules than the token")
+    if not token.cluster and genesis.created_ms / 1000 > time.time() + pki.CLOCK_ALLOWANCE.total_seconds():
+        raise _contradiction(token, "its genesis file was created in the future, or this host's clock is behind")
     _check_cluster(options, genesis.cluster, "The issuer's genesis file")
     if (directory / "genesis.json").exists() and load_genesis(directory / "genesis.json").raw != genesis.raw:
         raise _contradiction(token, f"its genesis file differs from the one in {directory}")
@@ -450,7 +454,7 @@ def _configure_joined(options: JoinOptions) -> JoinResult:
         raise EnrollmentError(f"{directory} has joined, but its TLS certificate is missing. Restore it from a backup.")
     result = _describe(directory, roles[0])
     identity = result.identity
-    _check_role(options, identity.role, f"{directory} belongs to {identity.role.value} {identity.name}")
+    check_role(options, identity.role, f"{directory} belongs to {identity.role.value} {identity.name}")
     _check_cluster(options, identity.cluster, str(directory))
     with contextlib.suppress(TokenMalformedError):
         _require_token_for(directory, result, options.read_token())

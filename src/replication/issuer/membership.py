@@ -36,7 +36,6 @@ from replication.schema.epochs import (
     Voter,
 )
 from replication.schema.genesis import Genesis
-from replication.verify import EpochChain
 from replication.verify.genesis_file import load_epochs
 
 CALL_SECONDS: Final = 8.0
@@ -88,14 +87,31 @@ class Membership:
         Raises:
             IssuerUnavailableError: No node responded.
         """
-        async with self._connect() as client:
+        try:
+            await self._follow_all(())
+        except IssuerUnavailableError:  # All known voters may have left since the last refresh.
+            if not (nodes := self._joined_nodes()):
+                raise
+            await self._follow_all(nodes)
+
+    def _joined_nodes(self) -> list[Endpoint]:
+        """Return the nodes that have joined through the issuer, but are not known as voters at that address."""
+        known = {(voter.address, voter.id) for voter in self.epochs.latest.voters}
+        with self._directory.registry() as registry:
+            requests = [record.request for record in registry.records() if record.role is Role.NODE]
+        nodes = [(request.address, request.name) for request in requests if request is not None]
+        return [Endpoint(*node) for node in nodes if node not in known]
+
+    async def _follow_all(self, nodes: Sequence[Endpoint]) -> None:
+        async with self._connect(nodes) as client:
             voters = list(dict.fromkeys(endpoint.voter_id for endpoint in client.config.endpoints))
             results = await asyncio.gather(*(self._follow(client, voter) for voter in voters), return_exceptions=True)
-            if all(isinstance(result, BaseException) for result in results):
-                raise next(result for result in results if isinstance(result, BaseException))
+            failures = [result for result in results if isinstance(result, BaseException)]
+            if len(failures) == len(voters):
+                raise failures[0]
 
     async def _follow(self, client: AsyncClient, voter: str) -> None:
-        epochs: EpochChain = self.epochs.copy()
+        epochs = self.epochs.copy()
         await client.follow_epochs(epochs, node=voter, timeout_seconds=FOLLOW_SECONDS)
         if self.epochs.learn(epochs):
             write_file(self._directory.epochs_file, self.epochs.text)
@@ -126,10 +142,10 @@ class Membership:
         return previous.id
 
     @asynccontextmanager
-    async def _connect(self) -> AsyncIterator[AsyncClient]:
+    async def _connect(self, nodes: Sequence[Endpoint] = ()) -> AsyncIterator[AsyncClient]:
         try:
             config = ClientConfig.from_directory(self._directory.path, Role.OPERATOR)
-            config = replace(config, endpoints=self._endpoints + config.endpoints)
+            config = replace(config, endpoints=(*self._endpoints, *nodes, *config.endpoints))
             async with AsyncClient(config, rounds=1, timeout_seconds=CALL_SECONDS) as client:
                 yield client
         except ReplicationError as error:

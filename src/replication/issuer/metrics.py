@@ -9,24 +9,25 @@ from typing import Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from replication._util.metrics import MetricDescription
 from replication.crypto import pki
 from replication.issuer.directory import IssuerDirectory
 
-_REQUESTS: Final = (
+_REQUESTS: Final = MetricDescription(
     "acp_issuer_requests_total",
     "counter",
     ("operation", "result"),
     "Number of join and renew requests. The result is `ok`, `pending` or an error code.",
 )
-_EXPIRY: Final = (
+_EXPIRY: Final = MetricDescription(
     "acp_issuer_expiry_timestamp_seconds",
     "gauge",
     (),
     "Unix time at which the issuer's intermediate CA expires, together with every TLS certificate that it has signed.",
 )
 
-METRICS: Final[tuple[tuple[str, str, tuple[str, ...], str], ...]] = (_REQUESTS, _EXPIRY)
-"""The name, type, labels and description of each metric."""
+METRICS: Final = (_REQUESTS, _EXPIRY)
+"""The metric families that the issuer exports."""
 
 
 class IssuerMetrics(Collector):
@@ -37,10 +38,9 @@ class IssuerMetrics(Collector):
         self._directory = directory
 
     def collect(self) -> Iterator[Metric]:
-        name, _, labels, description = _REQUESTS
-        requests = CounterMetricFamily(name, description, labels=labels)
+        requests = CounterMetricFamily(_REQUESTS.name, _REQUESTS.help, labels=_REQUESTS.labels)
         for values, count in dict(self.requests).items():
             requests.add_metric(values, count)
         yield requests
-        name, _, _, description = _EXPIRY
-        yield GaugeMetricFamily(name, description, pki.expiry(self._directory.intermediate().certificates).timestamp())
+        expires = pki.expiry(self._directory.intermediate().certificates)
+        yield GaugeMetricFamily(_EXPIRY.name, _EXPIRY.help, expires.timestamp())

@@ -28,11 +28,12 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
 from replication._util.codec import MalformedError, decode, encode
-from replication._util.files import KeyFileError, write_file, write_private
+from replication._util.files import KeyFileError, write_private
 from replication._util.http import connection_of, serve_http
 from replication._util.listener import listen_at
 from replication._util.ratelimit import RateLimiter
 from replication._util.systemd import notify_ready
+from replication.api.credentials import install_certificate
 from replication.crypto import pki
 from replication.crypto.renewal_messages import RENEW_PATH, Refusal, RenewalRequest
 from replication.crypto.roles import CertificateExpiredError, Identity, Role
@@ -66,6 +67,10 @@ REFUSALS_PER_SECOND: Final = 1
 REFUSAL_BURST: Final = 20
 MAX_REFUSAL_DELAY_SECONDS: Final = 2.0
 
+REFUSAL_LOG_SECONDS: Final = 60.0
+"""The interval at which frequent refusals with the same error code are logged. The metrics count all refusals."""
+REFUSAL_LOG_BURST: Final = 5
+
 _HEADERS: Final = {"Connection": "close", "Cache-Control": "no-store"}
 
 _log = logging.getLogger(__name__)
@@ -79,7 +84,7 @@ class IssuerService:
         self._directory = issuer.directory
         self._metrics = IssuerMetrics(issuer.directory)
         self._refusals = RateLimiter(REFUSALS_PER_SECOND, REFUSAL_BURST, MAX_REFUSAL_DELAY_SECONDS)
-        self._refusal_logs = RateLimiter(1 / 10, REFUSAL_BURST)
+        self._refusal_logs = RateLimiter(1 / REFUSAL_LOG_SECONDS, REFUSAL_LOG_BURST)
         self._warnings = RateLimiter(1 / WARNING_INTERVAL_SECONDS, 1)
         self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self._tls.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -147,10 +152,10 @@ class IssuerService:
     async def _join(self, request: Request) -> object:
         application = decode(await _read_body(request), Application)
         token = parse_token(application.token)
-        self._issuer.check_token(token)
+        join_request = self._issuer.check_application(token, application.request.encode())
         connection_of(request.scope).mark_used(token.name)
         self._renew_client_certificate()
-        return await self._issuer.join(token, application.request.encode())
+        return await self._issuer.join(token, join_request)
 
     async def _renew(self, request: Request) -> object:
         renewal = decode(await _read_body(request), RenewalRequest)
@@ -231,8 +236,8 @@ class IssuerService:
         ca = self._directory.intermediate()
         if genesis is not None and _is_due(self._client_certificate, ca.certificates):
             certificate, key = ca.issue(Identity(genesis.cluster, Role.OPERATOR, CLIENT_NAME), OWN_CERTIFICATE_DAYS)
-            write_private(self._directory.client_key, key)
-            write_file(self._directory.client_certificate, certificate)
+            write_private(self._directory.client.next_key, key)
+            install_certificate(self._directory.client, certificate)
             self._client_certificate = certificate
 
 

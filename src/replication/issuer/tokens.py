@@ -115,7 +115,8 @@ class Token(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
         """Return whether a genesis file has the token's cluster ID, or else fulfills the token's charter."""
         if self.cluster:
             return self.cluster.hex() == genesis.cluster
-        return self.charter == Charter.of(genesis).digest
+        has_equal_weights = all(voter.weight == 1 for voter in genesis.epoch.voters)
+        return has_equal_weights and self.charter == Charter.of(genesis).digest
 
 
 def parse_token(text: str) -> Token:

@@ -8,6 +8,7 @@ from typing import Any
 from tests.docs.reference.markdown import required, table
 
 from replication.cli import status_list
+from replication.issuer import metrics as issuer_metrics
 from replication.node import metrics
 
 
@@ -24,6 +25,9 @@ def render() -> Iterator[str]:
     yield "## Status list metrics"
     yield "`acp service publish` and `acp sidecar` serve these metrics at the address in `--metrics`."
     yield _metrics_table(status_list.describe_metrics())
+    yield "## Issuer metrics"
+    yield "`acp service issue` serves these metrics at the address in `--metrics`."
+    yield _metrics_table(issuer_metrics.METRICS)
 
 
 def _metrics_table(descriptions: Iterable[Any]) -> str:

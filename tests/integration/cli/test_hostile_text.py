@@ -63,6 +63,14 @@ ROWS = {
     "console": NO_UNTRUSTED_TEXT,
     "doctor": "",
     "down": NO_UNTRUSTED_TEXT,
+    "admin issuer create": NO_UNTRUSTED_TEXT,
+    "admin issuer list": NO_UNTRUSTED_TEXT,
+    "admin issuer readmit": NO_UNTRUSTED_TEXT,
+    "admin issuer remove": NO_UNTRUSTED_TEXT,
+    "admin issuer rotate": NO_UNTRUSTED_TEXT,
+    "admin issuer token": NO_UNTRUSTED_TEXT,
+    "service issue": NO_UNTRUSTED_TEXT,
+    "join": "--token-file {directory}/evil --dir {directory}/joined",
     "admin enroll genesis": "{directory}/evil --ca-dir {cluster}",
     "admin enroll install": "{cluster}/node-1 {directory}/evil",
     "admin enroll invite": NO_UNTRUSTED_TEXT,
@@ -125,7 +133,7 @@ ROWS = {
 SILENT = {
     *("admin approvers add-device", "admin approvers remove", "admin approvers enroll"),
     *("proposal certificate", "admin rules show", "verify", "node restore", "node log-level"),
-    *("admin enroll genesis", "admin enroll install", "admin enroll key", "admin enroll sign"),
+    *("admin enroll genesis", "admin enroll install", "admin enroll key", "admin enroll sign", "join"),
     *(
         "admin voters add",
         "admin voters remove",
