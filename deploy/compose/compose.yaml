@@ -141,7 +141,7 @@ services:
     healthcheck: {<<: *health, test: [CMD, acp-probe, "${ACP_CONSOLE_PORT:-8080}"]}
     volumes: ["console:/var/lib/acp", "console-token:/token:ro"]
 
-  # Requests permits for agents on this machine. Each agent needs a token from `acp sidecar token`.
+  # Requests permits for `agent-7`, `crew` and their sub-agents. Each agent needs a token from `acp sidecar token`.
   sidecar:
     <<: *client
     command: [acp, sidecar, --listen, "0.0.0.0:8090"]
@@ -153,7 +153,7 @@ services:
   notifier:
     <<: *container
     profiles: [notifier]
-    command: [acp, service, notify, --config, notify.toml, --state, notify-state.json]
+    command: [acp, service, notify]
     environment: {ACP_DIR: /var/lib/acp/client}
     healthcheck: {disable: true}
     volumes: ["notifier:/var/lib/acp"]

@@ -67,7 +67,9 @@ def test_deployment_lock_pins_its_requirements_to_tested_versions(name: str, req
 
 def test_dockerfile_installs_only_hashed_or_local_packages_and_runs_as_non_root() -> None:
     steps = re.sub(r"\\\n\s*", "", DOCKERFILE).splitlines()
-    installs = [command for step in steps for command in step.split("&&") if re.search(r"/pip .*(install|wheel)", command)]
+    installs = [
+        command for step in steps for command in step.split("&&") if re.search(r"/pip .*(install|wheel)", command)
+    ]
     assert installs
     assert all("--require-hashes" in command or "--no-index" in command for command in installs)
     assert [step for step in steps if step.startswith(("USER ", "ENTRYPOINT "))] == ["USER 10001:10001"]

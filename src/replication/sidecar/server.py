@@ -260,7 +260,8 @@ class _Connection:
             caller = authenticate(head, self._listener, self._server.tokens)
         except PermitError as error:
             caller = error.with_traceback(None)
-            self._server.warn("authentication", f"refused a request on {self._listener.address}: {error}")
+            if _unauthenticated_holder(head, self._listener) != HEALTH_CHECKS:  # A health check needs no token.
+                self._server.warn("authentication", f"refused a request on {self._listener.address}: {error}")
         holder = caller.account if isinstance(caller, Caller) else _unauthenticated_holder(head, self._listener)
         self._account = self._account_of(holder)
         self.assign(holder)
