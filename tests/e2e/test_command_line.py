@@ -66,9 +66,7 @@ def test_up_renews_expiring_tls_certificates(running: Path) -> None:
     assert renewed.code == ExitCode.OK, renewed.err
     renew_clients(running, 1)
     again = run_acp("up", "--detach", "--json", directory=running)
-    assert (again.code, list(again.json["started"])) == (ExitCode.OK, ["gate"]), (
-        "the sidecar restarts to load its certificate"
-    )
+    assert (again.code, list(again.json["started"])) == (ExitCode.OK, []), "no process restarts"
     assert "Renewed the TLS certificates of node-1, cluster." in again.err
 
 

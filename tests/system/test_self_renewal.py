@@ -20,6 +20,7 @@ from replication.client import Client, ClientConfig
 from replication.crypto import pki
 from replication.crypto.roles import Identity, Role
 from replication.errors import ReplicationError, UnauthenticatedError, UnavailableError
+from replication.issuer.directory import IssuerDirectory
 from replication.permits.client import PermitClient
 
 pytestmark = pytest.mark.cluster
@@ -33,7 +34,7 @@ SHORT_LIFETIME = "27s"
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[IssuedCluster]:
     with issued_cluster(tmp_path_factory.mktemp("renewal"), executors=["fence"]) as cluster:
-        cluster.client("enforcer", "crew", ["crew"])
+        cluster.start("sidecar", "sidecar", "--dir", cluster.client("enforcer", "crew", ["crew"]))
         cluster.client("operator", "alice")
         cluster.client("viewer", "publisher")
         yield cluster
@@ -63,7 +64,7 @@ def wait_until_loaded(cluster: IssuedCluster, message: str, step: Callable[[str]
 
 def is_granted(permits: PermitClient) -> bool:
     try:
-        permits.require("crew", "read_file", {})
+        permits.permit("crew", "read_file", {})
     except ReplicationError:
         return False
     return True
@@ -77,9 +78,9 @@ def permit_load(directory: Path) -> Iterator[None]:
     def request() -> int:
         count = 0
         while not stopped.wait(0.005):
-            permits.require("crew", "read_file", {"count": count})
+            permits.permit("crew", "read_file", {"count": count})
             count += 1
-        permits.require("crew", "read_file", {})
+        permits.permit("crew", "read_file", {})
         return count
 
     with PermitClient.from_directory(directory) as permits, ThreadPoolExecutor(3) as threads:
@@ -100,7 +101,7 @@ def rotate_issuer(cluster: IssuedCluster) -> None:
 def test_revoking_the_intermediate_rejects_the_attacker_and_renews_every_host(cluster: IssuedCluster) -> None:
     directory = cluster.root / "alice"
     config = ClientConfig.from_directory(directory)
-    stolen = ca.load_ca(cluster.issuer_dir)
+    stolen = IssuerDirectory(cluster.issuer_dir).intermediate()
     forged, key = stolen.issue(Identity(pki.identity_from_certificate(config.certificate).cluster, Role.ADMIN, "eve"))
     old_chain = cluster.root / "old-chain.crt"
     old_chain.write_bytes(config.certificate)
@@ -135,12 +136,11 @@ def test_root_rotation_with_an_issuer_refuses_no_permit(cluster: IssuedCluster) 
         rotate_issuer(cluster)
         renew(cluster, *online[4:])
         wait_until_loaded(cluster, "reloaded the TLS certificate", lambda voter: renew(cluster, voter))
-        ca.renew_clients(cluster.ca_dir, 1) if (cluster.ca_dir / "clients").exists() else None
         ca.rotate(cluster.ca_dir, finish=True)
         for name in CLIENTS:  # The publisher and the executor missed the earlier steps.
             ca.trust(cluster.root / name, bundle)
         wait_until_loaded(cluster, "reloaded trusted CAs: 1", lambda voter: ca.trust(cluster.root / voter, bundle))
-        assert set(alice.survey()) == set(VOTERS)
+        assert all(alice.status(node=voter) for voter in VOTERS)
     for name in (*VOTERS, *CLIENTS):
         assert pki.issuing_ca(certificate(cluster, name), bundle.read_bytes())
 
@@ -185,6 +185,7 @@ def test_short_lifetimes_fail_no_permit_or_stream_and_an_expired_node_recovers(c
     cluster.stop("issuer")
     node_dir = root / "node-4"
     cluster.run("node", "backup", root / "stopped.backup", "--node-dir", node_dir, "--data-only")
+    cluster.run("join", cluster.tokens["node-4"], "--dir", node_dir)  # A container does this at every start.
     cluster.start_node("node-4")
     cluster.run("node", "backup", root / "running.backup", "--node-dir", node_dir, "--data-only")
     doctor = ("doctor", "--node-dir", node_dir)

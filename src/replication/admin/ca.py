@@ -46,7 +46,7 @@ from replication.crypto.pki import (
     load_ca_bundle,
     sign_csr,
 )
-from replication.crypto.roles import CertificateForeignError, Identity, Role
+from replication.crypto.roles import SIGNING_ROLES, CertificateForeignError, Identity, Role
 from replication.errors import prefix_errors
 from replication.schema.genesis import Genesis
 from replication.verify.genesis_file import load_genesis
@@ -64,9 +64,13 @@ _ISSUED_LOG_FIELDS: Final = 6
 
 
 def key_to_keep(directory: Path, role: Role, *, rotate_key: bool) -> bytes | None:
-    """Return the TLS key that a renewal keeps because nodes may pin it, or None if the renewal needs a new key."""
+    """Return the TLS key that a renewal keeps, or None if the renewal needs a new key.
+
+    Nodes may pin an operator's key, and an issuer identifies a client by its key.
+    """
     file = credential_paths(directory, role).tls_key
-    return read_private(file) if role in OPERATORS and not rotate_key and file.exists() else None
+    is_kept = role in OPERATORS or (role not in SIGNING_ROLES and is_joined(directory))
+    return read_private(file) if is_kept and not rotate_key and file.exists() else None
 
 
 def is_ca_dir(directory: Path) -> bool:

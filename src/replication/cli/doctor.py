@@ -11,6 +11,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -164,6 +165,7 @@ def _check_permits(config: ClientConfig, observed: Observations, seconds: float)
         return check_probe(request, response, voter.public_key)
 
     online = [voter for voter in voters if voter.id in observed.statuses]
+    config = replace(config, endpoints=_online_endpoints(config, observed))  # With --node-dir, it has only one node.
     with Client(config, rounds=1, timeout_seconds=seconds) as client, ThreadPoolExecutor(len(online) or 1) as threads:
         probes = {voter.id: result for voter, result in zip(online, threads.map(probe, online), strict=True)}
     for line in describe_answers(probes):

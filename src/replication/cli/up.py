@@ -14,7 +14,7 @@ from replication._util.plural import pluralize
 from replication.admin.ca import is_ca_dir
 from replication.admin.enrollment import renew_expiring
 from replication.admin.known_clusters import remember
-from replication.admin.local_cluster import LocalCluster, is_gate, running_pid, stop_pids
+from replication.admin.local_cluster import LocalCluster, is_gate, running_pid
 from replication.admin.monitor_file import MonitorOptions, cluster_monitor_file, monitor_copy, with_monitor_file
 from replication.admin.node_policy import PolicyChange, apply_cluster_policy, require_same_approvers, validate_policy
 from replication.admin.provision import list_node_dirs, list_process_dirs, parse_policy, provision_cluster
@@ -217,13 +217,11 @@ def _update_policy(directory: Path, policy: str, approvers: str, monitor: Monito
 def _renew_certificates(directory: Path) -> None:
     """Renew TLS certificates that expire soon, if the directory contains the CA key.
 
-    Running nodes reload their certificates without a restart.
+    Running nodes and the sidecar reload their certificates without a restart.
     """
     renewed = renew_expiring(directory, list_node_dirs(directory)) if is_ca_dir(directory) else []
     if renewed:
         note(f"Renewed the TLS certificates of {', '.join(node_dir.name for node_dir in renewed)}.")
-    if directory in renewed and (pid := running_pid(directory / "gate")) is not None:
-        stop_pids({directory / "gate": pid})  # the sidecar loads its TLS certificate only at startup
 
 
 def _describe_running_cluster(directory: Path, status: ClusterStatus, started: int, detach: bool) -> Iterator[str]:

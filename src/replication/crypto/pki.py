@@ -603,5 +603,5 @@ def _require_valid_at(certificate: x509.Certificate, label: str, now: dt.datetim
         )
     if now > valid_until:
         raise CertificateExpiredError(
-            f"{label} expired on {valid_until:%Y-%m-%d %H:%M:%S} UTC. Renew it with `acp admin certs`."
+            f"{label} expired on {valid_until:%Y-%m-%d %H:%M:%S} UTC. Renew it with `acp admin certs renew`."
         )

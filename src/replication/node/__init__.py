@@ -9,7 +9,7 @@
 * `policy_server`: the HTTP server of a stateless monitor worker, which runs without a node.
 * `quotas` and `permit_quotas`: the limits that keep one caller or one agent from exhausting the node.
 * `verdict_keeper`: the upkeep of the verdict log.
-* `tls_reload`: reloading of TLS certificates without a restart.
+* `tls_reload`: renewal and reloading of TLS certificates without a restart.
 * `counters` and `metrics`: Prometheus metrics and health checks.
 
 The effect of a vote is defined in `replication.ledger`, and the ordering protocol in `replication.ordering`.

@@ -6,6 +6,7 @@ import asyncio
 import datetime as dt
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import Any
 
 import grpc
 import pytest
@@ -38,11 +39,11 @@ def outcomes(server: AuthServer, callers: Sequence[Pair], *revoked: str) -> list
     async def call(certificate: bytes, key: bytes) -> str:
         credentials = grpc.ssl_channel_credentials(server.ca[0], key, certificate)
         async with grpc.aio.secure_channel(f"127.0.0.1:{server.port}", credentials, CHANNEL_OPTIONS) as channel:
-            rpc = channel.unary_unary("/replication.v1.ClusterService/GetStatus")(b"", timeout=30)  # type: ignore[var-annotated]
-            return str((await rpc.code()).name)
+            get_status: Any = channel.unary_unary("/replication.v1.ClusterService/GetStatus")
+            return str((await get_status(b"", timeout=30).code()).name)
 
     async def run() -> list[str]:
-        methods = {"GetStatus": grpc.unary_unary_rpc_method_handler(respond)}
+        methods: Any = {"GetStatus": grpc.unary_unary_rpc_method_handler(respond)}
         async with server.serving(grpc.method_handlers_generic_handler("replication.v1.ClusterService", methods)):
             return [await call(*caller) for caller in callers]
 
