@@ -10,12 +10,17 @@ from typing import Any, Final
 import grpc
 from tests.support.certificates import issue
 
+from replication.api.key_proofs import HELLO_KEY
+from replication.crypto.keys import SigningKey
 from replication.crypto.pki import create_ca, key_digest
 from replication.crypto.roles import Role, server_name
 from replication.node.counters import RpcMetrics
 from replication.node.directory import NodeDirectory, TlsFiles
 from replication.node.pinned_keys import PinnedKeys
 from replication.node.rpc.interceptor import AuthInterceptor
+from replication.node.voter_keys import VoterKeys
+from replication.schema.epochs import Epoch, Voter
+from replication.schema.voting_rules import ClusterRules
 
 CLUSTER: Final = bytes(range(32)).hex()
 CHANNEL_OPTIONS: Final = (
@@ -24,11 +29,16 @@ CHANNEL_OPTIONS: Final = (
 )
 
 
+def epoch_of(keys: Mapping[str, SigningKey]) -> Epoch:
+    """Return an epoch whose voters have the given keys."""
+    return Epoch(0, tuple(Voter(name, key.public_key, b"") for name, key in keys.items()), ClusterRules())
+
+
 def trust_files(ca_certificates: bytes, *revoked: bytes) -> TlsFiles:
     """Return TLS files that trust the given CA certificates and reject certificates with the given SHA-256
     fingerprints.
     """
-    return TlsFiles(b"", b"", ca_certificates, frozenset(revoked))
+    return TlsFiles(b"", b"", ca_certificates, frozenset(digest.hex() for digest in revoked))
 
 
 class MemoryPins(PinnedKeys):
@@ -50,8 +60,20 @@ class AuthServer:
         self.trusted = trust_files(self.ca[0])
         self.metrics = RpcMetrics()
         self.pins = MemoryPins()
-        self.interceptor = AuthInterceptor(CLUSTER, lambda: self.trusted, self.metrics, self.pins)
+        self.voter_keys = {f"node-{number}": SigningKey.generate() for number in range(1, 5)}
+        self.epoch = epoch_of(self.voter_keys)
+        self.interceptor = AuthInterceptor(self.keys_of("node-1"), lambda: self.trusted, self.metrics, self.pins)
         self.port = 0
+
+    def keys_of(self, voter: str) -> VoterKeys:
+        return VoterKeys(CLUSTER, voter, self.voter_keys[voter], lambda: self.epoch)
+
+    def voter_channel(self, voter: str) -> tuple[Any, Any]:
+        """Open a separate connection as a peer, and return it with the metadata that proves the voter's key."""
+        certificate, key = issue(*self.ca, CLUSTER, Role.NODE, voter)
+        credentials = grpc.ssl_channel_credentials(self.ca[0], key, certificate)
+        channel = grpc.aio.secure_channel(f"127.0.0.1:{self.port}", credentials, options=CHANNEL_OPTIONS)
+        return channel, ((HELLO_KEY, self.keys_of(voter).hello("node-1", certificate)),)
 
     @asynccontextmanager
     async def serving(self, handler: grpc.GenericRpcHandler, options: Sequence[Any] = ()) -> AsyncIterator[None]:

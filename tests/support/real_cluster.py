@@ -189,6 +189,22 @@ class Cluster:
         assert decided.approved
         return decided
 
+    def approve(self, proposal: ProposalInfo) -> None:
+        """Approve a proposal as the operators of the nodes would. Governance proposals need that by default."""
+        with self.client() as client:
+            for node in self.ids:
+                if not wait_for_proposal(client, proposal, node).decided:
+                    voted = client.vote(proposal.id, "approve", node=node)
+                    proposal = voted if voted.decided else proposal
+            assert until(lambda: client.get_proposal(proposal.id).approved, f"{proposal.id} is approved")
+
+    def approve_command(self, *arguments: str) -> None:
+        """Run an `acp admin` command that creates a governance proposal, and approve the proposal."""
+        result = self.acp("admin", *arguments, "--node", "node-1", "--json")
+        assert result.code == 0, result
+        with self.client() as client:
+            self.approve(client.get_proposal(result.json["proposal"]["id"], node="node-1"))
+
     def report_execution(
         self, proposal: ProposalInfo, outcome: str = "succeeded", detail: str = "by hand"
     ) -> ProposalInfo:
@@ -293,7 +309,7 @@ def provisioned_cluster(
     if approving:
         file = directory.with_name("approve.toml")
         file.write_text(APPROVE_ALL, encoding="utf-8")
-        options["policy"] = PolicySettings(PolicyKind.CEL, str(file))
+        options["policy"] = PolicySettings(PolicyKind.CEL, str(file), vote_on_governance=True)
     genesis = provision_cluster(directory, **{"nodes": 4, "rules": DEFAULT_RULES, **options})
     cluster = Cluster(directory, genesis)
     try:

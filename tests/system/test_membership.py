@@ -6,6 +6,7 @@ import asyncio
 from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from threading import Thread
@@ -17,10 +18,12 @@ from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
 
 from replication.admin.addresses import pick_free_ports
 from replication.admin.enrollment import read_request
+from replication.admin.provision import configure
 from replication.api.messages import ClusterStatus, Decision
 from replication.cli.main import ExitCode
 from replication.client import AsyncClient, Client, ClientConfig, Endpoint
 from replication.errors import RemoteError
+from replication.node.config import read_config
 from replication.verify import verify_certificate, verify_export
 
 pytestmark = pytest.mark.cluster
@@ -54,6 +57,7 @@ class GrowingCluster:
         assert signed["digest"] == created["digest"]
         policy = f"cel:{directory.with_name('approve.toml')}"
         self.acp("admin", "enroll", "install", str(node_dir), signed["bundle"], "--policy", policy, "--json")
+        configure(node_dir, policy=replace(read_config(node_dir / "config.toml").policy, vote_on_governance=True))
         return Path(created["request"])
 
     def add(self, voter: str) -> None:
@@ -92,7 +96,8 @@ class GrowingCluster:
 
         def same() -> bool:
             try:
-                with Client(self.config(*nodes), rounds=1) as client:
+                # With the genesis file, the client would reject the response of a removed voter.
+                with Client(replace(self.config(*nodes), genesis=None), rounds=1) as client:
                     heads = [client.audit_head(node=node).audit_head for node in nodes]
             except RemoteError:
                 return False
@@ -157,7 +162,7 @@ class GrowingCluster:
             thread.join()
 
     def assert_known(self, node: str, decisions: dict[str, Decision]) -> None:
-        with Client(self.config(node)) as client:
+        with Client(replace(self.config(node), genesis=None)) as client:
             known = {item.id: item.decision for item in client.list_proposals(page_size=500)}
         lost = [key for key, decision in decisions.items() if known.get(key) is not decision]
         assert not lost, f"{node} lost acknowledged decisions"
@@ -221,7 +226,8 @@ def test_node_that_is_not_a_voter_replicates_but_rejects_writes(growing: Growing
 
     def has_decision() -> bool:
         try:
-            with Client(growing.config("node-5"), rounds=1) as client:
+            # A client with the genesis file accepts only a voter's response.
+            with Client(replace(growing.config("node-5"), genesis=None), rounds=1) as client:
                 return client.get_proposal(number).approved
         except RemoteError:
             return False

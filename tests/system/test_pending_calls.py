@@ -34,7 +34,7 @@ vote = "reject"
 reason = "no exports"
 
 [[rule]]
-when = 'action in ["governance", "quarantine"]'
+when = 'action == "quarantine"'
 vote = "approve"
 reason = "routine"
 """
@@ -60,7 +60,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         assert "group oncall" in cluster.acp("doctor").out
         with cluster.client() as client:
             for phone in phones(cluster):
-                assert client.propose("governance", phone.approver, phone.enrollment, wait_for_decision=True).approved
+                cluster.approve(client.propose("governance", phone.approver, phone.enrollment))
         yield cluster
         cluster.verify()
 

@@ -303,8 +303,8 @@ def test_reload_to_new_approver_group_lets_group_decide(
             return client.get_proposal(proposal_id).approved
 
         for phone in (*groups["day"], *groups["night"]):
-            assert client.propose("governance", phone.approver, phone.enrollment, wait_for_decision=True).approved
-        assert cluster.acp("admin", "rules", "propose", str(voting_rules), "--wait").code == ExitCode.OK
+            cluster.approve(client.propose("governance", phone.approver, phone.enrollment))
+        cluster.approve_command("rules", "propose", str(voting_rules))
         cluster.settle()
         stack.callback(reload, cluster, "--policy", "manual")  # Other policies would keep the group.
 

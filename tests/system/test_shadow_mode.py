@@ -88,8 +88,7 @@ def scrape(address: str) -> str:
 
 
 def switch(cluster: Cluster, state: str) -> None:
-    result = cluster.acp("admin", "rules", "shadow", state, "--node", "node-1", "--wait")
-    assert result.code == 0, result
+    cluster.approve_command("rules", "shadow", state)
     cluster.settle()
 
 

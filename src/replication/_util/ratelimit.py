@@ -53,6 +53,10 @@ class RateLimiter:
         if name in self._due:
             self._due[name] -= self._interval
 
+    def reset(self, name: str) -> None:
+        """Give `name` its full budget."""
+        self._due.pop(name, None)
+
     def _evict(self, now: float) -> None:
         for name in [name for name, due in self._due.items() if due <= now]:
             del self._due[name]
@@ -121,6 +125,11 @@ class FairQueue(Generic[Owner, Item]):
     def charge(self, owner: Owner, cost: float) -> None:
         """Add the cost of processing an item to its owner's total, which lowers that owner's priority."""
         self._cost[owner] = max(self._cost.get(owner, 0.0), self._level) + cost
+
+    def discard(self, owner: Owner) -> list[Item]:
+        """Remove and return the items of one owner, and forget its cost."""
+        self._cost.pop(owner, None)
+        return list(self._waiting.pop(owner, ()))
 
     def clear(self) -> list[Item]:
         """Remove and return all items."""

@@ -66,6 +66,8 @@ class Call(Struct, frozen=True):
     roles: frozenset[Role]
     is_restricted: bool
     """Whether the caller also needs the node's local socket, or a key that the node pins."""
+    is_signed: bool
+    """Whether a client that has the genesis file accepts the response over TLS only with the voter's signature."""
 
 
 REQUEST_PERMITS_PATH: Final = "/replication.v1.PermitService/RequestPermits"
@@ -117,6 +119,9 @@ _ROLES: Final[Mapping[type[Any], frozenset[Role]]] = {
 _RESTRICTED: Final[frozenset[type[Any]]] = frozenset({CastVoteRequest, CloseProposalRequest, ReloadPolicyRequest})
 """The requests that control a voter's vote. A TLS certificate from the CA is never enough to send them."""
 
+_UNSIGNED: Final[frozenset[type[Any]]] = frozenset({GetCertificateRequest, ListEpochsRequest, GetStatusRequest})
+"""The reads that need no signature. Two return proofs, and the status must be readable at a node that is no voter."""
+
 
 def _call(request: type[Any], roles: frozenset[Role]) -> Call:
     method = request.__name__.removesuffix("Request")
@@ -134,6 +139,7 @@ def _call(request: type[Any], roles: frozenset[Role]) -> Call:
         is_stream=descriptor.server_streaming,
         roles=roles,
         is_restricted=request in _RESTRICTED,
+        is_signed=roles == READERS and not descriptor.server_streaming and request not in _UNSIGNED,
     )
 
 

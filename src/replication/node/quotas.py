@@ -1,6 +1,7 @@
 """The quotas, rate limits and fair queues that keep one caller from exhausting a node.
 
 A caller is an identity, which is a role and a name, regardless of how many connections and TLS certificates it has.
+A peer that proves its voter key is a separate caller from all holders of a TLS certificate with that name.
 Each caller has a guaranteed minimum, and scarce resources are divided among the callers that need them. Excess requests
 wait or are rejected without affecting other callers.
 
@@ -73,8 +74,7 @@ class ConcurrencyQuota:
 CALLS: Final = ConcurrencyQuota(per_client=512, guaranteed=16, total=2048, per_voter=64)
 """The limits on concurrent calls.
 
-Each call holds a task and up to 128 KiB until its response is read. A voter's quota also covers the services on that
-voter's host that use its TLS certificate. The local socket has the quota of one client.
+Each call holds a task and up to 128 KiB until its response is read. The local socket has the quota of one client.
 """
 
 ABANDONED_PER_SECOND: Final = 100
@@ -218,6 +218,8 @@ class Account:
     """The lock that a call holds while it waits for or runs a long computation, so that callers alternate."""
     cpu: CpuLimiter = field(default_factory=CpuLimiter)
     """The limiter that is charged for the caller's CPU time."""
+    is_voter: bool = False
+    """Whether the caller is a peer that has proved its voter key."""
 
     def release_bytes(self, size_bytes: int) -> None:
         """Stop counting a response against the caller's memory quota, once it is sent or canceled."""
@@ -271,6 +273,7 @@ class ReadScheduler:
     Reads run in short time slices so that they do not delay the ordering protocol.
 
     A caller with `UNREAD_BYTES` of unread responses is skipped, because further responses would accumulate in memory.
+    The block requests of voters come first, because an attacker with many names could dilute an equal share.
     """
 
     def __init__(self) -> None:
@@ -285,7 +288,7 @@ class ReadScheduler:
     def serve(self, store: Store) -> bool:
         """Run queued reads for up to `READ_SLICE_NS`, and return whether the time ran out."""
         until_ns = perf_counter_ns() + READ_SLICE_NS
-        while (item := self._waiting.take(_has_room)) is not None:
+        while (item := self._waiting.take(_is_voter_with_room) or self._waiting.take(_has_room)) is not None:
             function, future = item[1]
             if future.done():  # The caller canceled the read.
                 continue
@@ -302,3 +305,7 @@ class ReadScheduler:
 
 def _has_room(caller: Account) -> bool:
     return caller.unread_bytes < UNREAD_BYTES
+
+
+def _is_voter_with_room(caller: Account) -> bool:
+    return caller.is_voter and _has_room(caller)

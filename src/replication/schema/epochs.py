@@ -207,6 +207,11 @@ class Epoch:
         """Return the pending voter with this name, or None."""
         return next((voter for voter in self.pending_voters if voter.id == voter_id), None)
 
+    def node_key(self, voter_id: str) -> bytes | None:
+        """Return the raw public key that the node of a voter or pending voter must prove, or None."""
+        voter = self.get(voter_id) or self.pending_voter(voter_id)
+        return None if voter is None else voter.public_key
+
     def receipt_key(self, reporter: str) -> bytes | None:
         """Return the raw public key of `reporter` if it may sign receipts, or None.
 

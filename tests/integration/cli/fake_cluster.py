@@ -30,6 +30,7 @@ from replication.admin.provision import provision_cluster
 from replication.api import convert, messages
 from replication.api import methods as methods_module
 from replication.api.channels import CALL_ID_KEY
+from replication.api.key_proofs import CHALLENGE_KEY, SIGNATURE_KEY, metadata_value, response_input
 from replication.api.local_socket import SOCKET_PATH, socket_target
 from replication.api.messages import Decision, EntryInfo, ProposalInfo, ProposalStatus
 from replication.consensus.canonical import canonical_json
@@ -182,20 +183,26 @@ class Service:
         response_type = call.response_message
         method: Callable[..., Any] = getattr(self, re.sub(r"(?<!^)(?=[A-Z])", "_", call.method).lower(), self.unknown)
 
-        def respond(message: Any, context: Any) -> Any:
-            self.enter(call.method, context)
-            return method(message, context)
+        def read(raw: bytes) -> Any:
+            return convert.from_message(request.FromString(raw), call.request)
 
-        def stream(message: Any, context: Any) -> Iterator[Any]:
+        def write(value: Any) -> bytes:
+            return convert.to_message(value, response_type).SerializeToString()
+
+        def respond(raw: bytes, context: Any) -> bytes:
             self.enter(call.method, context)
-            yield from method(message, context)
+            response = write(method(read(raw), context))
+            if challenge := metadata_value(context.invocation_metadata(), CHALLENGE_KEY):
+                signed = response_input(self.state.genesis.cluster, self.node, call.path, challenge, raw, response)
+                context.set_trailing_metadata(((SIGNATURE_KEY, self.key.sign(signed)),))
+            return response
+
+        def stream(raw: bytes, context: Any) -> Iterator[bytes]:
+            self.enter(call.method, context)
+            yield from map(write, method(read(raw), context))
 
         create_handler = grpc.unary_stream_rpc_method_handler if call.is_stream else grpc.unary_unary_rpc_method_handler
-        return create_handler(
-            stream if call.is_stream else respond,
-            lambda raw: convert.from_message(request.FromString(raw), call.request),
-            lambda value: convert.to_message(value, response_type).SerializeToString(),
-        )
+        return create_handler(stream if call.is_stream else respond)
 
     def enter(self, method: str, context: Any) -> None:
         """Record a call, and abort it if a failure was injected."""

@@ -21,6 +21,7 @@ from replication._util.listener import select_evictions
 from replication.crypto.pki import create_ca
 from replication.crypto.roles import Role
 from replication.node import quotas
+from replication.node.peers import EXCHANGE_PATH
 from replication.node.rpc import eviction
 from replication.node.rpc.eviction import ConnectionEvictor
 
@@ -61,6 +62,8 @@ class Node(AuthServer):
             "GetSummary": grpc.unary_unary_rpc_method_handler(self.summary),
         }
         service = grpc.method_handlers_generic_handler("replication.v1.VotingService", handlers)
+        exchange: Any = grpc.unary_stream_rpc_method_handler(self.watch)
+        vars(self.interceptor)["_handlers"][EXCHANGE_PATH] = self.interceptor._wrap(EXCHANGE_PATH, exchange)
         async with self.serving(service, [("grpc.max_allowed_incoming_connections", MAX_CONNECTIONS)]):
             watching = asyncio.ensure_future(ConnectionEvictor(self.port, MAX_CONNECTIONS, self.interceptor).watch())
             try:
@@ -72,6 +75,13 @@ class Node(AuthServer):
     async def stream(self, role: Role, name: str) -> Any:
         """Open a stream on a new connection."""
         call = self.channel(role, name).unary_stream(WATCH)(b"", wait_for_ready=True)
+        assert await call.read() == b"here"
+        return call
+
+    async def voter_stream(self, voter: str) -> Any:
+        """Open a peer stream on a new connection, with the proof of the voter's key."""
+        channel, hello = self.voter_channel(voter)
+        call = channel.unary_stream(EXCHANGE_PATH)(b"", metadata=hello, wait_for_ready=True)
         assert await call.read() == b"here"
         return call
 
@@ -88,10 +98,27 @@ async def has_ended(call: Any) -> bool:
     return bool(call.done())
 
 
+def test_connections_with_node_certificates_alone_are_evicted_before_those_of_voters() -> None:
+    """The impostors use the voter's name and many others, and all have newer connections than the voter."""
+
+    async def work() -> None:
+        async with Node().running() as node:
+            voter = [await node.voter_stream("node-2") for _ in range(2)]
+            impostors = []
+            for name in ["node-2"] * 8 + [f"minted-{number}" for number in range(MAX_CONNECTIONS)]:
+                with suppress(grpc.aio.AioRpcError):
+                    impostors.append(await node.stream(Role.NODE, name))
+            await node.voter_stream("node-3")
+            assert any([await has_ended(call) for call in impostors[:8]])
+            assert not any([await has_ended(call) for call in voter])
+
+    asyncio.run(asyncio.wait_for(work(), 60))
+
+
 def test_idle_unauthenticated_connections_are_evicted_before_authenticated_callers() -> None:
     async def work() -> None:
         async with Node().running() as node:
-            voters = [await node.stream(Role.NODE, f"node-{number}") for number in (2, 3, 4)]
+            voters = [await node.voter_stream(f"node-{number}") for number in (2, 3, 4)]
             silent = [socket.create_connection(("127.0.0.1", node.port)) for _ in range(MAX_CONNECTIONS)]
             admin = await asyncio.wait_for(node.stream(Role.ADMIN, "admin"), 60)
             more = [socket.create_connection(("127.0.0.1", node.port)) for _ in range(MAX_CONNECTIONS)]

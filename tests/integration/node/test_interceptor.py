@@ -25,6 +25,7 @@ from replication.crypto import pki
 from replication.crypto.pki import create_ca
 from replication.crypto.roles import Identity, Role
 from replication.node import quotas
+from replication.node.peers import EXCHANGE_PATH, FETCH_BLOCKS_PATH
 from replication.node.quotas import ConcurrencyQuota
 from replication.node.rpc.interceptor import ACCESS
 from replication.node.rpc.status import RequestRejectedError
@@ -281,11 +282,15 @@ def test_concurrent_calls_are_limited_per_client(
                 calls.append(asyncio.ensure_future(node.call(viewer, path)))
                 await entered.acquire()  # One call is guaranteed, although the administrator uses the total.
                 assert await node.call(viewer, path) == ("RESOURCE_EXHAUSTED", "TOO_MANY_CALLS")
-                async with node.channel(Role.NODE) as voter:
-                    fetch = "/replication.v1.PeerService/FetchBlocks"
-                    assert await node.call(voter, fetch) == ("OK", "")
-                waiting.set()
-                assert await asyncio.gather(*calls) == [("OK", "")] * 3
+                async with node.channel(Role.NODE, "node-2") as impostor:
+                    calls.append(asyncio.ensure_future(node.call(impostor, path)))
+                    await entered.acquire()
+                    assert await node.call(impostor, FETCH_BLOCKS_PATH) == ("RESOURCE_EXHAUSTED", "TOO_MANY_CALLS")
+                    voter, hello = node.voter_channel("node-2")
+                    async with voter:
+                        await voter.unary_unary(FETCH_BLOCKS_PATH)(b"", timeout=30, metadata=hello)
+                    waiting.set()
+                    assert await asyncio.gather(*calls) == [("OK", "")] * 4
                 assert await node.call(admin, path) == ("OK", ""), "the slots are free again"
 
     asyncio.run(work())
@@ -387,7 +392,7 @@ def test_concurrent_streams_are_limited_per_client(
             async with (
                 node.channel(Role.VIEWER) as viewer,
                 node.channel(Role.ADMIN) as admin,
-                node.channel(Role.NODE) as voter,
+                node.channel(Role.NODE, "node-2") as impostor,
             ):
                 streams = await opened(viewer, 2)
                 assert await node.call(viewer, path) == ("RESOURCE_EXHAUSTED", "TOO_MANY_STREAMS")
@@ -395,8 +400,16 @@ def test_concurrent_streams_are_limited_per_client(
                 assert await node.call(viewer, head) == ("OK", ""), "unary calls have a separate quota"
                 streams += await opened(admin, 1)
                 assert await node.call(admin, path) == ("RESOURCE_EXHAUSTED", "TOO_MANY_STREAMS")
-                streams += await opened(voter, 4)
-                assert await node.call(voter, path) == ("RESOURCE_EXHAUSTED", "TOO_MANY_STREAMS")
+                streams += await opened(impostor, 1)
+                assert await node.call(impostor, EXCHANGE_PATH) == ("RESOURCE_EXHAUSTED", "TOO_MANY_STREAMS")
+                vars(node.interceptor)["_handlers"][EXCHANGE_PATH] = node.interceptor._wrap(EXCHANGE_PATH, handler)
+                voter, hello = node.voter_channel("node-2")
+                for _ in range(4):
+                    streams.append(voter.unary_stream(EXCHANGE_PATH)(b"", metadata=hello))
+                    assert await streams[-1].read() == b""
+                with pytest.raises(grpc.aio.AioRpcError) as refused:
+                    await voter.unary_stream(EXCHANGE_PATH)(b"", metadata=hello).read()
+                assert reason_of(refused.value) == "TOO_MANY_STREAMS"
                 for stream in streams:
                     stream.cancel()
 

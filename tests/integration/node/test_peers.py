@@ -3,30 +3,40 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any, cast
 
 import grpc
 import pytest
 from msgspec import Raw
-from tests.support.auth_server import MemoryPins, trust_files
+from tests.support.auth_server import MemoryPins, epoch_of, trust_files
 from tests.support.certificates import issue
 from tests.support.small_world import SmallWorld
 
 from replication._util.codec import encode
 from replication._util.limits import PROTOCOL_VERSION
+from replication.api.key_proofs import CHALLENGE_KEY, HELLO_KEY, SIGNATURE_KEY, metadata_value
+from replication.crypto.keys import SigningKey
 from replication.crypto.pki import create_ca
 from replication.crypto.roles import Role, server_name
 from replication.errors import PeerError, ReplicationError
+from replication.node import voter_keys
 from replication.node.counters import RpcMetrics
 from replication.node.driver import Driver
 from replication.node.peers import (
     CONNECTED_QUEUE_BYTES,
     DISCONNECTED_QUEUE_BYTES,
+    EXCHANGE_PATH,
+    FETCH_BLOCKS_PATH,
+    HEIGHT_BYTES,
+    HEIGHT_KEY,
     MESSAGE_OVERHEAD_BYTES,
-    Hello,
     PeerConnections,
+    PeerCredentials,
     PeerUnreachableError,
     SendQueue,
     frame_of,
@@ -34,7 +44,8 @@ from replication.node.peers import (
 )
 from replication.node.rpc import peer_service
 from replication.node.rpc.interceptor import AuthInterceptor
-from replication.node.rpc.peer_service import PeerService
+from replication.node.rpc.peer_service import UNVERIFIED_PEERS, PeerService
+from replication.node.voter_keys import VoterKeys
 from replication.ordering.messages import BlockRequest, CommandOffer, Message, read_message
 from replication.v1 import peer_pb2
 
@@ -113,7 +124,8 @@ def test_send_queue_drops_messages_when_its_size_limit_is_lowered() -> None:
 class Peer:
     """A fake node with a peer service and outgoing connections, which records the messages that it receives."""
 
-    def __init__(self, net: Net, name: str) -> None:
+    def __init__(self, net: Net, name: str, key: SigningKey | None = None) -> None:
+        """Create a node that has a valid TLS certificate, and by default a key that no epoch lists."""
         self.net = net
         self.name = name
         self.received: list[tuple[str, Message]] = []
@@ -123,15 +135,18 @@ class Peer:
         self.gate = asyncio.Event()
         self.gate.set()
         self.address = ""
-        self.service = PeerService(name, CLUSTER, cast("Driver", self))
-        certificate, key = issue(*net.authority, CLUSTER, Role.NODE, name)
+        self.epoch = epoch_of(net.keys)
+        self.height = 0
+        self.commit: Any = None
+        self.unverified: dict[str, int] = {}
+        self.keys = VoterKeys(CLUSTER, name, key or SigningKey.generate(), lambda: self.epoch)
+        self.service = PeerService(self.keys, cast("Driver", self))
+        certificate, tls_key = issue(*net.authority, CLUSTER, Role.NODE, name)
         self.server_credentials = grpc.ssl_server_credentials(
-            [(key, certificate)], net.authority[0], require_client_auth=True
+            [(tls_key, certificate)], net.authority[0], require_client_auth=True
         )
-        self.links = PeerConnections(
-            hello=lambda: net.hello(name),
-            credentials=grpc.ssl_channel_credentials(net.authority[0], key, certificate),
-        )
+        credentials = grpc.ssl_channel_credentials(net.authority[0], tls_key, certificate)
+        self.links = PeerConnections(self.keys, PeerCredentials(credentials, certificate))
         self.links.driver = cast("Driver", self)
         self.server: grpc.aio.Server | None = None
 
@@ -143,18 +158,25 @@ class Peer:
         self.refused.append(sender)
 
     async def read(self, function: Callable[[Any], Any]) -> Any:
-        raise NotImplementedError
+        return function(SimpleNamespace(blocks=lambda *_: [], state=self))
+
+    async def newest_commit(self) -> Any:
+        return self.commit
+
+    def peer_unverified(self, source: str, height: int) -> None:
+        self.unverified[source] = height
 
     def peer_connected(self, peer: str) -> None:
         self.connected.append(peer)
 
     def peer_disconnected(self, peer: str) -> None:
-        self.disconnected.append(peer)
+        if peer in self.epoch:
+            self.disconnected.append(peer)
 
     async def serve(self) -> None:
         self.server = grpc.aio.server(
             interceptors=[
-                AuthInterceptor(CLUSTER, lambda: trust_files(self.net.authority[0]), RpcMetrics(), MemoryPins())
+                AuthInterceptor(self.keys, lambda: trust_files(self.net.authority[0]), RpcMetrics(), MemoryPins())
             ],
             options=[("grpc.so_reuseport", 0)],
         )
@@ -171,18 +193,22 @@ class Peer:
     def connect(self, *others: Peer) -> None:
         self.links.set_peers({other.name: other.address for other in others})
 
+    def channel(self, other: Peer) -> Any:
+        """Open a raw channel with this node's TLS certificate."""
+        options = [("grpc.ssl_target_name_override", server_name(other.name)), ("grpc.use_local_subchannel_pool", 1)]
+        return grpc.aio.secure_channel(other.address, self.links.credentials.channel, options=options)
+
+    def hello(self, recipient: str) -> bytes:
+        return self.keys.hello(recipient, self.links.credentials.certificate)
+
 
 class Net:
     """A local cluster of the voters a, b and c."""
 
     def __init__(self) -> None:
         self.authority: tuple[bytes, bytes] = create_ca("test")
-        self.peers = {name: Peer(self, name) for name in ("a", "b", "c")}
-        self.cluster = CLUSTER
-        self.version = PROTOCOL_VERSION
-
-    def hello(self, name: str) -> Hello:
-        return Hello(self.cluster, 0, name, self.version)
+        self.keys = {name: SigningKey.generate() for name in ("a", "b", "c")}
+        self.peers = {name: Peer(self, name, key) for name, key in self.keys.items()}
 
 
 @asynccontextmanager
@@ -269,16 +295,15 @@ def test_slow_peer_fills_only_its_own_bounded_send_queue() -> None:
 
 
 @pytest.mark.parametrize("wrong", ["cluster", "version", "voter"])
-def test_peer_stream_with_mismatched_handshake_is_rejected(wrong: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_peer_stream_with_mismatched_handshake_is_rejected(
+    wrong: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def work() -> None:
-        net = Net()
-        if wrong == "cluster":
-            net.cluster = "00" * 32
-        elif wrong == "version":
-            net.version = PROTOCOL_VERSION + 2
-        else:
-            net.hello = lambda name: Hello(CLUSTER, 0, "c", PROTOCOL_VERSION)  # type: ignore[method-assign]
-        async with running(net) as (a, b, _):
+        async with running(Net()) as (a, b, _):
+            if wrong == "version":
+                monkeypatch.setattr(voter_keys, "PROTOCOL_VERSION", PROTOCOL_VERSION + 2)
+            else:
+                a.links.keys = replace(a.keys, cluster="00" * 32) if wrong == "cluster" else replace(a.keys, voter="c")
             a.connect(b)
             a.links.send("b", command(1))
             words = {"cluster": "genesis file", "version": "release", "voter": "certificate"}[wrong]
@@ -291,29 +316,156 @@ def test_peer_stream_with_mismatched_handshake_is_rejected(wrong: str, caplog: p
 def test_peer_stream_without_handshake_is_rejected() -> None:
     async def work() -> None:
         async with running(Net()) as (a, b, _):
-            channel = a.links.credentials
-            options = [("grpc.ssl_target_name_override", server_name("b"))]
-            async with grpc.aio.secure_channel(b.address, channel, options=options) as raw:
-                exchange: Any = raw.stream_unary("/replication.v1.PeerService/Exchange")
+            async with a.channel(b) as raw:
+                exchange: Any = raw.stream_unary(EXCHANGE_PATH)
                 with pytest.raises(grpc.aio.AioRpcError) as caught:
-                    await exchange(iter([frame_of(command(1))]), timeout=WAIT_SECONDS)
+                    await exchange(iter([]), timeout=WAIT_SECONDS)
             assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
             assert b.received == []
 
     asyncio.run(work())
 
 
-def test_messages_from_non_voting_node_are_delivered() -> None:
-    """Such a node must be able to learn about epoch changes."""
+async def deliver(sender: Peer, recipient: Peer, hello: bytes, *messages: Message) -> bytes:
+    """Send messages on a stream with any Hello, and return the recipient's signature if it accepted the key."""
+    async with sender.channel(recipient) as raw:
+        call = raw.stream_unary(EXCHANGE_PATH)(metadata=((HELLO_KEY, hello),), timeout=WAIT_SECONDS)
+        signature = metadata_value(await call.initial_metadata(), SIGNATURE_KEY)
+        await call.write(b"".join(map(frame_of, messages)))
+        await call.code()
+    return signature
+
+
+@pytest.mark.parametrize("proof", ["own key", "replayed", "other recipient", "other voter's key"])
+def test_impostor_with_voters_name_neither_displaces_it_nor_speaks_for_it(proof: str) -> None:
+    async def work() -> None:
+        net = Net()
+        impostor = Peer(net, "a")
+        certificate = impostor.links.credentials.certificate
+        async with running(net) as (a, b, c):
+            a.connect(b)
+            await until(lambda: a.connected == ["b"])
+            hello = {
+                "own key": impostor.hello("b"),
+                "replayed": a.hello("b"),
+                "other recipient": a.keys.hello("c", certificate),
+                "other voter's key": replace(c.keys, voter="a").hello("b", certificate),
+            }[proof]
+            assert not await deliver(impostor, b, hello, command(1), command(2))
+            a.links.send("b", command(3))
+            await until(lambda: len(b.received) == 2)
+            assert b.received == [(UNVERIFIED_PEERS, command(1)), ("a", command(3))]
+            assert a.disconnected == []
+
+    asyncio.run(work())
+
+
+def test_unverified_nodes_exchange_heights_blocks_and_the_newest_commit_certificate(fast_signatures: None) -> None:
+    """The voter "a" has a new key, and is the only node that has the block with that change."""
+    world = SmallWorld()
+    world.decide()
+    certificate = world.core(0).replica.certificate
+    assert certificate is not None
 
     async def work() -> None:
         net = Net()
-        newcomer = Peer(net, "d")
-        async with running(net) as (_, b, __):
-            newcomer.connect(b)
-            newcomer.links.send("b", command(1))
-            await until(lambda: b.received == [("d", command(1))])
-            await newcomer.stop()
+        net.peers["a"] = Peer(net, "a")
+        async with running(net) as (a, b, _):
+            a.height = certificate.record.height
+            a.commit = certificate
+            a.connect(b)
+            b.connect(a)
+            b.links.send("a", command(1))
+            await until(lambda: bool(b.received and b.unverified))
+            assert b.received[0] == (UNVERIFIED_PEERS, certificate)
+            assert (a.unverified, b.unverified) == ({"b (unverified)": 0}, {"a (unverified)": a.height})
+            assert await b.links.fetch_blocks("a (unverified)", 1) == ([], a.height)
+            assert await a.links.fetch_blocks("b (unverified)", 1) == ([], 0)
+            with pytest.raises(PeerError, match="did not prove"):
+                await b.links.fetch_blocks("a", 1)
+            assert (a.connected, b.connected, a.received) == ([], [], [])
+            b.epoch = epoch_of({**net.keys, "a": cast("SigningKey", a.keys.key)})
+            b.connect(a)
+            await until(lambda: (a.connected, b.connected) == (["b"], ["a"]))
+            assert await b.links.fetch_blocks("a", 1) == ([], a.height)
+
+    asyncio.run(work())
+
+
+def test_streams_of_replaced_key_end_in_both_directions() -> None:
+    async def work() -> None:
+        net = Net()
+        async with running(net) as (a, b, c):
+            a.connect(b)
+            b.connect(a, c)
+            c.connect(b)
+            await until(lambda: len(a.connected + b.connected + c.connected) == 4)
+            b.epoch = epoch_of({**net.keys, "a": SigningKey.generate()})
+            b.service.end_outdated_streams()
+            b.connect(a, c)
+            await until(lambda: bool(a.unverified and b.unverified))
+            assert (a.disconnected, b.disconnected, c.disconnected) == (["b"], ["a"], [])
+
+    asyncio.run(work())
+
+
+@pytest.mark.parametrize("replayed", [False, True])
+def test_false_node_that_relays_the_handshake_receives_no_messages(replayed: bool) -> None:
+    """It passes the Hello on to the real peer, or returns the signature that the real peer gave for that Hello."""
+
+    async def work() -> None:
+        net = Net()
+        false_a, false_b = Peer(net, "a"), Peer(net, "b")
+        stolen: list[bytes] = []
+        async with running(net) as (a, b, _):
+
+            async def signature_from_b(caller: Peer, metadata: Any) -> bytes:
+                async with caller.channel(b) as raw:
+                    call = raw.stream_unary(EXCHANGE_PATH)(metadata=metadata)
+                    return metadata_value(await call.initial_metadata(), SIGNATURE_KEY)
+
+            earlier = await signature_from_b(a, ((HELLO_KEY, a.hello("b")), (CHALLENGE_KEY, bytes(32))))
+            assert earlier
+
+            async def exchange(envelopes: AsyncIterator[bytes], context: Any) -> bytes:
+                metadata = [item for item in context.invocation_metadata() if item[0].startswith("acp-")]
+                signature = earlier if replayed else await signature_from_b(false_a, metadata)
+                await context.send_initial_metadata(((HEIGHT_KEY, bytes(HEIGHT_BYTES)), (SIGNATURE_KEY, signature)))
+                stolen.extend([envelope async for envelope in envelopes])
+                return b""
+
+            handler: Any = {"Exchange": grpc.stream_unary_rpc_method_handler(exchange)}
+            server = grpc.aio.server(
+                handlers=[grpc.method_handlers_generic_handler(EXCHANGE_PATH.split("/")[1], handler)]
+            )
+            false_b.address = f"127.0.0.1:{server.add_secure_port('127.0.0.1:0', false_b.server_credentials)}"
+            await server.start()
+            a.connect(false_b)
+            a.links.send("b", command(1))
+            await until(lambda: bool(a.unverified or a.connected))
+            await server.stop(None)
+            assert (a.connected, stolen) == ([], [])
+
+    asyncio.run(work())
+
+
+def test_unverified_nodes_share_one_page_quota_that_is_not_the_voters(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peer_service, "PAGES_PER_SECOND", 0.001)
+    monkeypatch.setattr(peer_service, "PAGE_BURST", 2)
+
+    async def work() -> None:
+        net = Net()
+        async with running(net) as (a, b, _):
+            for name in ("a", "minted"):
+                impostor = Peer(net, name)
+                async with impostor.channel(b) as raw:
+                    hello = ((HELLO_KEY, impostor.hello("b")),)
+                    await raw.unary_unary(FETCH_BLOCKS_PATH)(b"", timeout=WAIT_SECONDS, metadata=hello)
+            pages = vars(b.service)["_pages"]
+            assert not pages.try_acquire(UNVERIFIED_PEERS, time.monotonic())
+            a.connect(b)
+            await a.links.fetch_blocks("b", 1)
+            assert [pages.try_acquire("a", time.monotonic()) for _ in range(2)] == [True, False]
 
     asyncio.run(work())
 
@@ -364,7 +516,7 @@ def test_block_sync_rejects_response_with_unrequested_block() -> None:
 def test_empty_envelopes_count_toward_the_senders_rate_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_service, "MESSAGES_PER_SECOND", 0.001)
     monkeypatch.setattr(peer_service, "MESSAGE_BURST", 10)
-    service = PeerService("a", CLUSTER, cast("Driver", None))
+    service = PeerService(cast("VoterKeys", None), cast("Driver", None))
 
     async def work() -> None:
         async with asyncio.timeout(0):  # Cancels the first call that is throttled.

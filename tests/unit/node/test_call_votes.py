@@ -213,10 +213,22 @@ def test_approvers_option_that_is_malformed_or_ambiguous_is_rejected(options: tu
         parse_policy(*options)
 
 
-@pytest.mark.parametrize("keys", [{"group": "oncall"}, {"min_approvals": 2}, {"vote_on_governance": True}])
+@pytest.mark.parametrize("keys", [{"group": "oncall"}, {"min_approvals": 2}])
 def test_policy_settings_with_incomplete_approver_keys_are_rejected(keys: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=r"group|min_approvals"):
         PolicySettings(PolicyKind.PYTHON, entry="a:b", **keys)
+
+
+def test_vote_on_governance_for_manual_voter_is_rejected() -> None:
+    with pytest.raises(ValueError, match="vote_on_governance"):
+        PolicySettings(PolicyKind.MANUAL, vote_on_governance=True)
+
+
+def test_vote_on_governance_with_group_does_not_extend_to_the_program() -> None:
+    program = PolicySettings(PolicyKind.PYTHON, entry="a:b", vote_on_governance=True)
+    assert program.evaluates_governance
+    group: dict[str, Any] = {"group": "oncall", "min_approvals": 2, "min_rejections": 2}
+    assert not PolicySettings(PolicyKind.PYTHON, entry="a:b", vote_on_governance=True, **group).evaluates_governance
 
 
 def test_change_policy_reevaluates_only_proposals_without_a_vote(node: Node) -> None:

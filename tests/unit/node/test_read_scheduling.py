@@ -33,6 +33,20 @@ def as_caller(account: Account, function: Callable[[], Any]) -> Any:
     return copy_context().run(work)
 
 
+def test_read_scheduler_serves_voter_before_any_number_of_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(quotas, "READ_SLICE_NS", 0)
+
+    async def scenario() -> None:
+        readers = ReadScheduler()
+        for number in range(100):
+            as_caller(Account(f"minted-{number}"), lambda: readers.add(lambda _: None))
+        answer = as_caller(Account("voter node-2", is_voter=True), lambda: readers.add(lambda _: None))
+        readers.serve(STORE)
+        assert answer.done()
+
+    asyncio.run(scenario())
+
+
 def test_read_scheduler_alternates_between_callers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quotas, "READ_SLICE_NS", 0)  # One read per slice.
 

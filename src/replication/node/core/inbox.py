@@ -91,6 +91,14 @@ class Inbox:
         self._queued_bytes[sender] -= max(len(raw), MIN_MESSAGE_BYTES)
         return sender, raw
 
+    def forget(self, sender: str) -> None:
+        """Drop a sender's messages and debts, so that the holder of its next key does not inherit them."""
+        for lane in (sender, *(sender + name for name in _LANES)):
+            self.length -= len(self._waiting.discard(lane))
+            self._paused_until_ms.pop(lane, None)
+            self._limiter.reset(lane)
+        self._queued_bytes.pop(sender, None)
+
     def charge(self, sender: str, raw: bytes, cost_ms: float, now_ms: float, *, is_invalid: bool = False) -> None:
         """Count the time spent on a message against its sender's processing time limit."""
         cost_ms *= INVALID_COST_FACTOR if is_invalid else 1

@@ -257,6 +257,14 @@ class Core:
         self._peers.add(peer)
         self.replica.peer_connected(peer, now_ms)
 
+    def unverified(self, source: str, height: int) -> None:
+        """Record that a node without a verified voter key claims `height`, and serves blocks as `source` (§11).
+
+        `source` must not be a voter ID, so that nothing that the node does is attributed to a voter.
+        """
+        self._peers.add(source)
+        self._block_sync.record_height(source, height)
+
     def disconnected(self, peer: str) -> None:
         """Record that the connection to a peer is closed."""
         self._peers.discard(peer)

@@ -1,8 +1,12 @@
 """The server side of peer connections, which receives protocol messages and serves blocks.
 
-The interceptor has already checked that the caller has the `node` role in this cluster. A stream's Hello message must
-match the caller's TLS certificate. The caller does not have to be a current voter, because former and future voters
-must be able to learn of epoch changes.
+The interceptor has already checked that the caller has the `node` role in this cluster. That role proves little,
+because the issuer can put any name into a TLS certificate. A caller acts as a voter only if its Hello proves the key
+that this node's epoch lists for the name.
+
+Any other caller is *unverified*. It may be an impostor, but also a former or future voter, or a voter with a key that
+this node has not learned yet. It can therefore fetch blocks and deliver a commit certificate, which both verify
+themselves. All unverified callers share one name and one set of quotas.
 
 Messages reach the driver in order. A stream that exceeds its quota is slowed by back-pressure.
 """
@@ -10,20 +14,26 @@ Messages reach the driver in order. A stream that exceeds its quota is slowed by
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import logging
 import time
 from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 from google.protobuf.message import DecodeError
 
-from replication._util.codec import decode
+from replication._util.codec import MalformedError, decode
 from replication._util.limits import MAX_INTEGER, PROTOCOL_VERSION
 from replication._util.ratelimit import RateLimiter
+from replication.api.key_proofs import CHALLENGE_KEY, HELLO_KEY, SIGNATURE_KEY, Hello, metadata_value
 from replication.errors import InvariantError, PeerError
-from replication.node.peers import FETCH_BYTES, WELCOME, Hello
-from replication.node.rpc.caller import Context, caller_of
+from replication.node.peers import EXCHANGE_PATH, FETCH_BYTES, HEIGHT_BYTES, HEIGHT_KEY
+from replication.node.rpc.caller import Caller, Context, caller_of
 from replication.node.rpc.status import RequestRejectedError, RpcReason
+from replication.node.voter_keys import VoterKeys
+from replication.ordering.messages import PROOF_BYTES
 from replication.v1 import peer_pb2
 
 if TYPE_CHECKING:
@@ -31,8 +41,14 @@ if TYPE_CHECKING:
     from replication.storage.database import Store
 
 
-HELLO_SECONDS: Final = 5.0
-"""The time limit for a new stream to send its Hello message."""
+UNVERIFIED_PEERS: Final = "unverified peers"
+"""The one name under which all unverified callers are charged and logged. No voter ID contains a space."""
+
+UNVERIFIED_SECONDS: Final = 5.0
+"""The time limit for an unverified caller to send its commit certificate."""
+
+WARNING_INTERVAL_SECONDS: Final = 60.0
+"""The minimum interval between log lines about unverified callers."""
 
 MESSAGES_PER_YIELD: Final = 64
 """The number of messages that are read from one stream before yielding to the event loop."""
@@ -52,15 +68,27 @@ PAGES_PER_SECOND: Final = 20
 PAGE_BURST: Final = 40
 MAX_PAGE_DELAY_SECONDS: Final = 2.0
 
+_log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class _Stream:
+    """A voter's incoming stream, with the key that the voter proved."""
+
+    task: asyncio.Task[Any]
+    key: bytes
+    is_outdated: bool = False
+
 
 class PeerService:
     """The gRPC service that other nodes call to send messages and fetch blocks."""
 
-    def __init__(self, voter: str, cluster: str, driver: Driver) -> None:
-        self._voter = voter
-        self._cluster = cluster
+    def __init__(self, keys: VoterKeys, driver: Driver) -> None:
+        self._keys = keys
         self._driver = driver
-        self._streams: dict[str, asyncio.Task[Any]] = {}
+        self._streams: dict[str, _Stream] = {}
+        self._unverified_turn = asyncio.Lock()
+        self._warnings = RateLimiter(1 / WARNING_INTERVAL_SECONDS, 1)
         self._pages = RateLimiter(PAGES_PER_SECOND, PAGE_BURST, MAX_PAGE_DELAY_SECONDS)
         self._messages = RateLimiter(MESSAGES_PER_SECOND, MESSAGE_BURST, MAX_MESSAGE_DELAY_SECONDS)
 
@@ -78,34 +106,48 @@ class PeerService:
 
     async def stop(self) -> None:
         """Cancel all incoming peer streams, which would otherwise stay open indefinitely."""
-        streams = list(self._streams.values())
-        for stream in streams:
-            stream.cancel()
-        await asyncio.gather(*streams, return_exceptions=True)
+        tasks = [stream.task for stream in self._streams.values()]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def end_outdated_streams(self) -> None:
+        """End the streams whose keys the new epoch has replaced or removed."""
+        for sender, stream in self._streams.items():
+            if stream.key != self._keys.key_of(sender) and not stream.is_outdated:
+                stream.is_outdated = True
+                stream.task.cancel()
 
     async def exchange(self, envelopes: AsyncIterator[bytes], context: Context) -> peer_pb2.ExchangeResponse:
-        """Receive a peer's messages until its stream ends or the same peer opens a new stream."""
-        sender = caller_of(context).identity.name
-        if sender == self._voter:
-            raise RequestRejectedError(
-                RpcReason.SELF_CONNECTION,
-                f"{sender} has connected to itself. Check the voters' addresses and [peers] in config.toml.",
-            )
-        envelopes = aiter(envelopes)
-        await self._check_hello(envelopes, sender)
+        """Receive a voter's messages until its stream ends, it opens a new stream, or its key is no longer current."""
+        caller = caller_of(context)
+        sender = caller.identity.name
+        hello = metadata_value(context.invocation_metadata(), HELLO_KEY)
+        self._check_hello(hello, sender)
+        key = self._proven_key(caller, context)
+        if not key:
+            await self._receive_unverified(sender, aiter(envelopes), context)
+            return peer_pb2.ExchangeResponse()
         task = asyncio.current_task()
         if task is None:
             raise InvariantError("The gRPC handler is not running in an asyncio task")
         previous = self._streams.get(sender)
         if previous is not None:
-            previous.cancel()
-        self._streams[sender] = task
+            previous.task.cancel()
+        stream = _Stream(task, key)
+        self._streams[sender] = stream
         try:
-            await context.send_initial_metadata((WELCOME,))
+            challenge = metadata_value(context.invocation_metadata(), CHALLENGE_KEY)
+            signature = self._keys.sign_response(EXCHANGE_PATH, challenge, hello, b"")
+            await context.send_initial_metadata((self._height(), (SIGNATURE_KEY, signature)))
             async for envelope in envelopes:
                 await self._receive_envelope(sender, envelope)
+        except asyncio.CancelledError:
+            # gRPC sends no status for a canceled handler, so the peer would not notice that its stream has ended.
+            if not stream.is_outdated or task.uncancel():
+                raise
         finally:
-            if self._streams.get(sender) is task:
+            if self._streams.get(sender) is stream:
                 del self._streams[sender]
         return peer_pb2.ExchangeResponse()
 
@@ -120,10 +162,38 @@ class PeerService:
             ]
             return peer_pb2.BlockPage(blocks=blocks, height=store.state.height)
 
-        seconds = self._pages.reserve(caller_of(context).identity.name, time.monotonic())
-        if seconds:
-            await asyncio.sleep(seconds)
+        caller = caller_of(context)
+        has_own_quota = caller.is_local or bool(self._proven_key(caller, context))
+        name = caller.identity.name if has_own_quota else UNVERIFIED_PEERS
+        # The delay of a rate limit has a maximum, so only the lock bounds the rate of many concurrent callers.
+        async with contextlib.nullcontext() if has_own_quota else self._unverified_turn:
+            if seconds := self._pages.reserve(name, time.monotonic()):
+                await asyncio.sleep(seconds)
         return await self._driver.read(page)
+
+    def _proven_key(self, caller: Caller, context: Context) -> bytes:
+        hello = metadata_value(context.invocation_metadata(), HELLO_KEY)
+        return self._keys.proven_key(caller.identity.name, caller.fingerprint, hello)
+
+    def _height(self) -> tuple[str, bytes]:
+        return HEIGHT_KEY, self._driver.height.to_bytes(HEIGHT_BYTES)
+
+    async def _receive_unverified(self, name: str, envelopes: AsyncIterator[bytes], context: Context) -> None:
+        """Send this node's height to an unverified caller, and accept one small message from it."""
+        if self._warnings.try_acquire("", time.monotonic()):
+            _log.warning(
+                "the node at %s has a TLS certificate for %s, but did not prove the current key of such a voter. It "
+                "is a future or former voter, a voter whose new key this node has not learned yet, or an impostor.",
+                context.peer(),
+                name,
+            )
+        await context.send_initial_metadata((self._height(),))
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(UNVERIFIED_SECONDS):
+                envelope = await anext(envelopes, b"")
+                if 0 < len(envelope) <= PROOF_BYTES:
+                    for raw in (await self._open(UNVERIFIED_PEERS, envelope))[:1]:
+                        await self._driver.receive(UNVERIFIED_PEERS, raw)
 
     async def _receive_envelope(self, sender: str, envelope: bytes) -> None:
         """Pass each peer message in a protobuf `Envelope` to the driver."""
@@ -152,16 +222,18 @@ class PeerService:
         except DecodeError as error:
             raise PeerError(f"The peer sent data that is not an Envelope message: {error}") from error
 
-    async def _check_hello(self, envelopes: AsyncIterator[bytes], sender: str) -> None:
-        """Check the Hello message at the start of a peer's stream."""
-        try:
-            async with asyncio.timeout(HELLO_SECONDS):
-                first = await anext(envelopes, b"")
-            (raw,) = await self._open(sender, first)
-            hello = decode(raw, Hello)
-        except (TimeoutError, ValueError, PeerError):
+    def _check_hello(self, raw: bytes, sender: str) -> None:
+        """Reject a stream whose Hello shows a mistake in the configuration. This does not check the signature."""
+        if sender == self._keys.voter:
             raise RequestRejectedError(
-                RpcReason.HELLO_MISSING, "A peer stream must start with an envelope that contains only a Hello message"
+                RpcReason.SELF_CONNECTION,
+                f"{sender} has connected to itself. Check the voters' addresses and [peers] in config.toml.",
+            )
+        try:
+            hello = decode(raw, Hello)
+        except MalformedError:
+            raise RequestRejectedError(
+                RpcReason.HELLO_MISSING, f"A peer stream must have a Hello message in its metadata {HELLO_KEY}"
             ) from None
         if abs(hello.version - PROTOCOL_VERSION) > 1:  # Adjacent releases both support the cluster's active version.
             raise RequestRejectedError(
@@ -172,11 +244,11 @@ class PeerService:
                     "next."
                 ),
             )
-        if hello.cluster != self._cluster:
+        if hello.cluster != self._keys.cluster:
             raise RequestRejectedError(
                 RpcReason.WRONG_CLUSTER,
                 (
-                    f"{sender} belongs to cluster {hello.cluster}, but this node belongs to {self._cluster}. "
+                    f"{sender} belongs to cluster {hello.cluster}, but this node belongs to {self._keys.cluster}. "
                     "Install the same genesis file on both nodes."
                 ),
             )

@@ -191,7 +191,7 @@ class RpcReason(StrEnum):
     """
 
     HELLO_MISSING = "HELLO_MISSING"
-    """A peer's stream did not start with a single Hello message in time.
+    """A peer opened a stream without a well-formed Hello message.
 
     Check that the peer runs a compatible release.
     """
