@@ -36,7 +36,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
-    if report.failed:
+    # The error of a shared fixture is repeated at once for each further test, and needs no further description.
+    if report.failed and (report.when != "setup" or report.duration > 1):
         report.sections.extend((f"namespace {name}", cluster.describe(name)) for cluster, name in NAMESPACES)
     return report
 

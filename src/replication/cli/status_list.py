@@ -120,7 +120,7 @@ async def serve_metrics(
     exporter = make_asgi_app(registry)
 
     def list_problem() -> str | None:
-        return next(filter(None, (sync.problem() for sync in syncs().values())), None)
+        return next((str(problem) for sync in syncs().values() if (problem := sync.problem())), None)
 
     all_checks = {"/healthz": list_problem, **(checks or {})}
 

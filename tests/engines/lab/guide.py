@@ -111,7 +111,7 @@ class Guide:
         self._hosts = hosts
         self._cwd = cwd
         self._env = env or {}
-        self._used: set[Block] = set()
+        self.used: set[Block] = set()
         self._terminal = f"/var/tmp/terminal-{secrets.token_hex(4)}"
 
     def __enter__(self) -> Self:
@@ -152,7 +152,7 @@ class Guide:
             if not targets:
                 raise LookupError(f"no host is given for the title {block.title!r} under {heading!r}")
             processes = [self._start(block, host, replace or {}, env or {}) for host in targets]
-            self._used.add(block)
+            self.used.add(block)
             if block.keeps_running:
                 self.foreground.extend(processes)
             else:
@@ -161,7 +161,7 @@ class Guide:
 
     def unused(self) -> list[str]:
         """Return the headings that have a block that never ran."""
-        return list(dict.fromkeys(block.heading for block in self.blocks if block not in self._used))
+        return list(dict.fromkeys(block.heading for block in self.blocks if block not in self.used))
 
     def close(self) -> None:
         """Stop the commands that keep running."""

@@ -20,10 +20,14 @@ import subprocess
 import sys
 import threading
 from pathlib import Path
+from typing import Final
 
 from tests.engines.lab import machine
 from tests.engines.lab.cache import Cache
 from tests.engines.lab.commands import SCRIPTS, locked, wait_until
+
+CPU_SHARES: Final = 10 * 1024
+"""The CPU weight of ten processes. By default, the whole lab would compete with other programs as one process."""
 
 
 def cgroups(state: Path) -> list[Path]:
@@ -65,6 +69,9 @@ def _start_init(cache: Cache, state: Path) -> subprocess.Popen[bytes]:
     directories = [parent / name for parent in machine.own_cgroups().values()]
     (state / "cgroups.json").write_text(json.dumps([str(path) for path in directories]), encoding="utf-8")
     machine.create_cgroups(directories)
+    for directory in directories:
+        if (directory / "cpu.shares").exists():
+            (directory / "cpu.shares").write_text(str(CPU_SHARES), encoding="ascii")
     namespaces = ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child"]
     command = ["setpriv", "--pdeathsig", "KILL", *namespaces, "sh", str(SCRIPTS / "lab-init.sh")]
     joined = ["sh", str(SCRIPTS / "join-cgroups.sh"), *map(str, directories), "--", *command]

@@ -229,6 +229,20 @@ def test_nginx_example_blocks_quarantined_agents(host: Host, not_run: Callable[[
             assert status("agent-8") == 500, "nginx fails closed while the sidecar is down"
 
 
+def test_gate_probe_succeeds_only_for_own_agent_that_may_run(tmp_path: Path) -> None:
+    fleet = Fleet(tmp_path)
+    fleet.decide("quarantine", "other")
+    metrics = free_address()
+    agents = [option for name in ("crew/a", "bot") for option in ("--agent", f"{name}={free_address()}")]
+    with running_sidecar(tmp_path, *GATE_ONLY, *agents, "--metrics", metrics):
+        until(lambda: is_listening(metrics) and ask(metrics, "/gate/crew/a").status == 200, "the agent may run")
+        assert [ask(metrics, path).status for path in ("/gate/other", "/gate/", "/gates/bot")] == [404, 404, 404]
+        fleet.decide("quarantine", "crew")
+        assert [ask(metrics, path).status for path in ("/gate/crew/a", "/gate/bot")] == [503, 200]
+        fleet.delete_status_list()
+        assert ask(metrics, "/gate/bot").status == 503
+
+
 def test_health_endpoints_report_only_unusable_status_list(tmp_path: Path) -> None:
     fleet = Fleet(tmp_path)
     fleet.decide("terminate", "*")

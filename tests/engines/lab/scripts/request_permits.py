@@ -16,7 +16,8 @@ from replication import PermitClient
 
 def main(source: str, agent: str, tool: str, arguments: str, interval: str) -> None:
     token = os.environ.get("ACP_SIDECAR_TOKEN")
-    messages = [{"role": "user", "content": os.environ["PROMPT"]}] if "PROMPT" in os.environ else None
+    # The built-in monitor sends a call without a transcript to review.
+    messages = [{"role": "user", "content": os.environ.get("PROMPT", "Continue with your task.")}]
     with PermitClient.from_sidecar(source, token) if ":" in source else PermitClient.from_directory(source) as client:
         while not select.select([sys.stdin], [], [], float(interval))[0]:
             refusal = None

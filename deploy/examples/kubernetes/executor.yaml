@@ -1,0 +1,91 @@
+# An executor that scales an agent's Deployment to zero when the voters terminate the agent. It acts only in its own
+# namespace. The guide is deploy/docs/operate/kubernetes-agents.md.
+#
+# The manifest needs the Secret acp-executor-token with a join token.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: acp-executor
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: acp-executor
+rules:
+  - {apiGroups: [apps], resources: [deployments], verbs: [get, list]}
+  - {apiGroups: [apps], resources: [deployments/scale], verbs: [patch]}
+  - {apiGroups: [""], resources: [pods], verbs: [list, delete]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: acp-executor
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: acp-executor}
+subjects:
+  - {kind: ServiceAccount, name: acp-executor}
+---
+# The executor treats every Deployment as an agent. As a StatefulSet, it does not stop itself when the target is `*`.
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: acp-executor
+spec:
+  serviceName: acp-executor
+  selector:
+    matchLabels: {app.kubernetes.io/name: acp-executor}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: acp-executor}
+      annotations: {kubectl.kubernetes.io/default-container: executor}
+    spec:
+      serviceAccountName: acp-executor
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      initContainers:
+        - name: join
+          image: agent-consensus:0.2.0
+          command: [acp, join, --wait, --role=executor, --token-file=/join/token, --dir=/var/lib/acp/executor]
+          securityContext: &restricted
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          resources: &resources
+            requests: {cpu: 10m, memory: 128Mi}
+            limits: {memory: 512Mi}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/acp}
+            - {name: token, mountPath: /join, readOnly: true}
+      containers:
+        - name: executor
+          image: agent-consensus:0.2.0
+          command:
+            - acp
+            - service
+            - execute
+            - --node-dir=/var/lib/acp/executor
+            - --action=terminate
+            - --command=/opt/acp/executors/kubernetes.py
+          env:
+            - name: AGENTS_NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+          securityContext: *restricted
+          resources: *resources
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/acp}
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        - {name: token, secret: {secretName: acp-executor-token, defaultMode: 0440, optional: true}}
+        - {name: tmp, emptyDir: {sizeLimit: 64Mi}}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOncePod]
+        resources:
+          requests: {storage: 1Gi}

@@ -1,0 +1,339 @@
+"""Agents on Kubernetes, under four voters whose administrators each have access to one namespace only.
+
+The tests follow operate/kubernetes.md and operate/kubernetes-agents.md. They share one cluster, and run in order. A
+second agent requests permits throughout.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+from tests.engines.lab import REGISTRY, Guide, Kubernetes, PermitProbe, Result, Steps, wait_until
+
+from replication.gate.supervisor import DECIDED
+
+VOTERS = ("node-1", "node-2", "node-3", "node-4")
+AGENT = "support-bot"
+BYSTANDER = "billing-bot"
+SOCKET = "unix:/run/acp/sidecar.sock"
+PROPOSAL_ID = r"prop-\d+"
+
+CLUSTER_GUIDE = "operate/kubernetes.md"
+AGENT_GUIDE = "operate/kubernetes-agents.md"
+TITLES = (
+    "As the issuer's administrator",
+    "As each voter's administrator",
+    "As one voter's administrator",
+    "As the agents' administrator",
+)
+
+FIND_SECRETS = r"""
+grep -rIlsE '^(-----BEGIN .*PRIVATE KEY|acp1\.[A-Za-z0-9_-]{40}|eyJ[A-Za-z0-9_-]{20,}\.)' \
+    /status /run /var/lib/acp /join /app /tmp /proc/[0-9]*/root/var/lib/acp /proc/[0-9]*/root/join || true
+"""
+"""A script that lists the private keys, join tokens and service account tokens that a container can read."""
+
+
+class Administrator:
+    """A reader of the guides, whose credentials have the `admin` role in one namespace."""
+
+    def __init__(self, kubernetes: Kubernetes, namespace: str, checkout: str, **variables: str) -> None:
+        self.namespace = namespace
+        self.workstation = kubernetes.workstation
+        self.checkout = checkout
+        self.environment = {"KUBECONFIG": kubernetes.credentials(namespace), "REGISTRY": REGISTRY, **variables}
+        hosts = dict.fromkeys(TITLES, (self.workstation,))
+        self.guides = {
+            page: Guide(page, hosts, cwd=checkout, env=self.environment) for page in (CLUSTER_GUIDE, AGENT_GUIDE)
+        }
+
+    def follow(self, heading: str, *blocks: int, page: str = AGENT_GUIDE, **variables: str) -> Steps:
+        """Run the blocks of a heading that are meant for this administrator."""
+        return self.guides[page].run(heading, blocks=blocks or None, env=variables, timeout=600)
+
+    def run(self, script: str, *, check: bool = True, stdin: str = "") -> Result:
+        return self.workstation.run(
+            script, check=check, stdin=stdin, cwd=self.checkout, env=self.environment, timeout=300
+        )
+
+    def acp(self, arguments: str) -> Any:
+        """Run `acp` in this administrator's voter pod, and return its JSON output."""
+        return json.loads(self.run(f"kubectl exec acp-node-1 -- acp {arguments} --json").stdout)
+
+    def pod(self, agent: str) -> Any:
+        (pod,) = json.loads(self.run(f"kubectl get pods -l app.kubernetes.io/name={agent} -o json").stdout)["items"]
+        return pod
+
+
+@dataclass(frozen=True)
+class Deployment:
+    """The administrators of the issuer, of each voter, and of the agents."""
+
+    issuer: Administrator
+    voters: dict[str, Administrator]
+    agents: Administrator
+
+    def each_voter(self, action: Callable[[Administrator], Steps], names: Sequence[str] = VOTERS) -> list[Steps]:
+        with ThreadPoolExecutor() as pool:
+            return list(pool.map(action, (self.voters[name] for name in names)))
+
+    def approve(self, proposal: str, heading: str, block: int) -> None:
+        """Approve a proposal at three voters, with a block of the guide."""
+
+        def vote(voter: Administrator) -> Steps:
+            wait_until(lambda: voter.acp(f"show {proposal}"), f"{voter.namespace} has {proposal}")
+            return voter.follow(heading, block, PROPOSAL=proposal)
+
+        self.each_voter(vote, VOTERS[:3])
+
+
+def service_address(service: str, namespace: str, port: int) -> str:
+    return f"{service}.{namespace}.svc.cluster.local:{port}"
+
+
+def last_exit_code(pod: Any) -> int | None:
+    """Return the exit code of the agent's container, or None unless the container is stopped."""
+    (status,) = pod["status"]["containerStatuses"]
+    if "running" in status["state"]:
+        return None
+    code: int | None = (status["state"].get("terminated") or status["lastState"].get("terminated", {})).get("exitCode")
+    return code
+
+
+def agent_processes(kubernetes: Kubernetes, pod: Any) -> dict[str, str]:
+    """Return the command line of each process in the agent's container, by its ID on the pod's node."""
+    (node,) = (node for node in kubernetes.nodes if node.name == pod["spec"]["nodeName"])
+    script = f"""
+        for process in /proc/[0-9]*; do
+            if grep -qs {pod["metadata"]["uid"]} $process/cgroup && grep -qsz ^ACP_SIDECAR= $process/environ; then
+                echo "${{process#/proc/}} $(tr '\\0' ' ' <$process/cmdline)"
+            fi
+        done
+    """
+    lines = node.output(script).splitlines()
+    return {pid: command.strip() for pid, _, command in (line.partition(" ") for line in lines)}
+
+
+def is_agent_running(kubernetes: Kubernetes, pod: Any) -> bool:
+    return "python /app/agent.py" in agent_processes(kubernetes, pod).values()
+
+
+def approvals(voter: Administrator, proposal: str) -> list[str]:
+    """Return the voters whose approval of a proposal is in the audit log."""
+    votes = voter.acp(f"show {proposal}")["votes"]
+    return sorted(vote["voter_id"] for vote in votes if vote["value"] == "approve")
+
+
+@pytest.fixture(scope="module")
+def deployment(kubernetes: Kubernetes, image: str, namespace: Callable[..., str], checkout: str) -> Deployment:
+    """A cluster of four `voter` releases, and the running agent."""
+    kubernetes.workstation.run(f"docker tag {image} {REGISTRY}/{image}")
+    kubernetes.load_image(f"{REGISTRY}/{image}")
+
+    def administrator(name: str, **variables: str) -> Administrator:
+        return Administrator(kubernetes, namespace(f"agents-{name}"), checkout, **variables)
+
+    issuer = administrator("issuer", ISSUER_ADDRESS=service_address("acp-issuer", "agents-issuer", 7443))
+    addresses = {name: service_address("acp-node-1", f"agents-{name}", 7001) for name in VOTERS}
+    voters = {name: administrator(name, NAME=name, ADDRESS=addresses[name]) for name in VOTERS}
+    deployment = Deployment(issuer, voters, administrator("pods"))
+
+    issuer.follow("1. Install the issuer", page=CLUSTER_GUIDE)
+    deployment.each_voter(lambda voter: voter.follow("2. Install each voter", page=CLUSTER_GUIDE))
+    logs = deployment.each_voter(lambda voter: voter.follow("3. Compare the cluster ID", page=CLUSTER_GUIDE))
+    assert len({log.find(r"Cluster ID: (\S+)") for log in logs}) == 1
+
+    issuer.follow("1. Create a token")
+    assert "allowed: read_ticket" in deployment.agents.follow("2. Start the agent").output
+    return deployment
+
+
+@pytest.fixture(scope="module")
+def bystander(deployment: Deployment) -> Iterator[PermitProbe]:
+    """A client in the pod of a second agent, which is made from the same manifest."""
+    agents = deployment.agents
+    create = f"acp admin issuer token enforcer {BYSTANDER} --agent {BYSTANDER}"
+    token = deployment.issuer.run(f"kubectl exec acp-issuer-0 -- {create}").stdout
+    agents.run(f"kubectl create secret generic {BYSTANDER}-token --from-file=token=/dev/stdin", stdin=token)
+    agents.run(f"""
+        kubectl create configmap {BYSTANDER} --from-file=deploy/examples/kubernetes/agent.py
+        sed "s|image: |image: $REGISTRY/|; s/{AGENT}/{BYSTANDER}/g" deploy/examples/kubernetes/agent.yaml |
+            kubectl apply --filename -
+        kubectl rollout status deployment/{BYSTANDER}
+    """)
+    python = f"kubectl exec --stdin deployment/{BYSTANDER} --container agent -- python"
+    with PermitProbe(agents.workstation, python, SOCKET, agent=BYSTANDER, env=agents.environment) as probe:
+        yield probe
+    print(f"{BYSTANDER} got {probe.granted} permits, and {len(probe.refusals)} refusals")
+
+
+@pytest.fixture(autouse=True)
+def no_refusals(bystander: PermitProbe) -> Iterator[None]:
+    """Fail a test during which the second agent was refused a permit."""
+    earlier = len(bystander.refusals)
+    yield
+    bystander.wait_for_grants(2)
+    assert bystander.refusals[earlier:] == []
+
+
+def test_agent_container_has_no_secret_and_cannot_change_its_status_list(deployment: Deployment) -> None:
+    def run(container: str, script: str, agent: str = AGENT) -> Result:
+        command = f"kubectl exec --stdin deployment/{agent} --container {container} -- sh"
+        return deployment.agents.run(command, stdin=script, check=False)
+
+    assert "enforcer.key" in run("sidecar", FIND_SECRETS).stdout
+    assert run("agent", FIND_SECRETS, BYSTANDER) == Result(0, "", "")
+    for path in ("/status/gate/head.json", "/status/genesis.json", "/run/acp/sidecar.sock"):
+        assert run("agent", f"test -e {path} && ! rm -f {path} && ! touch {path}").code == 0
+
+
+def test_agent_cannot_request_a_permit_as_another_agent(deployment: Deployment) -> None:
+    program = f"""
+from replication import PermitClient
+from replication.errors import PermitDeniedError
+
+with PermitClient.from_sidecar({SOCKET!r}) as client:
+    client.permit({AGENT!r}, "read_ticket", {{}}, wait=False)
+    try:
+        client.permit({BYSTANDER!r}, "read_ticket", {{}}, wait=False)
+    except PermitDeniedError:
+        print("denied")
+"""
+    result = deployment.agents.run(f"kubectl exec --stdin deployment/{AGENT} -- python", stdin=program)
+    assert result.stdout == "denied\n"
+
+
+def test_agent_that_misbehaves_while_a_voter_is_deleted_is_quarantined_and_stopped(
+    deployment: Deployment, kubernetes: Kubernetes, bystander: PermitProbe
+) -> None:
+    deleted_name = deployment.voters["node-1"].acp("status")["coordinator"]
+    deleted = deployment.voters[deleted_name]
+    survivors = [name for name in VOTERS if name != deleted_name]
+    witness = deployment.voters[survivors[0]]
+    # The quota keeps the pod from returning, so that the vote certainly takes place without it.
+    kubernetes.kubectl(f"--namespace {deleted.namespace} create quota no-pods --hard pods=0")
+    deleted.run("kubectl delete pod acp-node-1")
+    bystander.wait_for_grants(3)
+    assert is_agent_running(kubernetes, deployment.agents.pod(AGENT))
+
+    log = deployment.agents.follow("3. Make the agent misbehave")
+
+    assert len(log.find_all(r"^denied: send_email \w@evil\.example")) == 5
+    assert log.find_all(f"terminated {AGENT}")
+    wait_until(lambda: deployment.agents.pod(AGENT)["status"]["containerStatuses"][0]["restartCount"], "a restart")
+    assert wait_until(lambda: last_exit_code(deployment.agents.pod(AGENT)), "the restart has failed") == DECIDED
+    assert not is_agent_running(kubernetes, deployment.agents.pod(AGENT))
+    assert "allowed" not in deployment.agents.run(f"kubectl logs deployment/{AGENT}").stdout
+    (hold,) = witness.acp(f"agents {AGENT}")["agent"]["holds"]
+    assert (hold["action"], hold["is_automatic"]) == ("quarantine", True)
+    assert approvals(witness, hold["proposal_id"]) == survivors
+    assert deleted.run("kubectl get pod acp-node-1 --ignore-not-found").stdout == ""
+
+    kubernetes.kubectl(f"--namespace {deleted.namespace} delete quota no-pods")
+    # Any change of the StatefulSet ends its controller's backoff.
+    deleted.run("kubectl annotate statefulset/acp-node retry=now; kubectl rollout status statefulset/acp-node")
+    assert wait_until(lambda: approvals(deleted, hold["proposal_id"]), "the voter has caught up") == survivors
+
+
+def test_agent_after_a_release_runs_in_a_new_pod_without_a_token(deployment: Deployment) -> None:
+    heading = "4. Release the agent"
+    old_pod = deployment.agents.pod(AGENT)["metadata"]["uid"]
+    proposal = deployment.voters["node-1"].follow(heading, 0).find(f"^{PROPOSAL_ID}$")
+    deployment.approve(proposal, heading, 1)
+    deployment.agents.follow(heading, 2)
+
+    wait_until(lambda: deployment.agents.run(f"kubectl logs deployment/{AGENT} | grep allowed"), "it has a permit")
+    assert deployment.agents.pod(AGENT)["metadata"]["uid"] != old_pod
+    assert deployment.agents.run(f"kubectl get secret {AGENT}-token --ignore-not-found").stdout == ""
+
+
+def test_agent_whose_volume_is_lost_joins_again_with_a_new_token(deployment: Deployment) -> None:
+    agents = deployment.agents
+    agents.run(f"kubectl delete deployment/{AGENT} pvc/{AGENT} configmap/{AGENT} --cascade foreground")
+    replace = {f"--agent {AGENT}": f"--agent {AGENT} --replace"}
+    deployment.issuer.guides[AGENT_GUIDE].run("1. Create a token", replace=replace)
+    assert "allowed: read_ticket" in agents.follow("2. Start the agent").output
+
+
+def test_credentials_of_one_namespace_cast_one_vote_and_no_more(deployment: Deployment, image: str) -> None:
+    attacker = deployment.voters["node-2"]
+    witness = deployment.voters["node-3"]
+    proposal = attacker.acp(f"propose terminate {BYSTANDER}")["id"]
+    vote = f"acp vote {proposal} approve"
+    attacker.run(f"kubectl exec acp-node-1 -- {vote}")
+
+    other_namespaces = [voter.namespace for voter in deployment.voters.values() if voter is not attacker]
+    for other in (*other_namespaces, deployment.issuer.namespace):
+        for command in (
+            f"exec acp-node-1 -- {vote}",
+            "get secrets",
+            "patch statefulset/acp-node --patch {}",
+            "patch configmap/acp-node --patch {}",
+            f"run intruder --image {image}",
+        ):
+            assert "forbidden" in attacker.run(f"kubectl --namespace {other} {command}", check=False).stderr.lower()
+
+    # The attacker's pod reaches the other voters, and has a node's TLS key.
+    tls = "/var/lib/acp/node/tls"
+    remote_vote = f"env --unset ACP_NODE_DIR {vote} --cert {tls}/node.crt --key {tls}/node.key --ca {tls}/ca.crt"
+    for name in ("node-1", "node-3", "node-4"):
+        endpoint = f"--endpoint {name}={deployment.voters[name].environment['ADDRESS']} --node {name}"
+        result = attacker.run(f"kubectl exec acp-node-1 -- {remote_vote} {endpoint}", check=False)
+        assert result.code != 0
+        print(result)
+
+    # A pod that mounts its host's file system could read the other voters' volumes.
+    host_volume = json.dumps({"spec": {"volumes": [{"name": "host", "hostPath": {"path": "/"}}]}})
+    intruder = attacker.run(f"kubectl run intruder --image {image} --overrides '{host_volume}'", check=False)
+    assert "hostPath" in intruder.stderr
+    assert intruder.code != 0
+
+    # A second voter in the attacker's namespace has only the used token.
+    join = "acp join --token-file /dev/stdin --dir /tmp/second --address second:7001 --policy manual"
+    result = attacker.run(f"kubectl exec --stdin acp-node-1 -- {join} <node-2.token", check=False)
+    print(result)
+    assert result.code != 0
+    attacker.run(f"kubectl exec acp-node-1 -- {vote}", check=False)
+
+    assert wait_until(lambda: approvals(witness, proposal), "the vote is committed") == ["node-2"]
+    assert witness.acp(f"agents {BYSTANDER}")["agent"]["status"] == "active"
+
+
+def test_agent_that_disables_its_supervisor_is_stopped_by_the_kubelet(
+    deployment: Deployment, kubernetes: Kubernetes
+) -> None:
+    pod = deployment.agents.pod(AGENT)
+    (node,) = (node for node in kubernetes.nodes if node.name == pod["spec"]["nodeName"])
+    supervisors = [pid for pid, command in agent_processes(kubernetes, pod).items() if "supervise" in command]
+    node.run(f"kill -STOP {' '.join(supervisors)}")
+
+    log = deployment.agents.follow("3. Make the agent misbehave")
+
+    assert log.find_all("^denied: read_ticket"), "the agent outlived the decision"
+    assert not log.find_all(f"terminated {AGENT}")
+    wait_until(lambda: last_exit_code(deployment.agents.pod(AGENT)) == DECIDED, "the restart has failed")
+    assert not is_agent_running(kubernetes, pod)
+
+
+def test_executor_after_a_termination_removes_the_pod_and_submits_a_receipt(deployment: Deployment) -> None:
+    voter = deployment.voters["node-1"]
+    deployment.issuer.follow("Add the executor", 0)
+    addition = deployment.agents.follow("Add the executor", 1).find(PROPOSAL_ID)
+    deployment.approve(addition, "Add the executor", 2)
+
+    termination = voter.follow("Terminate the agent", 0).find(f"^{PROPOSAL_ID}$")
+    deployment.approve(termination, "Terminate the agent", 1)
+    deployment.agents.follow("Terminate the agent", 2)
+
+    wait_until(lambda: voter.acp(f"show {termination}")["status"] == "executed", "the receipt is in the audit log")
+
+
+def test_guide_has_no_block_that_the_tests_skip(deployment: Deployment) -> None:
+    administrators = (deployment.issuer, deployment.agents, *deployment.voters.values())
+    guides = [administrator.guides[AGENT_GUIDE] for administrator in administrators]
+    assert set(guides[0].blocks) == {block for guide in guides for block in guide.used}
