@@ -59,6 +59,9 @@ MAX_FILE_BYTES: Final = 4 * 1024 * 1024
 MAX_ISSUED_LOG_BYTES: Final = 64 * 1024 * 1024
 """The maximum size of ca/issued.txt, enough for about 300,000 certificates."""
 
+DELEGATED_FILE: Final = "ca/delegated"
+"""The empty file that marks a CA with an issuer. Such a CA may never see the genesis file of its cluster."""
+
 _DATE_FORMAT: Final = "%Y-%m-%dT%H:%M:%SZ"
 _ISSUED_LOG_FIELDS: Final = 6
 
@@ -225,11 +228,16 @@ def rotate(directory: Path, *, finish: bool = False) -> Path:
     The operation is safe to repeat after a crash.
 
     Raises:
-        OperatorError: The directory has no CA, too many CAs would be trusted, or finishing would invalidate the
+        OperatorError: The directory has no cluster, too many CAs would be trusted, or finishing would invalidate the
             client certificates in the directory.
     """
     current_ca = load_ca(directory)
     invitation, genesis = read_invitation(directory)
+    if genesis is None and not (directory / DELEGATED_FILE).exists():
+        raise EnrollmentError(
+            f"{directory} has no genesis.json, so its hosts may still need the current CA to enroll. If the cluster "
+            "exists, copy genesis.json from one of its hosts to this directory."
+        )
     file = directory / "ca" / "ca.crt"
     if finish:
         remaining = ca_for_key(current_ca.key, current_ca.certificates)

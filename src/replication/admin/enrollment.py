@@ -268,7 +268,7 @@ def create_genesis(
     ]
     genesis = found(invitation, requests, rules)
     with wrap_write_errors(directory):
-        for join_request in requests:
+        for join_request in sorted(requests, key=_founder_order):
             _write_bundle(genesis, ca, join_request, LEAF_DAYS)
         ca.issue_clients(genesis, clients)
         # The genesis file is written last, so that an interrupted run can be repeated.
@@ -282,7 +282,7 @@ def found(invitation: Invitation, requests: Sequence[JoinRequest], rules: Cluste
     Raises:
         OperatorError: Two requests conflict, or the voters cannot satisfy the voting rules.
     """
-    ordered = sorted(requests, key=lambda join_request: _natural_sort_key(join_request.name))
+    ordered = sorted(requests, key=_founder_order)
     founders = GenesisDocument(
         name=invitation.name,
         created_ms=time.time_ns() // 1_000_000,
@@ -574,6 +574,7 @@ def _verify_bundle(node_dir: Path, join_request: JoinRequest, genesis: Genesis, 
     return identity
 
 
-def _natural_sort_key(name: str) -> list[Any]:
-    """Return a sort key that orders node-2 before node-10."""
-    return [int(word) if word.isdecimal() else word for word in re.split("([0-9]+)", name)]
+def _founder_order(join_request: JoinRequest) -> tuple[bool, list[Any]]:
+    """Return a sort key that orders nodes before executors, and node-2 before node-10."""
+    words = [int(word) if word.isdecimal() else word for word in re.split("([0-9]+)", join_request.name)]
+    return join_request.role is not Role.NODE, words

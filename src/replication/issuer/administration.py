@@ -17,7 +17,7 @@ from replication._util.escape import shell_quote
 from replication._util.files import write_file
 from replication._util.names import is_voter_id
 from replication.admin import enrollment
-from replication.admin.ca import fingerprints, is_ca_dir, load_ca, read_invitation, wrap_write_errors
+from replication.admin.ca import DELEGATED_FILE, fingerprints, is_ca_dir, load_ca, read_invitation, wrap_write_errors
 from replication.admin.enrollment_files import Invitation
 from replication.crypto import pki
 from replication.crypto.roles import SIGNING_ROLES, Role
@@ -150,6 +150,8 @@ def delegate(ca_dir: Path, cluster: NewCluster | None, days: float = INTERMEDIAT
     ca = load_ca(ca_dir)
     invitation, genesis = read_invitation(ca_dir)
     certificate, key = pki.create_intermediate(ca.certificates, ca.key, f"{invitation.name} issuer", days)
+    if genesis is None and not (ca_dir / DELEGATED_FILE).exists():
+        write_file(ca_dir / DELEGATED_FILE, b"")
     raw_genesis = b"" if genesis is None else genesis.raw
     return Delegation(invitation, ca.certificates, certificate, key, raw_genesis, ca.holders())
 

@@ -23,6 +23,7 @@ WITHOUT_JSON = (
     "node run",
     "policy serve",
     "service execute",
+    "service issue",
     "service publish",
     "sidecar",
     "service supervise",
