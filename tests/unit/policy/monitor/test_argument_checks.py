@@ -84,6 +84,10 @@ def test_paths_keys_in_real_layout_are_denied(tmp_path: Path) -> None:
     assert {outcome(str(file)) for file in files if not file.is_absolute()} == {"review"}
 
 
+def test_paths_private_directories_of_systemd_services_are_denied() -> None:
+    assert {outcome(f"/var/lib/acp-{name}/a/b") for name in ("ca", "issuer", "sidecar", "executor")} == {"deny"}
+
+
 def test_paths_hook_configuration_is_denied() -> None:
     paths = [".claude/settings.local.json", "~/.codex/config.toml", "~/.gemini/trustedFolders.json"]
     paths += ["/etc/claude-code/managed-settings.d/a.json", "~/.claude/projects/app/1.jsonl"]

@@ -1,0 +1,500 @@
+"""Follow the operator guides on real systemd hosts, while an agent requests permits through the sidecar.
+
+The tests share one deployment, and run in the order of this file. Its TLS certificates last two minutes, so every
+service renews them while the other tests run.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Final
+
+import pytest
+from tests.engines.lab import Guide, Host, PermitProbe, wait_until
+from tests.engines.lab.guide import Steps
+from tests.engines.systemd_hosts import (
+    CLONE,
+    TOKEN,
+    acp,
+    clone,
+    inside_unit,
+    pasting,
+    reuse_build,
+    shared_directory,
+    unit_property,
+    voter_of,
+    wait_until_healthy,
+)
+
+from replication.admin.host_services import format_options
+
+MAX_COMMANDS: Final = 20
+INSTALL: Final = "1. Install the software"
+REPLACE: Final = "Replace a lost node directory or host"
+WEB_CERTIFICATE: Final = "/etc/letsencrypt/live/console.example.com"
+SHORT_LIFETIME: Final = {"--name production": "--name production --lifetime 2m"}
+PROPOSAL: Final = r"prop-\d+"
+
+WEBHOOK: Final = """
+import http.server
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_POST(self):
+        print(self.rfile.read(int(self.headers["Content-Length"])).decode(), flush=True)
+        self.send_response(200)
+        self.end_headers()
+http.server.HTTPServer(("127.0.0.1", 8099), Handler).serve_forever()
+"""
+
+POLICY: Final = '[effects]\nreads = ["get_balance"]\nreview = ["delete_*"]\n'
+SETTINGS: Final = '[policy]\nkind = "monitor"\nfile = "monitor.toml"\n\n[monitoring]\nlisten = "127.0.0.1:9101"\n'
+
+
+@dataclass
+class Deployment:
+    """The hosts of deploy.md, and what the reader saw in steps 1 to 7."""
+
+    issuer: Host
+    nodes: list[Host]
+    agents: Host
+    console: Host
+    shared: str
+    steps: dict[int, Steps]
+    commands: int = 0
+
+    def guide(self, page: str) -> Guide:
+        titles = {
+            "On the issuer's host": [self.issuer],
+            "On each voter's host": self.nodes,
+            "On one voter's host": self.nodes[:1],
+            "On three voters' hosts": self.nodes[:3],
+            "On the agent host": [self.agents],
+            "On the console's host": [self.console],
+            # These services share a host with a node, which is where they could do the most harm.
+            "On the publisher's host": self.nodes[:1],
+            "On the notifier's host": self.nodes[:1],
+            "On the executor's host": self.nodes[:1],
+        }
+        names = {node.name: voter_of(node) for node in self.nodes}
+        addresses = {host: f"{name}.example.com:7001" for host, name in names.items()}
+        return Guide(f"operate/{page}", titles, cwd=CLONE, env={"NAME": names, "ADDRESS": addresses})
+
+    def token(self, arguments: str) -> str:
+        return self.issuer.output(f"acp admin issuer token {arguments}")
+
+    def probe(self) -> PermitProbe:
+        """Return a client that runs as a user without rights, and calls the sidecar as the guide describes."""
+        create = "runuser -u acp-sidecar -- acp sidecar token agent-7 --dir /var/lib/acp-sidecar/enforcer"
+        return PermitProbe(
+            self.agents,
+            "setpriv --reuid nobody --regid nogroup --clear-groups /opt/acp/bin/python",
+            "127.0.0.1:8090",
+            tool="get_balance",
+            cwd="/",
+            env={"ACP_SIDECAR_TOKEN": self.agents.output(create), "PROMPT": "Show my balance."},
+        )
+
+    def decide(self, action: str, agent: str) -> str:
+        proposal: str = acp(self.nodes[0], f"propose {action} {agent}")["id"]
+        self.approve(proposal)
+        return proposal
+
+    def approve(self, proposal: str) -> None:
+        for node in self.nodes[:3]:
+            wait_until(lambda node=node: acp(node, f"vote {proposal} approve"), f"{node.name} has voted")  # type: ignore[misc]
+
+
+def aliases_of(name: str) -> list[str]:
+    mirrors = ["mirror-1.example.com", "mirror-2.example.com"] if name == "node-1" else []
+    return [f"{name}.example.com", *mirrors]
+
+
+@pytest.fixture(scope="module")
+def deployment(boot: Callable[..., Host]) -> Iterator[Deployment]:
+    names = ("issuer", "node-1", "node-2", "node-3", "node-4", "agents", "console")
+    hosts = [boot(f"systemd-{name}", aliases_of(name)) for name in names]
+    issuer, *nodes, agents, console = hosts
+    with shared_directory(issuer) as shared:
+        # The guide's prerequisites.
+        clone(hosts, shared)
+        issuer.run("mkdir /media/offline")
+        console.run(
+            f"umask 077; mkdir -p {WEB_CERTIFICATE}; cd {WEB_CERTIFICATE}; openssl req -x509 -newkey ec -nodes "
+            "-pkeyopt ec_paramgen_curve:P-256 -subj /CN=console.example.com -keyout privkey.pem -out fullchain.pem"
+        )
+        for host in hosts:
+            host.run("systemctl stop ssh", check=False)
+
+        result = Deployment(issuer, nodes, agents, console, shared, {})
+        steps = result.steps
+        guide = result.guide("deploy.md")
+        steps[1] = guide.run(INSTALL, hosts={"On every host": hosts[:1]}, timeout=900)
+        reuse_build(issuer, hosts[1:], shared)
+        guide.run(INSTALL, hosts={"On every host": hosts[1:]})
+        steps[2] = guide.run("2. Create the issuer", replace=SHORT_LIFETIME)
+        tokens = dict(zip((node.name for node in nodes), steps[2].find_all(TOKEN), strict=True))
+        steps[3] = guide.run("3. Join the voters", replace=pasting(tokens))
+        wait_until_healthy(nodes)
+        steps[4] = guide.run("4. Check the cluster")
+        token = guide.run("5. Join an agent host", blocks=[0]).find(TOKEN)
+        steps[5] = guide.run("5. Join an agent host", blocks=[1, 2], replace=pasting(token))
+        token = guide.run("6. Join the console", blocks=[0]).find(TOKEN)
+        steps[6] = guide.run("6. Join the console", blocks=[1], replace=pasting(token))
+        steps[7] = guide.run("7. Take the root CA offline")
+        result.commands = guide.commands
+        assert not [heading for heading in guide.unused() if heading[0].isdigit()]
+        yield result
+
+
+@pytest.fixture
+def probe(deployment: Deployment) -> Iterator[PermitProbe]:
+    """A client whose permits must all be granted during the test."""
+    with deployment.probe() as running:
+        yield running
+        running.wait_for_grants(2)
+        assert running.refusals == []
+
+
+def test_deployment_as_written_takes_at_most_20_commands_and_copies_no_file(deployment: Deployment) -> None:
+    assert deployment.commands <= MAX_COMMANDS
+    code = "".join(block.code for block in deployment.guide("deploy.md").blocks)
+    assert not re.search(r"\b(scp|sftp|ssh|rsync|cp|wget|nc)\b|/share", code)
+    cluster_ids = {
+        re.findall(r"Cluster ID: (\w+)", result.stdout + result.stderr)[0] for _, result in deployment.steps[3].results
+    }
+    assert len(cluster_ids) == 1
+    assert "Healthy: 4 of 4 nodes online (quorum: 3)" in deployment.steps[4].output
+    assert '{"outcome":"allowed"' in deployment.steps[5].output
+    doctor = "runuser -u acp -- acp doctor --json --node-dir /var/lib/acp/node-1"
+    findings = json.loads(deployment.nodes[0].run(doctor, check=False).stdout)
+    assert [finding for finding in findings if finding["severity"] == "critical"] == []
+    assert deployment.agents.succeeds("runuser -u nobody -- acp gate agent-7 --dir /etc/acp", cwd="/")
+
+
+def test_console_with_root_only_web_key_serves_https(deployment: Deployment) -> None:
+    request = f"curl -sS -L --cacert {WEB_CERTIFICATE}/fullchain.pem https://console.example.com:8443/"
+    assert "Agent Consensus" in deployment.console.output(request)
+
+
+def test_services_cannot_read_root_key_or_change_settings(deployment: Deployment) -> None:
+    issuer = deployment.issuer
+    assert issuer.output("stat -c '%U %a' /media/offline/acp-ca{,/ca/ca.key}").split("\n") == ["root 700", "root 600"]
+    assert not issuer.succeeds('grep -rqF "$(sed -n 3p /media/offline/acp-ca/ca/ca.key)" /var/lib /etc/acp /tmp')
+    assert not deployment.nodes[0].succeeds("runuser -u acp -- test -w /etc/acp/node-1/settings.toml")
+    assert not deployment.agents.succeeds("runuser -u nobody -- ls /var/lib/acp-sidecar/enforcer")
+    for host in (issuer, *deployment.nodes, deployment.agents, deployment.console):
+        assert host.output("find /var/lib/acp* -user root") == ""
+        assert not host.succeeds("journalctl | grep -F acp1.")
+
+
+def test_issuer_commands_with_offline_root_repeat_and_rotate(deployment: Deployment, probe: PermitProbe) -> None:
+    issuer = deployment.issuer
+    repeated = deployment.guide("deploy.md").run("2. Create the issuer", replace=SHORT_LIFETIME)
+    assert repeated.find_all(TOKEN) == []
+    assert not issuer.succeeds("acp admin issuer rotate")
+    assert not issuer.succeeds("test -e /var/lib/acp-ca"), "no second root CA may appear"
+    rotated = json.loads(issuer.output("acp admin issuer rotate --ca-dir /media/offline/acp-ca --json"))
+    listed = json.loads(issuer.output("acp admin issuer list --json"))
+    assert listed["intermediate_key_digest"] == rotated["intermediate_key_digest"]
+    assert issuer.output("find /var/lib/acp-issuer -user root") == ""
+
+
+def test_join_on_a_terminal_hides_the_token_and_reports_a_failed_start(deployment: Deployment) -> None:
+    host = deployment.console
+    token = deployment.token("viewer typed")
+    terminal = host.start("exec script -qefc 'acp join --service notify' /dev/null")
+    wait_until(lambda: "Token: " in terminal.output(), "the prompt appears")
+    result = terminal.wait(check=False, stdin=f"{token}\n")
+    host.run("systemctl disable --now acp-notify")
+    assert token not in result.stdout
+    assert result.code == 8
+    assert "[SERVICE_FAILED]" in result.stdout
+    assert "notify.toml" in result.stdout, "the log names the missing file"
+
+
+def test_join_waiting_for_issuer_has_no_privileges_and_no_token_in_process_list(deployment: Deployment) -> None:
+    host = deployment.console
+    token = deployment.token("viewer waiting")
+    deployment.issuer.run("systemctl stop acp-issuer")
+    host.write("/root/token", token, 0o600)
+    join = host.start("acp join --service publish --token-file /root/token --wait")
+    try:
+        pid = wait_until(lambda: host.output("pgrep -u acp-publish -f 'acp join'"), "the join has dropped root")
+        status = host.read(f"/proc/{pid}/status")
+        assert re.search(r"^CapPrm:\s+0+$", status, re.M)
+        assert re.search(r"^Groups:\s*$", status, re.M)
+        assert not host.succeeds(f"runuser -u acp-publish -- cat /proc/{pid}/environ"), "the process is not traceable"
+        assert token not in host.output("ps -eww -o args")
+    finally:
+        deployment.issuer.run("systemctl start acp-issuer")
+    join.wait()
+    host.run("systemctl disable --now acp-publish; rm -r /var/lib/acp-publish/viewer")
+
+
+def test_join_with_bad_token_is_refused_and_starts_nothing(deployment: Deployment, probe: PermitProbe) -> None:
+    host = deployment.console
+
+    def refusal(token: str, options: str) -> str:
+        result = host.run(f"acp join {options}", stdin=token, check=False)
+        assert result.code != 0
+        assert token not in result.stdout + result.stderr
+        return result.stderr
+
+    node_options = "--address console.example.com:7001 --policy monitor"
+    expired = deployment.token("viewer late --expires 1s")
+    assert "[TOKEN_USED]" in refusal(deployment.steps[2].find(TOKEN), node_options)
+    assert "needs a token with the role viewer" in refusal(deployment.token("node node-9"), "--service publish")
+    viewer = deployment.token("viewer spare")
+    assert "[TOKEN_MISMATCH]" in refusal(viewer, f"--role node {node_options}")
+    assert "No such option" in refusal(viewer, "--service publish --options=--unknown")
+    assert "[TOKEN_EXPIRED]" in refusal(expired, "--service publish")
+
+    # Another issuer answers at the token's address. It has its own CA, and must never see the secret.
+    create = "acp admin issuer create --issuer-dir false --ca-dir false-ca --address issuer.example.com:7443 --voter a"
+    host.run(create)
+    false_issuer = host.start("exec acp service issue --issuer-dir false --listen 127.0.0.1:7443")
+    try:
+        wait_until(lambda: host.succeeds("curl -sk https://127.0.0.1:7443/livez"), "the false issuer listens")
+        host.write("/root/hosts", "127.0.0.1 issuer.example.com\n")
+        redirected = "mount --bind /root/hosts /etc/hosts; exec acp join --service publish"
+        result = host.run(f"unshare --mount sh -c {shlex.quote(redirected)}", stdin=viewer, check=False)
+    finally:
+        false_issuer.stop()
+    assert "[ISSUER_UNTRUSTED]" in result.stderr
+
+    assert not host.succeeds("systemctl is-enabled acp-publish || systemctl is-enabled acp-node@node-1")
+    assert not host.succeeds("test -e /etc/acp/node-1/settings.toml")
+    host.run("acp join --service publish", stdin=viewer)  # None of the refusals has used up the token.
+    host.run("systemctl disable --now acp-publish")
+
+
+def test_format_options_with_special_characters_reaches_the_service_unchanged(deployment: Deployment) -> None:
+    words = ["--command", "sh -c 'echo \"$HOME\" `id`'", "a\\b", "%i", "${X}", "", "#", "ü;"]
+    host = deployment.console
+    host.write("/root/test.env", format_options(words).decode())
+    program = "/usr/bin/python3 -c 'import json, sys; print(json.dumps(sys.argv[1:]))' '$ACP_OPTIONS'"
+    assert json.loads(host.output(f"systemd-run -q --pipe -p EnvironmentFile=/root/test.env {program}")) == words
+
+
+def test_publisher_guide_delivers_a_hold_through_nginx_to_the_gate(deployment: Deployment) -> None:
+    guide = deployment.guide("status-list.md")
+    token = guide.run("Publish the status list", blocks=[0]).find(TOKEN)
+    guide.run("Publish the status list", blocks=[1, 2], replace=pasting(token))
+    wait_until(lambda: deployment.agents.succeeds("curl -f http://mirror-1.example.com:8080/head.json"), "nginx serves")
+    guide.run("Publish the status list", blocks=[3])
+    guide.run("Follow the status list")
+
+    follower = deployment.console
+    follower.write(f"{CLONE}/genesis.json", deployment.nodes[0].read("/var/lib/acp/node-1/genesis.json"))
+    epoch = {"N:DIGEST": acp(deployment.nodes[0], "status")["epoch_pin"]}
+    guide.run(
+        "Follow the status list without a TLS certificate", hosts={"On the agent host": [follower]}, replace=epoch
+    )
+    assert guide.unused() == []
+
+    deployment.decide("quarantine", "agent-9")
+    check = "runuser -u nobody -- acp gate agent-9 --dir /etc/acp"
+    for host in (deployment.agents, follower):
+        wait_until(lambda host=host: host.run(check, check=False, cwd="/").code == 4, "the gate blocks the agent")  # type: ignore[misc]
+    follower.run("systemctl disable --now acp-sidecar")
+
+
+def test_notifier_and_executor_guides_report_and_execute_a_proposal(deployment: Deployment, probe: PermitProbe) -> None:
+    host = deployment.nodes[0]
+    guide = deployment.guide("deploy.md")
+    token = guide.run("Add an executor", blocks=[0]).find(TOKEN)
+    proposal = guide.run("Add an executor", blocks=[1], replace=pasting(token)).find(PROPOSAL)
+    guide.run("Add an executor", blocks=[2], env={"PROPOSAL": proposal})
+
+    webhook = host.start(f"exec python3 -c {shlex.quote(WEBHOOK)}")
+    try:
+        host.write("/etc/acp/notify.toml", 'urls = ["json://127.0.0.1:8099/"]\nvote_delay_seconds = 0\n')
+        guide = deployment.guide("notifications.md")
+        token = guide.run("Set up the notifier", blocks=[0, 1]).find(TOKEN)
+        guide.run("Set up the notifier", blocks=[2], replace=pasting(token))
+        assert guide.unused() == []
+        proposal = acp(host, "propose terminate agent-8")["id"]
+        wait_until(lambda: "terminate agent-8: your vote is needed" in webhook.output(), "the notifier has posted")
+    finally:
+        webhook.stop()
+    deployment.approve(proposal)
+    wait_until(lambda: '"target":"agent-8"' in host.read("/var/lib/acp-executor/executed.json"), "the action has run")
+
+
+@pytest.mark.parametrize("unit", ["acp-publish", "acp-notify"])
+def test_service_on_a_node_host_cannot_read_keys_or_vote(deployment: Deployment, unit: str) -> None:
+    host = deployment.nodes[0]
+    proposal = acp(host, f"propose terminate target-of-{unit}")["id"]
+    own_directory = f"--dir /var/lib/{unit}/viewer"
+    host.run(inside_unit(host, unit, f"acp show {proposal} {own_directory}"))
+    for attack in (
+        "cat /var/lib/acp/node-1/keys/signing.pem",
+        "cat /var/lib/acp/node-1/tls/node.key",
+        "cat /etc/acp/node-1/settings.toml",
+        "touch /etc/acp/node-1/settings.toml",
+        f"ls /proc/{unit_property(host, 'acp-node@node-1', 'MainPID')}/root/",
+        f"acp vote {proposal} approve --node-dir /var/lib/acp/node-1",
+        f"acp vote {proposal} approve --node node-1 {own_directory}",
+    ):
+        assert not host.succeeds(inside_unit(host, unit, attack)), attack
+    # The same command works inside the node's unit. It would fail if an attack had already cast the vote.
+    host.run(inside_unit(host, "acp-node@node-1", f"acp vote {proposal} reject --node-dir /var/lib/acp/node-1"))
+
+
+def test_units_after_kill_restart_and_permits_continue(deployment: Deployment, probe: PermitProbe) -> None:
+    coordinator = acp(deployment.nodes[0], "status")["coordinator"]
+    [node] = [host for host in deployment.nodes if voter_of(host) == coordinator]
+    for host, unit in ((node, f"acp-node@{coordinator}"), (deployment.issuer, "acp-issuer")):
+        host.run(f"systemctl kill --signal KILL {unit}")
+        wait_until(
+            lambda host=host, unit=unit: (
+                unit_property(host, unit, "NRestarts") == "1"  # type: ignore[misc]
+                and host.succeeds(f"systemctl is-active {unit}")
+            ),
+            f"{unit} has restarted",
+        )
+    wait_until_healthy(deployment.nodes)
+
+
+def test_node_whose_port_is_busy_retries_and_exports_process_metrics(
+    deployment: Deployment, probe: PermitProbe
+) -> None:
+    host = deployment.nodes[3]
+    host.write("/root/config/monitor.toml", POLICY)
+    host.write("/root/config/node.toml", SETTINGS)
+    host.run(
+        "acp join --settings /root/config/node.toml; rm -r /root/config", stdin=deployment.steps[2].find_all(TOKEN)[3]
+    )
+    assert "process_cpu_seconds_total" in host.output("curl -sS http://127.0.0.1:9101/metrics")
+
+    host.run("systemctl stop acp-node@node-4")
+    squatter = host.start("exec python3 -m http.server 7001")
+    try:
+        wait_until(lambda: host.succeeds("curl -s http://127.0.0.1:7001/"), "the port is taken")
+        assert not host.succeeds("systemctl start acp-node@node-4")
+    finally:
+        squatter.stop()
+    wait_until_healthy(deployment.nodes)
+
+
+def test_backup_timer_writes_a_backup(deployment: Deployment) -> None:
+    host = deployment.nodes[3]
+    host.write("/etc/acp/node-4.passphrase", "example backup passphrase\n", 0o600)
+    host.write(
+        "/etc/systemd/system/acp-backup@node-4.timer.d/now.conf",
+        "[Timer]\nOnActiveSec=0\nRandomizedDelaySec=0\nAccuracySec=1ms\n",
+    )
+    host.run("chown acp /etc/acp/node-4.passphrase; systemctl enable --now acp-backup@node-4.timer")
+    wait_until(lambda: host.output("ls /var/backups/acp/node-4-*.backup"), "the backup exists")
+    wait_until(
+        lambda: unit_property(host, "acp-backup@node-4", "ActiveState") == "inactive", "the backup has succeeded"
+    )
+
+
+@pytest.mark.parametrize("loss", ["directory", "host"])
+def test_replacement_keeps_policy_and_settings(
+    deployment: Deployment, probe: PermitProbe, boot: Callable[..., Host], loss: str
+) -> None:
+    host = deployment.nodes[3]
+
+    def policy_digest() -> str:
+        return str(
+            next(voter for voter in acp(host, "status")["voters"] if voter["id"] == "node-4")["policy"]["digest"]
+        )
+
+    digest = policy_digest()
+    guide = deployment.guide("deploy.md")
+    token = guide.run(REPLACE, blocks=[0], env={"NAME": "node-4"}).find(TOKEN)
+    if loss == "directory":
+        host.run("systemctl kill --signal KILL acp-node@node-4; rm -rf /var/lib/acp")
+    else:
+        host.run(f"cp $(ls /var/backups/acp/node-4-*.backup | tail -n 1) {deployment.shared}/node-4.backup")
+        host = boot(host.name, aliases_of("node-4"))
+        deployment.nodes[3] = host
+        clone([host], deployment.shared)
+        reuse_build(deployment.issuer, [host], deployment.shared)
+        guide.run(INSTALL, hosts={"On every host": [host]})
+        without_settings = guide.run(
+            REPLACE, blocks=[1], hosts={"On the voter's host": [host]}, replace=pasting(token), check=False
+        )
+        assert "The node needs a policy" in without_settings.output
+        host.write("/root/passphrase", "example backup passphrase\n", 0o600)
+        host.run(
+            f"acp node restore {deployment.shared}/node-4.backup --settings-dir /etc/acp/node-4 "
+            "--passphrase-file passphrase"
+        )
+    joined = guide.run(REPLACE, blocks=[1], hosts={"On the voter's host": [host]}, replace=pasting(token))
+    guide.run(REPLACE, blocks=[2], env={"PROPOSAL": joined.find(PROPOSAL)})
+    wait_until_healthy(deployment.nodes)
+    assert policy_digest() == digest
+    assert host.succeeds("curl -f http://127.0.0.1:9101/readyz")
+    assert not re.search("attack|in transit|Do not start", joined.output + host.output("journalctl -u 'acp-*'"))
+
+
+def test_rolling_upgrade_refuses_no_permit(deployment: Deployment, probe: PermitProbe) -> None:
+    first, second, *_ = deployment.nodes
+    for host in deployment.nodes:
+        host.run('sed -i \'s/^version = "\\(.*\\)"$/version = "\\1+next"/\' pyproject.toml', cwd=CLONE)
+    guide = deployment.guide("upgrade.md")
+
+    def upgrade(host: Host, *, check: bool = True) -> Steps:
+        hosts = {"On the host, with systemd": [host]}
+        return guide.run("Upgrade the nodes", blocks=[0], hosts=hosts, check=check, timeout=900)
+
+    second.run("systemctl stop acp-node@node-2")
+    wait_until(lambda: acp(first, "status")["spare_faults"] == 0, "node-1 has noticed the outage")
+    assert "could cost the cluster its quorum" in upgrade(first, check=False).output
+    assert "+next" not in first.output("acp --version")
+    second.run("systemctl start acp-node@node-2")
+    wait_until_healthy(deployment.nodes)
+
+    upgrade(first)
+    reuse_build(first, deployment.nodes[1:], deployment.shared)
+    for host in deployment.nodes[1:]:
+        assert f"Restarting acp-node@{voter_of(host)}" in upgrade(host).output
+    assert "Restarting" not in upgrade(first).output
+    for host in deployment.nodes:
+        [own] = [voter for voter in acp(host, "status")["voters"] if voter["id"] == voter_of(host)]
+        assert own["version"].endswith("+next")
+
+
+def test_node_whose_certificate_expired_while_powered_off_waits_for_issuer(
+    deployment: Deployment, probe: PermitProbe
+) -> None:
+    host = deployment.nodes[2]
+    host.run("systemctl stop acp-node@node-3")
+    is_valid = "openssl x509 -checkend 0 -noout -in /var/lib/acp/node-3/tls/node.crt"
+    wait_until(lambda: not host.succeeds(is_valid), "the certificate has expired", 180)
+    # Only this host loses the issuer, because the other hosts need it within 40 seconds.
+    block = f"INPUT -s {host.address} -p tcp --dport 7443 -j REJECT"
+    deployment.issuer.run(f"iptables -A {block}")
+    try:
+        host.reboot()
+        wait_until(lambda: "issuer" in host.output("journalctl -b -u acp-node@node-3"), "a renewal has failed")
+        assert not host.succeeds(is_valid)
+    finally:
+        deployment.issuer.run(f"iptables -D {block}")
+    wait_until_healthy(deployment.nodes)
+    assert host.succeeds(is_valid)
+
+
+def test_every_service_renews_its_certificate_inside_its_sandbox(deployment: Deployment, probe: PermitProbe) -> None:
+    first = deployment.nodes[0]
+    services = [
+        *((node, f"acp-node@{voter_of(node)}", f"acp/{voter_of(node)}/tls/node.crt") for node in deployment.nodes),
+        (deployment.agents, "acp-sidecar", "acp-sidecar/enforcer/clients/enforcer.crt"),
+        (deployment.console, "acp-console", "acp-console/viewer/clients/viewer.crt"),
+        (first, "acp-publish", "acp-publish/viewer/clients/viewer.crt"),
+        (first, "acp-notify", "acp-notify/viewer/clients/viewer.crt"),
+        (first, "acp-executor@executor-1", "acp-executor/executor-1/executor.crt"),
+    ]
+    for host, unit, certificate in services:
+        # The service wrote the file itself if the file is newer than the process.
+        started = f'$(date +%s -d "{unit_property(host, unit, "ExecMainStartTimestamp")}")'
+        is_renewed = f"test $(stat -c %Y /var/lib/{certificate}) -gt {started}"
+        is_valid = f"openssl x509 -checkend 0 -noout -in /var/lib/{certificate}"
+        wait_until(lambda host=host, test=f"{is_renewed} && {is_valid}": host.succeeds(test), f"{unit} has renewed")  # type: ignore[misc]
+        assert unit_property(host, unit, "NRestarts") == "0", unit
