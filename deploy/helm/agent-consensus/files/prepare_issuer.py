@@ -153,7 +153,8 @@ def pack(ca_dir: Path) -> bytes:
 
 def rotate(plan: Plan, secrets: Secrets, directory: Path, scratch: Path) -> None:
     """Replace the intermediate CA if the plan has a higher generation than the issuer."""
-    if plan.generation <= int((directory / GENERATION_FILE).read_text()):
+    file = directory / GENERATION_FILE  # An issuer that was created outside the chart lacks this file.
+    if plan.generation <= (int(file.read_text()) if file.exists() else 1):
         return
     wait_for(
         lambda: ROOT_KEY in secrets.read(ROOT_SECRET),
@@ -164,7 +165,7 @@ def rotate(plan: Plan, secrets: Secrets, directory: Path, scratch: Path) -> None
         archive.extractall(scratch, filter="data")
     rotation = json.loads(acp_issuer(directory, "rotate", f"--ca-dir={scratch / 'ca'}", "--json"))
     log.info("Replaced the intermediate CA. The old intermediate is key:%s", rotation["previous_key_digest"])
-    save(directory / GENERATION_FILE, str(plan.generation).encode())
+    save(file, str(plan.generation).encode())
 
 
 def save(file: Path, content: bytes) -> None:
