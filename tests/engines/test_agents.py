@@ -197,10 +197,11 @@ def test_agent_cannot_request_a_permit_as_another_agent(deployment: Deployment) 
 from replication import PermitClient
 from replication.errors import PermitDeniedError
 
+messages = [{{"role": "user", "content": "Summarize the new ticket."}}]
 with PermitClient.from_sidecar({SOCKET!r}) as client:
-    client.permit({AGENT!r}, "read_ticket", {{}}, wait=False)
+    client.permit({AGENT!r}, "read_ticket", {{}}, messages=messages, wait=False)
     try:
-        client.permit({BYSTANDER!r}, "read_ticket", {{}}, wait=False)
+        client.permit({BYSTANDER!r}, "read_ticket", {{}}, messages=messages, wait=False)
     except PermitDeniedError:
         print("denied")
 """
@@ -254,7 +255,7 @@ def test_agent_after_a_release_runs_in_a_new_pod_without_a_token(deployment: Dep
 
 def test_agent_whose_volume_is_lost_joins_again_with_a_new_token(deployment: Deployment) -> None:
     agents = deployment.agents
-    agents.run(f"kubectl delete deployment/{AGENT} pvc/{AGENT} configmap/{AGENT} --cascade foreground")
+    agents.run(f"kubectl delete deployment/{AGENT} pvc/{AGENT} configmap/{AGENT} --cascade=foreground")
     replace = {f"--agent {AGENT}": f"--agent {AGENT} --replace"}
     deployment.issuer.guides[AGENT_GUIDE].run("1. Create a token", replace=replace)
     assert "allowed: read_ticket" in agents.follow("2. Start the agent").output
@@ -284,8 +285,7 @@ def test_credentials_of_one_namespace_cast_one_vote_and_no_more(deployment: Depl
     for name in ("node-1", "node-3", "node-4"):
         endpoint = f"--endpoint {name}={deployment.voters[name].environment['ADDRESS']} --node {name}"
         result = attacker.run(f"kubectl exec acp-node-1 -- {remote_vote} {endpoint}", check=False)
-        assert result.code != 0
-        print(result)
+        assert "[ROLE_NOT_ALLOWED]" in result.stderr
 
     # A pod that mounts its host's file system could read the other voters' volumes.
     host_volume = json.dumps({"spec": {"volumes": [{"name": "host", "hostPath": {"path": "/"}}]}})
@@ -296,8 +296,8 @@ def test_credentials_of_one_namespace_cast_one_vote_and_no_more(deployment: Depl
     # A second voter in the attacker's namespace has only the used token.
     join = "acp join --token-file /dev/stdin --dir /tmp/second --address second:7001 --policy manual"
     result = attacker.run(f"kubectl exec --stdin acp-node-1 -- {join} <node-2.token", check=False)
-    print(result)
-    assert result.code != 0
+    assert "[TOKEN_USED]" in result.stderr
+
     attacker.run(f"kubectl exec acp-node-1 -- {vote}", check=False)
 
     assert wait_until(lambda: approvals(witness, proposal), "the vote is committed") == ["node-2"]

@@ -22,7 +22,7 @@ HOST_PACKAGES: Final = (
     *("dbus", "procps", "sudo", "systemd", "systemd-sysv"),
     *("docker-buildx", "docker-cli", "docker-compose", "docker-registry", "docker.io"),
     *("containerd", "containernetworking-plugins", "etcd-server", "iproute2", "iptables", "runc", "tini"),
-    *("busybox-static", "curl", "git", "jq", "make", "nginx-light", "openssl"),
+    *("busybox-static", "curl", "git", "jq", "make", "nginx-light", "openssh-client", "openssh-server", "openssl"),
 )
 CONDA_PACKAGES: Final = (
     *(f"kubernetes-{part}=1.34.3" for part in ("client", "node", "server")),
@@ -77,6 +77,8 @@ class Cache:
         digest = hashlib.sha256("\n".join(inputs).encode()).hexdigest()
         if part.exists() and stamp.exists() and stamp.read_text(encoding="ascii") == digest:
             return
+        if part != self.wheels and any(self.labs.glob("*")):
+            raise RuntimeError(f"{part} is out of date, but a lab may use it. Run `python -m tests.engines.lab down`.")
         stamp.unlink(missing_ok=True)
         shutil.rmtree(part, ignore_errors=True)
         create()
