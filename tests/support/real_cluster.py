@@ -203,7 +203,7 @@ class Cluster:
         result = self.acp("admin", *arguments, "--node", "node-1", "--json")
         assert result.code == 0, result
         with self.client() as client:
-            self.approve(client.get_proposal(result.json["proposal"]["id"], node="node-1"))
+            self.approve(client.get_proposal(result.json["id"], node="node-1"))
 
     def report_execution(
         self, proposal: ProposalInfo, outcome: str = "succeeded", detail: str = "by hand"
