@@ -45,7 +45,7 @@ ROUNDS = 5
 def opa_server() -> Iterator[int]:
     """Run OPA on loopback, and yield its port."""
     (port,) = pick_free_ports(1)
-    options = ["--server", f"--addr=127.0.0.1:{port}", "--log-level=error", "--disable-telemetry"]
+    options = ["--server", f"--addr=127.0.0.1:{port}", "--log-level=error", "--skip-version-check"]
     # Start a new session, as nodes do, because Linux divides CPU time between sessions.
     with subprocess.Popen(["opa", "run", *options, POLICIES / "payments.rego"], start_new_session=True) as process:
         try:

@@ -168,7 +168,9 @@ def install(
     pinned_keys = pins.parse_pins(pin) if pin else None
     return installation_result(
         node_dir,
-        enrollment.install(node_dir, bundle, selected, metrics=metrics, pinned_keys=pinned_keys, settings_file=settings),
+        enrollment.install(
+            node_dir, bundle, selected, metrics=metrics, pinned_keys=pinned_keys, settings_file=settings
+        ),
     )
 
 

@@ -510,8 +510,9 @@ def load_cel_policy(path: Path) -> CelPolicy:
 
 def read_rules(path: Path) -> str:
     """Return the text of a policy file, raising `PolicyError` if it is unreadable."""
+    raw = read_file(path, MAX_POLICY_BYTES, PolicyError, "Check policy.file in the node's settings.")
     try:
-        return read_file(path, MAX_POLICY_BYTES, PolicyError, "Check policy.file in the node's settings.").decode("utf-8")
+        return raw.decode("utf-8")
     except UnicodeDecodeError as error:
         raise PolicyError(f"{path} is not UTF-8 text (byte {error.start}); save it as UTF-8") from error
 
