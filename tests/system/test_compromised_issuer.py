@@ -42,7 +42,7 @@ from replication.admin.provision import configure
 from replication.api import messages
 from replication.api.key_proofs import HELLO_KEY, SIGNATURE_KEY, metadata_value
 from replication.api.messages import ProposalInfo
-from replication.client import Client, ClientConfig
+from replication.client import Client, ClientConfig, resolve
 from replication.crypto.keys import SigningKey
 from replication.crypto.pki import create_intermediate
 from replication.crypto.roles import Role
@@ -63,6 +63,7 @@ from replication.schema.epochs import Replace, Voter, prove_possession
 from replication.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue
 from replication.schema.records import Receipt, Signed, Suspect
 from replication.v1 import api_pb2, peer_pb2
+from replication.verify.genesis_file import EPOCHS_FILE
 
 pytestmark = pytest.mark.cluster
 
@@ -252,7 +253,7 @@ def test_peer_streams_with_minted_or_stolen_certificates_neither_displace_nor_fr
 
 
 def test_node_whose_key_is_replaced_loses_its_streams_but_keeps_catching_up(
-    cluster: Cluster, attacker: Attacker
+    cluster: Cluster, attacker: Attacker, proposal: ProposalInfo, tmp_path: Path
 ) -> None:
     """The node keeps running with a valid TLS certificate, as it would for the thief of a retired key."""
     original = cluster.genesis.epoch.voters[3]
@@ -274,6 +275,15 @@ def test_node_whose_key_is_replaced_loses_its_streams_but_keeps_catching_up(
     until(lambda: not is_reachable(), "node-1 no longer attributes messages to node-4")
     cluster.decide(next(TARGETS), node="node-1")
     assert cluster.settle().signing_disabled_reason.keys() == {"node-4"}
+    with cluster.client() as client:
+        client.epoch(node="node-1")
+        (tmp_path / EPOCHS_FILE).write_bytes(client.epoch_chain().text)
+    (tmp_path / "genesis.json").write_bytes(cluster.genesis.raw)
+    joined_later = resolve(directory=cluster.directory, role="viewer", genesis=tmp_path / "genesis.json")
+    with Client(replace(joined_later, _epochs=None), rounds=1) as uninformed:
+        assert uninformed.get_proposal(proposal.id, node="node-4").id == proposal.id
+    with Client(joined_later, rounds=1) as client, pytest.raises(UnavailableError, match="did not prove"):
+        client.get_proposal(proposal.id, node="node-4")
     change_to(original)
     until(is_reachable, "node-4 is a peer again")
     until(lambda: not cluster.settle().signing_disabled_reason, "node-4 signs again")

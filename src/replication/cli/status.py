@@ -105,7 +105,7 @@ def _proven_epochs(client: Client, nodes: Sequence[str]) -> EpochChain | None:
     """
     if (genesis := client.config.genesis) is None:
         return None
-    known = EpochChain(genesis)
+    known = client.epoch_chain().copy()
     has_responded = False
     for node in nodes:
         proven = EpochChain(genesis)

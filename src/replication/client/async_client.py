@@ -27,7 +27,7 @@ from replication.api.messages import (
     ProposalStatus,
     VoteValue,
 )
-from replication.client.config import ClientConfig, Endpoint
+from replication.client.config import ClientConfig, Endpoint, trusted_epochs
 from replication.client.transport import SignatureCheck, Transport
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.canonical import canonical_json, copy_evidence, parse_canonical
@@ -750,6 +750,8 @@ class AsyncClient:
     def epoch_chain(self) -> EpochChain:
         """Return the epochs that this client has verified so far. Later calls extend the same object.
 
+        The chain starts with the epochs in the file `epochs.json` beside the genesis file, if that file exists.
+
         Returns:
             The chain of verified epochs.
 
@@ -758,7 +760,7 @@ class AsyncClient:
         """
         if self.config.genesis is None:
             raise UsageError("Verification requires the genesis file. Specify the cluster directory with --dir DIR.")
-        self._epochs = self._epochs or EpochChain(self.config.genesis)
+        self._epochs = self._epochs or trusted_epochs(self.config, self.config.genesis)
         return self._epochs
 
     async def follow_epochs(self, known: EpochChain, **options: Unpack[CallOptions]) -> None:

@@ -3,7 +3,7 @@
 The settings come from a cluster directory, from explicit arguments, or from both. Explicit arguments take precedence. A
 cluster directory, as created by `acp init`, provides:
 
-* the voter IDs and addresses, in `genesis.json`, or in `epochs.json` if the host joined after a membership change;
+* the voters' IDs, addresses and keys, in `genesis.json`, or in `epochs.json` after a membership change;
 * the TLS certificate and key of each role, in `clients/<role>.crt` and `clients/<role>.key`;
 * the certificate of the certificate authority (CA), in `ca/ca.crt`;
 * the local socket of each node whose directory it contains, through which the operator votes.
@@ -36,6 +36,7 @@ from replication.crypto.roles import CertificateError, CertificateExpiredError, 
 from replication.errors import ConnectionSettingsError, UnknownNodeError, UsageError
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
+from replication.verify.epochs import EpochChain
 from replication.verify.genesis_file import load_epochs, load_genesis
 
 ROLES: Final = (Role.ADMIN, Role.OPERATOR, Role.VIEWER, Role.EXECUTOR, Role.ENFORCER)
@@ -98,6 +99,7 @@ class ClientConfig:
     Writes that do not name a voter then go only to those voters.
     """
     _files: CredentialFiles | None = field(default=None, repr=False, compare=False)
+    _epochs: EpochChain | None = field(default=None, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         if not self.endpoints:
@@ -225,6 +227,12 @@ def followed_files(config: ClientConfig) -> CredentialFiles | None:
     return files if files is not None and files.loaded == own else None
 
 
+def trusted_epochs(config: ClientConfig, genesis: Genesis) -> EpochChain:
+    """Return a new chain with the epochs that the host has saved, whose retired keys a client must not trust."""
+    saved = config._epochs
+    return saved.copy() if saved is not None and saved.genesis.cluster == genesis.cluster else EpochChain(genesis)
+
+
 def parse_endpoint(text: str) -> Endpoint:
     """Parse an endpoint of the form `VOTER-ID=HOST:PORT`, with square brackets around an IPv6 address.
 
@@ -277,8 +285,8 @@ def resolve(
             f"{', '.join(name for name in options if not options[name])}."
         )
     loaded_genesis = None if genesis is None else load_genesis(genesis)
-    epoch = None if loaded_genesis is None else load_epochs(Path(genesis or "").parent, loaded_genesis).latest
-    parsed_endpoints = _endpoints(endpoints, epoch)
+    epochs = None if loaded_genesis is None else load_epochs(Path(genesis or "").parent, loaded_genesis)
+    parsed_endpoints = _endpoints(endpoints, None if epochs is None else epochs.latest)
     files = CredentialFiles(Path(certificate), Path(key), Path(ca_certificate))
     return ClientConfig(
         endpoints=parsed_endpoints,
@@ -289,6 +297,7 @@ def resolve(
         certificate_name=str(certificate),
         sockets=sockets,
         _files=files,
+        _epochs=epochs,
     )
 
 
