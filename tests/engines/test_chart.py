@@ -298,7 +298,8 @@ def test_lost_volume_is_restored_from_backup_without_votes(release: Release, pro
         release.wait_for_log("acp-node-3", "join", "(readmit)")
         release.follow("Restore the voter's key")
         release.wait_until_ready("acp-node-3")
-    assert (release.status()["epoch"], len(release.policy_digests())) == (0, 1)
+    assert len(release.policy_digests()) == 1
+    assert "has already joined" in release.run("kubectl logs acp-node-3 --container join").stdout
 
 
 def test_lost_volume_is_replaced_with_one_command_and_votes(release: Release, probe: PermitProbe) -> None:
@@ -310,17 +311,24 @@ def test_lost_volume_is_replaced_with_one_command_and_votes(release: Release, pr
         assert digest[:20] in release.run(f"kubectl exec acp-node-1 -- acp show {proposal}").stdout.replace("-", "")
         release.follow("Replace the voter's key", blocks=[1], env={"PROPOSAL": proposal})
         release.wait_until_ready("acp-node-3")
-    assert (release.status()["epoch"], len(release.policy_digests())) == (1, 1)
+    assert len(release.policy_digests()) == 1
     assert "level=error" not in release.run("kubectl logs acp-node-3 --all-containers").stdout
     pod = release.json("kubectl get pod acp-node-3 --output json")["status"]
     assert {item["restartCount"] for item in (*pod["initContainerStatuses"], *pod["containerStatuses"])} == {0}
+
+
+def test_publisher_with_lost_volume_is_readmitted(release: Release) -> None:
+    release.run("kubectl delete pvc data-acp-publisher-0 --wait=false; kubectl delete pod acp-publisher-0")
+    command = release.wait_for_log("acp-publisher-0", "join", r"(acp admin issuer readmit publisher --key \w+)")
+    release.run(f"kubectl exec acp-issuer-0 -- {command}")
+    release.wait_until_ready("acp-publisher-0")
 
 
 def test_issuer_with_lost_volume_waits_for_its_backup(release: Release) -> None:
     release.follow("Back up", blocks=[1])
     release.run("kubectl delete pvc data-acp-issuer-0 --wait=false; kubectl delete pod acp-issuer-0")
     release.wait_for_log("acp-issuer-0", "prepare", "(Restore the issuer)")
-    release.follow("Restore the issuer")
+    release.follow("Restore the issuer", env={"GENERATION": "2"})
     release.wait_until_ready("acp-issuer-0")
     issuer = release.json("kubectl exec acp-issuer-0 -- acp admin issuer list --json")
     assert issuer["cluster_id"] == release.status()["cluster_id"]

@@ -8,6 +8,7 @@ import os
 import shutil
 import sys
 import tarfile
+import tempfile
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -112,6 +113,16 @@ def test_prepare_with_lost_volume_or_missing_root_waits_and_changes_no_secret(
         assert secrets.data == {remaining: complete[remaining]}
 
 
+def test_prepare_after_restore_of_issuer_keeps_tokens_for_a_reinstall(script: Any, plan: Any, tmp_path: Path) -> None:
+    secrets = MemorySecrets()
+    script.prepare(plan, secrets, tmp_path)
+    shutil.rmtree(tmp_path / "tokens")
+    script.distribute_tokens(plan, secrets, tmp_path / "issuer")
+    reinstalled = MemorySecrets()
+    script.distribute_tokens(plan, reinstalled, tmp_path / "issuer")
+    assert reinstalled.data == {name: secrets.data[name] for name in ("node-tokens", "console-token")}
+
+
 def test_prepare_with_expired_unused_token_replaces_it(script: Any, plan: Any, tmp_path: Path) -> None:
     secrets = MemorySecrets()
     script.prepare(replace(plan, token_lifetime="1s", viewers=[]), secrets, tmp_path)
@@ -122,3 +133,24 @@ def test_prepare_with_expired_unused_token_replaces_it(script: Any, plan: Any, t
         return secrets.data["node-tokens"]["a"] != first
 
     until(is_replaced, "the expired token is replaced")
+
+
+def test_rotate_with_files_that_issuer_has_forged_follows_only_the_plan(script: Any, plan: Any, tmp_path: Path) -> None:
+    secrets = MemorySecrets()
+    directory = tmp_path / "issuer"
+    script.prepare(replace(plan, viewers=[]), secrets, tmp_path)
+
+    def rotates(forged: str, generation: int) -> bool:
+        (directory / script.GENERATION_FILE).write_text(forged)
+        before = {file: file.read_bytes() for file in directory.rglob("*") if file.is_file()}
+        with tempfile.TemporaryDirectory() as scratch:
+            script.rotate(replace(plan, generation=generation), secrets, directory, Path(scratch))
+        return before != {file: file.read_bytes() for file in directory.rglob("*") if file.is_file()}
+
+    assert [rotates("0", 1), rotates("9999", 2), rotates("0", 2)] == [False, True, False]
+    with pytest.raises(SystemExit):
+        rotates("1", 1)
+    script.reject_links(directory)
+    (directory / "link").symlink_to(tmp_path)
+    with pytest.raises(SystemExit, match="symbolic link"):
+        script.prepare(replace(plan, generation=2), secrets, tmp_path)

@@ -117,7 +117,8 @@ issuer:
   certificateLifetime: ""
   # How long the join tokens that the chart creates stay valid. Default: 1d.
   tokenLifetime: ""
-  # Raise this number to replace the intermediate CA. The Secret RELEASE-root-ca must contain the root CA. Default: 1.
+  # Raise this number to replace the intermediate CA. The Secret RELEASE-root-ca must contain the root CA.
+  # The number can never decrease. Default: 1.
   # generation: 1
   # Default: requests of 10m CPU and 96Mi memory, and a limit of 512Mi memory.
   resources: {}

@@ -1,6 +1,7 @@
 """The issuer's init container, which creates the issuer and stores each join token in its workload's Secret.
 
 The root CA exists only in this container's memory and in its own Secret. Every step is safe to repeat after a crash.
+The issuer can write only to VOLUME/issuer, so this container keeps its own state beside that directory.
 
 Usage: prepare_issuer.py PLAN_FILE VOLUME
 """
@@ -129,7 +130,7 @@ def found(plan: Plan, secrets: Secrets, directory: Path, scratch: Path) -> None:
         for leftover in (staged, directory.with_name("tokens")):
             shutil.rmtree(leftover, ignore_errors=True)
         create(plan, staged, scratch)
-        (staged / GENERATION_FILE).write_text(str(plan.generation))
+        directory.with_name(GENERATION_FILE).write_text(str(plan.generation))
         os.sync()
         secrets.write(ROOT_SECRET, {ROOT_KEY: pack(scratch / "ca")})
         log.info("Created the issuer. The Secret %s-%s contains the root CA.", plan.release, ROOT_SECRET)
@@ -153,8 +154,14 @@ def pack(ca_dir: Path) -> bytes:
 
 def rotate(plan: Plan, secrets: Secrets, directory: Path, scratch: Path) -> None:
     """Replace the intermediate CA if the plan has a higher generation than the issuer."""
-    file = directory / GENERATION_FILE  # An issuer that was created outside the chart lacks this file.
-    if plan.generation <= (int(file.read_text()) if file.exists() else 1):
+    file = directory.with_name(GENERATION_FILE)  # An issuer that was created outside the chart lacks this file.
+    current = int(file.read_text()) if file.exists() else 1
+    if plan.generation < current:
+        sys.exit(
+            f"issuer.generation is {plan.generation}, but the issuer already has generation {current}. Set the value "
+            f"to {current}, or to {current + 1} to replace the intermediate CA again."
+        )
+    if plan.generation == current:
         return
     wait_for(
         lambda: ROOT_KEY in secrets.read(ROOT_SECRET),
@@ -179,24 +186,40 @@ def save(file: Path, content: bytes) -> None:
 def distribute_tokens(plan: Plan, secrets: Secrets, directory: Path) -> None:
     """Store each workload's token in its Secret, and replace the tokens that have expired unused.
 
-    A used token stays valid for `acp admin issuer readmit`. The volume keeps a copy for a reinstalled release.
+    A used token stays valid for `acp admin issuer readmit`. The volume has a copy for a reinstalled release, and
+    the Secret has a copy for a restored issuer.
     """
     tokens_dir = directory.with_name("tokens")
     tokens_dir.mkdir(exist_ok=True)
     records = json.loads(acp_issuer(directory, "list", "--json"))["names"]
-    expired = {record["name"] for record in records if record["token"] == "expired"}  # noqa: S105
+    states = {record["name"]: record["token"] for record in records}
     places = [("node", name, FOUNDERS_SECRET, name) for name in plan.founders]
     places += [("viewer", name, f"{name}-token", "token") for name in plan.viewers]
     updates: dict[str, dict[str, bytes]] = {}
     for role, name, secret, key in places:
         file = tokens_dir / f"{name}.token"
-        if name in expired or not (file.exists() or key in secrets.read(secret)):
-            save(file, acp_issuer(directory, "token", role, name, f"--expires={plan.token_lifetime}"))
-        if file.exists():
-            updates.setdefault(secret, {})[key] = file.read_bytes()
+        token = file.read_bytes() if file.exists() else secrets.read(secret).get(key, b"")
+        state = states.get(name)
+        if state == "expired" or (not token and state not in ("used", "readmitted")):
+            token = acp_issuer(directory, "token", role, name, f"--expires={plan.token_lifetime}")
+        if token:
+            save(file, token)
+        else:  # A workload that has joined needs no token, but its pod starts only if the key exists.
+            log.warning("The used token of %s is lost. If its volume is lost too, it needs a new token.", name)
+        updates.setdefault(secret, {})[key] = token
     for secret, data in updates.items():
         secrets.write(secret, data)
         log.info("Stored the join tokens in the Secret %s-%s.", plan.release, secret)
+
+
+def reject_links(directory: Path) -> None:
+    """Exit if the issuer has left a symbolic link, through which this container could damage its own files."""
+    for path in directory.rglob("*"):
+        if path.is_symlink():
+            sys.exit(
+                f"{str(path)!r} is a symbolic link, which the issuer never creates. The issuer may be compromised: "
+                "delete its volume, and restore it from an earlier backup."
+            )
 
 
 def prepare(plan: Plan, secrets: Secrets, volume: Path) -> None:
@@ -204,9 +227,11 @@ def prepare(plan: Plan, secrets: Secrets, volume: Path) -> None:
     directory = volume / "issuer"
     with tempfile.TemporaryDirectory() as scratch:
         if directory.exists():
+            reject_links(directory)
             create(plan, directory, Path(scratch))
         else:
             found(plan, secrets, directory, Path(scratch))
+            reject_links(directory)  # The administrator may have restored a backup.
     with tempfile.TemporaryDirectory() as scratch:
         rotate(plan, secrets, directory, Path(scratch))
     distribute_tokens(plan, secrets, directory)
