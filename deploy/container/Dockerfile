@@ -37,7 +37,8 @@ RUN python -m compileall -q -x '/(test|site-packages|idlelib|tkinter|turtledemo)
     && install -d -o acp -g acp -m 0700 /var/lib/acp
 COPY --from=dependencies /opt/acp /opt/acp
 COPY --from=project /project/opt/acp /opt/acp
-ENV PATH=/opt/acp/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
+# ACP_CONTAINER lets the permission checks accept world-writable volumes, and read-only files of the host's users.
+ENV ACP_CONTAINER=1 PATH=/opt/acp/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
 USER 10001:10001
 # Mount a volume here. Processes write only to this directory and to /tmp, so the root file system can be read-only.
 WORKDIR /var/lib/acp

@@ -29,7 +29,8 @@ except KeyFileError:
 """
 PROJECTED = "mkdir -m 2755 ..1; touch ..1/file; ln -s ..1 ..data; ln -s ..data/file file; chmod 2777 ."
 READ_ONLY = "mount --bind . /mnt/volume; mount -o remount,bind,ro /mnt/volume"
-HOST_FILE = "touch file; chown -R 30001:30001 ."
+UNKNOWN_OWNER = "touch file; chown -R 30001:30001 ."
+HOST_FILE = f"export ACP_CONTAINER=1; {UNKNOWN_OWNER}"
 
 
 @pytest.mark.parametrize(
@@ -47,7 +48,8 @@ HOST_FILE = "touch file; chown -R 30001:30001 ."
         pytest.param(f"{HOST_FILE}; chmod 775 . file; {READ_ONLY}", "protected", id="host-user"),
         pytest.param(f"{HOST_FILE}; chmod 666 file; {READ_ONLY}", "", id="host-user-world-writable"),
         pytest.param(HOST_FILE, "", id="host-user-writable-mount"),
-        pytest.param(f"touch file; chown 65534 file; {READ_ONLY}", "", id="local-user"),
+        pytest.param(f"{HOST_FILE}; chown 65534 file; {READ_ONLY}", "", id="local-user"),
+        pytest.param(f"{UNKNOWN_OWNER}; {READ_ONLY}", "", id="subordinate-user-under-protect-system"),
     ],
 )
 def test_permission_checks_on_mounts_accept_only_files_that_no_other_user_controls(
@@ -56,6 +58,6 @@ def test_permission_checks_on_mounts_accept_only_files_that_no_other_user_contro
     unshare = shutil.which("unshare") or not_run("unshare not found")
     if os.geteuid() or not Path("/mnt").is_dir() or subprocess.run([unshare, "-m", "true"], check=False).returncode:
         not_run("a mount namespace needs root")
-    prepare = "umask 022; mount -t tmpfs -o mode=755 none /mnt; mkdir /mnt/volume; cd /mnt/volume"
+    prepare = "unset ACP_CONTAINER; umask 022; mount -t tmpfs -o mode=755 none /mnt; mkdir /mnt/volume; cd /mnt/volume"
     command = [unshare, "-m", "sh", "-ec", f'{prepare}; {script}; exec "$0" -c "$1"', sys.executable, CHECK]
     assert subprocess.run(command, capture_output=True, text=True, check=True).stdout.split() == expected.split()

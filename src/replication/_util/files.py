@@ -7,6 +7,7 @@ any file, but must still refuse to start with a key that other users could have 
 
 A read-only mount alone exempts nothing, because other users may reach the same files through a writable mount, as they
 do under systemd's `ProtectSystem`. `_is_kubernetes_volume` and `_is_host_file` recognize the mounts of containers.
+The exemptions that would be unsafe on a host apply only with `ACP_CONTAINER=1`, which the container image sets.
 """
 
 from __future__ import annotations
@@ -132,15 +133,43 @@ def write_private(path: str | os.PathLike[str], data: bytes) -> None:
 def require_protected(node_dir: Path, *files: Path) -> None:
     """Raise `KeyFileError` if other users could modify or replace one of `files`. Missing files are skipped.
 
-    Permissions inside `node_dir` are ignored if other users cannot enter that directory.
+    Permissions inside `node_dir` are ignored if other users cannot enter that directory. A path with `..` or a symbolic
+    link can leave the directory, so it counts as outside.
     """
     is_unreachable = node_dir.exists() and not node_dir.stat().st_mode & _OTHERS_ENTER
-    for path in dict.fromkeys((node_dir, *(file.parent for file in files if file.is_relative_to(node_dir)), *files)):
-        if path.exists():
-            is_inside = path.is_relative_to(node_dir)
-            if not is_inside:
-                require_safe_parents(path)
-            require_owned(path, is_unreachable=is_inside and is_unreachable)
+    for file in dict.fromkeys((node_dir, *files)):
+        steps = _steps_inside(node_dir, file)
+        if steps is None:
+            # A missing file is checked too, because another user could delete it between a read and this check.
+            with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+                require_safe_parents(file)
+        for path in steps or [file]:
+            if path.exists():
+                require_owned(path, is_unreachable=steps is not None and is_unreachable)
+
+
+def _steps_inside(directory: Path, path: Path) -> list[Path] | None:
+    """Return the paths that lead from `directory` down to `path`, or None if the way could leave `directory`."""
+    if not path.is_relative_to(directory):
+        return None
+    names = path.relative_to(directory).parts
+    steps = [directory.joinpath(*names[: index + 1]) for index in range(len(names))]
+    return None if ".." in names or any(step.is_symlink() for step in steps) else steps
+
+
+def read_protected(path: Path, limit: int) -> bytes:
+    """Return the contents of a file that no other user can modify, replace or redirect with a symbolic link.
+
+    Raises:
+        KeyFileError: The file is unreadable, is larger than `limit` bytes, or is under the control of another user.
+    """
+    try:
+        target = _require_safe_steps(path)
+        _require_owner(target, target.lstat())  # In a sticky directory, another user may have just created a link.
+        require_owned(target)
+    except OSError as error:
+        raise KeyFileError(f"{path} cannot be read: {error.strerror}. Check the path.") from error
+    return read_file(target, limit, KeyFileError)
 
 
 def require_owned(path: Path, *, is_unreachable: bool = False) -> None:
@@ -171,8 +200,9 @@ def require_safe_parents(path: Path) -> None:
         _require_safe_steps(path)
 
 
-def _require_safe_steps(path: Path) -> None:
-    *parents, _ = islice(_resolve_steps(path), _MAX_PATH_STEPS)  # Links can form a loop.
+def _require_safe_steps(path: Path) -> Path:
+    """Check each step on the way to `path`, and return the path at which the steps end."""
+    *parents, target = islice(_resolve_steps(path), _MAX_PATH_STEPS)  # Links can form a loop.
     for part in parents:
         status = part.lstat()
         if _is_host_file(part, status):
@@ -186,6 +216,7 @@ def _require_safe_steps(path: Path) -> None:
         else:
             continue
         raise KeyFileError(f"{part} {problem}, who could replace {path}. {remedy}")
+    return target
 
 
 def _resolve_steps(path: Path) -> Iterator[Path]:
@@ -204,15 +235,19 @@ def _resolve_steps(path: Path) -> Iterator[Path]:
 def _is_shared(directory: Path, status: os.stat_result) -> bool:
     """Return whether other users can replace the entries of a directory.
 
-    Sticky directories such as /tmp are safe. Mount points are exempt, because Kubernetes makes a container's private
-    volumes world-writable.
+    Sticky directories such as /tmp are safe. Mount points in a container are exempt, because Kubernetes makes a
+    container's private volumes world-writable.
     """
     write_bits = status.st_mode & _OTHERS_WRITE
-    if not write_bits or status.st_mode & stat.S_ISVTX or directory.is_mount():
+    if not write_bits or status.st_mode & stat.S_ISVTX or (_is_container() and directory.is_mount()):
         return False
     if _is_kubernetes_volume(directory):
         return False
     return write_bits != stat.S_IWGRP or not _is_own_group(status.st_gid)
+
+
+def _is_container() -> bool:
+    return os.environ.get("ACP_CONTAINER") == "1"
 
 
 def _is_read_only(path: Path) -> bool:
@@ -233,7 +268,7 @@ def _is_host_file(path: Path, status: os.stat_result) -> bool:
 
     The container has no user with the owner's ID, and no group that may write.
     """
-    if status.st_uid in _owners() or status.st_dev == Path("/").stat().st_dev:
+    if not _is_container() or status.st_uid in _owners() or status.st_dev == Path("/").stat().st_dev:
         return False
     is_link = stat.S_ISLNK(status.st_mode)
     write_bits = 0 if is_link else status.st_mode & _OTHERS_WRITE

@@ -229,11 +229,15 @@ def test_file_under_path_owned_by_another_user_is_rejected(root_owned_dir: Path,
         require_safe_parents(file)
 
 
-def test_file_under_world_writable_mount_point_is_accepted(
+def test_file_under_world_writable_mount_point_is_accepted_only_in_container(
     root_owned_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     root_owned_dir.chmod(0o777)
     monkeypatch.setattr(Path, "is_mount", lambda directory: directory == root_owned_dir)
+    monkeypatch.delenv("ACP_CONTAINER", raising=False)
+    with pytest.raises(KeyFileError):
+        require_safe_parents(root_owned_dir / "rules.toml")
+    monkeypatch.setenv("ACP_CONTAINER", "1")
     require_safe_parents(root_owned_dir / "rules.toml")
 
 
@@ -249,3 +253,32 @@ def test_file_owned_by_another_user_is_rejected(root_owned_dir: Path) -> None:
     os.chown(root_owned_dir, 4712, 0)
     with pytest.raises(KeyFileError, match="belongs to another user"):
         require_protected(root_owned_dir)
+
+
+@pytest.mark.parametrize("name", ["../shared/file", "link", "linked/file", "linked/back", "../shared/deleted"])
+def test_require_protected_with_path_that_leaves_node_directory_raises(tmp_path: Path, name: str) -> None:
+    node_dir = tmp_path / "node"
+    node_dir.mkdir(mode=0o700)
+    shared = tmp_path / "shared"
+    shared.mkdir(mode=0o755)
+    for directory in (node_dir, shared):
+        (directory / "file").touch(mode=0o644)
+    (node_dir / "link").symlink_to(shared / "file")
+    (node_dir / "linked").symlink_to(shared)
+    (shared / "back").symlink_to(node_dir / "file")
+    require_protected(node_dir, node_dir / name)
+    shared.chmod(0o777)
+    with pytest.raises(KeyFileError):
+        require_protected(node_dir, node_dir / name)
+
+
+def test_require_protected_with_writable_directory_on_the_way_raises_if_reachable(tmp_path: Path) -> None:
+    file = tmp_path / "policies" / "current" / "rules.toml"
+    file.parent.mkdir(mode=0o755, parents=True)
+    file.touch(mode=0o644)
+    (tmp_path / "policies").chmod(0o777)
+    tmp_path.chmod(0o700)
+    require_protected(tmp_path, file)
+    tmp_path.chmod(0o755)
+    with pytest.raises(KeyFileError):
+        require_protected(tmp_path, file)
