@@ -1,7 +1,8 @@
 """The systemd services of a host that `deploy/systemd/install.sh` has prepared, and their files in /etc/acp.
 
 Root writes only to directories that belong to root. A service's own directory is under the control of that service,
-which could plant symbolic links there, so only the service's user ever touches it.
+which could plant symbolic links there, so only the service's user ever touches it. Root copies only files
+that no other user controls, because a link could otherwise make it hand any file to a service.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from replication._util.escape import shell_quote
-from replication._util.files import atomic_write, read_file
+from replication._util.files import atomic_write, read_protected
 from replication._util.toml import parse_toml, toml_lines
 from replication.admin.node_options import NodeOptions, validate_policy_file
 from replication.crypto.roles import Role
@@ -234,7 +235,7 @@ def _generate(directory: Path, options: NodeOptions) -> dict[Path, bytes]:
         tables["policy"] = {key: value for key, value in asdict(policy).items() if value}
         if policy.file is not None:
             copy = NodeDirectory(directory).policy_file(policy.kind)
-            files[copy] = read_file(policy.file, MAX_FILE_BYTES)
+            files[copy] = read_protected(Path(policy.file), MAX_FILE_BYTES)
             tables["policy"]["file"] = copy.name
     if options.metrics is not None:
         tables["monitoring"] = {"listen": options.metrics}
@@ -245,18 +246,18 @@ def _generate(directory: Path, options: NodeOptions) -> dict[Path, bytes]:
 
 def _copy_of(source: Path, directory: Path) -> dict[Path, bytes]:
     """Return a settings file and the files that it names by relative paths, at their places in `directory`."""
+    content = read_protected(source, MAX_FILE_BYTES)
     policy = read_settings(source)["policy"]
     validate_policy_file(policy)
     if source == directory / SETTINGS_FILE:
         return {}
-    content = read_file(source, MAX_FILE_BYTES)
     written = _strings_in(parse_toml(content.decode("utf-8-sig"))["policy"])
     resolved = _strings_in(asdict(policy))  # `read_settings` has made exactly the paths absolute.
     files = {}
     for name in (Path(text) for text in written if text not in resolved and str(source.parent / text) in resolved):
         if ".." in name.parts:
             raise CallerError(f"{source} names {name}, which is outside its directory. Use an absolute path.")
-        files[directory / name] = read_file(source.parent / name, MAX_FILE_BYTES)
+        files[directory / name] = read_protected(source.parent / name, MAX_FILE_BYTES)
     return files | {directory / SETTINGS_FILE: content}
 
 

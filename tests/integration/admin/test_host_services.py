@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from replication._util.files import KeyFileError
 from replication.admin import host_services
 from replication.admin.host_services import format_options, installing_settings, select_service, settings_files
 from replication.admin.node_options import NodeOptions
@@ -111,3 +112,18 @@ def test_command_without_directory_needs_root_on_installed_host(
     monkeypatch.setattr(host_services, "TMPFILES", tmp_path if is_installed else tmp_path / "absent")
     monkeypatch.setattr(os, "geteuid", lambda: 1000 if is_installed else 0)
     assert main(command.split()) == ExitCode.USAGE
+
+
+@pytest.mark.parametrize("unsafe", ["source", "source/node.toml", "source/rules", "source/rules/a.toml"])
+def test_settings_that_another_user_can_change_are_not_copied(tmp_path: Path, unsafe: str) -> None:
+    source = tmp_path / "source" / "node.toml"
+    rules = source.parent / "rules" / "a.toml"
+    rules.parent.mkdir(parents=True)
+    rules.touch()
+    source.write_text(SETTINGS.format("rules/a.toml"))
+    (tmp_path / unsafe).chmod(0o777)
+    with pytest.raises(KeyFileError):
+        settings_files(tmp_path / "node-1", NodeOptions(settings_file=source))
+    if tmp_path / unsafe != source:
+        with pytest.raises(KeyFileError):
+            settings_files(tmp_path / "node-1", NodeOptions(parse_policy(f"monitor:{rules}")))
