@@ -37,7 +37,7 @@ x-node: &node
       acp join --wait --token-file /token/token --dir "$$ACP_NODE_DIR" \
           --address "$$HOSTNAME:7001" --listen 0.0.0.0:7001 --settings /config/node.toml
       exec acp node run
-  environment: {ACP_NODE_DIR: /var/lib/acp/node}
+  environment: {ACP_NODE_DIR: /var/lib/acp/node, ACP_CLUSTER_ID: "${ACP_CLUSTER_ID:-}"}
   healthcheck: {<<: *health, test: [CMD, acp-probe, "9101", /readyz]}
   stop_grace_period: 20s
 

@@ -31,6 +31,7 @@ from replication.admin.ca import load_ca
 from replication.admin.enrollment_files import EnrollmentError, JoinRequest, make_request, parse_request
 from replication.admin.node_options import NodeOptions
 from replication.api.renewal import Renewer
+from replication.cli.join import join_result
 from replication.cli.main import main
 from replication.cli.options import trusted_epoch
 from replication.crypto import pki
@@ -43,6 +44,7 @@ from replication.issuer.administration import IssuerPlan, NewCluster
 from replication.issuer.admission import Issuer
 from replication.issuer.connection import IssuerConnection
 from replication.issuer.directory import DAY_MS, IssuerDirectory
+from replication.issuer.founding import draft_genesis
 from replication.issuer.joining import JoinOptions, JoinResult
 from replication.issuer.messages import JOIN_PATH, MAX_APPLICATION_BYTES, Admission
 from replication.issuer.metrics import IssuerMetrics
@@ -457,6 +459,39 @@ def test_join_founder_rejects_a_forged_genesis(new_site: Site, monkeypatch: pyte
     assert not {"genesis.json", "config.toml", ISSUER_FILE} & {
         file.name for file in (new_site.root / "node-1").iterdir()
     }
+
+
+def test_join_founder_after_a_claimed_used_token_accepts_only_the_operators_genesis(
+    new_site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    token = new_site.token(Role.NODE, "node-1")
+    host = new_site.root / "node-1"
+    genesis = draft_genesis(new_site.directory.settings().charter, {})
+    requests: list[JoinRequest] = []
+
+    async def forge(_: Issuer, __: Token, request: JoinRequest) -> Admission:
+        requests.append(request)
+        if len(requests) == 1:
+            raise errors.TokenUsedError("used")
+        return replace(_admission(new_site, genesis, request), proposal_id="prop-0001")
+
+    monkeypatch.setattr(Issuer, "join", forge)
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(new_site.join, token, "node-1", waits=True)
+        wait_for(lambda: waiting.done() or any("--cluster-id" in report for report in new_site.reports), "the hint")
+        assert not (host / ISSUER_FILE).exists()
+        (host / "genesis.json").touch(mode=0o600)  # An interrupted copy confirms nothing.
+        with pytest.raises(errors.IssuerResponseError):
+            new_site.join(token, "node-1")
+        (host / "genesis.json").write_bytes(genesis.raw)
+        result = waiting.result()
+
+    messages = join_result(JoinOptions(host), dataclasses.replace(result, proposal_id=None), "").messages
+    assert not any("file has this host's key" in message for message in messages)
+    command = ["join", token.text, f"--dir={host}-again", "--address=127.0.0.1:7001", "--policy=manual"]
+    for cluster_id, is_accepted in (("", False), ("0" * 64, False), (genesis.cluster, True)):
+        monkeypatch.setenv("ACP_CLUSTER_ID", cluster_id)
+        assert (main(command) == 0) == is_accepted
 
 
 CLIENT_FORGERIES: dict[str, Forgery] = {

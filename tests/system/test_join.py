@@ -61,7 +61,8 @@ def test_join_lost_volume_needs_only_readmit_and_votes(cluster: IssuedCluster) -
     shutil.rmtree(directory)
 
     options = ("--dir", directory, *cluster.node_options("node-4"), "--wait")
-    process = cluster.start("again", "join", cluster.tokens["node-4"], *options)
+    cluster_id = re.findall(r"Cluster ID: (\w+)", cluster.log("join-node-1"))[0]
+    process = cluster.start("again", "join", cluster.tokens["node-4"], *options, "--cluster-id", cluster_id)
     command = wait_for(
         lambda: re.search(r"acp (admin issuer readmit \S+ --key \w{64})", cluster.log("again")), "a hint"
     )

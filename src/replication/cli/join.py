@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 import typer
 
@@ -13,14 +13,16 @@ from replication.admin import pins
 from replication.admin.node_options import NodeOptions
 from replication.admin.provision import parse_policy
 from replication.api.methods import OPERATORS
+from replication.cli import installed_host
 from replication.cli.admin_enroll import RoleName
-from replication.cli.options import ApproversOption, PolicyOption
+from replication.cli.options import ApproversOption, PolicyOption, reject_options
 from replication.cli.output import CommandResult, note
 from replication.cli.signals import until_stopped
 from replication.crypto.roles import SIGNING_ROLES, Role
 from replication.errors import CallerError
 from replication.issuer import joining
 from replication.issuer.joining import JoinOptions, JoinResult
+from replication.issuer.messages import member_named
 from replication.ui.text.describe import fingerprint
 
 
@@ -30,9 +32,29 @@ def join(
         typer.Argument(metavar="TOKEN", help="Join token from 'acp admin issuer'.", show_default=False),
     ] = None,
     token_file: Annotated[Path | None, "File that contains the join token."] = None,
-    directory: Annotated[Path | None, typer.Option("--dir", help="Directory for this host's keys and state.")] = None,
+    directory: Annotated[
+        Path | None,
+        typer.Option("--dir", help="Directory for this host's keys and state. Default: that of the systemd service."),
+    ] = None,
+    service: Annotated[
+        Literal["console", "publish", "notify"] | None, "Service to start with a viewer's token, without --dir."
+    ] = None,
+    unit_options: Annotated[
+        str | None,
+        typer.Option(
+            "--options",
+            metavar="TEXT",
+            help="Options for the command that the service runs, without --dir. Default for the sidecar: --listen "
+            "127.0.0.1:8090.",
+        ),
+    ] = None,
     role: Annotated[RoleName | None, "Role that the token must grant. Default: the token's role."] = None,
-    cluster_id: Annotated[str | None, "ID that the cluster must have, as printed on a founder's host.", "ID"] = None,
+    cluster_id: Annotated[
+        str | None,
+        typer.Option(
+            envvar="ACP_CLUSTER_ID", metavar="ID", help="ID that the cluster must have, as printed on a founder's host."
+        ),
+    ] = None,
     address: Annotated[str | None, "Address at which other nodes and clients reach the node.", "HOST:PORT"] = None,
     listen: Annotated[
         str | None, "Address on which the node listens. Default: all interfaces, at the port of --address.", "HOST:PORT"
@@ -62,10 +84,15 @@ def join(
     Founders wait for each other. For a later voter or executor, the issuer proposes the change, and the voters decide.
     A node needs --address, and either --settings or --policy.
 
+    Without --dir, run the command as root on a host with the systemd units. It then prompts for the token, joins as the
+    service's user, keeps a node's settings in /etc/acp/NAME, and starts the service.
+
     The command is safe to repeat. On a directory that has already joined, it only applies the options. A directory from
     `acp admin enroll` keeps its keys, and starts to renew its certificate through the issuer.
 
     Examples:
+        acp join --address node-1.example.com:7001 --policy monitor
+        acp join --service publish --options '--metrics 127.0.0.1:9102'
         acp join acp1.mbJp... --dir node-1 --address 10.0.0.11:7001 --policy monitor
         acp join --token-file crew.token --dir crew --role enforcer
         acp join --token-file node.token --dir node --address node-1.example.com:7001 --settings node.toml --wait
@@ -76,10 +103,8 @@ def join(
         raise CallerError(f"Invalid --cluster-id {cluster_id!r:.100}. Use the 64 hex digits that acp join printed.")
     selected = parse_policy(policy or "manual", approvers) if policy or approvers else None
     node = NodeOptions(selected, metrics, pins.parse_pins(pin) if pin else None, settings)
-    if directory is None:
-        raise CallerError("Specify the directory for this host's keys with --dir DIR.")
     options = JoinOptions(
-        directory=directory,
+        directory=directory or Path(),
         token=token,
         token_file=token_file,
         role=None if role is None else Role(role),
@@ -90,6 +115,11 @@ def join(
         waits=wait,
         rejoins=rejoin,
     )
+    if directory is None:
+        return installed_host.join(
+            options, service, unit_options, lambda final: join_result(final, run_join(final), "")
+        )
+    reject_options("no service is started with --dir", service=service, options=unit_options)
     result = run_join(options)
     return join_result(options, result, start_hint(directory, result.identity.role) if result.is_new else "")
 
@@ -140,8 +170,11 @@ def _comparisons(result: JoinResult) -> list[str]:
             f"Each voter checks that 'acp show {result.proposal_id}' has this key, and then runs:",
             f"  acp vote {result.proposal_id} approve",
         ]
-    elif identity.role in SIGNING_ROLES and not result.is_cluster_confirmed:
+    founder = member_named(result.epochs.genesis.epoch, identity.name)
+    if founder is not None and founder.public_key == result.signing_key:
         lines.append(f"The genesis file has this host's key for {identity.name}.")
+    elif identity.role in SIGNING_ROLES:
+        lines.append("This host's key is not in the genesis file. If you are founding the cluster, do not start it.")
     if not result.is_cluster_confirmed:
         lines.append("Check that every founder has printed the same cluster ID before you rely on the cluster.")
     if identity.role in OPERATORS:

@@ -44,7 +44,7 @@ from replication.issuer.errors import (
     TokenUnknownError,
     TokenUsedError,
 )
-from replication.issuer.messages import Admission, holder_key, is_member, signing_key_digest
+from replication.issuer.messages import Admission, holder_key, is_member, member_named, signing_key_digest
 from replication.issuer.tokens import MAX_TOKEN_BYTES, Token, parse_token
 from replication.node.config import read_config, write_config
 from replication.node.directory import NodeDirectory
@@ -54,9 +54,6 @@ from replication.verify.genesis_file import EPOCHS_FILE, load_epochs, load_genes
 
 UNFINISHED_FILE: Final = "join.unfinished"
 """The name of the file that exists during a join. It contains the role."""
-
-READMISSION_FILE: Final = "join.readmission"
-"""The name of the file that records that the host has asked its operator for a readmission."""
 
 POLL_SECONDS: Final = 1.0
 """The interval between requests to the issuer while the host waits."""
@@ -144,7 +141,7 @@ async def join(options: JoinOptions, report: Callable[[str], None]) -> JoinResul
     reported = {""}
     while True:
         try:
-            outcome = await _attempt(options)
+            outcome = await _attempt(options, report)
         except ReplicationError as error:
             is_waiting = options.waits or len(reported) > 1  # A founder outlasts a restart of the issuer.
             if not (is_waiting and _can_pass(error, options)):
@@ -165,7 +162,7 @@ def _can_pass(error: ReplicationError, options: JoinOptions) -> bool:
     return isinstance(error, IssuerUnavailableError) or (options.waits and isinstance(error, TokenUsedError))
 
 
-async def _attempt(options: JoinOptions) -> JoinResult | str:
+async def _attempt(options: JoinOptions, report: Callable[[str], None]) -> JoinResult | str:
     """Apply to the issuer once, and return the result or the reason to wait."""
     token = options.read_token()
     enrolled = _check_input(options, token)
@@ -179,8 +176,6 @@ async def _attempt(options: JoinOptions) -> JoinResult | str:
     try:
         response = await connection.apply(token, raw_request)
     except TokenUsedError:
-        if enrolled is None:
-            write_file(options.directory / READMISSION_FILE, b"")
         raise TokenUsedError(
             f"The token for {token.name} was already used with another key. If this host replaces the one that used "
             f"it, for example after a lost volume, run on the issuer's host: acp admin issuer readmit {token.name} "
@@ -189,11 +184,50 @@ async def _attempt(options: JoinOptions) -> JoinResult | str:
     if not isinstance(response, Admission):
         return shorten(response.message)
     with _locked(options.directory):
-        epochs = _verify(options, token, request, response)
-        _install(options, token, response, epochs, is_enrolled=enrolled is not None)
+        known = _saved_genesis(options.directory)
+        epochs = _verify(options, token, request, response, known)
+        is_trusted = bool(token.cluster or options.cluster_id or known) or not _displaces(epochs.genesis, request)
+        if is_trusted:
+            _install(options, token, response, epochs, is_enrolled=enrolled is not None)
+    if not is_trusted:
+        await _await_confirmation(options, token, report)
+        return ""
     is_confirmed = bool(token.cluster or options.cluster_id or enrolled)
     result = _describe(options.directory, token.role)
     return replace(result, is_new=True, is_cluster_confirmed=is_confirmed, proposal_id=response.proposal_id)
+
+
+def _displaces(genesis: Genesis, request: JoinRequest) -> bool:
+    """Return whether a genesis file has another key than the host's under the name of a node or an executor."""
+    is_named = request.role in SIGNING_ROLES and member_named(genesis.epoch, request.name) is not None
+    return is_named and not is_member(genesis.epoch, request)
+
+
+def _saved_genesis(directory: Path) -> Genesis | None:
+    """Return the genesis file that the host has verified or its operator has supplied, or None if it is incomplete."""
+    try:
+        return load_genesis(directory / "genesis.json")
+    except (OperatorError, VerificationError):
+        return None
+
+
+async def _await_confirmation(options: JoinOptions, token: Token, report: Callable[[str], None]) -> None:
+    """Wait until the operator supplies the genesis file or another token, without using up the name's certificates.
+
+    A founder with a lost directory looks the same as a founder whose key the issuer has left out. No response of the
+    issuer can tell them apart, so the operator has to identify the cluster on this host.
+    """
+    problem = (
+        f"The issuer's genesis file has another key for the founder {token.name}. If this host replaces a lost "
+        f"directory, copy genesis.json from another voter to {options.directory}, or repeat the command with that "
+        "voter's --cluster-id. Never take either from the issuer. If the cluster is only being founded, do not start "
+        "it, and tell the other operators."
+    )
+    if not options.waits:
+        raise IssuerResponseError(f"{problem} Nothing was installed.")
+    report(f"Waiting: {problem}")
+    while _saved_genesis(options.directory) is None and options.read_token() == token:
+        await asyncio.sleep(POLL_SECONDS)
 
 
 # --------------------------------------------------------------------------------------- before the token is sent
@@ -362,8 +396,10 @@ def _tls_key(directory: Path, role: Role) -> bytes:
 # ------------------------------------------------------------------------------------------ the issuer's response
 
 
-def _verify(options: JoinOptions, token: Token, request: JoinRequest, admission: Admission) -> EpochChain:
-    """Check the issuer's response against the token and the host's keys, and return the cluster's epochs."""
+def _verify(
+    options: JoinOptions, token: Token, request: JoinRequest, admission: Admission, known: Genesis | None
+) -> EpochChain:
+    """Check the issuer's response against the token, the host's keys and its genesis file, and return the epochs."""
     directory = options.directory
     try:
         genesis = parse_genesis(admission.genesis.encode())
@@ -375,7 +411,7 @@ def _verify(options: JoinOptions, token: Token, request: JoinRequest, admission:
     if not token.cluster and genesis.created_ms / 1000 > time.time() + pki.CLOCK_ALLOWANCE.total_seconds():
         raise _contradiction(token, "its genesis file was created in the future, or this host's clock is behind")
     _check_cluster(options, genesis.cluster, "The issuer's genesis file")
-    if (directory / "genesis.json").exists() and load_genesis(directory / "genesis.json").raw != genesis.raw:
+    if known is not None and known.raw != genesis.raw:
         raise _contradiction(token, f"its genesis file differs from the one in {directory}")
     _verify_certificate(directory, token, genesis, admission.certificate.encode())
     if token.role in SIGNING_ROLES:
@@ -400,10 +436,6 @@ def _verify_membership(
     """Check the place that the issuer has given to a node or an executor."""
     first = epochs.genesis.epoch
     is_founder = is_member(first, request)
-    has_founder_token = not token.cluster and token.name in (*first.ids, *(member.id for member in first.executors))
-    # Only a readmission, which the operator has to request, explains another key under a founder's name.
-    if has_founder_token and not is_founder and not (options.directory / READMISSION_FILE).exists():
-        raise _contradiction(token, f"its genesis file has another key for {token.name} than this host generated")
     if admission.proposal_id is None and not is_member(epochs.latest, request):
         raise _contradiction(token, f"{token.name} is not a member with this host's key, and nothing was proposed")
     voter = first.get(token.name)
@@ -439,8 +471,7 @@ def _install(
         enrollment.install_bundle(directory, epochs.genesis, certificate, options.node, "The issuer's response")
     _set_listen(options)
     write_file(directory / ISSUER_FILE, encode_pretty(IssuerFile(token.address)))
-    for name in (UNFINISHED_FILE, READMISSION_FILE):
-        (directory / name).unlink(missing_ok=True)
+    (directory / UNFINISHED_FILE).unlink(missing_ok=True)
 
 
 # ------------------------------------------------------------------------------------ a directory that has joined
@@ -482,7 +513,14 @@ def _describe(directory: Path, role: Role) -> JoinResult:
     epochs = load_epochs(directory, load_genesis(directory / "genesis.json"))
     signing_key = SigningKey.load(paths.signing_key).public_key if role in SIGNING_ROLES else b""
     key = signing_key_digest(signing_key) if signing_key else pki.key_digest(certificate)
-    return JoinResult(pki.identity_from_certificate(certificate), key, signing_key, epochs)
+    identity = pki.identity_from_certificate(certificate)
+    if identity.cluster != epochs.genesis.cluster:
+        raise EnrollmentError(
+            f"{directory} has a TLS certificate for the cluster {identity.cluster}, but the genesis file of the "
+            f"cluster {epochs.genesis.cluster}. One of them was replaced. Restore the directory from a backup, or "
+            "delete it and join with a new token."
+        )
+    return JoinResult(identity, key, signing_key, epochs)
 
 
 def _update(file: Path, content: bytes) -> None:
