@@ -342,6 +342,23 @@ def test_join_interrupted_at_any_write_can_be_repeated(tmp_path: Path, monkeypat
     assert allowed > 5
 
 
+def test_join_repeated_with_a_new_token_does_not_ignore_it(site: Site) -> None:
+    old = site.token(Role.ENFORCER, "host", "a", "b")
+    site.join(old, "host")
+    moved = replace(old, address="elsewhere:1")
+    messages = join_result(JoinOptions(site.root), site.join(moved, "host"), "").messages
+    assert any("--rejoin" in message for message in messages)
+    narrow = site.token(Role.ENFORCER, "host", "a", replaces=True)
+
+    with pytest.raises(errors.TokenMismatchError):
+        site.join(narrow, "host")
+
+    identity = site.join(narrow, "host", rejoins=True).identity
+    assert identity.agents == ("a",)
+    assert site.renew("host", identity)
+    assert not any(site.join(token, "host").has_unused_token for token in (old, narrow))
+
+
 def test_join_repeated_needs_no_issuer_and_applies_settings(tmp_path: Path) -> None:
     with Site(tmp_path, ("node-1",)).serving() as site:
         token = site.token(Role.NODE, "node-1")

@@ -259,7 +259,9 @@ class Renewer:
         identity = self._check(certificate, key, authorities, dt.datetime.now(dt.UTC))
         agents = self._identity.agents if current is None else pki.identity_from_certificate(current).agents
         if identity.agents != agents:
-            raise CertificateError("it is for other agents than the current certificate. Join again to change them.")
+            raise CertificateError(
+                "it is for other agents than the current certificate. To change them, run acp join --rejoin."
+            )
         if time.time() >= renewal_time(certificate):
             raise CertificateError("it is already due for renewal. Check the clocks of this host and of the issuer.")
         if current is None or _intermediate_key(certificate) != _intermediate_key(current):

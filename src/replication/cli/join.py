@@ -138,6 +138,11 @@ def join_result(options: JoinOptions, result: JoinResult, next_step: str) -> Com
     messages = [f"{verb} {result.epochs.genesis.name} as {holder}.", f"Cluster ID: {identity.cluster}"]
     if result.is_new:
         messages += _comparisons(result)
+    if result.has_unused_token:
+        messages.append(
+            f"warning: The token was not used, and {options.directory} has no record of it. If it is a new token, for "
+            "example from a new issuer, repeat the command with --rejoin."
+        )
     if previous := joining.moved_from(options, identity):
         messages.append(
             f"warning: {identity.name} joined with the address {previous}, and --address does not change it. Unless "

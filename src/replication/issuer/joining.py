@@ -55,6 +55,9 @@ from replication.verify.genesis_file import EPOCHS_FILE, load_epochs, load_genes
 UNFINISHED_FILE: Final = "join.unfinished"
 """The name of the file that exists during a join. It contains the role."""
 
+USED_TOKENS_FILE: Final = "join.used"
+"""The name of the file with the digest of each token that the directory has used, one on each line."""
+
 POLL_SECONDS: Final = 1.0
 """The interval between requests to the issuer while the host waits."""
 
@@ -113,6 +116,7 @@ class JoinResult:
         is_new: Whether the host joined during this call.
         is_cluster_confirmed: Whether the token or the operator supplied the cluster ID, and not only the issuer.
         proposal_id: The proposal that the voters have to approve before the host is a member, or None.
+        has_unused_token: Whether the directory had already joined with another token, so that this one had no effect.
     """
 
     identity: Identity
@@ -122,6 +126,7 @@ class JoinResult:
     is_new: bool = False
     is_cluster_confirmed: bool = True
     proposal_id: str | None = None
+    has_unused_token: bool = False
 
 
 async def join(options: JoinOptions, report: Callable[[str], None]) -> JoinResult:
@@ -470,6 +475,8 @@ def _install(
         write_file(directory / "genesis.json", epochs.genesis.raw)
         enrollment.install_bundle(directory, epochs.genesis, certificate, options.node, "The issuer's response")
     _set_listen(options)
+    digests = dict.fromkeys([*_used_tokens(directory), token.digest])
+    write_file(directory / USED_TOKENS_FILE, "".join(f"{digest}\n" for digest in digests).encode())
     write_file(directory / ISSUER_FILE, encode_pretty(IssuerFile(token.address)))
     (directory / UNFINISHED_FILE).unlink(missing_ok=True)
 
@@ -488,11 +495,23 @@ def _configure_joined(options: JoinOptions) -> JoinResult:
     check_role(options, identity.role, f"{directory} belongs to {identity.role.value} {identity.name}")
     _check_cluster(options, identity.cluster, str(directory))
     with contextlib.suppress(TokenMalformedError):
-        _require_token_for(directory, result, options.read_token())
+        token = options.read_token()
+        _require_token_for(directory, result, token)
+        result = replace(result, has_unused_token=token.digest not in _used_tokens(directory))
+        if result.has_unused_token and set(token.agents) != set(identity.agents):
+            raise TokenMismatchError(
+                f"{directory} has joined for the agents {', '.join(identity.agents)}, but the token is for "
+                f"{', '.join(token.agents):.200}. To change the agents, add --rejoin. The token was not used."
+            )
     with _locked(directory):
         options.node.apply(directory)
         _set_listen(options)
     return result
+
+
+def _used_tokens(directory: Path) -> list[str]:
+    file = directory / USED_TOKENS_FILE
+    return read_enrollment_file(file).decode("ascii", "replace").split() if file.exists() else []
 
 
 def moved_from(options: JoinOptions, identity: Identity) -> str:
