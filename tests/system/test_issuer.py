@@ -647,6 +647,27 @@ def test_service_renews_its_own_certificates(site: Site, monkeypatch: pytest.Mon
     wait_for(lambda: all(file.read_bytes() not in before for file in files), "the renewal")
 
 
+def test_service_and_host_replace_certificates_from_a_clock_that_was_ahead(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    identity = site.join(site.token(Role.VIEWER, "alice"), "alice").identity
+    renewer = Renewer(site.root / "alice", identity)
+    ca = site.directory.intermediate()
+    future = dt.datetime.now(dt.UTC) + dt.timedelta(days=20)
+    with monkeypatch.context() as ahead:
+        ahead.setattr(pki, "_validity", lambda days, _: (future, future + dt.timedelta(days=days)))
+        early = ca.issue(identity, tls_key=renewer.paths.tls_key.read_bytes())[0]
+    renewer.paths.certificate.write_bytes(early)
+
+    assert service._is_due(early, ca.certificates)
+    renewer.poll()
+    assert pki.validity_start(renewer.paths.certificate.read_bytes()) < dt.datetime.now(dt.UTC)
+
+    root = load_ca(site.root / "ca")
+    site.directory.save_intermediate(*pki.create_intermediate(root.certificates, root.key, "early", 30, future))
+    wait_for(lambda: site.request("GET", "/readyz")[0] == HTTPStatus.SERVICE_UNAVAILABLE, "unreadiness")
+
+
 def test_create_repeated_changes_nothing_and_never_copies_the_root_key(tmp_path: Path) -> None:
     command = ["admin", "issuer", "create", f"--issuer-dir={tmp_path}/issuer", f"--ca-dir={tmp_path}/ca"]
     command += ["--address=issuer.example.com:7443", "--voter=a", f"--token-dir={tmp_path}/tokens"]

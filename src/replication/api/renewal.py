@@ -133,6 +133,7 @@ class Renewer:
         self._seen: tuple[FileStamps, frozenset[str]] | None = None
         self._certificate: bytes | None = None
         """The installed certificate, or None if it is unusable for another reason than its age."""
+        self._valid_from = 0.0
         self._due_at = 0.0
         self._is_distrusted = False
         self._failures = 0
@@ -201,8 +202,9 @@ class Renewer:
             self._seen = seen
             self._certificate = self._usable_certificate()
             self._due_at = 0.0 if self._certificate is None else renewal_time(self._certificate)
+            self._valid_from = 0.0 if self._certificate is None else pki.validity_start(self._certificate).timestamp()
             self._retry_at = 0.0
-        return self._is_distrusted or time.time() >= self._due_at
+        return self._is_distrusted or not self._valid_from <= time.time() < self._due_at
 
     def _usable_certificate(self) -> bytes | None:
         try:
@@ -266,6 +268,8 @@ class Renewer:
             raise CertificateError("it is already due for renewal. Check the clocks of this host and of the issuer.")
         if current is None or _intermediate_key(certificate) != _intermediate_key(current):
             return  # A certificate from a replaced intermediate must not outlast its successors.
+        if pki.validity_start(current).timestamp() > time.time():
+            return  # The current certificate dates from a time at which the clocks were ahead.
         if pki.expiry(certificate) <= pki.expiry(current):
             raise CertificateError(
                 "it expires no later than the current certificate. If the issuer's own certificate expires soon, run "

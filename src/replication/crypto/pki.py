@@ -192,6 +192,11 @@ def expiry(certificate_pem: bytes) -> dt.datetime:
     return load_certificate(certificate_pem).not_valid_after_utc
 
 
+def validity_start(certificate_pem: bytes) -> dt.datetime:
+    """Return the start of the validity period of a PEM certificate."""
+    return load_certificate(certificate_pem).not_valid_before_utc
+
+
 def lifetime(certificate_pem: bytes) -> dt.timedelta:
     """Return the time from the issuing of a PEM certificate to its expiry, which excludes `CLOCK_ALLOWANCE`."""
     certificate = load_certificate(certificate_pem)

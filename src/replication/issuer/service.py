@@ -36,7 +36,7 @@ from replication._util.systemd import notify_ready
 from replication.api.credentials import install_certificate
 from replication.crypto import pki
 from replication.crypto.renewal_messages import RENEW_PATH, Refusal, RenewalRequest
-from replication.crypto.roles import CertificateExpiredError, Identity, Role
+from replication.crypto.roles import CertificateExpiredError, CertificateNotYetValidError, Identity, Role
 from replication.errors import ReplicationError
 from replication.issuer.admission import Issuer
 from replication.issuer.directory import CLIENT_NAME
@@ -224,6 +224,11 @@ class IssuerService:
         ca = self._directory.intermediate()
         if pki.expiry(ca.certificates) <= dt.datetime.now(dt.UTC):
             raise CertificateExpiredError(self._directory.expiry_warning(dt.datetime.now(dt.UTC)))
+        if (start := pki.validity_start(ca.certificates)) > dt.datetime.now(dt.UTC):
+            raise CertificateNotYetValidError(
+                f"The issuer's intermediate CA is not valid until {start:%Y-%m-%d %H:%M} UTC. Check this host's clock. "
+                "If it is correct, check the clock of the root CA's host, and run: acp admin issuer rotate"
+            )
         if _is_due(self._loaded_certificate, ca.certificates):
             chain, key = pki.create_issuer_server_certificate(ca.certificates, ca.key, days=OWN_CERTIFICATE_DAYS)
             write_private(self._directory.server_file, key + chain)
@@ -244,6 +249,8 @@ class IssuerService:
 def _is_due(chain: bytes, intermediate: bytes) -> bool:
     """Return whether one of the issuer's own certificates is missing, from another intermediate, or worth renewing."""
     if not chain.endswith(intermediate):
+        return True
+    if pki.validity_start(chain) > dt.datetime.now(dt.UTC):  # The clock was ahead, and has been corrected.
         return True
     expires = pki.expiry(chain)
     is_half_over = expires - dt.datetime.now(dt.UTC) < dt.timedelta(days=OWN_CERTIFICATE_DAYS / 2)
