@@ -199,3 +199,15 @@ def test_network_policies_cover_each_workload_and_open_exactly_its_ports(release
     assert "from" not in releases["trial"]["NetworkPolicy/acp-node"]["spec"]["ingress"][0]
     restricted = releases["voter"]["NetworkPolicy/acp-node"]["spec"]
     assert (restricted["ingress"][0]["from"][0], restricted["policyTypes"]) == (AGENTS, ["Ingress", "Egress"])
+
+
+def test_guide_for_forged_genesis_file_deletes_volumes_and_token(releases: Releases) -> None:
+    guide = (CHART.parents[1] / "docs" / "operate" / "kubernetes.md").read_text(encoding="utf-8")
+    advice = guide.partition("If the IDs differ")[2].partition("If the IDs match")[0]
+    assert "(#uninstall)" in advice
+    assert "kubectl delete secret acp-token" in advice
+    assert "kubectl delete pod,pvc,secret --selector app.kubernetes.io/instance=acp" in guide
+    for mode in ("voter", "issuer"):  # Kubernetes copies the labels of a StatefulSet's selector to its claims.
+        stateful_sets = [item for item in releases[mode].values() if item["kind"] == "StatefulSet"]
+        labels = [item["spec"]["selector"]["matchLabels"] for item in stateful_sets]
+        assert {item["app.kubernetes.io/instance"] for item in labels} == {"acp"}
