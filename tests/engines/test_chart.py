@@ -207,6 +207,8 @@ def test_policy_change_takes_effect_without_refused_permits(
 def test_root_ca_leaves_kubernetes_and_returns_to_replace_intermediate(release: Release, probe: PermitProbe) -> None:
     issuer = "kubectl exec acp-issuer-0 -- acp admin issuer list --json"
     before = release.json(issuer)["intermediate_key_digest"]
+    erase = "kubectl create secret generic acp-root-ca --dry-run=client --output yaml | kubectl replace --filename -"
+    assert "immutable" in release.run(erase, check=False).stderr
     with no_refusals(probe):
         release.follow("Take the root CA offline")
         assert before in release.follow("Replace the intermediate CA").output

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import io
+import json
 import os
 import shutil
 import sys
@@ -34,14 +35,18 @@ class MemorySecrets:
 
     def __init__(self) -> None:
         self.data: dict[str, dict[str, bytes]] = {}
+        self.immutable: set[str] = set()
         self.crash = ""
 
     def read(self, name: str) -> dict[str, bytes]:
         return self.data.get(name, {})
 
-    def write(self, name: str, data: dict[str, bytes]) -> None:
+    def write(self, name: str, data: dict[str, bytes], *, immutable: bool = False) -> None:
         if self.crash == f"before {name}":
             raise CrashError
+        assert name not in self.immutable
+        if immutable:
+            self.immutable.add(name)
         self.data[name] = self.read(name) | data
         if self.crash == f"after {name}":
             raise CrashError
@@ -88,6 +93,7 @@ def test_prepare_after_crashes_ends_with_one_root_ca_that_is_not_on_the_volume(
     founder = secrets.data["node-tokens"]["a"]
     script.prepare(plan, secrets, tmp_path)
     assert secrets.data["node-tokens"] == {"a": founder}
+    assert secrets.immutable == {"root-ca"}
     assert parse_token(secrets.data["console-token"]["token"].decode()).role == "viewer"
     assert root_file(secrets, "ca.crt") == (tmp_path / "issuer" / "ca" / "ca.crt").read_bytes()
     key = root_file(secrets, "ca.key")
@@ -154,3 +160,12 @@ def test_rotate_with_files_that_issuer_has_forged_follows_only_the_plan(script: 
     (directory / "link").symlink_to(tmp_path)
     with pytest.raises(SystemExit, match="symbolic link"):
         script.prepare(replace(plan, generation=2), secrets, tmp_path)
+
+
+def test_secrets_write_of_immutable_secret_sends_data_and_flag_in_one_patch(script: Any) -> None:
+    patches = []
+    secrets = script.Secrets("acp")
+    secrets._call = lambda _method, _name, body: patches.append(json.loads(body))
+    secrets.write("root-ca", {"a": b"b"}, immutable=True)
+    secrets.write("node-tokens", {"a": b"b"})
+    assert patches == [{"data": {"a": "Yg=="}, "immutable": True}, {"data": {"a": "Yg=="}}]

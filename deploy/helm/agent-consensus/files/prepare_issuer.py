@@ -66,9 +66,10 @@ class Secrets:
             return {}
         return {key: base64.b64decode(value) for key, value in json.loads(secret).get("data", {}).items()}
 
-    def write(self, name: str, data: dict[str, bytes]) -> None:
-        """Add or replace keys of a Secret."""
-        patch = {"data": {key: base64.b64encode(value).decode() for key, value in data.items()}}
+    def write(self, name: str, data: dict[str, bytes], *, immutable: bool = False) -> None:
+        """Add or replace keys of a Secret. Kubernetes rejects every later change to the data of an immutable Secret."""
+        encoded = {key: base64.b64encode(value).decode() for key, value in data.items()}
+        patch = {"data": encoded, "immutable": True} if immutable else {"data": encoded}
         self._call("PATCH", name, json.dumps(patch).encode())
 
     def _call(self, method: str, name: str, body: bytes | None) -> bytes:
@@ -132,7 +133,8 @@ def found(plan: Plan, secrets: Secrets, directory: Path, scratch: Path) -> None:
         create(plan, staged, scratch)
         directory.with_name(GENERATION_FILE).write_text(str(plan.generation))
         os.sync()
-        secrets.write(ROOT_SECRET, {ROOT_KEY: pack(scratch / "ca")})
+        # Otherwise, `helm upgrade --force` would replace the only copy of the key with the chart's empty Secret.
+        secrets.write(ROOT_SECRET, {ROOT_KEY: pack(scratch / "ca")}, immutable=True)
         log.info("Created the issuer. The Secret %s-%s contains the root CA.", plan.release, ROOT_SECRET)
     if staged.exists():
         staged.rename(directory)

@@ -32,6 +32,7 @@ metadata:
 {{- end }}
 ---
 # The issuer's init container stores the root CA here, and keeps no other copy. No pod mounts this Secret.
+# The init container also makes it immutable, so that an upgrade that replaces objects cannot erase the key.
 apiVersion: v1
 kind: Secret
 metadata:
