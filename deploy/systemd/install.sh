@@ -44,6 +44,13 @@ check_host() {
     esac
     [ -L "$CURRENT" ] || [ ! -e "$CURRENT" ] ||
         fail "$CURRENT was not created by this script. Stop the services, move $CURRENT away, and run the script again."
+    # systemd-sysusers never changes an existing user, whose home directory could be writable by its service.
+    sed -n 's/^u \([^ ]*\) .*/\1/p' "$SOURCE/deploy/systemd/sysusers.conf" | while read -r user; do
+        account=$(getent passwd "$user") || continue
+        case $account in *":/etc/acp-home/$user:"*) continue ;; esac
+        fail "The user $user has another home directory than /etc/acp-home/$user. Stop its services, and run:" \
+            "usermod --home /etc/acp-home/$user --shell /usr/local/bin/acp-shell $user"
+    done
 }
 
 # Prints the version, followed by a digest of everything that goes into the release.
@@ -123,6 +130,7 @@ check_cluster() {
 }
 
 activate_release() {
+    install -D -m 0755 "$SOURCE/deploy/systemd/acp-shell" /usr/local/bin/acp-shell
     install -D -m 0644 "$SOURCE/deploy/systemd/sysusers.conf" /etc/sysusers.d/acp.conf
     install -D -m 0644 "$SOURCE/deploy/systemd/tmpfiles.conf" /etc/tmpfiles.d/acp.conf
     SYSTEMD_LOG_LEVEL=warning systemd-sysusers /etc/sysusers.d/acp.conf

@@ -48,15 +48,26 @@ def test_units_pass_verification_and_security_analysis(tmp_path: Path, not_run: 
 @pytest.mark.parametrize("service", [NODE, *OTHERS], ids=lambda service: service.unit)
 def test_unit_matches_the_user_directory_and_options_file_of_join(service: Service) -> None:
     unit = settings_of(service)
-    home = str(service.directory.parent)
+    state = str(service.directory.parent)
     assert (unit["Type"], unit["User"], unit["Group"]) == ("notify", service.user, service.user)
-    assert (f"/var/lib/{unit['StateDirectory']}", unit["StateDirectoryMode"], unit["UMask"]) == (home, "0700", "0077")
+    assert (f"/var/lib/{unit['StateDirectory']}", unit["StateDirectoryMode"], unit["UMask"]) == (state, "0700", "0077")
     assert unit["ExecStart"].startswith(f"/opt/acp/bin/acp {service.command} ")
     assert str(service.directory) in unit["ExecStart"].split()
     assert unit.get("EnvironmentFile", "").removeprefix("-") == str(service.options_file or "")
     assert unit["ExecStart"].endswith(" $ACP_OPTIONS") == (service.options_file is not None)
-    assert [service.user, home] in [[row[1], row[-2]] for row in rows_of("sysusers.conf")]
-    assert ["d", home, "0700", service.user, service.user] in rows_of("tmpfiles.conf")
+    assert ["d", state, "0700", service.user, service.user] in rows_of("tmpfiles.conf")
+    assert state == f"/var/lib/{service.user}", "acp-shell starts there"
+
+
+@pytest.mark.parametrize("service", [NODE, *OTHERS], ids=lambda service: service.unit)
+def test_home_directory_of_service_user_belongs_to_root(service: Service) -> None:
+    (home,) = (row[-2] for row in rows_of("sysusers.conf") if row[1] == service.user)
+    assert ["d", home, "0755", "root", "root"] in rows_of("tmpfiles.conf")
+
+
+def test_guides_that_switch_user_keep_the_terminal_of_root_separate() -> None:
+    for page in (SYSTEMD.parent / "docs" / "operate").glob("*.md"):
+        assert not re.search(r"(?<!setsid --wait )\b(su|runuser) -(?!-pty)", page.read_text(encoding="utf-8")), page
 
 
 def test_services_share_no_user_and_cannot_see_node_directories() -> None:

@@ -184,6 +184,8 @@ def test_services_cannot_read_root_key_or_change_settings(deployment: Deployment
     assert issuer.output("stat -c '%U %a' /media/offline/acp-ca{,/ca/ca.key}").split("\n") == ["root 700", "root 600"]
     assert not issuer.succeeds('grep -rqF "$(sed -n 3p /media/offline/acp-ca/ca/ca.key)" /var/lib /etc/acp /tmp')
     assert not deployment.nodes[0].succeeds("runuser -u acp -- test -w /etc/acp/node-1/settings.toml")
+    assert not deployment.nodes[0].succeeds("su - acp -c 'touch ~/.profile'")
+    assert deployment.nodes[0].output("su - acp -c pwd") == "/var/lib/acp"
     assert not deployment.agents.succeeds("runuser -u nobody -- ls /var/lib/acp-sidecar/enforcer")
     for host in (issuer, *deployment.nodes, deployment.agents, deployment.console):
         assert host.output("find /var/lib/acp* -user root") == ""

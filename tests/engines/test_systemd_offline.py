@@ -18,12 +18,12 @@ NODES = ("node-1", "node-2", "node-3", "node-4")
 
 
 def logged_in(host: Host, user: str) -> Host:
-    """Return a host on which commands run as a system user, in that user's home directory."""
+    """Return a host on which commands run as a system user, in that user's state directory."""
 
     def start(script: str, *, cwd: str = "", env: Mapping[str, str] | None = None) -> Process:
         shell = f"bash -eu -o pipefail -c {shlex.quote(script)}"
         command = f"exec setpriv --reuid {user} --regid {user} --clear-groups {shell}"
-        return host.start(command, cwd=f"/var/lib/{user}", env={**(env or {}), "HOME": f"/var/lib/{user}"})
+        return host.start(command, cwd=f"/var/lib/{user}", env={**(env or {}), "HOME": f"/etc/acp-home/{user}"})
 
     session = copy.copy(host)
     session.start = start  # type: ignore[method-assign]
@@ -50,11 +50,13 @@ def follow_guide(hosts: list[Host]) -> None:
     sessions = []
     for host in hosts:
         host.run("deploy/systemd/install.sh", cwd=CLONE)
-        session = logged_in(host, "acp-executor" if host is executor else "acp")
-        session.write(".ssh/id_ed25519", ca.read("key"), 0o600)
-        session.write(".ssh/authorized_keys", ca.read("key.pub"))
-        session.write(".ssh/config", "StrictHostKeyChecking accept-new\nBatchMode yes\n")
-        sessions.append(session)
+        user = "acp-executor" if host is executor else "acp"
+        ssh = f"/etc/acp-home/{user}/.ssh"
+        host.write(f"{ssh}/id_ed25519", ca.read("key"), 0o600)
+        host.run(f"chown {user} {ssh}/id_ed25519")
+        host.write(f"{ssh}/authorized_keys", ca.read("key.pub"))
+        host.write(f"{ssh}/config", "StrictHostKeyChecking no\nUserKnownHostsFile /dev/null\nBatchMode yes\n")
+        sessions.append(logged_in(host, user))
 
     names = {host.name: voter_of(host) for host in hosts}
     titles = {
