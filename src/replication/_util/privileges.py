@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pwd
+import resource
 
 from replication.errors import OperatorError
 
@@ -21,6 +22,7 @@ def become(user: str) -> None:
         account = pwd.getpwnam(user)
     except KeyError:
         raise OperatorError(f"The user {user} does not exist. Run deploy/systemd/install.sh again.") from None
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # The user can send SIGABRT, and may be able to read the dump.
     os.chdir("/")
     os.umask(0o077)
     os.setgroups([])

@@ -14,7 +14,9 @@ from replication._util.escape import shell_quote
 from replication._util.files import write_private
 from replication._util.times import parse_duration_ms
 from replication.admin.ca import fingerprints, is_ca_dir, wrap_write_errors
+from replication.admin.host_services import CA_DIR, require_installed
 from replication.admin.rules_file import read_rules
+from replication.cli import installed_host
 from replication.cli.admin_enroll import RoleName
 from replication.cli.options import MAX_SECONDS, RulesOption, parse_agent_name, reject_options
 from replication.cli.output import CommandResult, table
@@ -28,8 +30,13 @@ from replication.issuer.messages import holder_key
 from replication.issuer.registry import Record
 from replication.issuer.tokens import Token
 
-IssuerDirOption = Annotated[Path | None, typer.Option(envvar="ACP_ISSUER_DIR", help="Directory of the issuer.")]
-CaDirOption = Annotated[Path | None, "Directory of the root certificate authority (CA)."]
+IssuerDirOption = Annotated[
+    Path | None,
+    typer.Option(envvar="ACP_ISSUER_DIR", help="Directory of the issuer. Default: that of the systemd service."),
+]
+CaDirOption = Annotated[
+    Path | None, f"Directory of the root certificate authority (CA). Default without --issuer-dir: {CA_DIR}."
+]
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Name of the voter, executor or client.")]
 
 DEFAULT_EXPIRES: Final = "1h"
@@ -60,7 +67,10 @@ def create(
     The issuer never needs the root key again, except for `acp admin issuer rotate`. Move --ca-dir offline afterward.
     Repeating the command changes nothing.
 
+    Without --issuer-dir, run the command as root on a host with the systemd units. It then also starts the issuer.
+
     Examples:
+        acp admin issuer create --address issuer.example.com:7443 --voter node-1 --voter node-2
         acp admin issuer create --issuer-dir issuer --ca-dir ca --address issuer.example.com:7443 --voter node-1
         acp admin issuer create --issuer-dir issuer --ca-dir ca --address issuer.example.com:7443
     """
@@ -72,12 +82,20 @@ def create(
         reject_options(reason, executor=executor or None, name=name, rules=rules, expires=expires, token_dir=token_dir)
     plan = IssuerPlan(address, parse_lifetime(lifetime), cluster)
     expires_ms = parse_duration(expires or DEFAULT_EXPIRES, "--expires")
-    directory = open_issuer(issuer_dir)
-    ca_dir = _require_ca_dir(ca_dir)
+    ca_dir = _select_ca_dir(ca_dir, issuer_dir)
     plan.check()
+    if issuer_dir is None:
+        if token_dir is not None:
+            raise CallerError("--token-dir requires --issuer-dir. To save the tokens in a script, use --json instead.")
+        return installed_host.create_issuer(
+            plan, ca_dir, lambda directory, delegation: create_issuer(directory, plan, delegation, expires_ms, None, "")
+        )
+    directory = IssuerDirectory(issuer_dir)
     administration.check_directories(directory, ca_dir)
     is_needed = is_ca_dir(ca_dir) or not directory.settings_file.exists()
-    delegation = administration.delegate(ca_dir, cluster) if is_needed else None
+    delegation = (
+        administration.delegate(ca_dir, cluster, is_repeat=directory.settings_file.exists()) if is_needed else None
+    )
     next_step = f"Start the issuer with: acp service issue --issuer-dir {shell_quote(directory.path)}"
     return create_issuer(directory, plan, delegation, expires_ms, token_dir, next_step)
 
@@ -104,7 +122,11 @@ def create_issuer(
         administration.register_token(directory, founder)
     messages = [f"Created the issuer in {directory.path}." if is_new else f"{directory.path} already has this issuer."]
     if tokens:
-        saved = "Run each command on its founder's host" if token_dir is None else f"The tokens are in {token_dir}"
+        saved = (
+            "Run acp join with each token on its founder's host"
+            if token_dir is None
+            else f"The tokens are in {token_dir}"
+        )
         messages.append(f"{saved}. Each token works once, until {_format_time(tokens[0].expires_ms)}.")
     elif plan.cluster is not None and directory.genesis() is None:
         messages.append("Tokens are shown only once. To replace one, run: acp admin issuer token node NAME")
@@ -149,7 +171,9 @@ def token(
     administration.register_token(directory, created, may_replace=replace)
     message = f"The token for {role} {name} works once, until {_format_time(created.expires_ms)}. Pass it to acp join."
     document = {"token": created.text, "role": role, "name": name, "expires_ms": created.expires_ms}
-    return CommandResult(document, created.text, messages=[message, *_warnings(directory)])
+    with directory.registry() as registry:
+        advice = _revocation_advice(registry.get(name))
+    return CommandResult(document, created.text, messages=[message, *advice, *_warnings(directory)])
 
 
 def readmit(
@@ -171,6 +195,8 @@ def readmit(
     messages = [f"{name} can join once more with this key. Repeat acp join on its host, unless it is still waiting."]
     if record.role in SIGNING_ROLES:
         messages.append("The host then prints the proposal that the voters have to approve.")
+    if record.request is not None and key != holder_key(record.request):
+        messages += _revocation_advice(record)
     return CommandResult({"name": name, "key_digest": key}, messages=messages)
 
 
@@ -188,6 +214,7 @@ def list_names(issuer_dir: IssuerDirOption = None) -> CommandResult:
     intermediate = directory.intermediate().certificates
     with directory.registry() as registry:
         names = [_describe(record) for record in registry.records()]
+    superseded = administration.superseded_certificates(directory)
     expires_ms = int(pki.expiry(intermediate).timestamp()) * 1000
     document = {
         "address": settings.address,
@@ -196,7 +223,14 @@ def list_names(issuer_dir: IssuerDirOption = None) -> CommandResult:
         "intermediate_key_digest": pki.key_digest(intermediate),
         "intermediate_expires_ms": expires_ms,
         "names": names,
+        "superseded_certificates": superseded,
     }
+    messages = []
+    for name, digests in superseded.items():
+        messages.append(
+            f"{name} has superseded TLS certificates that are still valid. To reject them, run on each node:"
+        )
+        messages += _revoke_commands(digests)
     rows = [
         (
             item["name"],
@@ -215,7 +249,7 @@ def list_names(issuer_dir: IssuerDirOption = None) -> CommandResult:
         f"Cluster ID: {'none until all founders have joined' if genesis is None else genesis.cluster}",
         f"Intermediate CA: key:{pki.key_digest(intermediate)}, valid until {_format_time(expires_ms)}",
         table("", ("name", "role", "agents", "token", "key", "certificate expires", "proposal"), rows),
-        messages=_warnings(directory),
+        messages=[*messages, *_warnings(directory)],
     )
 
 
@@ -247,16 +281,16 @@ def remove(name: NameArgument, issuer_dir: IssuerDirOption = None) -> CommandRes
     Examples:
         acp admin issuer remove crew-host --issuer-dir issuer
     """
-    record = administration.remove(open_issuer(issuer_dir), name)
+    directory = open_issuer(issuer_dir)
+    record = administration.remove(directory, name)
+    certificates = administration.certificates_of(directory, name)
     messages = [f"Removed {record.role.value} {name} from the issuer."]
-    if record.certificate_expires_ms > time.time() * 1000:
-        messages.append(
-            f"Its TLS certificate is valid until {_format_time(record.certificate_expires_ms)}. To reject it now, run "
-            "acp admin certs revoke for each node."
-        )
+    if certificates:
+        messages.append("Its TLS certificates are valid until they expire. To reject them now, run on each node:")
+        messages += _revoke_commands(certificates)
     if record.role in SIGNING_ROLES and record.certificate_expires_ms:
         messages.append(f"To end its membership, run: acp admin voters remove {name}")
-    return CommandResult({"name": name, "role": record.role}, messages=messages)
+    return CommandResult({"name": name, "role": record.role, "certificates": certificates}, messages=messages)
 
 
 def rotate(
@@ -274,35 +308,59 @@ def rotate(
     Examples:
         acp admin issuer rotate --issuer-dir issuer --ca-dir ca
     """
-    directory = open_issuer(issuer_dir)
-    return rotate_issuer(directory, administration.delegate(_require_ca_dir(ca_dir), None, days))
+    # The CA is read first, because `open_issuer` can drop the privileges that this needs.
+    delegate = installed_host.delegate if issuer_dir is None else administration.delegate
+    delegation = delegate(_select_ca_dir(ca_dir, issuer_dir), None, days)
+    return rotate_issuer(open_issuer(issuer_dir), delegation)
 
 
 def rotate_issuer(directory: IssuerDirectory, delegation: Delegation) -> CommandResult:
     """Install a new intermediate CA, without touching the CA directory."""
     previous = pki.key_digest(administration.rotate(directory, delegation))
+    earlier = list(dict.fromkeys([*delegation.earlier, previous]))
     expires_ms = int(pki.expiry(delegation.certificate).timestamp()) * 1000
     document = {
         "intermediate_key_digest": pki.key_digest(delegation.certificate),
         "intermediate_expires_ms": expires_ms,
         "previous_key_digest": previous,
+        "earlier_key_digests": earlier,
     }
     messages = [
         f"The new intermediate CA is valid until {_format_time(expires_ms)}.",
-        "If the issuer was compromised, revoke the old intermediate on each node:",
-        f"  acp admin certs revoke NODE_DIR key:{previous}",
+        "If the issuer was compromised, revoke every earlier intermediate on each node:",
+        *_revoke_commands([f"key:{digest}" for digest in earlier]),
     ]
     return CommandResult(document, messages=[*messages, *_warnings(directory)])
 
 
+def _revoke_commands(entries: list[str]) -> list[str]:
+    return [f"  acp admin certs revoke NODE_DIR {entry}" for entry in entries]
+
+
+def _revocation_advice(record: Record | None) -> list[str]:
+    """Return the lines that explain how to reject the holder of a name without rejecting its successor."""
+    if record is None or record.request is None:
+        return []
+    if record.role in SIGNING_ROLES:  # Each renewal has another TLS key, so the set is complete only at the end.
+        return [
+            "If the old host was compromised, run 'acp admin issuer list' after the voters have approved the new key, "
+            "and revoke the superseded TLS certificates."
+        ]
+    return [
+        "If the old key was compromised, and the host joins with a new key, run on each node:",
+        *_revoke_commands([f"key:{holder_key(record.request)}"]),
+    ]
+
+
 def open_issuer(issuer_dir: Path | None) -> IssuerDirectory:
-    """Return the directory that --issuer-dir selects, or raise `CallerError`."""
+    """Return the directory that --issuer-dir selects. Without it, become the user of this host's issuer service."""
+    return installed_host.open_issuer() if issuer_dir is None else IssuerDirectory(issuer_dir)
+
+
+def _select_ca_dir(ca_dir: Path | None, issuer_dir: Path | None) -> Path:
     if issuer_dir is None:
-        raise CallerError("No issuer is specified. Specify --issuer-dir DIR, or export ACP_ISSUER_DIR=DIR.")
-    return IssuerDirectory(issuer_dir)
-
-
-def _require_ca_dir(ca_dir: Path | None) -> Path:
+        require_installed("--issuer-dir")
+        return ca_dir or CA_DIR
     if ca_dir is None:
         raise CallerError("Specify the directory of the root CA with --ca-dir DIR.")
     return ca_dir

@@ -1,26 +1,30 @@
 """`acp join` and `acp admin issuer` as root on a host that `deploy/systemd/install.sh` has prepared.
 
 Root reads the operator's input, writes /etc/acp and runs systemctl. A child process with the service's user does
-everything that involves the network or the service's directory, and returns its result as JSON.
+everything that involves the network or the service's directory, and returns its result as JSON. Another child
+process reads the root CA's key, so that no process of a service's user inherits that key in its memory.
 """
 
 from __future__ import annotations
 
 import getpass
 import os
+import resource
 import shlex
 import signal
 import sys
+import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar, cast
 
 import msgspec
 import typer
 
 from replication._util.escape import shell_quote
+from replication._util.files import MAX_PEM_BYTES, read_protected
 from replication._util.privileges import become
 from replication.admin import host_services
 from replication.admin.ca import is_ca_dir
@@ -31,13 +35,18 @@ from replication.cli.output import CommandResult, note, plain_string
 from replication.crypto.roles import Role
 from replication.errors import CallerError, OperatorError
 from replication.issuer import administration
-from replication.issuer.administration import Delegation, IssuerPlan
+from replication.issuer.administration import INTERMEDIATE_DAYS, Delegation, IssuerPlan, NewCluster
 from replication.issuer.directory import IssuerDirectory
-from replication.issuer.joining import JoinOptions, check_role
+from replication.issuer.errors import TokenExpiredError, TokenMalformedError, TokenMismatchError, TokenUnknownError
+from replication.issuer.joining import POLL_SECONDS, JoinOptions, check_role
 from replication.issuer.tokens import MAX_TOKEN_BYTES, Token
-from replication.schema.genesis import parse_genesis
+from replication.schema.genesis import Genesis, parse_genesis
+from replication.verify.genesis_file import load_genesis
 
 SIDECAR_OPTIONS: Final = "--listen 127.0.0.1:8090"
+
+AGENTS_GENESIS: Final = CONFIG_DIR / "genesis.json"
+"""The agents' trust anchor, which they can read and the sidecar cannot change."""
 
 MAX_RESULT_BYTES: Final = 64 * 1024 * 1024
 
@@ -46,6 +55,12 @@ _REQUIRED_ARGUMENTS: Final = {"service publish": ["."], "service execute": ["--n
 
 _CONSOLE_FILES: Final = ("--tls-cert", "--tls-key", "--proxy-cert")
 
+_T = TypeVar("_T")
+
+
+class _StaleTokenError(Exception):
+    """The token has expired or is unknown to the issuer, and the operator has asked to wait for another."""
+
 
 class _Outcome(msgspec.Struct, frozen=True):
     """The result of a child process. Root only prints it, or writes it to a file with a fixed name."""
@@ -53,6 +68,11 @@ class _Outcome(msgspec.Struct, frozen=True):
     document: dict[str, Any]
     messages: list[str]
     genesis: str = ""
+    refusal: str = ""
+
+    @classmethod
+    def of(cls, result: CommandResult, genesis: str = "") -> _Outcome:
+        return cls(cast("dict[str, Any]", result.document), list(result.messages), genesis)
 
 
 def join(
@@ -69,43 +89,108 @@ def join(
     host_services.require_installed("--dir")
     if options.token is None and options.token_file is None:
         options = replace(options, token=_ask_for_token())
-    token = options.read_token()
+    stale = ""
+    while True:
+        token = _wait_for_token(options, stale)
+        try:
+            return _join_with(token, options, viewer, unit_options, run)
+        except _StaleTokenError as error:
+            note(f"Waiting: {error}")
+            stale = token.text
+
+
+def _waits_for_file(options: JoinOptions) -> bool:
+    return options.waits and options.token_file is not None
+
+
+def _wait_for_token(options: JoinOptions, stale: str) -> Token:
+    """Return the token. With --wait, wait until the token file has a well-formed token other than `stale`."""
+    reported = ""
+    while True:
+        try:
+            if (token := options.read_token()).text != stale:
+                return token
+        except TokenMalformedError as error:
+            if not _waits_for_file(options):
+                raise
+            if str(error) != reported:
+                reported = str(error)
+                note(f"Waiting: {reported}")
+        time.sleep(POLL_SECONDS)
+
+
+def _join_with(
+    token: Token,
+    options: JoinOptions,
+    viewer: str | None,
+    unit_options: str | None,
+    run: Callable[[JoinOptions], CommandResult],
+) -> CommandResult:
     check_role(options, token.role, f"The token is for {token.role.value} {token.name}")
     service = host_services.select_service(token.role, token.name, viewer)
     words, credentials = _parse_unit_options(service, unit_options)
+    if service == SIDECAR and AGENTS_GENESIS.exists():
+        _require_expected(load_genesis(AGENTS_GENESIS), AGENTS_GENESIS, token, options.cluster_id)
+    waits = _waits_for_file(options)
     options = replace(options, directory=service.directory, token=token.text, token_file=None)
     host_services.create_directories()
     has_changed = words is not None
-    settings_hint = ""
+    hint = ""
     with ExitStack() as stack:
         if token.role is Role.NODE:
             directory = CONFIG_DIR / token.name
             files = host_services.settings_files(directory, options.node)
             has_changed = stack.enter_context(host_services.installing_settings(directory, files, service.user))
             options = replace(options, node=NodeOptions(settings_file=directory / SETTINGS_FILE))
-            settings_hint = f" Its settings are in {directory / SETTINGS_FILE}."
-        outcome = _run_as(service.user, lambda: _with_genesis(run(options), service))
+            hint = f" Its settings are in {directory / SETTINGS_FILE}."
+        outcome = _run_as(service.user, lambda: _try_join(options, run, waits=waits), _Outcome)
+        if waits and outcome.refusal:
+            raise _StaleTokenError(outcome.refusal)
     if service == SIDECAR:
-        _publish_genesis(token, outcome.genesis.encode())
+        cluster = _publish_genesis(token, options.cluster_id, outcome.genesis.encode())
+        hint = f" The agents on this host trust the cluster {cluster}."
     if words is not None:
         host_services.configure(service, words, credentials)
     restart = has_changed or options.listen is not None or bool(outcome.document.get("changed"))
-    return _start(service, outcome, restart=restart, hint=settings_hint)
+    return _start(service, outcome, restart=restart, hint=hint)
 
 
-def _with_genesis(result: CommandResult, service: Service) -> _Outcome:
-    genesis = (service.directory / "genesis.json").read_bytes().decode()
-    return _Outcome(dict(result.document), list(result.messages), genesis)
+def _try_join(options: JoinOptions, run: Callable[[JoinOptions], CommandResult], *, waits: bool) -> _Outcome:
+    """Join. With `waits`, return the refusal of a stale token, because only root can read the token file again."""
+    try:
+        result = run(options)
+    except (TokenExpiredError, TokenUnknownError) as error:
+        if not waits:
+            raise
+        return _Outcome({}, [], refusal=str(error))
+    return _Outcome.of(result, (options.directory / "genesis.json").read_bytes().decode())
 
 
-def _publish_genesis(token: Token, raw: bytes) -> None:
-    """Put the agents' trust anchor where they can read it and the sidecar cannot change it."""
-    if not token.describes(parse_genesis(raw)):
-        raise OperatorError(
-            f"The genesis file in {SIDECAR.directory} belongs to another cluster than the token. Delete that directory, "
-            "and join with a new token."
+def _publish_genesis(token: Token, cluster_id: str | None, raw: bytes) -> str:
+    """Create the agents' trust anchor from the sidecar's untrusted genesis file, and return the cluster ID.
+
+    An existing anchor is never replaced, because a token from before the founding does not pin the voters' keys.
+    """
+    genesis = parse_genesis(raw)
+    _require_expected(genesis, SIDECAR.directory / "genesis.json", token, cluster_id)
+    if not AGENTS_GENESIS.exists():
+        host_services.write_config_file(AGENTS_GENESIS, raw, 0o644)
+    elif (trusted := load_genesis(AGENTS_GENESIS).cluster) != genesis.cluster:
+        raise TokenMismatchError(
+            f"{SIDECAR.directory} has the genesis file of the cluster {genesis.cluster}, but the agents trust the "
+            f"cluster {trusted} in {AGENTS_GENESIS}, which was kept. The sidecar or the issuer may be compromised. "
+            f"Delete {SIDECAR.directory}, and join with a new token."
         )
-    host_services.write_config_file(CONFIG_DIR / "genesis.json", raw, 0o644)
+    return genesis.cluster
+
+
+def _require_expected(genesis: Genesis, file: Path, token: Token, cluster_id: str | None) -> None:
+    if not token.describes(genesis) or cluster_id not in (None, genesis.cluster):
+        raise TokenMismatchError(
+            f"{file} belongs to the cluster {genesis.cluster}, but the token or --cluster-id names another cluster. "
+            f"Check both with the cluster's operators. To move this host to another cluster, first delete "
+            f"{SIDECAR.directory} and {AGENTS_GENESIS}."
+        )
 
 
 def _ask_for_token() -> str:
@@ -158,6 +243,7 @@ def _with_credentials(service: Service, words: Sequence[str]) -> tuple[list[str]
             file = Path(result[index + 1]).absolute()  # Symbolic links stay, because Certbot redirects them.
             if not file.is_file():
                 raise CallerError(f"{option} {file} does not exist. Specify a PEM file. The token was not used.")
+            read_protected(file, MAX_PEM_BYTES)  # systemd reads the file as root at each start.
             name = option.removeprefix("--")
             credentials[name] = file
             result[index + 1] = str(host_services.credential_path(service, name))
@@ -176,22 +262,22 @@ def create_issuer(
         administration.check_directories(directory, host_services.CA_DIR)
         return _Outcome({"exists": directory.settings_file.exists()}, [])
 
-    if ca_dir.resolve().is_relative_to(ISSUER.directory.parent):
-        raise CallerError(f"The issuer could read the root key in {ca_dir}. Choose another --ca-dir.")
-    is_needed = is_ca_dir(ca_dir) or not _run_as(ISSUER.user, inspect).document["exists"]
-    delegation = administration.delegate(ca_dir, plan.cluster) if is_needed else None
-
-    def create() -> _Outcome:
-        result = run(directory, delegation)
-        return _Outcome(dict(result.document), list(result.messages))
-
-    outcome = _run_as(ISSUER.user, create)
+    is_needed = is_ca_dir(ca_dir) or not _run_as(ISSUER.user, inspect, _Outcome).document["exists"]
+    delegation = delegate(ca_dir, plan.cluster) if is_needed else None
+    outcome = _run_as(ISSUER.user, lambda: _Outcome.of(run(directory, delegation)), _Outcome)
     hint = ""
     if delegation is not None:
         hint = f" It does not need the root CA's key: move {shell_quote(ca_dir)} to offline storage."
     # The lines are indented, so that a terminal does not wrap them.
     tokens = [f"  {name}: {token}" for name, token in outcome.document["tokens"].items()]
     return _start(ISSUER, outcome, *tokens, restart=bool(outcome.document["created"]), hint=hint)
+
+
+def delegate(ca_dir: Path, cluster: NewCluster | None, days: float = INTERMEDIATE_DAYS) -> Delegation:
+    """Create an intermediate CA in a child process of root, whose memory takes the root key with it when it ends."""
+    if ca_dir.resolve().is_relative_to(ISSUER.directory.parent):
+        raise CallerError(f"The issuer could read the root key in {ca_dir}. Choose another --ca-dir.")
+    return _run_as(None, lambda: administration.delegate(ca_dir, cluster, days), Delegation)
 
 
 def open_issuer() -> IssuerDirectory:
@@ -213,8 +299,11 @@ def _start(service: Service, outcome: _Outcome, *output: str, restart: bool, hin
     return CommandResult(document, *output, messages=[*outcome.messages, f"Started {service.unit}.{hint}"])
 
 
-def _run_as(user: str, work: Callable[[], _Outcome]) -> _Outcome:
-    """Run a function in a child process as a system user. If it fails, the child reports the error, and `acp` exits."""
+def _run_as(user: str | None, work: Callable[[], _T], result_type: type[_T]) -> _T:
+    """Run a function in a child process as a system user, or as root for None.
+
+    If the function fails, the child reports the error, and `acp` exits.
+    """
     reader, writer = os.pipe()
     child = os.fork()
     if child == 0:
@@ -237,15 +326,17 @@ def _run_as(user: str, work: Callable[[], _Outcome]) -> _Outcome:
         for number, handler in previous.items():
             signal.signal(number, handler)
     if status < 0:
-        raise OperatorError(f"The process of the user {user} was killed by signal {-status}. Repeat the command.")
+        raise OperatorError(f"The process of {user or 'root'} was killed by signal {-status}. Repeat the command.")
     if status:
         raise typer.Exit(status)
-    return msgspec.json.decode(raw, type=_Outcome)
+    return msgspec.json.decode(raw, type=result_type)
 
 
-def _work_as(user: str, work: Callable[[], _Outcome], writer: int) -> ExitCode:
+def _work_as(user: str | None, work: Callable[[], object], writer: int) -> ExitCode:
     try:
-        become(user)
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # A core dump would contain keys.
+        if user is not None:
+            become(user)
         with os.fdopen(writer, "wb") as pipe:
             pipe.write(msgspec.json.encode(work(), enc_hook=plain_string))
     except KeyboardInterrupt:

@@ -1,0 +1,131 @@
+"""The part of `acp join` and `acp admin issuer` that root runs. The child processes are real, but keep the user."""
+
+from __future__ import annotations
+
+import os
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from replication._util.files import KeyFileError
+from replication.admin import host_services
+from replication.admin.ca import load_ca
+from replication.cli import installed_host
+from replication.cli.main import ExitCode, main
+from replication.cli.output import CommandResult
+from replication.crypto.roles import Role
+from replication.issuer import administration
+from replication.issuer.errors import TokenExpiredError, TokenMalformedError, TokenMismatchError
+from replication.issuer.joining import JoinOptions
+from replication.issuer.tokens import Charter, Token
+from replication.schema.genesis import Genesis, parse_genesis
+from replication.verify.genesis_file import load_genesis
+
+
+@pytest.fixture(scope="module")
+def cluster_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("installed") / "cluster"
+    assert main(["init", str(directory)]) == ExitCode.OK
+    return directory
+
+
+@pytest.fixture
+def genesis(cluster_dir: Path) -> Genesis:
+    return load_genesis(cluster_dir / "genesis.json")
+
+
+@pytest.fixture
+def forged(genesis: Genesis) -> Genesis:
+    """Return another genesis file that fulfills the same charter."""
+    created = str(genesis.created_ms).encode()
+    other = parse_genesis(genesis.raw.replace(created, str(genesis.created_ms - 1).encode()))
+    assert other.cluster != genesis.cluster
+    return other
+
+
+@pytest.fixture
+def token(genesis: Genesis) -> Token:
+    """Return an enforcer's token from before the founding."""
+    return Token("issuer:1", (b"a",), b"s", Role.ENFORCER, "crew", ("crew",), 1, b"", Charter.of(genesis).digest)
+
+
+@pytest.fixture(autouse=True)
+def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("require_installed", "create_directories", "configure", "start"):
+        monkeypatch.setattr(host_services, name, lambda *_, **__: None)
+    sidecar = replace(host_services.SIDECAR, directory=tmp_path / "enforcer")
+    sidecar.directory.mkdir()
+    for module in (host_services, installed_host):
+        monkeypatch.setattr(module, "SIDECAR", sidecar)
+    monkeypatch.setattr(
+        installed_host, "ISSUER", replace(host_services.ISSUER, directory=tmp_path / "state" / "issuer")
+    )
+    monkeypatch.setattr(installed_host, "AGENTS_GENESIS", tmp_path / "genesis.json")
+    monkeypatch.setattr(installed_host, "become", lambda _: None)
+
+
+def join(genesis: Genesis, *, expired: str = "", **options: Any) -> CommandResult:
+    """Join with a sidecar that presents a genesis file, and an issuer that refuses the token `expired`."""
+
+    def run(final: JoinOptions) -> CommandResult:
+        if final.token == expired:
+            raise TokenExpiredError("The token has expired.")
+        (final.directory / "genesis.json").write_bytes(genesis.raw)
+        return CommandResult({})
+
+    return installed_host.join(JoinOptions(Path(), **options), None, None, run)
+
+
+def test_join_with_forged_genesis_keeps_trust_anchor(token: Token, genesis: Genesis, forged: Genesis) -> None:
+    with pytest.raises(TokenMismatchError):
+        join(forged, token=token.text, cluster_id=genesis.cluster)
+    assert not installed_host.AGENTS_GENESIS.exists()
+    for _ in range(2):
+        assert genesis.cluster in join(genesis, token=token.text).messages[-1]
+    with pytest.raises(TokenMismatchError):
+        join(forged, token=token.text)
+    assert installed_host.AGENTS_GENESIS.read_bytes() == genesis.raw
+
+
+def test_join_with_wait_reads_token_file_until_its_token_works(
+    token: Token, genesis: Genesis, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = tmp_path / "token"
+    with pytest.raises(TokenMalformedError):
+        join(genesis, token_file=file)
+    expired = msgspec.structs.replace(token, secret=b"old").text
+    contents = [token.text[:20], expired, expired, token.text]
+    monkeypatch.setattr(time, "sleep", lambda _: file.write_text(contents.pop(0)))
+    join(genesis, expired=expired, token_file=file, waits=True)
+    assert contents == []
+    assert installed_host.AGENTS_GENESIS.exists()
+
+
+def test_join_with_web_key_that_another_user_can_redirect_raises(token: Token, tmp_path: Path) -> None:
+    key = tmp_path / "shared" / "web.key"
+    key.parent.mkdir()
+    key.touch(mode=0o600)
+    key.parent.chmod(0o777)
+    viewer = msgspec.structs.replace(token, role=Role.VIEWER)
+    options = f"--origin https://localhost:1 --listen 127.0.0.1:1 --tls-cert {key} --tls-key {key}"
+    with pytest.raises(KeyFileError):
+        installed_host.join(JoinOptions(Path(), viewer.text), "console", options, lambda _: CommandResult({}))
+
+
+def test_issuer_commands_read_root_key_only_in_child_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    readers = []
+
+    def recording(*arguments: Any) -> Any:
+        readers.append(os.getpid())  # A child process changes only its own copy of the list.
+        return load_ca(*arguments)
+
+    monkeypatch.setattr(administration, "load_ca", recording)
+    monkeypatch.setattr("replication.cli.admin_issuer.require_installed", lambda _: None)
+    ca_dir = ["--ca-dir", str(tmp_path / "ca")]
+    assert main(["admin", "issuer", "create", "--address", "issuer:1", "--voter", "node-1", *ca_dir]) == ExitCode.OK
+    assert main(["admin", "issuer", "rotate", *ca_dir]) == ExitCode.OK
+    assert readers == []
