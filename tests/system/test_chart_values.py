@@ -24,6 +24,8 @@ REJECTED: list[tuple[Manifest, str]] = [
     ({**TRIAL, "issuer": {"service": {"type": "LoadBalancer"}}}, "issuer.address"),
     ({**TRIAL, "publisher": {"tokenSecret": "a"}}, "publisher.tokenSecret"),
     ({**TRIAL, "publisher": {"enabled": False, "service": {"type": "NodePort"}}}, "publisher.service.type"),
+    ({**TRIAL, "publisher": {"service": {"type": "NodePort"}}}, "networkPolicy.statusListReaders"),
+    ({**VOTER, "publisher": {"tokenSecret": "a", "service": {"type": "LoadBalancer"}}}, "statusListReaders"),
     ({**TRIAL, "console": {"origin": "https://a.example.com"}}, "console.tlsSecret"),
     ({**TRIAL, "console": {"tlsSecret": "a"}}, "console.tlsSecret"),
     ({**TRIAL, "notifier": {"resources": {"limits": {"cpu": 1}}}}, "notifier.resources"),
@@ -84,6 +86,14 @@ def test_chart_with_optional_parts_disabled_has_only_voters_and_issuer() -> None
     assert set(pods(objects)) == {"acp-node", "acp-issuer", "acp-test"}
     assert len(objects["StatefulSet/acp-node"]["spec"]["volumeClaimTemplates"]) == 1
     assert not any(name.startswith("NetworkPolicy/") for name in objects)
+
+
+def test_chart_with_external_publisher_admits_the_listed_readers() -> None:
+    external = {**TRIAL, "publisher": {"service": {"type": "LoadBalancer"}}}
+    reader = {"ipBlock": {"cidr": "10.0.0.0/8"}}
+    objects = render({**external, "networkPolicy": {"statusListReaders": [reader]}})
+    assert reader in objects["NetworkPolicy/acp-publisher"]["spec"]["ingress"][0]["from"]
+    assert "Service/acp-publisher" in render({**external, "networkPolicy": {"enabled": False}})
 
 
 def test_chart_passes_helm_lint() -> None:

@@ -134,7 +134,7 @@ publisher:
   # Mode: voter.
   tokenSecret: ""
   service:
-    # ClusterIP, NodePort or LoadBalancer. Default: ClusterIP.
+    # ClusterIP, NodePort or LoadBalancer. Default: ClusterIP. The other types need `networkPolicy.statusListReaders`.
     type: ""
     annotations: {}
   # Default: requests of 10m CPU and 96Mi memory, and a limit of 512Mi memory.
@@ -174,6 +174,7 @@ networkPolicy:
   # voters. Default: any source, so that agents in other namespaces and clusters can connect.
   clients: []
   # The sources that may download the status list. Default: all pods of this Kubernetes cluster.
+  # Required if the publisher's Service has the type NodePort or LoadBalancer.
   statusListReaders: []
   # The sources that may read metrics. Default: all pods of the namespace `monitoring`.
   metricsReaders: []

@@ -70,6 +70,8 @@
   {{- include "acp.rejectIfSet" (dict "path" "networkPolicy" "value" (omit $values.networkPolicy "enabled") "reason" "without networkPolicy.enabled") }}
 {{- else if not (has "publisher" $viewers) }}
   {{- include "acp.rejectIfSet" (dict "path" "networkPolicy.statusListReaders" "value" $values.networkPolicy.statusListReaders "reason" "without a publisher") }}
+{{- else if has $values.publisher.service.type (list "NodePort" "LoadBalancer") }}
+  {{- include "acp.require" (dict "path" "networkPolicy.statusListReaders" "value" $values.networkPolicy.statusListReaders "advice" (printf "publisher.service.type is %s, but by default only pods may download the status list. List all readers, such as [{ipBlock: {cidr: 10.0.0.0/8}}, {namespaceSelector: {}}]." $values.publisher.service.type)) }}
 {{- end }}
 {{- if and $values.issuer.service.type (ne $values.issuer.service.type "ClusterIP") }}
   {{- include "acp.require" (dict "path" "issuer.address" "value" $values.issuer.address "advice" "Set the HOST:PORT at which hosts outside Kubernetes reach the issuer's Service.") }}
