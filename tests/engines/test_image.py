@@ -88,4 +88,4 @@ def test_wheel_installs_with_the_runtime_lock_alone(docker: Host, checkout: str)
         pip check
         acp --version
     """
-    assert __version__ in docker.output(script, cwd=checkout, timeout=600).splitlines()[-1]
+    assert __version__ in docker.run(script, cwd=checkout, timeout=600).stdout.splitlines()[-1]

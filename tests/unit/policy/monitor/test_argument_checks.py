@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from replication.admin.ca import credential_paths
+from replication.api.credentials import credential_paths
 from replication.crypto.roles import Role
 from replication.node.directory import NodeDirectory
 from replication.policy.monitor.argument_checks import ArgumentChecks
