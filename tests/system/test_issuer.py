@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import dataclasses
 import datetime as dt
+import re
 import shutil
 import socket
 import ssl
@@ -359,6 +360,16 @@ def test_join_repeated_with_a_new_token_does_not_ignore_it(site: Site) -> None:
     assert not any(site.join(token, "host").has_unused_token for token in (old, narrow))
 
 
+def test_join_repeated_with_genesis_file_of_another_cluster_raises(tmp_path: Path) -> None:
+    with Site(tmp_path, ("node-1",)).serving() as site:
+        genesis = site.join(site.token(Role.NODE, "node-1"), "node-1").epochs.genesis
+    forged = genesis.raw.replace(str(genesis.created_ms).encode(), str(genesis.created_ms - 1).encode())
+    (tmp_path / "node-1" / "genesis.json").write_bytes(forged)
+    (tmp_path / "node-1" / "epochs.json").unlink()
+    with pytest.raises(EnrollmentError):
+        site.join(None, "node-1", cluster_id=genesis.cluster)
+
+
 def test_join_repeated_needs_no_issuer_and_applies_settings(tmp_path: Path) -> None:
     with Site(tmp_path, ("node-1",)).serving() as site:
         token = site.token(Role.NODE, "node-1")
@@ -605,6 +616,35 @@ def test_remove_stops_renewals_while_the_service_runs(site: Site) -> None:
 
     with pytest.raises(RenewalError):
         site.renew("alice", identity)
+
+
+def test_remove_and_list_name_every_certificate_of_the_old_holder(
+    site: Site, capsys: pytest.CaptureFixture[str]
+) -> None:
+    identity = site.join(None, "node-1").identity
+    first = Renewer(site.root / "node-1", identity).paths.certificate.read_bytes()
+    expected = [pki.fingerprint(certificate).hex() for certificate in (first, site.renew("node-1", identity))]
+    assert administration.superseded_certificates(site.directory) == {}
+    with site.directory.registry(writes=True) as registry:
+        record = registry.records()[0]
+        assert record.request is not None
+        registry.put(replace(record, request=replace(record.request, public_key=SigningKey.generate().public_key)))
+
+    for command in (["list"], ["remove", "node-1"], ["list"]):
+        assert main(["admin", "issuer", *command, f"--issuer-dir={site.directory.path}"]) == 0
+        assert re.findall(r"revoke NODE_DIR (\S+)", capsys.readouterr().err) == expected
+
+
+def test_rotate_after_a_restore_names_every_earlier_intermediate(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    directory = Site(tmp_path, ("node-1",)).directory
+    restored = directory.intermediate().certificates
+    stolen = administration.delegate(tmp_path / "ca", None).certificate
+
+    assert main(["admin", "issuer", "rotate", f"--issuer-dir={directory.path}", f"--ca-dir={tmp_path}/ca"]) == 0
+
+    assert re.findall(r"key:(\w+)", capsys.readouterr().err) == [pki.key_digest(restored), pki.key_digest(stolen)]
 
 
 def test_service_reports_an_expiring_intermediate_and_recovers_by_rotation(

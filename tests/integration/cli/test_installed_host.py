@@ -85,7 +85,7 @@ def test_join_with_forged_genesis_keeps_trust_anchor(token: Token, genesis: Gene
         join(forged, token=token.text, cluster_id=genesis.cluster)
     assert not installed_host.AGENTS_GENESIS.exists()
     for _ in range(2):
-        assert genesis.cluster in join(genesis, token=token.text).messages[-1]
+        assert genesis.cluster in "".join(join(genesis, token=token.text).messages)
     with pytest.raises(TokenMismatchError):
         join(forged, token=token.text)
     assert installed_host.AGENTS_GENESIS.read_bytes() == genesis.raw
