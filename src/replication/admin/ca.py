@@ -43,6 +43,7 @@ from replication.crypto.pki import (
     fingerprint,
     identity_from_certificate,
     issuing_ca,
+    key_digest,
     load_ca_bundle,
     sign_csr,
 )
@@ -61,6 +62,9 @@ MAX_ISSUED_LOG_BYTES: Final = 64 * 1024 * 1024
 
 DELEGATED_FILE: Final = "ca/delegated"
 """The empty file that marks a CA with an issuer. Such a CA may never see the genesis file of its cluster."""
+
+INTERMEDIATES_FILE: Final = "ca/intermediates.txt"
+"""The log of the intermediate CAs that a root CA has signed. A restored issuer does not know the later ones."""
 
 _DATE_FORMAT: Final = "%Y-%m-%dT%H:%M:%SZ"
 _ISSUED_LOG_FIELDS: Final = 6
@@ -143,16 +147,30 @@ class CertificateAuthority:
         subject = f"{identity.role.value} {identity.name}"
         validity = f"{now:{_DATE_FORMAT}} {expires:{_DATE_FORMAT}}"
         line = f"{fingerprint(certificate).hex()} {subject} {validity} {signing_key.hex() or '-'}"
-        with wrap_write_errors(self._issued_log), self._issued_log.open("ab+") as stream:
-            stream.seek(max(stream.tell() - 1, 0))
-            lacks_newline = stream.read() not in (
-                b"",
-                b"\n",
-            )  # An editor or a crash may have removed the final newline.
-            stream.write(b"\n" * lacks_newline + f"{line}\n".encode("ascii"))
-            stream.flush()
-            os.fsync(stream.fileno())
+        _append_line(self._issued_log, line)
         return certificate
+
+    def unexpired(self) -> list[tuple[str, str, bytes]]:
+        """Return the fingerprint, name and public signing key of each logged TLS certificate that has not expired."""
+        now = f"{dt.datetime.now(dt.UTC):{_DATE_FORMAT}}"
+        issued = self._issued() if self._issued_log.exists() else []
+        return [
+            (digest, name, bytes.fromhex(key.strip("-")))
+            for digest, _, name, _, expires, key in issued
+            if expires >= now
+        ]
+
+    def log_intermediate(self, certificate: bytes) -> None:
+        """Add the key digest and the expiry time of an intermediate CA to `INTERMEDIATES_FILE`."""
+        line = f"{key_digest(certificate)} {expiry(certificate):{_DATE_FORMAT}}"
+        _append_line(self.directory / INTERMEDIATES_FILE, line)
+
+    def intermediates(self) -> list[str]:
+        """Return the key digest of each logged intermediate CA that has not expired, oldest first."""
+        file = self.directory / INTERMEDIATES_FILE
+        lines = read_enrollment_file(file).decode("ascii", "replace").splitlines() if file.exists() else []
+        now = f"{dt.datetime.now(dt.UTC):{_DATE_FORMAT}}"
+        return [digest for digest, _, expires in (line.partition(" ") for line in lines) if expires >= now]
 
     def issue(
         self, identity: Identity, days: float = LEAF_DAYS, signing_key: bytes = b"", tls_key: bytes | None = None
@@ -173,6 +191,15 @@ class CertificateAuthority:
             certificate, key = self.issue(Identity(genesis.cluster, role, role.value, agents), days, tls_key=kept_key)
             (clients / f"{role.value}.crt").write_bytes(certificate)
             write_private(clients / f"{role.value}.key", key)
+
+
+def _append_line(file: Path, line: str) -> None:
+    with wrap_write_errors(file), file.open("ab+") as stream:
+        stream.seek(max(stream.tell() - 1, 0))
+        lacks_newline = stream.read() not in (b"", b"\n")  # An editor or a crash may have removed the final newline.
+        stream.write(b"\n" * lacks_newline + f"{line}\n".encode("ascii"))
+        stream.flush()
+        os.fsync(stream.fileno())
 
 
 def load_ca(directory: Path) -> CertificateAuthority:

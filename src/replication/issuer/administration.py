@@ -98,6 +98,7 @@ class Delegation:
         key: The intermediate's private key, in PEM format.
         genesis: The genesis file in the CA directory, or empty bytes if it has none.
         holders: The role of each name to which the root CA has issued a TLS certificate.
+        earlier: The key digests of the root CA's other intermediates that have not expired.
     """
 
     invitation: Invitation
@@ -106,6 +107,7 @@ class Delegation:
     key: bytes = field(repr=False)
     genesis: bytes
     holders: Mapping[str, Role]
+    earlier: tuple[str, ...]
 
 
 def _check_name(name: str) -> None:
@@ -132,10 +134,13 @@ def _require_available(directory: IssuerDirectory) -> None:
         enrollment.require_empty(directory.path)
 
 
-def delegate(ca_dir: Path, cluster: NewCluster | None, days: float = INTERMEDIATE_DAYS) -> Delegation:
+def delegate(
+    ca_dir: Path, cluster: NewCluster | None, days: float = INTERMEDIATE_DAYS, *, is_repeat: bool = False
+) -> Delegation:
     """Create an intermediate CA in memory. For a new `cluster`, a missing root CA is created first.
 
-    This function touches only the CA directory.
+    This function touches only the CA directory, where it logs the intermediate. With `is_repeat`, the caller only
+    compares the result with an existing issuer and discards the key, so nothing is logged.
 
     Raises:
         OperatorError: `ca_dir` is not a CA directory, and cannot become one.
@@ -153,7 +158,10 @@ def delegate(ca_dir: Path, cluster: NewCluster | None, days: float = INTERMEDIAT
     if genesis is None and not (ca_dir / DELEGATED_FILE).exists():
         write_file(ca_dir / DELEGATED_FILE, b"")
     raw_genesis = b"" if genesis is None else genesis.raw
-    return Delegation(invitation, ca.certificates, certificate, key, raw_genesis, ca.holders())
+    earlier = tuple(ca.intermediates())
+    if not is_repeat:
+        ca.log_intermediate(certificate)
+    return Delegation(invitation, ca.certificates, certificate, key, raw_genesis, ca.holders(), earlier)
 
 
 def create(directory: IssuerDirectory, plan: IssuerPlan, delegation: Delegation | None) -> bool:
@@ -334,6 +342,23 @@ def remove(directory: IssuerDirectory, name: str) -> Record:
         record = _require_record(directory, registry, name)
         registry.delete(name)
     return record
+
+
+def certificates_of(directory: IssuerDirectory, name: str) -> list[str]:
+    """Return the fingerprints of the unexpired TLS certificates that the issuer has signed for a name."""
+    return [digest for digest, holder, _ in directory.intermediate().unexpired() if holder == name]
+
+
+def superseded_certificates(directory: IssuerDirectory) -> dict[str, list[str]]:
+    """Return the fingerprints of the unexpired certificates of removed names and replaced signing keys, by name."""
+    with directory.registry() as registry:
+        keys = {record.name: record.request.public_key for record in registry.records() if record.request is not None}
+        issued = directory.intermediate().unexpired()
+    superseded: dict[str, list[str]] = {}
+    for digest, name, signing_key in issued:
+        if name != CLIENT_NAME and keys.get(name) != signing_key:
+            superseded.setdefault(name, []).append(digest)
+    return superseded
 
 
 def _require_record(directory: IssuerDirectory, registry: Registry, name: str) -> Record:
