@@ -172,7 +172,7 @@ async def measure(cluster: Cluster, stack: ExitStack, node_port: int) -> None:
             latency = await measure_quarantine_latency(client, "near", lambda agent: all_gates_block(gates, agent))
         print(f"fleet: deciding vote to quarantine on a host that follows a node: {latency}")
 
-        argv = ("service", "publish", str(directory / "list"), "--node-dir", str(cluster.node_dir("node-1")))
+        argv = ("service", "publish", str(directory / "list"), "--dir", str(cluster.directory), "--node", "node-1")
         publisher = stack.enter_context(running(acp_processes.start(*argv, log=directory / "publish.log")))
         web = stack.enter_context(mirror(directory / "list", f"127.0.0.1:{port}", 2 * HOSTS))
         until((directory / "list" / HEAD_FILE).exists, "the status list is published")

@@ -52,7 +52,7 @@ def run_scenario(directory: Path, stack: ExitStack) -> None:
     assert cluster.acp("admin", "voters", "reweight", "node-4", "2", "--wait").code == 0
     pin = cluster.acp("status", "--json").json["epoch_pin"]
     assert pin.startswith("1:")
-    publish = ("service", "publish", str(directory / "list"), "--node-dir", str(cluster.node_dir("node-1")))
+    publish = ("service", "publish", str(directory / "list"), "--dir", str(cluster.directory))
     stack.enter_context(running(acp_processes.start(*publish, log=directory / "publish.log")))
     stack.enter_context(mirror(directory / "list", MIRROR))
 

@@ -68,9 +68,7 @@ def test_notifications_are_sent_only_for_configured_event_types() -> None:
 
 def message_text(settings: NotifySettings = SETTINGS, **facts: Any) -> str:
     notification = Notification(EventType.VOTE_NEEDED, replace(OPEN, **facts))
-    return "\n".join(
-        NotificationBuilder(settings, "node-2", " --node-dir /home/2").message([notification], None, BEGAN_MS)
-    )
+    return "\n".join(NotificationBuilder(settings, "node-2").message([notification], None, BEGAN_MS))
 
 
 def test_vote_needed_message_has_deadline_missing_votes_command_and_link() -> None:
@@ -78,7 +76,7 @@ def test_vote_needed_message_has_deadline_missing_votes_command_and_link() -> No
         "terminate agent-42: your vote is needed by 13:56 UTC",
         "prop-0007, proposed by node-1",
         "needs 1 more vote for or against from node-2; the vote closes in 10 min",
-        "acp show prop-0007 --node-dir /home/2",
+        "acp show prop-0007",
         "https://votes.example/proposals/prop-0007",
     ]
 
