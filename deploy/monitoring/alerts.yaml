@@ -193,6 +193,14 @@ groups:
           summary: The intermediate CA of the issuer {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
           description: Every TLS certificate that the issuer has signed expires by then. The rotation needs the root CA.
           runbook: deploy/docs/operate/issuer.md#rotate-the-issuers-key
+      - alert: AcpBackupOverdue
+        expr: acp_backup_overdue_seconds > 3600 or up{job="agent-consensus-backup"} == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The scheduled backups of {{ $labels.instance }} have stopped.
+          description: A backup is more than an hour late, or the backup process is down. Check its log and the free space.
+          runbook: deploy/docs/operate/backup.md#fix-an-overdue-backup
       - alert: AcpSlowDisk
         expr: histogram_quantile(0.99, sum by (cluster, instance, le) (rate(acp_write_duration_seconds_bucket[5m]))) > 0.25
         for: 5m

@@ -21,3 +21,8 @@ scrape_configs:
     static_configs:
       - targets: ["issuer.example:9102"]
         labels: {cluster: agent-consensus}
+  # The --metrics addresses of `acp node backup --every`, if you use that command.
+  # - job_name: agent-consensus-backup
+  #   static_configs:
+  #     - targets: ["a.example:9105"]
+  #       labels: {cluster: agent-consensus}

@@ -195,7 +195,11 @@ def test_network_policies_cover_each_workload_and_open_exactly_its_ports(release
                 sources = {rule["ports"][0]["port"]: rule.get("from") for rule in policy.get("ingress", ())}
                 ports = [port for container in containers(pod).values() for port in container.get("ports", ())]
                 assert set(sources) == {port["containerPort"] for port in ports}
-                assert all(sources[port["containerPort"]] for port in ports if port["name"] in ("metrics", "http"))
+                assert all(
+                    sources[port["containerPort"]]
+                    for port in ports
+                    if port["name"] in ("metrics", "backup-metrics", "http")
+                )
     assert "from" not in releases["trial"]["NetworkPolicy/acp-node"]["spec"]["ingress"][0]
     restricted = releases["voter"]["NetworkPolicy/acp-node"]["spec"]
     assert (restricted["ingress"][0]["from"][0], restricted["policyTypes"]) == (AGENTS, ["Ingress", "Egress"])
@@ -211,3 +215,11 @@ def test_guide_for_forged_genesis_file_deletes_volumes_and_token(releases: Relea
         stateful_sets = [item for item in releases[mode].values() if item["kind"] == "StatefulSet"]
         labels = [item["spec"]["selector"]["matchLabels"] for item in stateful_sets]
         assert {item["app.kubernetes.io/instance"] for item in labels} == {"acp"}
+
+
+def test_backups_are_monitored_without_affecting_readiness(releases: Releases) -> None:
+    trial = pods(releases["trial"])
+    backup = containers(trial["acp-node"])["backup"]
+    assert "--metrics=0.0.0.0:9105" in backup["args"]
+    assert not any(key.endswith("Probe") for key in backup)
+    assert sum(url.endswith(":9105/healthz") for url in containers(trial["acp-test"])["test"]["args"]) == 4

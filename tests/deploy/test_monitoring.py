@@ -20,6 +20,7 @@ from prometheus_client import CollectorRegistry, ProcessCollector
 from tests.support.recorder import make_genesis
 from tests.support.snapshots import snapshot
 
+from replication.admin.backup_metrics import METRICS as BACKUP_METRICS
 from replication.cli.status_list import StatusListMetrics
 from replication.gate.sources import StatusListSource
 from replication.gate.sync import Progress, StatusListSync
@@ -48,8 +49,8 @@ def exported_labels() -> dict[str, set[str]]:
     follower.sources["a"] = Progress(StatusListSource())
     registry.register(StatusListMetrics({"gate": follower}.copy))
     samples = [sample for metric in (*node_metrics(snapshot()), *registry.collect()) for sample in metric.samples]
-    issuer = {metric.name: set(metric.labels) for metric in ISSUER_METRICS}
-    return {sample.name: set(sample.labels) for sample in samples} | issuer | {"up": set()}
+    declared = {metric.name: set(metric.labels) for metric in (*ISSUER_METRICS, *BACKUP_METRICS)}
+    return {sample.name: set(sample.labels) for sample in samples} | declared | {"up": set()}
 
 
 @cache
@@ -254,6 +255,10 @@ CASES: Final[dict[str, tuple[Series, Series]]] = {
     "AcpCertificateRenewalFailing": (
         per_node("acp_tls_renewal_failing", "1x60"),
         per_node("acp_tls_renewal_failing", "0x20 1x10"),
+    ),
+    "AcpBackupOverdue": (
+        per_node("acp_backup_overdue_seconds", "3600+60x60"),
+        per_node("acp_backup_overdue_seconds", "0+60x60"),
     ),
     "AcpIssuerExpiring": (
         {"acp_issuer_expiry_timestamp_seconds": f"{89 * 86400}x60"},

@@ -162,7 +162,7 @@ def no_refusals(probe: PermitProbe) -> Iterator[None]:
 
 def test_trial_install_passes_helm_test_and_spreads_voters(release: Release) -> None:
     steps = release.follow("Install a trial cluster", blocks=[1])
-    assert len(steps.find_all(r"^ok ")) == 10
+    assert len(steps.find_all(r"^ok ")) == 14
     assert "4 of 4 nodes online" in steps.output
     assert "TRIAL" in release.run("helm get notes acp").stdout
     voters = release.json("kubectl get pods --selector app.kubernetes.io/component=node --output json")["items"]

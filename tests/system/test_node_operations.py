@@ -148,7 +148,7 @@ def test_scheduled_backup_keeps_the_newest_files_and_recovers_the_settings(clust
     write_private(tmp_path / "passphrase", b"a long passphrase")
     secret = ("--passphrase-file", str(tmp_path / "passphrase"))
     command = ("node", "backup", str(tmp_path / "backups"), "--node-dir", str(cluster.node_dir("node-1")), *secret)
-    for options in (("--every", "1s"), ("--every", "0s", "--keep", "2"), ("--keep", "0")):
+    for options in (("--every", "1s"), ("--every", "0s", "--keep", "2"), ("--keep", "0"), ("--metrics", "127.0.0.1:1")):
         assert run_acp(*command, *options).code == ExitCode.USAGE
     process = acp_processes.start(*command, "--every", "1s", "--keep", "2", log=tmp_path / "log")
     try:
@@ -160,6 +160,29 @@ def test_scheduled_backup_keeps_the_newest_files_and_recovers_the_settings(clust
     _, newest = sorted((tmp_path / "backups").iterdir())
     assert run_acp("node", "restore", str(newest), "--settings-dir", str(tmp_path / "etc"), *secret).code == 0
     NodeOptions(settings_file=tmp_path / "etc" / "settings.toml").check(tmp_path / "replacement")
+
+
+def test_scheduled_backup_that_keeps_failing_is_reported_until_it_succeeds(cluster: Cluster, tmp_path: Path) -> None:
+    passphrase = tmp_path / "passphrase"
+    write_private(passphrase, b"a long passphrase")
+    [port] = pick_free_ports(1)
+    options = ("--passphrase-file", str(passphrase), "--every", "1s", "--keep", "1", "--metrics", f"127.0.0.1:{port}")
+    command = ("node", "backup", str(tmp_path), "--node-dir", str(cluster.node_dir("node-1")), *options)
+    process = acp_processes.start(*command, log=tmp_path / "log")
+    try:
+        with httpx2.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False) as client:
+            until(lambda: "saved" in (tmp_path / "log").read_text(), "a backup was saved")
+            hidden = passphrase.rename(tmp_path / "hidden")
+            until(lambda: "the backup failed" in (tmp_path / "log").read_text(), "a backup has failed")
+            [newest] = tmp_path.glob("*.backup")
+            newest.rename(tmp_path / "node-1-20200101T000000Z.backup")
+            assert client.get("/healthz").status_code == 503
+            assert float(client.get("/metrics").text.split()[-1]) > 86_400
+            hidden.rename(passphrase)
+            until(lambda: client.get("/healthz").status_code == 200, "a backup has succeeded")
+    finally:
+        process.terminate()
+    assert process.wait(30) == 0
 
 
 def test_node_is_live_while_it_loads_and_answers_its_requests_before_it_stops(

@@ -93,7 +93,7 @@ backup:
   # keep: 7
   # The Secret whose key `passphrase` encrypts the voter's keys. Default: backups contain only the audit log.
   passphraseSecret: ""
-  # Default: 10Gi.
+  # The volume needs room for `keep` + 1 complete copies of the audit log. Default: 10Gi.
   storage: ""
   # Default: requests of 10m CPU and 96Mi memory, and a limit of 512Mi memory.
   resources: {}

@@ -20,7 +20,10 @@ from replication.admin.backups import BackupError
 from replication.errors import ReplicationError
 
 RETRY_SECONDS: Final = 60.0
-"""The longest pause after a failed backup. The schedule also checks the wall clock at this interval."""
+"""The longest pause after a backup that fails quickly. The schedule also checks the wall clock at this interval."""
+
+RETRY_COST_FACTOR: Final = 20
+"""The ratio of the pause to the CPU time of a failed backup, so that a full disk is not rewritten continuously."""
 
 _STAMP: Final = "%Y%m%dT%H%M%SZ"
 
@@ -81,6 +84,12 @@ class BackupSeries:
         now = time.time()
         return max((created + interval_seconds - now for created, _ in self._files() if created <= now), default=0.0)
 
+    def seconds_overdue(self, interval_seconds: float, started: float) -> float:
+        """Return how late the next backup is. The first backup is due at the Unix time `started`."""
+        now = time.time()
+        due = max((created + interval_seconds for created, _ in self._files() if created <= now), default=started)
+        return max(now - due, 0.0)
+
     def run(self, write: Callable[[Path], int], interval_seconds: float) -> NoReturn:
         """Create backups at an interval until the process is interrupted. A failed backup is logged and retried."""
         pause = 1.0
@@ -88,11 +97,13 @@ class BackupSeries:
             if (seconds := self.seconds_until_due(interval_seconds)) > 0:
                 time.sleep(min(seconds, RETRY_SECONDS))
                 continue
+            started = time.process_time()
             try:
                 file, height = self.add(write)
             except ReplicationError as error:
-                _log.error("the backup failed, retrying in %g s: %s", pause, error)
-                time.sleep(pause)
+                delay = max(pause, min(RETRY_COST_FACTOR * (time.process_time() - started), interval_seconds))
+                _log.error("the backup failed, retrying in %.0f s: %s", delay, error)
+                time.sleep(delay)
                 pause = min(2 * pause, RETRY_SECONDS)
             else:
                 _log.info("saved %s at height %d", file, height)

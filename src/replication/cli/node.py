@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Literal, NoReturn
 
@@ -112,6 +114,9 @@ def backup(
     every: Annotated[
         str | None, "Interval between backups, such as 6h. The command then runs until it is stopped.", "DURATION"
     ] = None,
+    metrics: Annotated[
+        str | None, "Address for /metrics and /healthz over plain HTTP, with --every.", "HOST:PORT"
+    ] = None,
 ) -> CommandResult:
     """Back up a node to a file.
 
@@ -130,6 +135,8 @@ def backup(
         raise CallerError("--data-only and --keys-only cannot be used together. Omit both for a complete backup.")
     if data_only:
         reject_options("a backup with --data-only has no keys to encrypt", passphrase_file=passphrase_file)
+    if every is None:
+        reject_options("a backup without --every exits when it is complete", metrics=metrics)
     if every is not None and keep is None:
         raise CallerError("--every needs a limit, or the backups would fill the disk. Add --keep COUNT.")
     interval_ms = None if every is None else parse_duration_ms(every, "--every")
@@ -145,7 +152,7 @@ def backup(
         suffix = ".data.backup" if data_only else ".keys.backup" if keys_only else ".backup"
         series = BackupSeries(file, check_access(node_dir).config.id, suffix, keep)
         if interval_ms is not None:
-            _run_schedule(series, write, interval_ms)
+            _run_schedule(series, write, interval_ms, metrics)
         file, height = series.add(write)
     warnings = [] if data_only else backups.external_policy_warnings(read_config(node_dir / "config.toml"))
     contents = (
@@ -167,8 +174,14 @@ def backup(
     )
 
 
-def _run_schedule(series: BackupSeries, write: Callable[[Path], int], interval_ms: int) -> NoReturn:
+def _run_schedule(
+    series: BackupSeries, write: Callable[[Path], int], interval_ms: int, metrics: str | None
+) -> NoReturn:
     series.prepare()
+    if metrics is not None:
+        from replication.admin.backup_metrics import start_endpoint
+
+        start_endpoint(metrics, partial(series.seconds_overdue, interval_ms / 1000, time.time()))
     configure_logging("info", series.voter)
     with suppress(KeyboardInterrupt), interruptible():
         series.run(write, interval_ms / 1000)

@@ -7,6 +7,7 @@ from typing import Any
 
 from tests.docs.reference.markdown import required, table
 
+from replication.admin import backup_metrics
 from replication.cli import status_list
 from replication.issuer import metrics as issuer_metrics
 from replication.node import metrics
@@ -28,6 +29,9 @@ def render() -> Iterator[str]:
     yield "## Issuer metrics"
     yield "`acp service issue` serves these metrics at the address in `--metrics`."
     yield _metrics_table(issuer_metrics.METRICS)
+    yield "## Backup metrics"
+    yield "`acp node backup --every` serves these metrics at the address in `--metrics`."
+    yield _metrics_table(backup_metrics.METRICS)
 
 
 def _metrics_table(descriptions: Iterable[Any]) -> str:

@@ -6,6 +6,7 @@ import shutil
 from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -200,3 +201,17 @@ def test_backup_series_with_files_from_the_future_is_due_and_keeps_the_new_file(
     assert series.seconds_until_due(3600) == 0
     file, _ = series.add(lambda path: path.write_bytes(b""))
     assert list(tmp_path.iterdir()) == [file]
+
+
+def test_backup_series_after_slow_failure_pauses_longer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(_: Path) -> int:
+        raise BackupError("the disk is full")
+
+    def sleep(seconds: float) -> None:
+        raise InterruptedError(seconds)
+
+    clock = SimpleNamespace(time=lambda: 0.0, process_time=iter((0.0, 30.0)).__next__, sleep=sleep)
+    monkeypatch.setattr("replication.admin.backup_schedule.time", clock)
+    with pytest.raises(InterruptedError) as caught:
+        BackupSeries(tmp_path, "node-1", ".backup", keep=1).run(fail, 3600)
+    assert caught.value.args == (600,)

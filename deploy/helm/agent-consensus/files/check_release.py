@@ -1,7 +1,8 @@
 """The program of `helm test`, which checks that each URL on the command line responds.
 
 A voter's /readyz succeeds only while the voter has a quorum. The publisher's Service responds only while the status
-list is fresh and signed by a quorum. A tcp:// URL is an address that other hosts use.
+list is fresh and signed by a quorum. A tcp:// URL is an address that other hosts use. The /healthz of a
+backup container fails while its backup is overdue.
 """
 
 import socket

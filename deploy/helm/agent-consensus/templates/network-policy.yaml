@@ -12,6 +12,7 @@
   "publisher" (dict "8080" $readers "9102" $metrics)
   "console" (ternary dict (dict "8443" $clients) (empty .Values.console.origin))
   "notifier" dict }}
+{{- if include "acp.hasBackups" . }}{{ $_ := set $sources.node "9105" $metrics }}{{ end }}
 {{- $components := include "acp.viewers" . | fromJsonArray }}
 {{- if include "acp.hasNodes" . }}{{ $components = append $components "node" }}{{ end }}
 {{- if include "acp.hasIssuer" . }}{{ $components = append $components "issuer" }}{{ end }}

@@ -32,6 +32,9 @@ spec:
     {{- include "acp.selector" $context | nindent 4 }}
   ports:
     - {name: metrics, port: 9101, targetPort: metrics}
+    {{- if include "acp.hasBackups" . }}
+    - {name: backup-metrics, port: 9105, targetPort: backup-metrics}
+    {{- end }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -171,8 +174,12 @@ spec:
           args:
             - --every={{ $backup.interval | default "1d" }}
             - --keep={{ dig "keep" 7 $backup }}
+            - --metrics=0.0.0.0:9105
             - {{ ternary "--data-only" "--passphrase-file=/passphrase/passphrase" (empty $backup.passphraseSecret) }}
           env: *environment
+          # This container has no probe, because a failing backup must not make the voter unready.
+          ports:
+            - {name: backup-metrics, containerPort: 9105}
           {{- include "acp.resources" $backup.resources | nindent 10 }}
           volumeMounts:
             - *data

@@ -21,6 +21,9 @@ spec:
         {{- range $index := include "acp.indexes" . | fromJsonArray }}
         - http://{{ $.Release.Name }}-node-{{ $index }}.{{ include "acp.host" (dict "root" $ "name" "node") }}:9101/readyz
         - tcp://{{ $.Values.voter.address | default (printf "%s:7001" (include "acp.host" (dict "root" $ "name" (print "node-" $index)))) }}
+        {{- if include "acp.hasBackups" $ }}
+        - http://{{ $.Release.Name }}-node-{{ $index }}.{{ include "acp.host" (dict "root" $ "name" "node") }}:9105/healthz
+        {{- end }}
         {{- end }}
         {{- if include "acp.hasIssuer" . }}
         - tcp://{{ include "acp.issuerAddress" . }}
