@@ -989,6 +989,8 @@ MUTANTS_BY_TOPIC: Final = {
         Mutant("identity-not-compared", ISSUER, "forged_response",
                "issuer/joining.py", "identity != Identity(genesis.cluster, token.role, token.name, token.agents)",
                "False"),
+        Mutant("new-agents-ignored", ISSUER, "new_token",
+               "issuer/joining.py", "set(token.agents) != set(identity.agents)", "False"),
         Mutant("name-taken-without-replace", ISSUER, "held_name",
                "issuer/administration.py", "is_held and not may_replace", "False"),
     ),

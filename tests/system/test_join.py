@@ -96,6 +96,37 @@ def test_join_replaced_executor_is_removed_and_then_added(cluster: IssuedCluster
     wait_for(lambda: members(cluster, "executors").get("executor-1", old_key) != old_key, "the new executor")
 
 
+def test_join_replaced_member_renews_until_the_voters_remove_it_and_is_not_proposed_again(
+    cluster: IssuedCluster,
+) -> None:
+    def renews() -> bool:
+        return cluster.run("admin", "certs", "renew", cluster.root / "sitting", check=False).code == 0
+
+    def join(token: str, host: str) -> str:
+        return str(cluster.json("join", token, "--dir", cluster.root / host)["proposal_id"])
+
+    token = cluster.token("executor", "executor-2")
+    cluster.approve(join(token, "sitting"), *FOUNDERS[:3])
+    wait_for(lambda: "executor-2" in members(cluster, "executors"), "the executor")
+    token = cluster.token("executor", "executor-2", "--replace")
+    process = cluster.start("successor", "join", token, "--dir", cluster.root / "successor")
+    removal = wait_for(lambda: re.search(r"approve (prop-\d+), which removes", cluster.log("successor")), "the removal")
+    assert renews()
+    assert "executor-2" not in cluster.json("admin", "issuer", "list")["superseded_certificates"]
+
+    cluster.approve(removal[1], *FOUNDERS[:3])
+    assert process.wait(SECONDS) == 0
+    assert not renews()
+    assert len(cluster.json("admin", "issuer", "list")["superseded_certificates"]["executor-2"]) == 2
+
+    cluster.approve(re.findall(r"proposed it as (\S+)\.", cluster.log("successor"))[0], *FOUNDERS[:3])
+    wait_for(lambda: "executor-2" in members(cluster, "executors"), "the successor")
+    proposed = cluster.run("admin", "voters", "remove", "executor-2", "--node-dir", cluster.root / "node-1", "--json")
+    cluster.approve(re.findall(r"prop-\d+", proposed.stdout)[0], *FOUNDERS[:3])
+    rejoin = ("join", token, "--dir", cluster.root / "successor", "--rejoin")
+    wait_for(lambda: "[JOIN_CONFLICT]" in cluster.run(*rejoin, check=False).stderr, "the refusal")
+
+
 def test_join_repeated_by_a_candidate_makes_one_proposal_and_none_after_a_rejection(cluster: IssuedCluster) -> None:
     proposal_id = cluster.join("node", "node-9")["proposal_id"]
     rejoin = ("join", cluster.tokens["node-9"], "--dir", cluster.root / "node-9", "--rejoin")

@@ -153,7 +153,7 @@ def token(
         ),
     ] = None,
     expires: Annotated[str, "Time after which the token expires if it is unused.", "DURATION"] = DEFAULT_EXPIRES,
-    replace: Annotated[bool, "Let the token take over a name that is in use. The old key then cannot renew."] = False,
+    replace: Annotated[bool, "Let the token take over a name that is in use."] = False,
 ) -> CommandResult:
     """Create a single-use join token for one host.
 
@@ -343,8 +343,8 @@ def _revocation_advice(record: Record | None) -> list[str]:
         return []
     if record.role in SIGNING_ROLES:  # Each renewal has another TLS key, so the set is complete only at the end.
         return [
-            "If the old host was compromised, run 'acp admin issuer list' after the voters have approved the new key, "
-            "and revoke the superseded TLS certificates."
+            "If the old host was compromised, run 'acp admin issuer list' a minute after the voters have approved the "
+            "new key, and revoke the superseded TLS certificates."
         ]
     return [
         "If the old key was compromised, and the host joins with a new key, run on each node:",

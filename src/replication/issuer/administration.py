@@ -25,11 +25,12 @@ from replication.errors import CallerError, NotFoundError
 from replication.issuer.directory import CLIENT_NAME, IssuerDirectory, IssuerSettings
 from replication.issuer.errors import IssuerError
 from replication.issuer.founding import draft_genesis
-from replication.issuer.messages import holder_key
+from replication.issuer.messages import holder_key, is_member
 from replication.issuer.registry import Grant, Record, Registry, create_registry
 from replication.issuer.tokens import MAX_TOKEN_BYTES, SECRET_BYTES, Charter, Token, token_command
 from replication.schema.genesis import parse_genesis
 from replication.schema.voting_rules import ClusterRules
+from replication.verify.genesis_file import load_epochs
 
 INTERMEDIATE_DAYS: Final = 5 * 365
 """The default lifetime of the issuer's intermediate CA, in days."""
@@ -352,11 +353,16 @@ def certificates_of(directory: IssuerDirectory, name: str) -> list[str]:
 def superseded_certificates(directory: IssuerDirectory) -> dict[str, list[str]]:
     """Return the fingerprints of the unexpired certificates of removed names and replaced signing keys, by name."""
     with directory.registry() as registry:
-        keys = {record.name: record.request.public_key for record in registry.records() if record.request is not None}
+        records = registry.records()
         issued = directory.intermediate().unexpired()
+    keys = {(record.name, record.request.public_key) for record in records if record.request is not None}
+    if (genesis := directory.genesis()) is not None:  # The voters may still reject the replacement of these members.
+        epoch = load_epochs(directory.path, genesis).latest
+        sitting = (record.predecessor for record in records if record.predecessor is not None)
+        keys |= {(request.name, request.public_key) for request in sitting if is_member(epoch, request)}
     superseded: dict[str, list[str]] = {}
     for digest, name, signing_key in issued:
-        if name != CLIENT_NAME and keys.get(name) != signing_key:
+        if name != CLIENT_NAME and (name, signing_key) not in keys:
             superseded.setdefault(name, []).append(digest)
     return superseded
 

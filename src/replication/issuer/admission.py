@@ -48,6 +48,9 @@ CERTIFICATE_BURST: Final = 10
 MAX_CERTIFICATE_INTERVAL_SECONDS: Final = 60.0
 """The longest time for which a name that has used up its burst has to wait."""
 
+PREDECESSOR_REFRESH_SECONDS: Final = 2.0
+"""The time limit for reading the membership before a member that is being replaced renews."""
+
 APPLICATIONS_PER_SECOND: Final = 2
 APPLICATION_BURST: Final = 20
 
@@ -148,13 +151,22 @@ class Issuer:
                 grant = replace(grant, is_used=True, readmitted_key="", may_replace=may_replace)
             if request.role in SIGNING_ROLES:
                 self._check_member(registry, genesis, request, grant)
-            holder = record if is_repeat else Record(record.name, record.role, grant, agents=grant.agents)
+            holder = record if is_repeat else self._succeed(record, grant, genesis)
             bound = replace(holder, request=request)
             if bound != record:
                 registry.put(bound)
         if not is_repeat:
             _log.info("%s %s used its token with the key %s", request.role.value, request.name, holder_key(request))
         return bound
+
+    def _succeed(self, record: Record, grant: Grant, genesis: Genesis | None) -> Record:
+        """Return the record of a name's next holder. A member keeps its renewals until the voters replace it."""
+        successor = Record(record.name, record.role, grant, agents=grant.agents)
+        if genesis is None:
+            return successor
+        epoch = self.membership(genesis).epochs.latest
+        is_sitting = record.request is not None and is_member(epoch, record.request)
+        return replace(successor, epoch=epoch.number, predecessor=record.request if is_sitting else record.predecessor)
 
     def _check_member(self, registry: Registry, genesis: Genesis | None, request: JoinRequest, grant: Grant) -> None:
         """Raise `JoinConflictError` unless a node or an executor can become a member as it requests."""
@@ -185,6 +197,12 @@ class Issuer:
     async def _admit(self, genesis: Genesis, record: Record, request: JoinRequest) -> Admission | Pending:
         membership = self.membership(genesis)
         change = next_change(membership.epochs.latest, request) if request.role in SIGNING_ROLES else None
+        since_join = (epoch for epoch in membership.epochs.epochs if epoch.number >= record.epoch)
+        if change is not None and any(is_member(epoch, request) for epoch in since_join):
+            raise JoinConflictError(
+                f"The voters have removed or replaced this key of {request.name}. For another proposal, run on the "
+                f"issuer's host: {token_command(request.role, request.name, ())} --replace"
+            )
         proposal_id = None if change is None else await self._propose(membership, record, change)
         if isinstance(change, Remove):
             return Pending(f"Waiting for the voters to approve {proposal_id}, which removes the old {request.name}")
@@ -205,6 +223,8 @@ class Issuer:
     def check_renewal(self, request: RenewalRequest) -> Record:
         """Authenticate a renewal request, and return the record of its name.
 
+        For a member that is being replaced, the result has that member's join request and no grant.
+
         Raises:
             RenewalError: The name has no holder, or the request is not from the holder.
         """
@@ -216,20 +236,26 @@ class Issuer:
                 f"The issuer has no host named {request.name}: the name was removed, or it never joined this issuer. "
                 "Create a token with acp admin issuer token, and run acp join --rejoin with it."
             )
-        authenticate(
-            request,
-            Identity(genesis.cluster, record.role, record.name, record.agents),
-            signing_key=record.request.public_key,
-            tls_key_digest=holder_key(record.request),
-            now_ms=time.time_ns() // 1_000_000,
-        )
+        try:
+            _authenticate(request, genesis, record, record.request)
+        except RenewalError:
+            if record.predecessor is None or not is_member(self.membership(genesis).epochs.latest, record.predecessor):
+                raise
+            _authenticate(request, genesis, record, record.predecessor)
+            return replace(record, request=record.predecessor, grant=None)
         return record
 
     async def renew(self, record: Record, request: RenewalRequest) -> RenewalResponse:
         """Return a new TLS certificate for a request that `check_renewal` has authenticated."""
         genesis = self.directory.genesis()
         assert genesis is not None  # noqa: S101  # `check_renewal` has checked it.
-        return RenewalResponse(await self._certify(genesis, record, request.tls_request))
+        if record.grant is not None:
+            return RenewalResponse(await self._certify(genesis, record, request.tls_request))
+        _charge(self._certificates, f"The old key of {record.name}")  # It must not exhaust its successor's quota.
+        with suppress(IssuerUnavailableError, TimeoutError):  # The cluster may need this voter to become available.
+            await asyncio.wait_for(self.membership(genesis).refresh(), PREDECESSOR_REFRESH_SECONDS)
+        self.check_renewal(request)
+        return RenewalResponse(await asyncio.to_thread(self._sign, genesis, record, request.tls_request.encode()))
 
     async def _certify(self, genesis: Genesis, record: Record, tls_request: str) -> str:
         _charge(self._certificates, record.name)
@@ -239,12 +265,14 @@ class Issuer:
         """Sign under the write lock, so that no certificate is issued after `acp admin issuer remove` has returned."""
         with self.directory.registry(writes=True) as registry:
             current = _current(registry, record)
+            is_holder = current.request == record.request
             identity = Identity(genesis.cluster, current.role, current.name, current.agents)
-            signing_key = b"" if current.request is None else current.request.public_key
+            signing_key = b"" if record.request is None else record.request.public_key
             ca = self.directory.intermediate()
             certificate = ca.certify(tls_request, identity, self._lifetime_ms / DAY_MS, signing_key)
             expires = pki.expiry(certificate)
-            registry.put(replace(current, certificate_expires_ms=int(expires.timestamp()) * 1000))
+            if is_holder:
+                registry.put(replace(current, certificate_expires_ms=int(expires.timestamp()) * 1000))
         _log.info("issued a TLS certificate to %s %s until %s", current.role.value, current.name, expires.isoformat())
         return certificate.decode("ascii")
 
@@ -277,6 +305,16 @@ def _require_usable(record: Record, grant: Grant, request: JoinRequest) -> None:
         raise TokenUsedError(f"The token for {record.name} was already used with another key.")
 
 
+def _authenticate(request: RenewalRequest, genesis: Genesis, record: Record, holder: JoinRequest) -> None:
+    authenticate(
+        request,
+        Identity(genesis.cluster, record.role, record.name, record.agents),
+        signing_key=holder.public_key,
+        tls_key_digest=holder_key(holder),
+        now_ms=time.time_ns() // 1_000_000,
+    )
+
+
 def _has_same_key(first: JoinRequest, second: JoinRequest) -> bool:
     return holder_key(first) == holder_key(second)
 
@@ -286,7 +324,8 @@ def _current(registry: Registry, record: Record) -> Record:
     current = registry.get(record.name)
     if current is None or current.request is None or record.request is None:
         raise IssuerUnavailableError(f"{record.name} was removed during the request.")
-    if not _has_same_key(current.request, record.request):
+    is_predecessor = record.grant is None and current.predecessor == record.request
+    if not is_predecessor and not _has_same_key(current.request, record.request):
         raise IssuerUnavailableError(f"{record.name} was replaced during the request.")
     return current
 

@@ -57,6 +57,8 @@ class Record(CanonicalStruct, frozen=True):
         is_offline: Whether the root CA issued a certificate for the name before the issuer existed.
         proposal_id: The latest proposal that the issuer made for the holder, or an empty string.
         certificate_expires_ms: The expiry of the latest TLS certificate that the issuer gave the holder, or 0.
+        epoch: The number of the latest epoch at the time when the holder used its token.
+        predecessor: The join request of the member that the holder is to replace. It can renew while it is a member.
     """
 
     name: Name
@@ -67,6 +69,8 @@ class Record(CanonicalStruct, frozen=True):
     is_offline: bool = False
     proposal_id: str = ""
     certificate_expires_ms: Number = 0
+    epoch: Number = 0
+    predecessor: JoinRequest | None = None
 
 
 class Registry:
