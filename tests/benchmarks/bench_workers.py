@@ -102,7 +102,6 @@ def values_with(count: int) -> dict[str, Any]:
     node = {
         "settings": {"policy": {"kind": "monitor", "file": "monitor.toml"}},
         "files": {"monitor.toml": MONITOR},
-        "minReadySeconds": 0,
     }
     resources = {"requests": {"cpu": "10m"}, "limits": {"cpu": "50m"}}
     return {"node": node, "workers": {"replicas": count, "resources": resources}}

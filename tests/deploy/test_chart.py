@@ -153,6 +153,7 @@ def test_trial_voters_have_stable_addresses_and_update_one_at_a_time(releases: R
     spec = trial["StatefulSet/acp-node"]["spec"]
     assert (spec["replicas"], spec["podManagementPolicy"]) == (4, "Parallel")
     assert spec["updateStrategy"] == {"type": "RollingUpdate"}
+    assert "minReadySeconds" not in spec, "Kubernetes can ignore this field in an update of parallel pods"
     assert trial["PodDisruptionBudget/acp-node"]["spec"]["maxUnavailable"] == 1
     for name in (f"acp-node-{index}" for index in range(1, 5)):
         service = trial[f"Service/{name}"]["spec"]

@@ -32,7 +32,6 @@ PATIENCE_SECONDS = 400
 INITIAL_VALUES = {
     "issuer": {"certificateLifetime": "2m"},
     "node": {
-        "minReadySeconds": 2,  # Shorter than the default, which is a harder test and saves time.
         "settings": {"policy": {"kind": "monitor", "file": "monitor.toml"}},
         "files": {"monitor.toml": '[effects]\nreads = ["read_file", "list_*"]\n'},
     },

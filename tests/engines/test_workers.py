@@ -15,7 +15,6 @@ VALUES: dict[str, Any] = {
         "settings": {"policy": {"kind": "monitor", "file": "monitor.toml"}},
         # Without this file, the monitor would send the probe's calls to review, because they have no transcript.
         "files": {"monitor.toml": '[[rule]]\nwhen = \'evidence.tool == "read_file"\'\nvote = "approve"\n'},
-        "minReadySeconds": 0,
     },
     "backup": {"enabled": False},
     "console": {"enabled": False},

@@ -42,7 +42,7 @@ REJECTED: list[tuple[Manifest, str]] = [
     ({**TRIAL, "node": {"files": {"checks.py": ""}}}, "checks.py"),
     ({**TRIAL, "node": {"files": {"acp-node-1.toml": ""}}}, "acp-node-1.toml"),
     ({"mode": "issuer"}, "issuer.founders"),
-    ({**ISSUER, "node": {"minReadySeconds": 0}}, "node.minReadySeconds"),
+    ({**ISSUER, "node": {"maxUnavailable": 0}}, "node.maxUnavailable"),
     ({**ISSUER, "console": {"enabled": False}}, "console.enabled"),
     ({"mode": "voter", "voter": {"tokenSecret": "a"}}, "voter.address"),
     ({"mode": "voter", "voter": {"address": "a:1"}}, "voter.tokenSecret"),

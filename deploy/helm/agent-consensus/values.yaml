@@ -49,7 +49,8 @@ voter:
     type: ""
     annotations: {}
 
-# The process that runs each voter. Modes: trial and voter. `helm upgrade` applies a change to one pod at a time.
+# The process that runs each voter. Modes: trial and voter. `helm upgrade` applies a change to one pod at a time, but
+# does not wait for another voter that is down. Check first that every voter is ready.
 node:
   # The tables of the node's settings file, with the keys in deploy/docs/reference/configuration.md.
   # Default: the built-in monitor with the profile `balanced`. For example:
@@ -67,8 +68,6 @@ node:
   resources: {}
   # The size of the volume for the keys, the audit log and the verdict log. Default: 10Gi.
   storage: ""
-  # How long a restarted voter must be ready before the next voter restarts, so that agents can reconnect. Default: 10.
-  # minReadySeconds: 10
   # The number of this release's voters that a drain may evict: 1, or 0 to block drains. Default: 1.
   # maxUnavailable: 1
 

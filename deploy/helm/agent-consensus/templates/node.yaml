@@ -56,10 +56,10 @@ spec:
   serviceName: {{ $name }}
   replicas: {{ len $indexes }}
   ordinals: {start: 1}
-  # The pods start together, because a voter needs its peers to become ready. An update still replaces one at a time.
+  # The pods start together, because a voter needs its peers to become ready. An update still replaces one at a time,
+  # but does not wait for an unready pod that it has yet to replace. Readiness includes the time for clients to reconnect.
   podManagementPolicy: Parallel
   updateStrategy: {type: RollingUpdate}
-  minReadySeconds: {{ dig "minReadySeconds" 10 $node }}
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   selector:
     matchLabels:
