@@ -71,7 +71,9 @@ def test_quick_start_grants_and_denies_permits(project: Project) -> None:
 
 def test_console_link_signs_in_once(project: Project) -> None:
     link = project.guide.run("3. Open the console").find(r"^http://\S+")
-    sign_in = f"curl --silent --fail --location --cookie '' '{link}'"
+    form, _, secret = link.partition("?")
+    origin = "/".join(link.split("/")[:3])
+    sign_in = f"curl --silent --fail --location --cookie '' --header 'Origin: {origin}' --data '{secret}' {form}"
     assert "Activity" in project.host.output(sign_in)
     assert not project.host.succeeds(sign_in)
 

@@ -10,11 +10,18 @@ import pytest
 from tests.engines.lab import Guide, Kubernetes, PermitProbe, wait_until
 from tests.engines.workers_release import CLIENT_DIR, INDEXES, Release
 
+# Without this rule, the monitor could send the probe's calls to review.
+MONITOR = """
+[[rule]]
+when = 'action == "permit" && evidence.tool == "read_file"'
+vote = "approve"
+reason = "agents may read files"
+"""
+
 VALUES: dict[str, Any] = {
     "node": {
         "settings": {"policy": {"kind": "monitor", "file": "monitor.toml"}},
-        # Without this file, the monitor would send the probe's calls to review, because they have no transcript.
-        "files": {"monitor.toml": '[[rule]]\nwhen = \'evidence.tool == "read_file"\'\nvote = "approve"\n'},
+        "files": {"monitor.toml": MONITOR},
     },
     "backup": {"enabled": False},
     "console": {"enabled": False},

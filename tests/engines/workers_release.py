@@ -71,7 +71,7 @@ class Release:
             "command": [
                 "sh",
                 "-ec",
-                "acp join --wait --token-file /token/token; exec acp sidecar --metrics 0.0.0.0:9101",
+                "acp join --wait --token-file /token/token --dir $ACP_DIR; exec acp sidecar --metrics 0.0.0.0:9101",
             ],
             "env": [{"name": "ACP_DIR", "value": CLIENT_DIR}],
             "readinessProbe": {"httpGet": {"path": "/healthz", "port": 9101}, "periodSeconds": 2},
