@@ -147,7 +147,7 @@ def test_dev_port_in_use_fails_and_leaves_no_process(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = str(taken.getsockname()[1])
         with dev_process(tmp_path, "--port", port) as process:
-            assert process.wait(WAIT_SECONDS) == ExitCode.OPERATOR
+            assert process.wait(WAIT_SECONDS) == ExitCode.UNAVAILABLE
     assert port in (tmp_path / "dev.log").read_text()
     until(lambda: not processes_in(tmp_path))
 

@@ -184,7 +184,7 @@ def require_owned(path: Path, *, is_unreachable: bool = False) -> None:
     if status.st_mode & _OTHERS_WRITE and not is_unreachable:
         raise KeyFileError(
             f"{path} can be changed by other users, who could use it to take control of this process. Check "
-            f"that its contents are unmodified, then run: chmod go-w {shell_quote(path)}{_mount_hint(path, '0444')}"
+            f"that its contents are unmodified, then run: chmod go-w {shell_quote(path)}" + _mount_hint(path, "0444")
         )
 
 
@@ -396,7 +396,7 @@ def _require_private(path: str | os.PathLike[str], status: os.stat_result) -> No
         raise KeyFileError(
             f"{path} has mode {mode:04o}, so other users could read or change this secret. If it may have "
             f"been exposed, replace the key. Otherwise run: chmod 600 {shell_quote(path)}"
-            f"{_mount_hint(Path(path), '0440')}"
+            + _mount_hint(Path(path), "0440")
         )
 
 

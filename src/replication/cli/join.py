@@ -185,7 +185,7 @@ def _comparisons(result: JoinResult) -> list[str]:
     if identity.role in OPERATORS:
         lines += [
             "To cast a node's vote remotely, ask its operator to pin this key:",
-            f"  acp node pin {identity.name} {result.key}",
+            f"  acp node pin {identity.name} {shell_quote(result.key)}",
         ]
     return lines
 

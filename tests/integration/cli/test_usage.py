@@ -173,8 +173,9 @@ def test_top_level_commands_match_expected_list() -> None:
     assert top_level == {
         *("up", "down", "init", "status", "doctor", "propose", "vote", "show", "verify", "gate", "permits", "console"),
         *("dev", "agents", "proposal", "policy", "audit", "node", "service", "mcp", "admin", "sidecar", "eval"),
+        "join",
     }
-    assert len(top_level | {"join"}) <= 24
+    assert len(top_level) <= 24
     assert max(len(name.split()) for name in ENTRIES) == 3
 
 

@@ -266,8 +266,8 @@ def test_health_endpoints_report_only_unusable_status_list(tmp_path: Path) -> No
         ("--follow http://a --gate-only --listen 0.0.0.0:1 --agent a", ExitCode.USAGE),
         ("--follow http://a --gate-only --listen 127.0.0.1:0", ExitCode.USAGE),
         ("--agent a token b", ExitCode.USAGE),
-        ("--follow http://a --gate-only --listen {host.alice}", ExitCode.OPERATOR),
-        ("--follow http://a --gate-only --listen {host.bob}", ExitCode.OPERATOR),
+        ("--follow http://a --gate-only --listen {host.alice}", ExitCode.UNAVAILABLE),
+        ("--follow http://a --gate-only --listen {host.bob}", ExitCode.UNAVAILABLE),
     ],
 )
 def test_sidecar_with_ineffective_or_unsafe_options_fails(host: Host, options: str, code: ExitCode) -> None:

@@ -297,7 +297,7 @@ def test_console_command_fails_if_port_is_in_use(cluster: FakeCluster, capsys: p
     with socket.create_server(("0.0.0.0", 0)) as taken:
         port = str(taken.getsockname()[1])
         code = main(["console", "--dir", str(cluster.directory), "--node", "node-1", "--port", port])
-    assert code == ExitCode.OPERATOR
+    assert code == ExitCode.UNAVAILABLE
     assert "[CANNOT_LISTEN]" in capsys.readouterr().err
 
 

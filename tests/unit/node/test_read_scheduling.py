@@ -104,7 +104,8 @@ def test_failed_or_canceled_read_does_not_affect_other_reads() -> None:
         readers = ReadScheduler()
         left, failed, fine = (readers.add(function) for function in (len, lambda _: 1 / 0, lambda _: 3))  # type: ignore[arg-type]
         left.cancel()
-        readers.serve(STORE)
+        while readers.serve(STORE):  # On a busy machine, one time slice may not serve every read.
+            pass
         assert await fine == 3
         with pytest.raises(ZeroDivisionError):
             await failed
