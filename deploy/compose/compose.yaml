@@ -34,10 +34,10 @@ x-node: &node
     - sh
     - -ec
     - |
-      acp join --wait --token-file /token/token --dir "$$ACP_NODE_DIR" \
+      acp join --wait --trust-issuer --token-file /token/token --dir "$$ACP_NODE_DIR" \
           --address "$$HOSTNAME:7001" --listen 0.0.0.0:7001 --settings /config/node.toml
       exec acp node run
-  environment: {ACP_NODE_DIR: /var/lib/acp/node, ACP_CLUSTER_ID: "${ACP_CLUSTER_ID:-}"}
+  environment: {ACP_NODE_DIR: /var/lib/acp/node}
   healthcheck: {<<: *health, test: [CMD, acp-probe, "9101", /readyz]}
   stop_grace_period: 20s
 

@@ -30,7 +30,7 @@ SETTINGS = {
 }
 EVERYTHING: Manifest = {
     "mode": "voter",
-    "voter": {**VOTER["voter"], "service": {"type": "LoadBalancer", "annotations": {"a": "b"}}},
+    "voter": {**VOTER["voter"], "clusterId": "c" * 64, "service": {"type": "LoadBalancer", "annotations": {"a": "b"}}},
     "image": {"digest": f"sha256:{'0' * 64}", "pullSecrets": ["registry"]},
     "storageClass": "fast",
     "priorityClassName": "high",
@@ -216,6 +216,13 @@ def test_guide_for_forged_genesis_file_deletes_volumes_and_token(releases: Relea
         stateful_sets = [item for item in releases[mode].values() if item["kind"] == "StatefulSet"]
         labels = [item["spec"]["selector"]["matchLabels"] for item in stateful_sets]
         assert {item["app.kubernetes.io/instance"] for item in labels} == {"acp"}
+
+
+def test_only_trial_trusts_the_issuer_and_voter_release_pins_the_cluster_in_every_pod(releases: Releases) -> None:
+    assert "--trust-issuer" in containers(pods(releases["trial"])["acp-node"])["join"]["args"]
+    assert "--trust-issuer" not in json.dumps([render(VOTER), releases["voter"]])
+    for name in ("node", "publisher", "console", "notifier"):
+        assert f"--cluster-id={'c' * 64}" in containers(pods(releases["voter"])[f"acp-{name}"])["join"]["args"]
 
 
 def test_backups_are_monitored_without_affecting_readiness(releases: Releases) -> None:

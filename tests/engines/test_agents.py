@@ -7,6 +7,7 @@ second agent requests permits throughout.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -145,8 +146,10 @@ def deployment(kubernetes: Kubernetes, image: str, namespace: Callable[..., str]
 
     issuer.follow("1. Install the issuer", page=CLUSTER_GUIDE)
     deployment.each_voter(lambda voter: voter.follow("2. Install each voter", page=CLUSTER_GUIDE))
-    logs = deployment.each_voter(lambda voter: voter.follow("3. Compare the cluster ID", page=CLUSTER_GUIDE))
-    assert len({log.find(r"Cluster ID: (\S+)") for log in logs}) == 1
+    compare = "3. Compare the cluster ID"
+    logs = deployment.each_voter(lambda voter: voter.follow(compare, 0, page=CLUSTER_GUIDE))
+    (cluster_id,) = {log.find(r"Cluster ID: (\S+)") for log in logs}
+    deployment.each_voter(lambda voter: voter.follow(compare, 1, page=CLUSTER_GUIDE, CLUSTER_ID=cluster_id))
 
     issuer.follow("1. Create a token")
     assert "allowed: read_ticket" in deployment.agents.follow("2. Start the agent").output
@@ -331,6 +334,32 @@ def test_executor_after_a_termination_removes_the_pod_and_submits_a_receipt(depl
     deployment.agents.follow("Terminate the agent", 2)
 
     wait_until(lambda: voter.acp(f"show {termination}")["status"] == "executed", "the receipt is in the audit log")
+
+
+def test_voter_whose_volume_is_lost_is_replaced_with_one_command_and_the_votes(deployment: Deployment) -> None:
+    lost = deployment.voters["node-4"]
+
+    def logged(pattern: str) -> str:
+        read = "kubectl logs acp-node-1 --container join"
+        return wait_until(lambda: re.search(pattern, lost.run(read).stdout), f"the log has {pattern}", 300)[0]
+
+    lost.run("kubectl delete pvc data-acp-node-1 --wait=false; kubectl delete pod acp-node-1")
+    command = logged(r"acp admin issuer readmit node-4 --key \w+")
+    deployment.issuer.run(f"kubectl exec acp-issuer-0 -- {command}")
+    deployment.approve(logged(PROPOSAL_ID), "Add the executor", 2)
+    lost.run("kubectl wait --for condition=Ready pod/acp-node-1 --timeout 4m")
+
+    assert len({voter["policy"]["digest"] for voter in lost.acp("status")["voters"]}) == 1
+    assert "level=error" not in lost.run("kubectl logs acp-node-1 --all-containers").stdout
+
+
+def test_voter_publishes_the_status_list_with_a_viewers_token(deployment: Deployment) -> None:
+    heading = "4. Publish the status list"
+    voter = deployment.voters["node-1"]
+    deployment.issuer.follow(heading, 0, page=CLUSTER_GUIDE, NAME="node-1")
+    voter.follow(heading, 1, page=CLUSTER_GUIDE)
+
+    assert re.search(r"^ok \S+/head.json", voter.run("helm test acp --logs").stdout, re.MULTILINE)
 
 
 def test_guide_has_no_block_that_the_tests_skip(deployment: Deployment) -> None:

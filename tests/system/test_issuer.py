@@ -520,6 +520,10 @@ def test_join_founder_after_a_claimed_used_token_accepts_only_the_operators_gene
     for cluster_id, is_accepted in (("", False), ("0" * 64, False), (genesis.cluster, True)):
         monkeypatch.setenv("ACP_CLUSTER_ID", cluster_id)
         assert (main(command) == 0) == is_accepted
+    monkeypatch.delenv("ACP_CLUSTER_ID")
+    command[2] = f"--dir={host}-trial"
+    assert main([*command, "--trust-issuer", f"--cluster-id={'0' * 64}"]) != 0
+    assert main([*command, "--trust-issuer"]) == 0
 
 
 CLIENT_FORGERIES: dict[str, Forgery] = {

@@ -43,7 +43,10 @@ voter:
   # Required. The HOST:PORT at which the other voters and the agents reach this voter. The audit log records it,
   # so a change also needs the voters' approval of `acp admin voters replace NAME --address HOST:PORT`.
   address: ""
-  # The Service behind that address. It uses the address's port, which is also the node port of a NodePort Service.
+  # The cluster ID, once the founders have compared it. The release's pods then refuse any other cluster, and a founder
+  # whose volume is lost can join again without a copy of the genesis file.
+  clusterId: ""
+  # The Service behind `address`. It uses the address's port, which is also the node port of a NodePort Service.
   service:
     # ClusterIP, NodePort or LoadBalancer. Default: ClusterIP.
     type: ""

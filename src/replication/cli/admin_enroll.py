@@ -9,6 +9,7 @@ import typer
 
 from replication._util.escape import shell_quote
 from replication.admin import enrollment, pins
+from replication.admin.node_options import NodeOptions
 from replication.admin.provision import parse_policy
 from replication.admin.rules_file import read_rules
 from replication.api.methods import OPERATORS
@@ -131,29 +132,44 @@ def sign(
     return CommandResult({"bundle": file, "digest": signed_request.digest}, messages=message)
 
 
+SettingsOption = Annotated[
+    Path | None, "Settings file with the node's policy and other tables. The node reads it at every start."
+]
+NodeMetricsOption = Annotated[
+    str | None,
+    "Address for the node's metrics and health checks, served over plain HTTP without authentication.",
+    "HOST:PORT",
+]
+PinOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="NAME=KEY",
+        help=(
+            "Client key that may cast this node's vote, as for 'acp node pin'. Can be repeated, and replaces all "
+            "pins. By default, a new node accepts votes only on its local socket."
+        ),
+    ),
+]
+
+
+def parse_node_options(
+    settings: Path | None, policy: str, approvers: str, metrics: str | None, pin: list[str] | None
+) -> NodeOptions:
+    """Return the values of the options that `acp admin enroll install` shares with `acp join`."""
+    selected = parse_policy(policy or "manual", approvers) if policy or approvers else None
+    return NodeOptions(selected, metrics, pins.parse_pins(pin) if pin else None, settings)
+
+
 def install(
     node_dir: NodeDirArgument,
     bundle: Annotated[
         Path, typer.Argument(metavar="BUNDLE", help="Certificate bundle from the CA (NAME.bundle.json).")
     ],
-    settings: Annotated[
-        Path | None, "Settings file with the node's policy and other tables. The node reads it at every start."
-    ] = None,
+    settings: SettingsOption = None,
     policy: PolicyOption = "",
     approvers: ApproversOption = "",
-    metrics: Annotated[
-        str | None, "Address for metrics and health checks, served over plain HTTP without authentication.", "HOST:PORT"
-    ] = None,
-    pin: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="NAME=KEY",
-            help=(
-                "Client key that may cast this node's vote, as for 'acp node pin'. Can be repeated, and replaces all "
-                "pins. By default, a new node accepts votes only on its local socket."
-            ),
-        ),
-    ] = None,
+    metrics: NodeMetricsOption = None,
+    pin: PinOption = None,
 ) -> CommandResult:
     """Verify and install a certificate bundle from the CA.
 
@@ -164,14 +180,11 @@ def install(
         acp admin enroll install node-1 node-1.bundle.json --settings /etc/acp/node.toml
         acp admin enroll install node-1 node-1.bundle.json --policy cel:policy.toml
     """
-    selected = parse_policy(policy or "manual", approvers) if policy or approvers else None
-    pinned_keys = pins.parse_pins(pin) if pin else None
-    return installation_result(
-        node_dir,
-        enrollment.install(
-            node_dir, bundle, selected, metrics=metrics, pinned_keys=pinned_keys, settings_file=settings
-        ),
+    node = parse_node_options(settings, policy, approvers, metrics, pin)
+    result = enrollment.install(
+        node_dir, bundle, node.policy, metrics=node.metrics, pinned_keys=node.pinned_keys, settings_file=settings
     )
+    return installation_result(node_dir, result)
 
 
 def installation_result(node_dir: Path, result: enrollment.EnrollmentResult) -> CommandResult:

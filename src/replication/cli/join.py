@@ -9,12 +9,9 @@ from typing import Annotated, Literal
 import typer
 
 from replication._util.escape import shell_quote
-from replication.admin import pins
-from replication.admin.node_options import NodeOptions
-from replication.admin.provision import parse_policy
 from replication.api.methods import OPERATORS
 from replication.cli import installed_host
-from replication.cli.admin_enroll import RoleName
+from replication.cli.admin_enroll import NodeMetricsOption, PinOption, RoleName, SettingsOption, parse_node_options
 from replication.cli.options import ApproversOption, PolicyOption, reject_options
 from replication.cli.output import CommandResult, note
 from replication.cli.signals import until_stopped
@@ -55,22 +52,20 @@ def join(
             envvar="ACP_CLUSTER_ID", metavar="ID", help="ID that the cluster must have, as printed on a founder's host."
         ),
     ] = None,
+    trust_issuer: Annotated[
+        bool,
+        "Let a founder that replaces a lost directory join without --cluster-id. Only for evaluation, because a "
+        "compromised issuer can then take a founder's place.",
+    ] = False,
     address: Annotated[str | None, "Address at which other nodes and clients reach the node.", "HOST:PORT"] = None,
     listen: Annotated[
         str | None, "Address on which the node listens. Default: all interfaces, at the port of --address.", "HOST:PORT"
     ] = None,
-    settings: Annotated[
-        Path | None, "Settings file with the node's policy and other tables. The node reads it at every start."
-    ] = None,
+    settings: SettingsOption = None,
     policy: PolicyOption = "",
     approvers: ApproversOption = "",
-    metrics: Annotated[
-        str | None, "Address for the node's metrics and health checks, served over plain HTTP.", "HOST:PORT"
-    ] = None,
-    pin: Annotated[
-        list[str] | None,
-        typer.Option(metavar="NAME=KEY", help="Client key that may cast this node's vote. Can be repeated."),
-    ] = None,
+    metrics: NodeMetricsOption = None,
+    pin: PinOption = None,
     wait: Annotated[
         bool, "Keep trying while the issuer is unreachable, or the token is missing or needs a readmission."
     ] = False,
@@ -101,17 +96,16 @@ def join(
         raise CallerError("TOKEN and --token-file cannot be used together. Omit one of them.")
     if cluster_id is not None and not re.fullmatch(r"[0-9a-f]{64}", cluster_id):
         raise CallerError(f"Invalid --cluster-id {cluster_id!r:.100}. Use the 64 hex digits that acp join printed.")
-    selected = parse_policy(policy or "manual", approvers) if policy or approvers else None
-    node = NodeOptions(selected, metrics, pins.parse_pins(pin) if pin else None, settings)
     options = JoinOptions(
         directory=directory or Path(),
         token=token,
         token_file=token_file,
         role=None if role is None else Role(role),
         cluster_id=cluster_id,
+        trusts_issuer=trust_issuer,
         address=address,
         listen=listen,
-        node=node,
+        node=parse_node_options(settings, policy, approvers, metrics, pin),
         waits=wait,
         rejoins=rejoin,
     )

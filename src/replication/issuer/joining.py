@@ -72,6 +72,8 @@ class JoinOptions:
         token_file: A file with the token, which is read again for each attempt, or None.
         role: The role that the token must grant, or None for any role.
         cluster_id: The ID that the cluster must have, or None.
+        trusts_issuer: Whether a founder that replaces a lost directory accepts the issuer's genesis file without
+            `cluster_id`.
         address: The HOST:PORT address at which others reach a node, or None.
         listen: The HOST:PORT address on which a node listens, or None to derive it from `address`.
         node: The node's policy and settings.
@@ -84,6 +86,7 @@ class JoinOptions:
     token_file: Path | None = None
     role: Role | None = None
     cluster_id: str | None = None
+    trusts_issuer: bool = False
     address: str | None = None
     listen: str | None = None
     node: NodeOptions = field(default_factory=NodeOptions)
@@ -191,7 +194,8 @@ async def _attempt(options: JoinOptions, report: Callable[[str], None]) -> JoinR
     with _locked(options.directory):
         known = _saved_genesis(options.directory)
         epochs = _verify(options, token, request, response, known)
-        is_trusted = bool(token.cluster or options.cluster_id or known) or not _displaces(epochs.genesis, request)
+        is_identified = bool(token.cluster or options.cluster_id or known)
+        is_trusted = is_identified or options.trusts_issuer or not _displaces(epochs.genesis, request)
         if is_trusted:
             _install(options, token, response, epochs, is_enrolled=enrolled is not None)
     if not is_trusted:

@@ -104,6 +104,12 @@ spec:
             - --address={{ $address }}
             - --listen=0.0.0.0:7001
             - --settings=/config/$(POD).toml
+            {{- if $isTrial }}
+            # A trial tolerates only crashes, and its administrator controls the issuer and every voter.
+            - --trust-issuer
+            {{- else if .Values.voter.clusterId }}
+            - --cluster-id={{ .Values.voter.clusterId }}
+            {{- end }}
           env: &environment
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}

@@ -32,6 +32,9 @@ spec:
         - name: join
           {{- include "acp.container" $ | nindent 10 }}
           command: [acp, join, --wait, --token-file=/join/token, --role=viewer, --dir=/var/lib/acp/viewer]
+          {{- with $.Values.voter.clusterId }}
+          args: [--cluster-id={{ . }}]
+          {{- end }}
           {{- include "acp.resources" $values.resources | nindent 10 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/acp}
