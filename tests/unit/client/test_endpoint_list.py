@@ -8,6 +8,8 @@ import pytest
 
 from replication.client import ClientConfig, Endpoint, transport
 from replication.client.transport import EndpointList
+from replication.crypto import pki
+from replication.crypto.roles import Identity, Role
 from replication.errors import UnknownNodeError
 from replication.schema.epochs import MAX_VOTERS, Epoch, Voter
 from replication.schema.voting_rules import ClusterRules
@@ -73,3 +75,14 @@ def test_endpoint_list_with_discovery_disabled_ignores_new_voters(monkeypatch: p
         endpoint_list.know(Epoch(0, (Voter("node-3", bytes(32), b"", address="c.example:7001"),), ClusterRules()))
         assert endpoint_list.endpoints == config.endpoints
         assert (endpoint_list.is_due, endpoint_list.lacks("node-3")) == (False, False)
+
+
+@pytest.mark.parametrize(("role", "agents", "asks"), [(Role.VIEWER, (), True), (Role.ENFORCER, ("crew",), False)])
+def test_endpoint_list_asks_for_voters_only_if_role_may_read_status(
+    monkeypatch: pytest.MonkeyPatch, role: Role, agents: tuple[str, ...], asks: bool
+) -> None:
+    monkeypatch.setattr(transport, "VOTER_REFRESH_SECONDS", 0.0)
+    identity = Identity("ab" * 32, role, "caller", agents)
+    certificate = pki.sign_csr(*pki.create_ca("test"), pki.create_csr("caller")[0], identity)
+    endpoint_list = EndpointList(replace(CONFIG, certificate=certificate))
+    assert (endpoint_list.is_due, endpoint_list.lacks("node-3")) == (asks, asks)
