@@ -162,6 +162,40 @@ def test_rotate_with_files_that_issuer_has_forged_follows_only_the_plan(script: 
         script.prepare(replace(plan, generation=2), secrets, tmp_path)
 
 
+def test_rotate_after_restore_of_old_backup_logs_the_intermediate_that_the_backup_lacks(
+    script: Any, plan: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    secrets = MemorySecrets()
+    directory = tmp_path / "issuer"
+    script.prepare(replace(plan, viewers=[]), secrets, tmp_path)
+    shutil.copytree(directory, tmp_path / "backup")
+
+    def intermediate() -> str:
+        return f"key:{json.loads(script.acp_issuer(directory, 'list', '--json'))['intermediate_key_digest']}"
+
+    first = intermediate()
+    script.rotate(replace(plan, generation=2), secrets, directory, tmp_path / "scratch-2")
+    stolen = intermediate()
+    shutil.copytree(tmp_path / "backup", directory, dirs_exist_ok=True)
+    with caplog.at_level("INFO"):
+        script.rotate(replace(plan, generation=3), secrets, directory, tmp_path / "scratch-3")
+
+    assert [word for word in caplog.messages[-1].split() if word.startswith("key:")] == [first, stolen]
+
+
+def test_distribute_tokens_with_expired_replacement_token_keeps_the_holder(
+    script: Any, plan: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    secrets = MemorySecrets()
+    secrets.data["node-tokens"] = {"a": b"used token"}
+    names = {"names": [{"name": "a", "token": "expired", "key_digest": "ab" * 32}]}
+    monkeypatch.setattr(script, "acp_issuer", lambda _, command, *__: {"list": json.dumps(names).encode()}[command])
+
+    script.distribute_tokens(replace(plan, viewers=[]), secrets, tmp_path / "issuer")
+
+    assert secrets.data == {"node-tokens": {"a": b"used token"}}
+
+
 def test_secrets_write_of_immutable_secret_sends_data_and_flag_in_one_patch(script: Any) -> None:
     patches = []
     secrets = script.Secrets("acp")

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import dataclasses
 import datetime as dt
+import os
 import re
 import shutil
 import socket
@@ -620,6 +621,21 @@ def test_remove_stops_renewals_while_the_service_runs(site: Site) -> None:
 
     with pytest.raises(RenewalError):
         site.renew("alice", identity)
+
+
+def test_remove_with_forged_torn_and_huge_log_lines_prints_only_fingerprints(
+    site: Site, capsys: pytest.CaptureFixture[str]
+) -> None:
+    site.join(site.token(Role.VIEWER, "alice"), "alice")
+    log = site.directory.path / "ca" / "issued.txt"
+    genuine = next(line for line in log.read_text().splitlines() if " alice " in line)
+    fingerprint, rest = genuine.split(" ", 1)
+    with log.open("a") as stream:
+        stream.write(f"$(reboot) {rest}\nname:node-2 {rest}\n{genuine[:-1]}abc\n")
+    os.truncate(log, 65 * 1024 * 1024)
+
+    assert main(["admin", "issuer", "remove", "alice", f"--issuer-dir={site.directory.path}"]) == 0
+    assert re.findall(r"revoke NODE_DIR (.+)", capsys.readouterr().err) == [fingerprint]
 
 
 def test_remove_and_list_name_every_certificate_of_the_old_holder(

@@ -96,6 +96,23 @@ def test_join_replaced_executor_is_removed_and_then_added(cluster: IssuedCluster
     wait_for(lambda: members(cluster, "executors").get("executor-1", old_key) != old_key, "the new executor")
 
 
+def test_rejoin_of_sitting_voter_after_stolen_replacement_token_supersedes_only_the_thief(
+    cluster: IssuedCluster,
+) -> None:
+    thief = cluster.root / "thief"
+    token = cluster.token("node", "node-2", "--replace")
+    stolen = cluster.json("join", token, "--dir", thief, "--address", "127.0.0.1:9", "--policy", "manual")
+    for voter in FOUNDERS[:3]:
+        cluster.run("vote", stolen["proposal_id"], "reject", "--node-dir", cluster.root / voter, check=False)
+
+    cluster.run("join", cluster.token("node", "node-2", "--replace"), "--dir", cluster.root / "node-2", "--rejoin")
+
+    superseded = cluster.json("admin", "issuer", "list")["superseded_certificates"]["node-2"]
+    assert superseded == [pki.fingerprint((thief / "tls" / "node.crt").read_bytes()).hex()]
+    assert cluster.run("admin", "certs", "renew", thief, check=False).code != 0
+    cluster.run("admin", "certs", "renew", cluster.root / "node-2")
+
+
 def test_join_replaced_member_renews_until_the_voters_remove_it_and_is_not_proposed_again(
     cluster: IssuedCluster,
 ) -> None:

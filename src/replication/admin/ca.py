@@ -19,9 +19,12 @@ from __future__ import annotations
 
 import contextlib
 import datetime as dt
+import logging
 import os
+import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -57,9 +60,6 @@ T = TypeVar("T")
 MAX_FILE_BYTES: Final = 4 * 1024 * 1024
 """The maximum size of an enrollment file. The largest is a bundle, which contains a genesis file."""
 
-MAX_ISSUED_LOG_BYTES: Final = 64 * 1024 * 1024
-"""The maximum size of ca/issued.txt, enough for about 300,000 certificates."""
-
 DELEGATED_FILE: Final = "ca/delegated"
 """The empty file that marks a CA with an issuer. Such a CA may never see the genesis file of its cluster."""
 
@@ -67,7 +67,15 @@ INTERMEDIATES_FILE: Final = "ca/intermediates.txt"
 """The log of the intermediate CAs that a root CA has signed. A restored issuer does not know the later ones."""
 
 _DATE_FORMAT: Final = "%Y-%m-%dT%H:%M:%SZ"
-_ISSUED_LOG_FIELDS: Final = 6
+_MAX_ISSUED_LINE_LENGTH: Final = 1024
+_ISSUED_LINE: Final = re.compile(
+    r"(?P<fingerprint>[0-9a-f]{64})\s+(?P<role>[a-z]+)\s+(?P<name>[\w.-]+)\s+\S+\s+(?P<expires>[\dTZ:-]+)\s+"
+    r"(?:-|(?P<key>[0-9a-f]{64}))",
+    re.ASCII,
+)
+"""A line of ca/issued.txt. The issuer can write that file, and operators paste its values into their shells."""
+
+_log = logging.getLogger(__name__)
 
 
 def key_to_keep(directory: Path, role: Role, *, rotate_key: bool) -> bytes | None:
@@ -117,20 +125,30 @@ class CertificateAuthority:
         Raises:
             EnrollmentError: The log of issued certificates cannot be read.
         """
-        for fields in reversed(self._issued()):
-            if fields[2] == name:
-                return bytes.fromhex(fields[-1].strip("-"))
-        return None
+        keys = [_signing_key(entry) for entry in self._issued() if entry["name"] == name]
+        return keys[-1] if keys else None
 
     def holders(self) -> dict[str, Role]:
         """Return the latest role of each name in the log of issued TLS certificates."""
-        issued = self._issued() if self._issued_log.exists() else []
-        return {name: Role(role) for _, role, name, *_ in issued if role in set(Role)}
+        issued = self._issued() if self._issued_log.exists() else ()
+        return {entry["name"]: Role(entry["role"]) for entry in issued if entry["role"] in set(Role)}
 
-    def _issued(self) -> list[list[str]]:
-        """Return the fields of each complete line in the log of issued TLS certificates."""
-        issued = read_file(self._issued_log, MAX_ISSUED_LOG_BYTES, EnrollmentError).decode("ascii", "replace")
-        return [fields for fields in map(str.split, issued.splitlines()) if len(fields) == _ISSUED_LOG_FIELDS]
+    def _issued(self) -> Iterator[re.Match[str]]:
+        """Yield each valid line in the log of issued TLS certificates, which grows with every renewal."""
+        malformed = 0
+        try:
+            with self._issued_log.open(encoding="utf-8-sig", errors="replace") as stream:
+                for line in map(str.strip, iter(partial(stream.readline, _MAX_ISSUED_LINE_LENGTH), "")):
+                    if entry := _ISSUED_LINE.fullmatch(line):
+                        yield entry
+                    elif line:
+                        malformed += 1
+        except OSError as error:
+            raise EnrollmentError(
+                f"{self._issued_log} cannot be read: {error.strerror}. Check the path and the owner."
+            ) from error
+        if malformed:
+            _log.warning("Skipped %d malformed lines in %s. Correct or delete them.", malformed, self._issued_log)
 
     def certify(
         self, tls_request: bytes, identity: Identity, days: float = LEAF_DAYS, signing_key: bytes = b""
@@ -153,11 +171,9 @@ class CertificateAuthority:
     def unexpired(self) -> list[tuple[str, str, bytes]]:
         """Return the fingerprint, name and public signing key of each logged TLS certificate that has not expired."""
         now = f"{dt.datetime.now(dt.UTC):{_DATE_FORMAT}}"
-        issued = self._issued() if self._issued_log.exists() else []
+        issued = self._issued() if self._issued_log.exists() else ()
         return [
-            (digest, name, bytes.fromhex(key.strip("-")))
-            for digest, _, name, _, expires, key in issued
-            if expires >= now
+            (entry["fingerprint"], entry["name"], _signing_key(entry)) for entry in issued if entry["expires"] >= now
         ]
 
     def log_intermediate(self, certificate: bytes) -> None:
@@ -191,6 +207,10 @@ class CertificateAuthority:
             certificate, key = self.issue(Identity(genesis.cluster, role, role.value, agents), days, tls_key=kept_key)
             (clients / f"{role.value}.crt").write_bytes(certificate)
             write_private(clients / f"{role.value}.key", key)
+
+
+def _signing_key(entry: re.Match[str]) -> bytes:
+    return bytes.fromhex(entry["key"] or "")
 
 
 def _append_line(file: Path, line: str) -> None:

@@ -30,6 +30,7 @@ CREDENTIALS = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 ROOT_SECRET = "root-ca"  # noqa: S105  # The name of a Secret.
 ROOT_KEY = "ca.tar"
 FOUNDERS_SECRET = "node-tokens"  # noqa: S105
+INTERMEDIATES_SECRET = "intermediates"  # noqa: S105
 GENERATION_FILE = "chart-generation"
 POLL_SECONDS = 2
 
@@ -173,7 +174,10 @@ def rotate(plan: Plan, secrets: Secrets, directory: Path, scratch: Path) -> None
     with tarfile.open(fileobj=io.BytesIO(secrets.read(ROOT_SECRET)[ROOT_KEY])) as archive:
         archive.extractall(scratch, filter="data")
     rotation = json.loads(acp_issuer(directory, "rotate", f"--ca-dir={scratch / 'ca'}", "--json"))
-    log.info("Replaced the intermediate CA. The old intermediate is key:%s", rotation["previous_key_digest"])
+    # The root CA's archive is discarded, and a restored volume lacks later keys. Only this Secret lists them all.
+    earlier = dict.fromkeys([*rotation["earlier_key_digests"], *secrets.read(INTERMEDIATES_SECRET)])
+    secrets.write(INTERMEDIATES_SECRET, {rotation["intermediate_key_digest"]: str(plan.generation).encode()})
+    log.info("Replaced the intermediate CA. The earlier ones are: %s", " ".join(f"key:{digest}" for digest in earlier))
     save(file, str(plan.generation).encode())
 
 
@@ -195,14 +199,14 @@ def distribute_tokens(plan: Plan, secrets: Secrets, directory: Path) -> None:
     tokens_dir.mkdir(exist_ok=True)
     records = json.loads(acp_issuer(directory, "list", "--json"))["names"]
     states = {record["name"]: record["token"] for record in records}
+    joined = {record["name"] for record in records if record["key_digest"]}
     places = [("node", name, FOUNDERS_SECRET, name) for name in plan.founders]
     places += [("viewer", name, f"{name}-token", "token") for name in plan.viewers]
     updates: dict[str, dict[str, bytes]] = {}
     for role, name, secret, key in places:
         file = tokens_dir / f"{name}.token"
         token = file.read_bytes() if file.exists() else secrets.read(secret).get(key, b"")
-        state = states.get(name)
-        if state == "expired" or (not token and state not in ("used", "readmitted")):
+        if name not in joined and (states.get(name) == "expired" or not token):
             token = acp_issuer(directory, "token", role, name, f"--expires={plan.token_lifetime}")
         if token:
             save(file, token)

@@ -40,6 +40,14 @@ metadata:
   annotations:
     helm.sh/resource-policy: keep
 ---
+# The init container adds the key digest of each new intermediate CA, which must be revoked after a compromise.
+apiVersion: v1
+kind: Secret
+metadata:
+  {{- include "acp.metadata" (merge (dict "name" "intermediates") $context) | nindent 2 }}
+  annotations:
+    helm.sh/resource-policy: keep
+---
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -55,7 +63,7 @@ rules:
     resources: [secrets]
     verbs: [get, patch]
     resourceNames:
-      {{- range append $secrets "root-ca" }}
+      {{- range concat $secrets (list "root-ca" "intermediates") }}
       - {{ $.Release.Name }}-{{ . }}
       {{- end }}
 ---
