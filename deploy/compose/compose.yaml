@@ -8,6 +8,8 @@
 
 name: agent-consensus
 
+# A service waits for its token and for the issuer by itself, so only the issuer has `depends_on`. With a dependency,
+# `up --no-deps` changes a service's configuration hash, and the next `up` then recreates all such services at once.
 x-container: &container
   image: ${ACP_IMAGE:-agent-consensus:0.2.0}
   pull_policy: never
@@ -18,8 +20,6 @@ x-container: &container
   security_opt: ["no-new-privileges:true"]
   restart: unless-stopped
   logging: {driver: local}
-  depends_on:
-    issuer: {condition: service_started}
 
 # The start period covers the time in which the founders wait for each other.
 x-health: &health
@@ -56,7 +56,6 @@ services:
       dockerfile: deploy/container/Dockerfile
     pull_policy: build
     restart: "no"
-    depends_on: {}
     network_mode: none
     healthcheck: {disable: true}
     user: "0:0"

@@ -35,13 +35,13 @@ RUN python -m compileall -q -x '/(test|site-packages|idlelib|tkinter|turtledemo)
     && groupadd --gid 10001 acp \
     && useradd --uid 10001 --gid 10001 --home-dir /var/lib/acp --no-create-home --shell /usr/sbin/nologin acp \
     && install -d -o acp -g acp -m 0700 /var/lib/acp
+# Mount a volume here. Processes write only to this directory and to /tmp, so the root file system can be read-only.
+WORKDIR /var/lib/acp
 COPY --from=dependencies /opt/acp /opt/acp
 COPY --from=project /project/opt/acp /opt/acp
 # ACP_CONTAINER lets the permission checks accept world-writable volumes, and read-only files of the host's users.
 ENV ACP_CONTAINER=1 PATH=/opt/acp/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
 USER 10001:10001
-# Mount a volume here. Processes write only to this directory and to /tmp, so the root file system can be read-only.
-WORKDIR /var/lib/acp
 EXPOSE 7001 9101
 # Check only liveness, because restarting a node cannot restore a lost quorum.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["acp-probe", "9101", "/livez"]

@@ -129,7 +129,7 @@ def test_killed_node_restarts_without_the_issuer_and_refuses_no_permit(project: 
         project.compose("stop issuer")
         project.host.run(f"kill -KILL {project.host.output(inspect % 'State.Pid')}")
         wait_until(lambda: project.host.output(inspect % "RestartCount") == "1", "Docker restarts node-1")
-        project.compose("up --wait --no-deps node-1")
+        project.compose("up --wait node-1")
         project.compose("up --wait")
         probe.wait_for_grants(2)
     assert probe.refusals == []
@@ -149,7 +149,7 @@ def test_lost_volume_is_replaced_with_one_command_and_the_votes(project: Project
         assert project.policies() == policies
         project.compose("stop node-4")  # Each permit now needs the new key.
         probe.wait_for_grants(3)
-        project.compose("up --wait --no-deps node-4")
+        project.compose("up --wait node-4")
     assert probe.refusals == []
 
 

@@ -309,7 +309,7 @@ def test_notifier_and_executor_guides_report_and_execute_a_proposal(deployment: 
     guide = deployment.guide("deploy.md")
     token = guide.run("Add an executor", blocks=[0]).find(TOKEN)
     proposal = guide.run("Add an executor", blocks=[1], replace=pasting(token)).find(PROPOSAL)
-    guide.run("Add an executor", blocks=[2], env={"PROPOSAL": proposal})
+    guide.run("Add an executor", blocks=[2], env={"PROPOSAL": proposal}, stdin="y\n")
 
     webhook = host.start(f"exec python3 -c {shlex.quote(WEBHOOK)}")
     try:
@@ -394,6 +394,8 @@ def test_backup_timer_writes_a_backup(deployment: Deployment) -> None:
     wait_until(
         lambda: unit_property(host, "acp-backup@node-4", "ActiveState") == "inactive", "the backup has succeeded"
     )
+    # This timer fires at every reload of the units, and the backup of a stopped node delays that node's start.
+    host.run("systemctl disable --now acp-backup@node-4.timer")
 
 
 @pytest.mark.parametrize("loss", ["directory", "host"])
@@ -429,7 +431,7 @@ def test_replacement_keeps_policy_and_settings(
             "--passphrase-file passphrase"
         )
     joined = guide.run(REPLACE, blocks=[1], hosts={"On the voter's host": [host]}, replace=pasting(token))
-    guide.run(REPLACE, blocks=[2], env={"PROPOSAL": joined.find(PROPOSAL)})
+    guide.run(REPLACE, blocks=[2], env={"PROPOSAL": joined.find(PROPOSAL)}, stdin="y\n")
     wait_until_healthy(deployment.nodes)
     assert policy_digest() == digest
     assert host.succeeds("curl -f http://127.0.0.1:9101/readyz")

@@ -128,6 +128,7 @@ class Guide:
         replace: Values | None = None,
         env: Values | None = None,
         blocks: Sequence[int] | None = None,
+        stdin: str = "",
         check: bool = True,
         timeout: float = 300,
     ) -> Steps:
@@ -139,6 +140,7 @@ class Guide:
             replace: The placeholders that the reader replaces. Each must occur in one of the blocks.
             env: The variables that the reader sets first.
             blocks: The positions of the blocks to run. By default, all blocks run.
+            stdin: The text that the reader types in response to each block's prompts.
             check: Whether a failed command raises `CommandError`.
             timeout: The time limit of each block, in seconds.
         """
@@ -156,7 +158,7 @@ class Guide:
             if block.keeps_running:
                 self.foreground.extend(processes)
             else:
-                results.extend(zip(targets, _wait_for_all(processes, timeout, check=check), strict=True))
+                results.extend(zip(targets, _wait_for_all(processes, timeout, stdin, check=check), strict=True))
         return Steps(results)
 
     def unused(self) -> list[str]:
@@ -196,10 +198,10 @@ def _for_host(values: Values, host: Host) -> dict[str, str]:
     return {name: value for name, value in chosen.items() if value is not None}
 
 
-def _wait_for_all(processes: Sequence[Process], timeout: float, *, check: bool) -> list[Result]:
+def _wait_for_all(processes: Sequence[Process], timeout: float, stdin: str, *, check: bool) -> list[Result]:
     """Wait for processes that may depend on each other, and raise the error of the first that fails."""
     with ThreadPoolExecutor(len(processes)) as pool:
-        futures = [pool.submit(process.wait, timeout, check=check) for process in processes]
+        futures = [pool.submit(process.wait, timeout, check=check, stdin=stdin) for process in processes]
         try:
             for future in as_completed(futures):
                 future.result()
