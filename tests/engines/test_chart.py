@@ -185,9 +185,10 @@ def test_running_containers_have_no_token_root_key_or_kubernetes_credentials(rel
         assert not any(needle in log for needle in (*needles, "enter?link="))
 
 
-def test_upgrade_of_value_fixed_at_installation_fails(release: Release) -> None:
-    result = release.run(f"helm upgrade acp {CHART} --reuse-values --set issuer.clusterName=other", check=False)
-    assert (result.code, "issuer.clusterName" in result.stderr) == (1, True)
+@pytest.mark.parametrize(("name", "value"), [("issuer.clusterName", "other"), ("node.storage", "20Gi")])
+def test_upgrade_of_value_fixed_at_installation_fails(release: Release, name: str, value: str) -> None:
+    result = release.run(f"helm upgrade acp {CHART} --reuse-values --set {name}={value}", check=False)
+    assert (result.code, name in result.stderr) == (1, True)
 
 
 def test_policy_change_takes_effect_without_refused_permits(
@@ -211,6 +212,10 @@ def test_root_ca_leaves_kubernetes_and_returns_to_replace_intermediate(release: 
     with no_refusals(probe):
         release.follow("Take the root CA offline")
         assert before in release.follow("Replace the intermediate CA").output
+        assert "name:alice" in release.follow("Revoke a TLS certificate").output
+    assert release.json("kubectl get secret acp-intermediates --output json")["data"].keys() == {
+        release.json(issuer)["intermediate_key_digest"]
+    }
     assert release.json(issuer)["intermediate_key_digest"] != before
     assert release.run("kubectl get secret acp-root-ca --ignore-not-found").stdout == ""
 

@@ -623,6 +623,31 @@ def test_remove_stops_renewals_while_the_service_runs(site: Site) -> None:
         site.renew("alice", identity)
 
 
+def test_renew_command_with_revoked_intermediate_keeps_the_certificate(site: Site) -> None:
+    host = site.root / "node-1"
+    before = (host / "tls" / "node.crt").read_bytes()
+    intermediate = pki.key_digest(site.directory.intermediate().certificates)
+    assert main(["admin", "certs", "revoke", str(host), f"key:{intermediate}"]) == 0
+
+    assert main(["admin", "certs", "renew", str(host)]) != 0
+    assert (host / "tls" / "node.crt").read_bytes() == before
+
+
+def test_join_with_token_for_another_name_than_the_unfinished_join_is_refused(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        _compromise(patch, site, CLIENT_FORGERIES["other-name"])
+        with pytest.raises(errors.IssuerResponseError):
+            site.join(site.token(Role.VIEWER, "alice"), "alice")
+    token = site.token(Role.VIEWER, "bob")
+
+    with pytest.raises(errors.TokenMismatchError):
+        site.join(token, "alice")
+
+    assert site.join(token, "bob").is_new
+
+
 def test_remove_with_forged_torn_and_huge_log_lines_prints_only_fingerprints(
     site: Site, capsys: pytest.CaptureFixture[str]
 ) -> None:

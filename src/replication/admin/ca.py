@@ -52,6 +52,7 @@ from replication.crypto.pki import (
 )
 from replication.crypto.roles import SIGNING_ROLES, CertificateForeignError, Identity, Role
 from replication.errors import prefix_errors
+from replication.node.directory import NodeDirectory, read_revoked
 from replication.schema.genesis import Genesis
 from replication.verify.genesis_file import load_genesis
 
@@ -343,7 +344,8 @@ def renew_through_issuer(directory: Path, authorities: bytes | None = None) -> b
     files = _certificates(directory, _directory_role(directory))
     if len(files) != 1:
         raise EnrollmentError(f"{directory} must have exactly one TLS certificate, but has {len(files)}.")
-    return Renewer(directory, parse_file(files[0], identity_from_certificate)).renew_now(authorities)
+    revoked = read_revoked(NodeDirectory(directory).revoked)
+    return Renewer(directory, parse_file(files[0], identity_from_certificate), lambda: revoked).renew_now(authorities)
 
 
 def fingerprints(ca_bundle: bytes) -> list[str]:

@@ -222,7 +222,8 @@ class Renewer:
         pki.require_key_pair(certificate, key)
         if entries := revocation_entries(pki.verified_path(certificate, authorities)) & self._revoked():
             raise CertificateError(
-                f"this node has revoked {min(entries)}. If that is the issuer's key, run: acp admin issuer rotate"
+                f"this node has revoked {min(entries)}. If that is the issuer's key, run: acp admin issuer rotate "
+                "--ca-dir CA_DIR"
             )
         return identity
 
@@ -273,7 +274,7 @@ class Renewer:
         if pki.expiry(certificate) <= pki.expiry(current):
             raise CertificateError(
                 "it expires no later than the current certificate. If the issuer's own certificate expires soon, run "
-                "acp admin issuer rotate. To accept a shorter lifetime, run: acp admin certs renew "
+                "acp admin issuer rotate --ca-dir CA_DIR. To accept a shorter lifetime, run: acp admin certs renew "
                 f"{shell_quote(self.directory)}"
             )
 

@@ -95,7 +95,10 @@ def join(
     if token is not None and token_file is not None:
         raise CallerError("TOKEN and --token-file cannot be used together. Omit one of them.")
     if cluster_id is not None and not re.fullmatch(r"[0-9a-f]{64}", cluster_id):
-        raise CallerError(f"Invalid --cluster-id {cluster_id!r:.100}. Use the 64 hex digits that acp join printed.")
+        raise CallerError(
+            f"Invalid --cluster-id {cluster_id!r:.100}. Use the 64 hex digits of cluster_id in the output of acp "
+            "status --json on a voter's host."
+        )
     options = JoinOptions(
         directory=directory or Path(),
         token=token,
@@ -172,8 +175,11 @@ def _comparisons(result: JoinResult) -> list[str]:
     founder = member_named(result.epochs.genesis.epoch, identity.name)
     if founder is not None and founder.public_key == result.signing_key:
         lines.append(f"The genesis file has this host's key for {identity.name}.")
-    elif identity.role in SIGNING_ROLES:
-        lines.append("This host's key is not in the genesis file. If you are founding the cluster, do not start it.")
+    elif founder is not None and identity.role in SIGNING_ROLES:
+        lines.append(
+            f"The genesis file has another key for {identity.name}, as expected for a replaced member. If you are "
+            "founding the cluster instead, do not start it."
+        )
     if not result.is_cluster_confirmed:
         lines.append("Check that every founder has printed the same cluster ID before you rely on the cluster.")
     if identity.role in OPERATORS:

@@ -127,7 +127,8 @@ def authenticate(
     if not is_same_identity or not _is_signed(request, identity.role, signing_key, tls_key_digest):
         raise RenewalError(
             f"The request is not signed with the key that the issuer recorded for {request.role.value} {request.name}. "
-            "If the name has joined again with a new key, stop using this directory."
+            "If the name has joined again with a new key, stop using this directory. If the issuer was restored from "
+            "an older backup, create a token with --replace, and run acp join --rejoin with it."
         )
     skew_seconds = abs(request.created_ms - now_ms) // 1000
     if skew_seconds > pki.CLOCK_ALLOWANCE.total_seconds():

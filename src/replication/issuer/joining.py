@@ -190,7 +190,7 @@ async def _attempt(options: JoinOptions, report: Callable[[str], None]) -> JoinR
             f"--key {holder_key(request)}"
         ) from None
     if not isinstance(response, Admission):
-        return shorten(response.message)
+        return response.message and f"{shorten(response.message)}. This host joins as {token.name}."
     with _locked(options.directory):
         known = _saved_genesis(options.directory)
         epochs = _verify(options, token, request, response, known)
@@ -249,12 +249,7 @@ def _check_input(options: JoinOptions, token: Token) -> Identity | None:
     if token.cluster:
         _check_cluster(options, token.cluster.hex(), "The token")
     if (directory / UNFINISHED_FILE).exists() and not (directory / ISSUER_FILE).exists():
-        started_as = read_enrollment_file(directory / UNFINISHED_FILE).decode("ascii", "replace")
-        if started_as not in ("", token.role.value):
-            raise TokenMismatchError(
-                f"{directory} has the keys of an unfinished join as {started_as:.20}, but the token is for "
-                f"{token.role.value} {token.name}. Choose another directory, or delete this one."
-            )
+        _check_unfinished(directory, token)
     elif roles := _enrolled_roles(directory):
         return _check_enrolled(options, token, roles)
     else:
@@ -262,6 +257,18 @@ def _check_input(options: JoinOptions, token: Token) -> Identity | None:
     if token.role is Role.NODE:
         _check_new_node(options)
     return None
+
+
+def _check_unfinished(directory: Path, token: Token) -> None:
+    """Refuse a token for another holder, because the issuer may have bound the directory's keys to the first token."""
+    role = read_enrollment_file(directory / UNFINISHED_FILE).decode("ascii", "replace") or token.role.value
+    name = next((file.name.removesuffix(".join.json") for file in directory.glob("*.join.json")), token.name)
+    if (role, name) != (token.role.value, token.name):
+        raise TokenMismatchError(
+            f"{directory} has the keys of an unfinished join as {role:.20} {name}, but the token is for "
+            f"{token.role.value} {token.name}. Use the token for {name}. If that token was a mistake, delete this "
+            f"directory, and ask for a new token for {name}. The token was not used."
+        )
 
 
 def check_role(options: JoinOptions, role: Role, subject: str) -> None:
@@ -289,8 +296,8 @@ def _check_cluster(options: JoinOptions, cluster: str, subject: str) -> None:
 def _check_new_node(options: JoinOptions) -> None:
     if options.address is None or split_address(options.address)[0] in ("0.0.0.0", "::"):  # noqa: S104
         raise CallerError(
-            "A node needs --address HOST:PORT, at which other nodes and clients reach it. To listen on all interfaces, "
-            "add --listen. The token was not used."
+            "A node needs --address HOST:PORT, at which other nodes and clients reach it, and not a wildcard such as "
+            "0.0.0.0. The token was not used."
         )
     if options.node.policy is None and options.node.settings_file is None:
         raise CallerError(
@@ -360,11 +367,8 @@ def _prepare_new(options: JoinOptions, token: Token, invitation: Invitation, roo
 
 
 def _saved_request(directory: Path, token: Token, invitation: Invitation, address: str) -> bytes:
-    """Return the directory's join request, and replace it if the operator has corrected the token or the address."""
+    """Return the directory's join request, and replace it if the operator has corrected the issuer or the address."""
     file = directory / f"{token.name}.join.json"
-    for other in directory.glob("*.join.json"):
-        if other != file:
-            other.unlink()
     if file.exists():
         saved = enrollment.read_request(file)
         if (saved.address, saved.nonce) == (address, invitation.nonce):

@@ -227,7 +227,8 @@ class IssuerService:
         if (start := pki.validity_start(ca.certificates)) > dt.datetime.now(dt.UTC):
             raise CertificateNotYetValidError(
                 f"The issuer's intermediate CA is not valid until {start:%Y-%m-%d %H:%M} UTC. Check this host's clock. "
-                "If it is correct, check the clock of the root CA's host, and run: acp admin issuer rotate"
+                "If it is correct, check the clock of the root CA's host, and run: acp admin issuer rotate "
+                "--ca-dir CA_DIR"
             )
         if _is_due(self._loaded_certificate, ca.certificates):
             chain, key = pki.create_issuer_server_certificate(ca.certificates, ca.key, days=OWN_CERTIFICATE_DAYS)

@@ -169,7 +169,7 @@ def rotate(plan: Plan, secrets: Secrets, directory: Path, scratch: Path) -> None
     wait_for(
         lambda: ROOT_KEY in secrets.read(ROOT_SECRET),
         f"issuer.generation is {plan.generation}, which needs the root CA. Put it into the key {ROOT_KEY} of the "
-        f"Secret {plan.release}-{ROOT_SECRET}, or restore the previous value.",
+        f"Secret {plan.release}-{ROOT_SECRET}, or set the value to {current}.",
     )
     with tarfile.open(fileobj=io.BytesIO(secrets.read(ROOT_SECRET)[ROOT_KEY])) as archive:
         archive.extractall(scratch, filter="data")

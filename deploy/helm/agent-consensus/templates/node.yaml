@@ -7,6 +7,13 @@
 {{- $indexes := include "acp.indexes" . | fromJsonArray }}
 {{- $files := include "acp.nodeFiles" . }}
 {{- $resources := $node.resources | default (dict "requests" (dict "cpu" "100m" "memory" "256Mi") "limits" (dict "memory" "1Gi")) }}
+{{- $storage := $node.storage | default "10Gi" }}
+{{- $backupStorage := ternary ($backup.storage | default "10Gi") "none" (not (empty (include "acp.hasBackups" .))) }}
+{{- $claims := printf "node.storage=%s backup.storage=%s storageClass=%s accessMode=%s" $storage $backupStorage .Values.storageClass .Values.accessMode }}
+{{- $installedClaims := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "metadata" "annotations" "agent-consensus/claims" $claims }}
+{{- if ne $installedClaims $claims }}
+  {{- fail (printf "Kubernetes cannot change the voters' volumes from %q to %q. Restore the values. To resize the volumes or to change backup.enabled, resize the existing claims yourself, and first run: kubectl delete statefulset %s --cascade=orphan" $installedClaims $claims $name) }}
+{{- end }}
 {{- $address := .Values.voter.address | default (printf "$(POD).%s.svc.%s:7001" .Release.Namespace .Values.clusterDomain) -}}
 apiVersion: v1
 kind: ConfigMap
@@ -52,6 +59,8 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   {{- include "acp.metadata" $context | nindent 2 }}
+  annotations:
+    agent-consensus/claims: {{ quote $claims }}
 spec:
   serviceName: {{ $name }}
   replicas: {{ len $indexes }}
@@ -229,8 +238,8 @@ spec:
         - {name: passphrase, secret: {secretName: {{ quote . }}, defaultMode: 0440, items: [{key: passphrase, path: passphrase}]}}
         {{- end }}
   volumeClaimTemplates:
-    {{- include "acp.claim" (dict "root" . "name" "data" "size" ($node.storage | default "10Gi")) | nindent 4 }}
+    {{- include "acp.claim" (dict "root" . "name" "data" "size" $storage) | nindent 4 }}
     {{- if include "acp.hasBackups" . }}
-    {{- include "acp.claim" (dict "root" . "name" "backups" "size" ($backup.storage | default "10Gi")) | nindent 4 }}
+    {{- include "acp.claim" (dict "root" . "name" "backups" "size" $backupStorage) | nindent 4 }}
     {{- end }}
 {{- end }}
