@@ -648,6 +648,15 @@ def test_join_with_token_for_another_name_than_the_unfinished_join_is_refused(
     assert site.join(token, "bob").is_new
 
 
+def test_join_after_a_refused_token_accepts_a_token_for_another_name(site: Site) -> None:
+    used = site.token(Role.VIEWER, "alice")
+    site.join(used, "alice")
+    with pytest.raises(errors.TokenUsedError):
+        site.join(used, "bob")
+
+    assert site.join(site.token(Role.VIEWER, "bob"), "bob").identity.name == "bob"
+
+
 def test_remove_with_forged_torn_and_huge_log_lines_prints_only_fingerprints(
     site: Site, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -53,7 +53,7 @@ from replication.verify import EpochChain
 from replication.verify.genesis_file import EPOCHS_FILE, load_epochs, load_genesis
 
 UNFINISHED_FILE: Final = "join.unfinished"
-"""The name of the file that exists during a join. It contains the role."""
+"""The name of the file that exists during a join. It has the role, and the name once the issuer has accepted it."""
 
 USED_TOKENS_FILE: Final = "join.used"
 """The name of the file with the digest of each token that the directory has used, one on each line."""
@@ -189,6 +189,8 @@ async def _attempt(options: JoinOptions, report: Callable[[str], None]) -> JoinR
             f"it, for example after a lost volume, run on the issuer's host: acp admin issuer readmit {token.name} "
             f"--key {holder_key(request)}"
         ) from None
+    if enrolled is None:
+        _record_binding(options.directory, token)
     if not isinstance(response, Admission):
         return response.message and f"{shorten(response.message)}. This host joins as {token.name}."
     with _locked(options.directory):
@@ -204,6 +206,13 @@ async def _attempt(options: JoinOptions, report: Callable[[str], None]) -> JoinR
     is_confirmed = bool(token.cluster or options.cluster_id or enrolled)
     result = _describe(options.directory, token.role)
     return replace(result, is_new=True, is_cluster_confirmed=is_confirmed, proposal_id=response.proposal_id)
+
+
+def _record_binding(directory: Path, token: Token) -> None:
+    """Record that the issuer has bound the keys of an unfinished join to the token's name."""
+    with _locked(directory), wrap_write_errors(directory):
+        if (directory / UNFINISHED_FILE).exists():  # Another command may have just finished the join.
+            _update(directory / UNFINISHED_FILE, f"{token.role.value} {token.name}".encode())
 
 
 def _displaces(genesis: Genesis, request: JoinRequest) -> bool:
@@ -260,14 +269,13 @@ def _check_input(options: JoinOptions, token: Token) -> Identity | None:
 
 
 def _check_unfinished(directory: Path, token: Token) -> None:
-    """Refuse a token for another holder, because the issuer may have bound the directory's keys to the first token."""
-    role = read_enrollment_file(directory / UNFINISHED_FILE).decode("ascii", "replace") or token.role.value
-    name = next((file.name.removesuffix(".join.json") for file in directory.glob("*.join.json")), token.name)
-    if (role, name) != (token.role.value, token.name):
+    """Refuse a token for another role than the directory's keys, or for another name than they are bound to."""
+    holder = read_enrollment_file(directory / UNFINISHED_FILE).decode("ascii", "replace")
+    if holder not in ("", token.role.value, f"{token.role.value} {token.name}"):
         raise TokenMismatchError(
-            f"{directory} has the keys of an unfinished join as {role:.20} {name}, but the token is for "
-            f"{token.role.value} {token.name}. Use the token for {name}. If that token was a mistake, delete this "
-            f"directory, and ask for a new token for {name}. The token was not used."
+            f"{directory} has the keys of an unfinished join as {holder:.80}, but the token is for {token.role.value} "
+            f"{token.name}. Use the first token again. If that token was a mistake, delete this directory, and tell "
+            "the issuer's administrator. The token was not used."
         )
 
 
@@ -355,7 +363,8 @@ def _prepare_new(options: JoinOptions, token: Token, invitation: Invitation, roo
         if (directory / ISSUER_FILE).exists():
             raise EnrollmentError(f"Another command has just joined with {directory}. Repeat this command.")
         (directory / UNFINISHED_FILE).touch()
-        _update(directory / UNFINISHED_FILE, token.role.value.encode())
+        if not read_enrollment_file(directory / UNFINISHED_FILE):
+            write_file(directory / UNFINISHED_FILE, token.role.value.encode())
         for file in (paths.signing_key, paths.tls_key, paths.ca_bundle):
             file.parent.mkdir(mode=0o700, exist_ok=True)
         if token.role in SIGNING_ROLES and not paths.signing_key.exists():
@@ -367,8 +376,11 @@ def _prepare_new(options: JoinOptions, token: Token, invitation: Invitation, roo
 
 
 def _saved_request(directory: Path, token: Token, invitation: Invitation, address: str) -> bytes:
-    """Return the directory's join request, and replace it if the operator has corrected the issuer or the address."""
+    """Return the directory's join request, and replace it if the operator has corrected the token or the address."""
     file = directory / f"{token.name}.join.json"
+    for other in directory.glob("*.join.json"):
+        if other != file:
+            other.unlink()
     if file.exists():
         saved = enrollment.read_request(file)
         if (saved.address, saved.nonce) == (address, invitation.nonce):
