@@ -20,11 +20,12 @@ from tests.engines.lab.cache import Cache
 from tests.engines.lab.commands import ROOT, run
 
 OWNER = """
-import sys, time
+import signal, sys, time
 from pathlib import Path
 from tests.engines.lab import Lab
 from tests.engines.lab.cache import Cache
 
+signal.signal(signal.SIGINT, signal.default_int_handler)  # A shell's background job inherits an ignored SIGINT.
 lab = Lab.start(Cache(Path(sys.argv[1])))
 lab.boot("example").start("sleep infinity")
 print(lab.state, flush=True)
