@@ -43,13 +43,17 @@ if os.fork():
 signal.signal(signal.SIGCONT, lambda *_: None)
 libc = ctypes.CDLL(None)
 timer = ctypes.c_void_p()
-assert libc.timer_create(1, struct.pack("Pii48x", 0, signal.SIGCONT, 0), ctypes.byref(timer)) == 0
-assert libc.timer_settime(timer, 0, struct.pack("4l", 0, 20_000_000, 0, 20_000_000), None) == 0
+for tenths in range(1, 600):
+    assert libc.timer_create(1, struct.pack("Pii48x", 0, signal.SIGCONT, 0), ctypes.byref(timer)) == 0
+    assert libc.timer_settime(timer, 0, struct.pack("4l", 0, 0, tenths // 10, tenths % 10 * 10**8), None) == 0
 print("ready", flush=True)
 while True:
     time.sleep(0.01)
 """
-"""A program whose child has the kernel send it SIGCONT every 20 ms."""
+"""A program whose child has the kernel send it SIGCONT every 100 ms, for a minute.
+
+Each signal has its own timer, because SIGSTOP discards a pending SIGCONT, which can end a periodic timer.
+"""
 
 STALLS = {
     "terminal": "import termios; termios.tcflow(2, termios.TCOOFF)",
