@@ -27,7 +27,8 @@ from tests.support.real_cluster import APPROVE_ALL, Cluster, provisioned_cluster
 
 from replication import PermitClient
 from replication._util.files import write_private
-from replication._util.listener import listen_at
+from replication._util.http import connection_of
+from replication._util.listener import Connection, listen_at
 from replication.admin.addresses import pick_free_ports
 from replication.admin.node_options import NodeOptions
 from replication.admin.provision import configure
@@ -244,12 +245,14 @@ def test_node_votes_while_its_http_addresses_are_not_up(tmp_path: Path) -> None:
 
 def test_voter_spreads_consecutive_requests_over_connections_and_replaces_closed_ones(tmp_path: Path) -> None:
     (tmp_path / "token").write_text(secrets.token_hex(32))
-    connections = Counter[int]()
+    connections = Counter[Connection]()  # A port does not identify a connection, because the kernel reuses ports.
 
     async def respond(request: Request) -> Response:
-        assert request.client is not None
-        connections[request.client.port] += 1
-        is_old = connections[request.client.port] == 2
+        # Closing a connection with an unread body resets it, and the voter then sends the request a second time.
+        await request.body()
+        connection = connection_of(request.scope)
+        connections[connection] += 1
+        is_old = connections[connection] == 2
         body = json.dumps({"evaluation": {"result": None}, "checks": []})
         return Response(body, headers={"Connection": "close"} if is_old else None)
 
