@@ -659,6 +659,8 @@ MUTANTS_BY_TOPIC: Final = {
     "permits": (
         Mutant("permit-granted-below-quorum", VERDICTS, "",
                "permits/collector.py", "self._allow_count >= self._quorum", "self._allow_count >= self._quorum - 1"),
+        Mutant("call-reported-as-allowed-below-quorum", VERDICTS, "",
+               "schema/permits.py", "if allowed >= quorum:", "if allowed >= quorum - 1:"),
         Mutant("repeated-verdict-counted", VERDICTS, "",
                "permits/collector.py",
                "if voter not in self.missing:\n            return\n        self.missing.remove(",

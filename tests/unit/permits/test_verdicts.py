@@ -18,7 +18,7 @@ from tests.support.small_world import SmallWorld
 from replication import PermitClient
 from replication._util.codec import MalformedError
 from replication.consensus import VoteValue
-from replication.errors import InvalidToolCallError, PermitDeniedError
+from replication.errors import InvalidToolCallError, PermitDeniedError, PermitUnavailableError
 from replication.node.core.denials import DENIAL_WINDOW_MS
 from replication.node.core.permit_evaluator import (
     PermitEvaluator,
@@ -125,6 +125,23 @@ def test_denial_with_unreachable_voter_names_only_the_denying_voters() -> None:
     with pytest.raises(PermitDeniedError, match="m2, m3, m4") as denial:
         collector.permit()
     assert ("cannot be reached" in str(denial.value), denial.value.reasons["m1"]) == (False, "cannot be reached")
+
+
+@pytest.mark.parametrize(("voters", "quorum"), [(4, 3), (6, 4), (7, 5)])
+def test_permit_needs_allow_verdicts_from_a_full_quorum(voters: int, quorum: int) -> None:
+    builder = LedgerBuilder(voters)
+    request = call()
+    collector = VerdictCollector(request, builder.epoch)
+    *others, last = builder.epoch.ids[:quorum]
+    for voter in others:
+        collector.add(voter, signed(builder, voter, request), 0)
+    assert (collector.is_allowed, collector.outcome) == (False, None)
+    with pytest.raises(PermitUnavailableError):
+        collector.permit()
+
+    collector.add(last, signed(builder, last, request), 0)
+    assert (collector.is_allowed, collector.outcome) == (True, VerdictValue.ALLOW)
+    assert collector.permit().request == request
 
 
 def test_verdict_collector_counts_only_first_verdict_of_byzantine_voter() -> None:
