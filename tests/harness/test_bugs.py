@@ -11,10 +11,13 @@ import subprocess
 import symtable
 import sys
 from functools import cache
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 from tests.mutation.mutants import MUTANTS, MUTANTS_BY_TOPIC
 from tests.mutation.runner import REPOSITORY, Mutant, first_failure
+from tests.support.ledger_builder import LedgerBuilder
 
 from acp_harness.bugs import (
     BUGS,
@@ -31,6 +34,7 @@ from acp_harness.bugs import (
     inject,
 )
 from acp_harness.faults.scenario import find_scenario
+from acp_harness.simulation.attacks import BadFetch
 from acp_harness.simulation.enumeration import Case, rows
 from acp_harness.simulation.families import FAMILIES
 from acp_harness.simulation.signatures import fast_signatures
@@ -128,3 +132,24 @@ def test_mutation_runner_raises_on_invalid_mutant() -> None:
     broken = Mutant("broken", mutant.test_file, mutant.keyword, mutant.file, mutant.old, "if entry.no_such_field:")
     with pytest.raises(RuntimeError, match="AttributeError"):
         first_failure(broken)
+
+
+@pytest.mark.usefixtures("fast_signatures")
+def test_catch_up_scenario_first_serves_a_certificate_with_too_few_signatures() -> None:
+    """The scenario needs this forgery to detect `fetched-blocks-unchecked` reliably, and only its seed selects it."""
+    fault: Any = find_scenario(SCENARIO_BUGS["fetched-blocks-unchecked"][0]).faults[-1]
+    builder = LedgerBuilder()
+    builder.block()
+    [committed] = builder.committed
+    host = SimpleNamespace(
+        world=SimpleNamespace(coalition=None, names=builder.epoch.ids),
+        voter=fault.target,
+        endpoint=fault.target,
+        seed=fault.seed,
+        fire=lambda _: None,
+    )
+
+    [(block, certificate)] = BadFetch(host).serve([(committed.block, committed.certificate)])
+
+    assert block == committed.block
+    assert len(certificate.signatures) < builder.epoch.quorum
