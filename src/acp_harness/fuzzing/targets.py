@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError, Message
 from acp_harness.faults.scenario import parse_scenario, scenario_directory
 from acp_harness.fuzzing.corpus import CA_CERTIFICATE, NODE_CERTIFICATE, build_corpus, example
 from acp_harness.fuzzing.mutation import mutate_bytes, mutate_json, mutate_lines, mutate_message, random_bytes
-from replication._util.codec import MalformedError, decode, encode
+from replication._util.codec import MalformedError, decode, encode, normalize_text_file
 from replication._util.toml import ConfigError
 from replication.api import convert, methods
 from replication.crypto.pki import check_ca_bundle, check_certificate
@@ -119,7 +119,13 @@ def _command(raw: bytes) -> None:
 
 
 def _genesis(raw: bytes) -> None:
-    _require(build_genesis(parse_genesis(raw).document) == raw, "the decoder accepted a non-canonical genesis file")
+    genesis = parse_genesis(raw)
+    canonical = build_genesis(genesis.document)
+    # Editors and git may change the byte order mark and the line endings, which must not change the cluster's identity.
+    _require(
+        normalize_text_file(raw) == normalize_text_file(canonical), "the decoder accepted a non-canonical genesis file"
+    )
+    _require(genesis.raw == canonical, "the decoder kept a non-canonical genesis file")
 
 
 def _config(raw: bytes) -> None:
