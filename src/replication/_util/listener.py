@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
+import os
 import resource
 import socket
 import ssl
@@ -56,6 +57,12 @@ SWEEP_SECONDS: Final = 0.5
 
 RETRY_SECONDS: Final = 0.1
 """The pause after accept(2) fails for lack of file descriptors or memory."""
+
+PROBE_SECONDS: Final = 2.0
+"""The time for which `is_listening` waits for a connection."""
+
+MAX_SOCKET_PATH_BYTES: Final = 107
+"""The longest path that Linux accepts as the address of a Unix socket."""
 
 WARNING_INTERVAL_SECONDS: Final = 60.0
 
@@ -120,7 +127,8 @@ def listening(address: str, setting: str, mode: int = 0o666) -> Iterator[socket.
     with socket.socket(socket.AF_UNIX) as listener:
         try:
             _remove_stale_socket(path)
-            listener.bind(str(path))
+            with _socket_address(path) as short_path:
+                listener.bind(short_path)
             path.chmod(mode)
             listener.listen(BACKLOG)
         except OSError as error:
@@ -136,12 +144,40 @@ def listening(address: str, setting: str, mode: int = 0o666) -> Iterator[socket.
                     path.unlink()
 
 
+def is_listening(address: str) -> bool:
+    """Return whether a process accepts connections at ``host:port`` or ``unix:PATH``."""
+    try:
+        if address.startswith(UNIX):
+            with socket.socket(socket.AF_UNIX) as probe, _socket_address(Path(unix_socket_path(address))) as path:
+                probe.settimeout(PROBE_SECONDS)
+                probe.connect(path)
+        else:
+            socket.create_connection(split_address(address), PROBE_SECONDS).close()
+    except OSError:
+        return False
+    return True
+
+
+@contextmanager
+def _socket_address(path: Path) -> Iterator[str]:
+    """Yield a name for a socket file that fits into a socket address, however long the path of its directory is."""
+    if len(bytes(path)) <= MAX_SOCKET_PATH_BYTES:
+        yield str(path)
+        return
+    descriptor = os.open(path.parent, os.O_PATH | os.O_DIRECTORY)
+    try:
+        yield f"/proc/self/fd/{descriptor}/{path.name}"
+    finally:
+        os.close(descriptor)
+
+
 def _remove_stale_socket(path: Path) -> None:
     """Remove a socket file that a killed process left behind."""
     with socket.socket(socket.AF_UNIX) as probe:
         probe.setblocking(False)
         try:
-            probe.connect(str(path))
+            with _socket_address(path) as short_path:
+                probe.connect(short_path)
         except ConnectionRefusedError:
             if path.is_socket():
                 path.unlink()

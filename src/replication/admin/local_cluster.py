@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from replication._util.addresses import UNIX
 from replication.errors import OperatorError
 from replication.node.directory import NodeDirectory, read_pid
 
@@ -28,6 +29,9 @@ ACP: Final = (sys.executable, "-P", "-m", "replication.cli")
 
 Without -P, Python would search the working directory first and could import modules that another user put there.
 """
+
+SOCKET_FILE: Final = "agent.sock"
+"""The socket in the cluster directory at which the sidecar accepts any agent name."""
 
 _POLL_SECONDS: Final = 0.05
 _LOG_LINES: Final = 8
@@ -262,11 +266,17 @@ def is_gate(node_dir: Path) -> bool:
     return node_dir.name == "gate" and not NodeDirectory(node_dir).config.exists()
 
 
+def sidecar_address(directory: Path) -> str:
+    """Return the address at which agents reach the sidecar of the local cluster in `directory`."""
+    return f"{UNIX}{directory.resolve() / SOCKET_FILE}"
+
+
 def spawn_sidecar(gate: Path, options: Sequence[str] = (), *, is_attached: bool = False) -> subprocess.Popen[bytes]:
-    """Start the sidecar that keeps the status list in the gate directory of a local cluster up to date."""
+    """Start the sidecar of a local cluster, which serves agents and keeps the status list in `gate` up to date."""
     directory = gate.resolve()
     directory.mkdir(exist_ok=True)
-    command = (*ACP, "sidecar", "--dir", str(directory.parent), "--gate-dir", str(directory), *options)
+    listener = f"--agent=*={sidecar_address(directory.parent)}"
+    command = (*ACP, "sidecar", "--dir", str(directory.parent), "--gate-dir", str(directory), listener, *options)
     child = spawn_node(gate, command, is_attached=is_attached)
     NodeDirectory(gate).pid.write_text(str(child.pid), encoding="ascii")
     return child

@@ -12,11 +12,10 @@ from typing import Annotated, Final
 
 import typer
 
-from replication._util.addresses import UNIX
 from replication._util.escape import shell_quote
 from replication._util.plural import pluralize
 from replication.admin.dev_directory import CLUSTER_NAME, DEFAULT_DIRECTORY, claim, exclude_from_git
-from replication.admin.local_cluster import LocalCluster
+from replication.admin.local_cluster import LocalCluster, sidecar_address
 from replication.admin.monitor_file import MonitorOptions
 from replication.admin.provision import list_process_dirs
 from replication.api.messages import ClusterStatus
@@ -29,25 +28,18 @@ from replication.cli.options import (
     PolicyOption,
     ProfileOption,
     RulesOption,
-    parse_agent_name,
 )
 from replication.cli.output import CommandResult, note, print_results, show
 from replication.cli.sidecar import parse_listeners
-from replication.cli.sidecar_hook import is_listening
 from replication.cli.signals import StoppableRunner, interruptible, until_first_ends
 from replication.cli.up import keep_running, prepare_cluster, wait_for_cluster
 from replication.client import ClientConfig
-from replication.errors import CallerError, OperatorError
+from replication.errors import OperatorError
 from replication.ui.console.server import OPERATOR, serve_local
 from replication.ui.console.sessions import SessionStore
 
-SOCKET_FILE: Final = "agent.sock"
-"""The sidecar's socket in the cluster directory."""
-
 REDIRECT_FILE: Final = "sign-in.html"
 """The page in the cluster directory through which --open passes the link to the browser."""
-
-MAX_SOCKET_PATH_BYTES: Final = 107
 
 WARNING: Final = (
     "DEVELOPMENT MODE: One click votes for every voter. This mode cannot contain an agent that runs as the same user, "
@@ -69,14 +61,6 @@ def dev(
         int, typer.Option(help="Port of the console, or 0 for a free port.", metavar="PORT", min=0, max=65535)
     ] = 0,
     open_browser: Annotated[bool, typer.Option("--open", help="Open the console in the default browser.")] = False,
-    agent: Annotated[
-        str,
-        typer.Option(
-            help=f"Name of every caller at the sidecar's socket, DIR/{SOCKET_FILE}.",
-            metavar="NAME",
-            callback=parse_agent_name,
-        ),
-    ] = "agent",
     listen: Annotated[
         str | None, "Additional address of the sidecar, for callers with a token: HOST:PORT or unix:PATH.", "ADDRESS"
     ] = None,
@@ -103,26 +87,24 @@ def dev(
     directory = directory or DEFAULT_DIRECTORY
     if open_browser:
         sign_in.require_browser()
-    sidecar = _sidecar_address(directory)
-    parse_listeners(listen, [f"{agent}={sidecar}"], None)
+    sidecar = sidecar_address(directory)
+    parse_listeners(listen, [], None)
     monitor = MonitorOptions.read(profile, effects)
     with interruptible(), claim(directory, is_explicit=is_explicit):
         try:
             prepare_cluster(directory, policy, approvers, monitor, rules, name=CLUSTER_NAME)
         finally:
             exclude_from_git(directory)
-        options = [f"--agent={agent}={sidecar}", *([] if listen is None else [f"--listen={listen}"])]
+        options = [] if listen is None else [f"--listen={listen}"]
         cluster = LocalCluster(list_process_dirs(directory), is_attached=True, sidecar_options=options)
         with StoppableRunner() as runner, cluster:
             note("Starting the voters …")
             cluster.start()
             status = runner.run(wait_for_cluster(directory, cluster, timeout))
-            runner.run(_wait_for_sidecar(sidecar, cluster, timeout))
             document = {
                 "cluster_id": status.cluster_id,
                 "directory": directory.resolve(),
                 "sidecar": sidecar,
-                "agent": agent,
                 "started": {process_dir.name: pid for process_dir, pid in cluster.pids().items()},
                 "shadow_mode": status.shadow_mode,
             }
@@ -171,27 +153,6 @@ def _require_linux() -> None:
             f"acp dev needs Linux, but this system is {sys.platform}. Run it in WSL 2, or on a Linux host or virtual "
             "machine over SSH. The command then shows how to open the console in your browser."
         )
-
-
-def _sidecar_address(directory: Path) -> str:
-    """Return the address of the sidecar's socket. The path is relative only if the absolute path is too long."""
-    absolute = directory.resolve() / SOCKET_FILE
-    for path in (absolute, os.path.relpath(absolute)):
-        if len(os.fsencode(path)) <= MAX_SOCKET_PATH_BYTES:
-            return f"{UNIX}{path}"
-    raise CallerError(
-        f"The socket path {absolute} is longer than {MAX_SOCKET_PATH_BYTES} bytes. Specify a shorter --dir."
-    )
-
-
-async def _wait_for_sidecar(address: str, cluster: LocalCluster, seconds: float) -> None:
-    """Wait for the sidecar's socket. A status list from the previous run does not show that the sidecar is ready."""
-    deadline = asyncio.get_running_loop().time() + seconds
-    while not is_listening(address):
-        cluster.require_alive()
-        if asyncio.get_running_loop().time() > deadline:
-            raise OperatorError(f"The sidecar did not listen on {address} within {seconds:g} s. Raise --timeout.")
-        await asyncio.sleep(0.05)
 
 
 def _describe(directory: Path, status: ClusterStatus) -> Iterator[str]:

@@ -31,6 +31,7 @@ from replication.cli.options import (
 from replication.cli.output import CommandResult
 from replication.cli.signals import until_stopped
 from replication.cli.status_list import MetricsOption, ObjectionMetrics, serve_metrics
+from replication.consensus.model import EVERY_TARGET
 from replication.errors import CallerError, NotFoundError
 from replication.sidecar.callers import ListenerSettings
 from replication.sidecar.follower import Follower
@@ -52,7 +53,7 @@ def sidecar(
     agent: Annotated[
         list[str] | None,
         "Name of every caller at --listen, which then needs no token. NAME=ADDRESS adds a listener for that agent "
-        "instead, and can be repeated.",
+        "instead, and can be repeated. The name * lets the callers of a Unix socket act as any agent.",
         "NAME[=ADDRESS]",
     ] = None,
     forward_auth: Annotated[
@@ -72,9 +73,9 @@ def sidecar(
     The sidecar keeps this host's copy of the status list up to date. If another process already does that, the sidecar
     takes over when that process stops. Without an address to listen on, the sidecar does nothing else.
 
-    With an address, the sidecar also requests permits with the enforcer certificate in --dir. A caller cannot choose
-    its agent name: --agent or a token from `acp sidecar token` fixes the name. GET /healthz reports the sidecar's
-    health, and GET /openapi.json describes its API.
+    With an address, the sidecar also requests permits with the enforcer certificate in --dir. --agent or a token from
+    `acp sidecar token` fixes the agent's name. Only at a socket with --agent '*' can every caller choose its name. GET
+    /healthz reports the sidecar's health, and GET /openapi.json describes its API.
 
     For each --agent, GET /gate/NAME at the address of --metrics succeeds only while that agent may run. Use it as the
     liveness probe of the agent's container.
@@ -131,7 +132,7 @@ def parse_listeners(listen: str | None, agents: list[str], forward_auth: str | N
     names = []
     for text in agents:
         if pair := re.fullmatch(r"(.+?)=(unix:.+|[^=]+:[0-9]+)", text):
-            listeners.append(ListenerSettings(pair[2], "--agent", stored_agent_name(pair[1])))
+            listeners.append(_listener(pair[2], "--agent", pair[1]))
         else:
             names.append(text)
     if len(names) > (listen is not None):
@@ -139,7 +140,7 @@ def parse_listeners(listen: str | None, agents: list[str], forward_auth: str | N
             f"--agent {names[-1]!s:.100} has no address of its own. Use --agent NAME=ADDRESS or --listen."
         )
     if listen is not None:
-        listeners.insert(0, ListenerSettings(listen, "--listen", stored_agent_name(names[0]) if names else None))
+        listeners.insert(0, _listener(listen, "--listen", names[0] if names else None))
     if forward_auth is not None:
         listeners.append(ListenerSettings(forward_auth, "--forward-auth", is_forward_auth=True))
     for listener in listeners:
@@ -147,12 +148,18 @@ def parse_listeners(listen: str | None, agents: list[str], forward_auth: str | N
     return listeners
 
 
+def _listener(address: str, option: str, agent: str | None) -> ListenerSettings:
+    if agent == EVERY_TARGET:
+        return ListenerSettings(address, option, accepts_any_agent=True)
+    return ListenerSettings(address, option, None if agent is None else stored_agent_name(agent))
+
+
 def _check_listener(listener: ListenerSettings) -> None:
     if listener.address == "unix:" or not (listener.is_unix or is_address(listener.address)):
         raise CallerError(f"{listener.address!r:.200} is not valid for {listener.option}. Use HOST:PORT or unix:PATH.")
-    if listener.agent is None:
-        return
-    if not _is_local(listener):
+    if listener.accepts_any_agent and not listener.is_unix:
+        raise CallerError(f"Every user who can reach {listener.address} could act as any agent. Use unix:PATH.")
+    if listener.agent is not None and not _is_local(listener):
         raise CallerError(
             f"Every host that can reach {listener.address} could act as {listener.agent}. Use a loopback address or a "
             "Unix socket, or omit --agent and give the agent a token from acp sidecar token."
@@ -165,7 +172,7 @@ def _is_local(listener: ListenerSettings) -> bool:
 
 def _tokens(directory: Path | None, listeners: list[ListenerSettings]) -> TokenStore | None:
     if directory is None:
-        if any(listener.agent is None for listener in listeners):
+        if any(listener.needs_token for listener in listeners):
             raise CallerError("The sidecar needs a directory for the tokens of its callers. Specify --dir DIR.")
         return None
     tokens = TokenStore(directory)
@@ -199,7 +206,7 @@ def _enforcer(directory: Path | None, gate: Gate) -> PermitEnforcer:
 
 def _advise(listeners: list[ListenerSettings], directory: Path | None, tokens: TokenStore | None) -> None:
     """Log what the operator has to do next, and which listeners are exposed."""
-    if tokens is not None and any(listener.agent is None for listener in listeners) and not tokens.grants():
+    if tokens is not None and any(listener.needs_token for listener in listeners) and not tokens.grants():
         _log.warning(
             "callers need a token, and none exists yet. Create one with: acp sidecar token AGENT --dir %s (no restart "
             "is needed). If only one agent uses --listen, you can add --agent NAME instead",

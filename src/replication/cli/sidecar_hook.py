@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import socket
+import sys
 from pathlib import Path
 from typing import Annotated, Literal
 
 import typer
 
-from replication._util.addresses import UNIX, is_address, split_address, unix_socket_path
+from replication._util.addresses import is_address, unix_socket_path
 from replication._util.escape import shell_quote
 from replication.cli.options import JsonOption
 from replication.cli.output import CommandResult, print_verbatim
 from replication.errors import CallerError
-
-PROBE_SECONDS = 2.0
-"""The time in seconds that --install waits for a connection to the sidecar."""
 
 ClientArgument = Annotated[
     Literal["claude-code", "codex", "gemini-cli"],
@@ -46,6 +43,7 @@ def hook(
         acp sidecar hook gemini-cli --sidecar unix:cluster/gemini.sock --install --scope project
         acp sidecar hook codex --sidecar 127.0.0.1:8090 --token-file codex.token
     """
+    from replication._util.listener import is_listening
     from replication.sidecar.hook_config import configuration, configuration_lines, hook_command
     from replication.sidecar.hook_install import install_hook
 
@@ -71,20 +69,6 @@ def hook(
     return CommandResult(installation, messages=messages)
 
 
-def is_listening(address: str) -> bool:
-    """Return whether a process accepts connections at `unix:PATH` or `HOST:PORT`."""
-    try:
-        if address.startswith(UNIX):
-            with socket.socket(socket.AF_UNIX) as probe:
-                probe.settimeout(PROBE_SECONDS)
-                probe.connect(unix_socket_path(address))
-        else:
-            socket.create_connection(split_address(address), PROBE_SECONDS).close()
-    except OSError:
-        return False
-    return True
-
-
 def _absolute_address(address: str) -> str:
     path = address.removeprefix("unix:")
     if path == address and is_address(address):
@@ -92,7 +76,7 @@ def _absolute_address(address: str) -> str:
     if path in (address, ""):
         raise CallerError(f"--sidecar {address!r:.200} is not a valid address. Use unix:PATH or HOST:PORT.")
     absolute = Path(unix_socket_path(address)).absolute()
-    if len(bytes(absolute)) > 103:  # the limit of macOS; Linux allows 107 bytes
+    if sys.platform != "linux" and len(bytes(absolute)) > 103:  # the limit of macOS
         raise CallerError(f"The socket path {absolute} is longer than 103 bytes. Use a shorter path for the sidecar.")
     return f"unix:{absolute}"
 

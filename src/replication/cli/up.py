@@ -10,11 +10,12 @@ from typing import Annotated, Any
 
 from replication._util.addresses import split_address
 from replication._util.escape import shell_quote
+from replication._util.listener import is_listening
 from replication._util.plural import pluralize
 from replication.admin.ca import is_ca_dir
 from replication.admin.enrollment import renew_expiring
 from replication.admin.known_clusters import remember
-from replication.admin.local_cluster import LocalCluster, is_gate, running_pid
+from replication.admin.local_cluster import LocalCluster, is_gate, running_pid, sidecar_address
 from replication.admin.monitor_file import MonitorOptions, cluster_monitor_file, monitor_copy, with_monitor_file
 from replication.admin.node_policy import PolicyChange, apply_cluster_policy, require_same_approvers, validate_policy
 from replication.admin.provision import list_node_dirs, list_process_dirs, parse_policy, provision_cluster
@@ -73,6 +74,8 @@ def up(
     If the directory does not contain a cluster, the command creates one. Stop the cluster with Ctrl-C, or with `acp
     down` if you used --detach.
 
+    The command also runs a sidecar. Agents of your user reach it at DIR/agent.sock, where they can use any agent name.
+
     The default policy is the built-in monitor, which compares each tool call with the conversation that led to it. The
     command writes its settings to monitor.toml in the directory. To change them, or the file that you passed to
     --policy, edit the file and run `acp policy reload`.
@@ -104,7 +107,7 @@ def up(
             raise
         pids = {node_dir.name: pid for node_dir, pid in cluster.pids().items()}
         document = {"cluster_id": status.cluster_id, "directory": directory, "started": pids}
-        document["shadow_mode"] = status.shadow_mode
+        document |= {"sidecar": sidecar_address(directory), "shadow_mode": status.shadow_mode}
         nodes_started = sum(not is_gate(node_dir) for node_dir in started)
         yield CommandResult(document, messages=_describe_running_cluster(directory, status, nodes_started, detach))
         if not detach:
@@ -140,10 +143,22 @@ def prepare_cluster(
 
 
 async def wait_for_cluster(directory: Path, cluster: LocalCluster, seconds: float) -> ClusterStatus:
-    """Wait until the nodes are ready and the sidecar has a valid status list, and return the cluster's status."""
+    """Wait until the nodes are ready and the sidecar can serve agents, and return the cluster's status."""
     survey = await wait_until_ready(ClientConfig.from_directory(directory), cluster.require_alive, seconds)
     await _wait_for_gate(directory, cluster, seconds)
+    await _wait_for_socket(directory, cluster, seconds)
     return survey.status
+
+
+async def _wait_for_socket(directory: Path, cluster: LocalCluster, seconds: float) -> None:
+    """Wait for the sidecar's socket. A status list from the previous run does not show that the sidecar is ready."""
+    address = sidecar_address(directory)
+    deadline = time.monotonic() + seconds
+    while not is_listening(address):
+        cluster.require_alive()
+        if time.monotonic() > deadline:
+            raise OperatorError(f"The sidecar did not listen on {address} within {seconds:g} s. Raise --timeout.")
+        await asyncio.sleep(0.05)
 
 
 async def _wait_for_gate(directory: Path, cluster: LocalCluster, seconds: float) -> None:
@@ -231,6 +246,7 @@ def _describe_running_cluster(directory: Path, status: ClusterStatus, started: i
     yield from up_shadow.describe_shadow_mode(directory, status)
     yield "Next steps:" if detach else "Next steps, in another terminal:"
     yield f"  export ACP_DIR={shell_quote(directory.resolve())}"
+    yield f"  export ACP_SIDECAR={shell_quote(sidecar_address(directory))}    # for PermitClient() in your agents"
     yield from up_shadow.suggest_commands(directory) if status.shadow_mode else _COMMANDS_TO_TRY
     yield (
         f"Stop the cluster with: acp down --dir {shell_quote(directory)}" if detach else "Stop the cluster with Ctrl-C."

@@ -126,11 +126,12 @@ class RedeemBody(CallBody, frozen=True, kw_only=True):
     permit: Annotated[str, Meta(description="A permit whose audience is this sidecar.")]
 
 
-class Allowed(Struct, frozen=True):
+class Allowed(Struct, frozen=True, omit_defaults=True):
     """The tool may run once, now, with the arguments of the request."""
 
     outcome: Literal["allowed"]
     permit: Annotated[str, Meta(description="The signed permit. Keep the text unchanged.")]
+    warning: Annotated[str, Meta(description="Present if only shadow mode allowed the call. Log it.")] = ""
 
 
 class Replaced(Struct, frozen=True):

@@ -42,6 +42,7 @@ from replication.permits.calls import ToolCall, UnknownTranscriptError
 from replication.permits.remote import ERROR_CLASSES, Outcome, Refusal
 from replication.permits.values import parse_json
 from replication.schema.messages import MessageError, from_messages
+from replication.schema.permits import VerdictValue, summarize_reasons
 from replication.schema.transcript_cache import TranscriptCache, TranscriptQuotaError
 from replication.schema.transcripts import Transcript, TranscriptEntry, limited
 from replication.sidecar.accounts import Account, metered
@@ -295,6 +296,18 @@ class Request:
             except PermitPendingError:
                 self._account.charge(PROPOSAL_SECONDS)
                 raise
+
+    def shadow_warning(self, permit: Permit) -> str:
+        """Return a warning if only shadow mode allowed the call of a permit, or else an empty string."""
+        verdicts = {voter: proof.verdict for voter, proof in permit.verdicts.items()}
+        waived = {voter: verdict.reason for voter, verdict in verdicts.items() if verdict.opinion != verdict.value}
+        if permit.certificate or not waived:
+            return ""
+        allowed = sum(verdict.opinion is VerdictValue.ALLOW for verdict in verdicts.values())
+        if allowed >= self._backend.gate.voters().quorum:
+            return ""
+        call = f"{permit.request.agent} to call {permit.request.tool}"
+        return printable(f"only shadow mode allowed {call}: {summarize_reasons(waived)}")
 
     async def is_approved(self, call: ToolCall) -> bool:
         """Return whether approvers have approved a pending call, without redeeming the approval.

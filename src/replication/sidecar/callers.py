@@ -1,7 +1,8 @@
 """The sidecar's listeners, and the authentication of their callers.
 
 A caller never chooses its name. The listener or a token fixes the name, and the caller can only append sub-agent parts.
-The exception is a gateway, which the operator trusts to name agents by giving it a gateway token.
+The exceptions are the callers that the operator trusts to name agents: the holder of a gateway token, and the sidecar's
+own user at a socket for any agent.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import Final
 from replication._util.addresses import UNIX
 from replication.consensus.families import AGENT_FORM, covers, is_agent
 from replication.consensus.model import EVERY_TARGET
-from replication.errors import InvalidToolCallError, PermitDeniedError, PermitUnavailableError
+from replication.errors import CallerError, InvalidToolCallError, PermitUnavailableError
 from replication.sidecar.tokens import Grant, TokenStore
 
 AGENT_HEADER: Final = "X-Agent-Id"
@@ -27,6 +28,14 @@ class NotAuthenticatedError(PermitUnavailableError, reason="SIDECAR_TOKEN_REFUSE
     """
 
 
+class _WrongAgentError(CallerError, InvalidToolCallError):
+    """A request names an agent that the caller may not act as.
+
+    Every adapter refuses it like any invalid call. Its code is that of `CallerError`, so that a client reports the
+    mistake to its programmer and not to the model.
+    """
+
+
 @dataclass(frozen=True, slots=True)
 class ListenerSettings:
     """One address of the sidecar."""
@@ -36,9 +45,16 @@ class ListenerSettings:
     option: str
     """The command-line option that configures the listener, for error messages."""
     agent: str | None = None
-    """The name of every caller, or None if callers need a token."""
+    """The name of every caller, or None if the listener does not fix the name."""
     is_forward_auth: bool = False
     """Whether the listener serves forward authentication instead of all other adapters."""
+    accepts_any_agent: bool = False
+    """Whether a caller without a token may act as any agent."""
+
+    @property
+    def needs_token(self) -> bool:
+        """Whether callers need a token. Otherwise, the right to connect is the only authentication."""
+        return self.agent is None and not self.accepts_any_agent
 
     @property
     def is_unix(self) -> bool:
@@ -51,7 +67,7 @@ class Caller:
     """An authenticated caller."""
 
     family: str
-    """The caller may act as this agent and its sub-agents. It is `*` for a gateway that has not named an agent yet."""
+    """The caller may act as this agent and its sub-agents. It is `*` if the caller has yet to name an agent."""
     account: str
     """The name of the account that pays for the request."""
     fixed_parts: int
@@ -64,19 +80,22 @@ class Caller:
             name: The full name that the request states, or an empty string for the caller's own name.
 
         Raises:
-            InvalidToolCallError: The name is invalid, or a gateway stated none.
-            PermitDeniedError: The name is outside the caller's family.
+            InvalidToolCallError: The name is invalid, is outside the caller's family, or is needed and missing.
         """
         if not name and self.family == EVERY_TARGET:
-            raise InvalidToolCallError(f"a gateway must name the agent, for example in the header {AGENT_HEADER}")
+            raise InvalidToolCallError(f"the request must name the agent, for example in the header {AGENT_HEADER}")
         name = name or self.family
         if not is_agent(name):
             raise InvalidToolCallError(f"the agent name {name!r:.80} is invalid: it must be {AGENT_FORM}")
         if not covers(self.family, name):
-            raise PermitDeniedError(
+            raise _WrongAgentError(
                 f"this caller is {self.family} and may not act as {name}. Use {self.family} or {self.family}/NAME"
             )
         return name
+
+
+ANY_AGENT: Final = Caller(EVERY_TARGET, EVERY_TARGET, 1)
+"""A caller at a socket for any agent whose request has neither a token nor the header that names the agent."""
 
 
 def authenticate(head: bytes, listener: ListenerSettings, tokens: TokenStore | None) -> Caller:
@@ -86,7 +105,9 @@ def authenticate(head: bytes, listener: ListenerSettings, tokens: TokenStore | N
         PermitError: The token is missing or invalid, or the request names an agent that the caller may not act as.
     """
     grant = _grant(head, listener, tokens)
-    if grant.is_gateway:
+    if grant is None:
+        caller = ANY_AGENT
+    elif grant.is_gateway:
         caller = Caller(EVERY_TARGET, f"{EVERY_TARGET}/{grant.name}", 1)  # No agent can have this name.
     else:
         caller = Caller(grant.name, grant.name, grant.name.count("/") + 1)
@@ -97,13 +118,15 @@ def authenticate(head: bytes, listener: ListenerSettings, tokens: TokenStore | N
     if len(names) > 1 or not names[0] or "," in names[0]:
         raise InvalidToolCallError(f"the header {AGENT_HEADER} must name exactly one agent")
     agent = caller.agent(names[0])
-    return Caller(agent, agent.partition("/")[0] if grant.is_gateway else caller.account, caller.fixed_parts)
+    account = agent.partition("/")[0] if caller.family == EVERY_TARGET else caller.account
+    return Caller(agent, account, caller.fixed_parts)
 
 
-def _grant(head: bytes, listener: ListenerSettings, tokens: TokenStore | None) -> Grant:
+def _grant(head: bytes, listener: ListenerSettings, tokens: TokenStore | None) -> Grant | None:
+    """Return the identity that the listener or the token proves, or None if the listener lets the caller choose."""
     token = _path_token(head) if listener.is_forward_auth else _bearer_token(head)
-    if token is None and listener.agent is not None:
-        return Grant(listener.agent)
+    if token is None and not listener.needs_token:
+        return None if listener.agent is None else Grant(listener.agent)
     grant = tokens.look_up(token) if token and tokens else None
     if grant is None:
         problem = "the sidecar needs a token" if token is None else "the sidecar token is unknown or revoked"

@@ -28,6 +28,9 @@ MAX_RESPONSE_BYTES = 65536
 MAX_LINKS = 40
 MAX_NAME_BYTES = 255
 
+MAX_SOCKET_PATH_BYTES = 103
+"""The longest path that every system accepts as the address of a socket. Only Linux can reach a longer one."""
+
 NO_TRANSCRIPT = "--no-transcript"
 CHUNK_BYTES = 4 * 2**20
 MAX_SUB_AGENT_FILES = 8
@@ -132,11 +135,22 @@ def _locations(client: str, event: dict[str, object]) -> str:
     return f'"project":{project_json},"paths":[{",".join(paths_json)}]'
 
 
+def _connect_unix(path: str) -> _socket.socket:
+    connection = _socket.socket(_socket.AF_UNIX)
+    if len(os.fsencode(path)) <= MAX_SOCKET_PATH_BYTES:
+        connection.connect(path)
+        return connection
+    descriptor = os.open(path, os.O_PATH)
+    try:
+        connection.connect(f"/proc/self/fd/{descriptor}")
+    finally:
+        os.close(descriptor)
+    return connection
+
+
 def _connect(address: str) -> _socket.socket:
     if address.startswith("unix:"):
-        connection = _socket.socket(_socket.AF_UNIX)
-        connection.connect(address.removeprefix("unix:"))
-        return connection
+        return _connect_unix(address.removeprefix("unix:"))
     host, _, port = address.rpartition(":")
     connection = _socket.socket(_socket.AF_INET6 if host.startswith("[") else _socket.AF_INET)
     connection.connect((host.strip("[]"), int(port)))

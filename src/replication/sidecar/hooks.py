@@ -25,6 +25,7 @@ from replication.permits.collection.session_files import Session, parse_lines
 from replication.permits.remote import Outcome
 from replication.permits.values import encode_arguments
 from replication.sidecar.adapter import Request, Response, Route, describe, error_response, json_response, read_body
+from replication.sidecar.callers import ANY_AGENT
 from replication.sidecar.hook_client import DEADLINE_SECONDS, PATH_ARGUMENTS, PERMITTED_BODY
 from replication.sidecar.hook_config import EVENTS, ClientName
 
@@ -134,7 +135,8 @@ def read_call(raw: bytes, client: ClientName, agent: str, sidecar_dir: str) -> t
 
 async def _handle(client: ClientName, request: Request) -> Response:
     request.require_json()
-    call, name = await request.parse(read_call, client, request.caller.agent(), request.sidecar_dir)
+    agent = request.caller.agent(client if request.caller == ANY_AGENT else "")  # A hook event names no agent.
+    call, name = await request.parse(read_call, client, agent, request.sidecar_dir)
     session = request.histories.get(request.caller.account, (client, call.conversation))
     if session is not None and name is not None:
         call = structs.replace(call, transcript=session.transcript(name))

@@ -123,7 +123,7 @@ async def _permit(request: Request) -> Response:
         return error_response(error, error.idempotency_key or call.idempotency_key)
     if bytes(permit.request.arguments) != call.arguments:
         return json_response(Replaced("replaced", permit.text), HTTPStatus.UNPROCESSABLE_ENTITY)
-    return json_response(Allowed("allowed", permit.text))
+    return json_response(Allowed("allowed", permit.text, request.shadow_warning(permit)))
 
 
 async def _redeem(request: Request) -> Response:
@@ -178,9 +178,9 @@ _OPERATIONS: Final[dict[Route, tuple[str, type | None, type]]] = {
 ROUTES: Final = (*_OPERATIONS, Route("GET", "/openapi.json", _openapi, is_public=True))
 
 _REFUSALS: Final = {
-    "400": "The request is malformed or ambiguous, or continues an unknown transcript.",
+    "400": "The request is malformed or ambiguous, continues an unknown transcript, or names another caller's agent.",
     "401": "The token is missing, unknown or revoked.",
-    "403": "The call is denied, or the caller may not act as this agent.",
+    "403": "The call is denied.",
     "409": "The call is waiting for approvers. Repeat the request with the `idempotency_key` of the response.",
     "503": "The call was neither allowed nor denied, because of an outage or a quota.",
 }

@@ -55,9 +55,11 @@ async def serve(
 def _describe(settings: ListenerSettings) -> str:
     if settings.is_forward_auth:
         return f"{settings.address} for forward authentication"
+    if settings.accepts_any_agent:
+        return f"{settings.address} for any agent"
     return f"{settings.address} for {settings.agent or 'callers with a token'}"
 
 
 def _listen(settings: ListenerSettings) -> AbstractContextManager[socket.socket]:
     # Without a token, the right to open the socket is the only authentication.
-    return listening(settings.address, settings.option, 0o666 if settings.agent is None else 0o600)
+    return listening(settings.address, settings.option, 0o666 if settings.needs_token else 0o600)
