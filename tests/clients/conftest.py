@@ -4,7 +4,6 @@ The programs are in `.venv-clients`, or in the directory that `CLIENTS_DIR` name
 
     node_modules/   the npm packages of `package.json`
     programs/bin/   Node.js, Traefik and Caddy from conda-forge
-    python/NAME/    one Python environment for each `requirements/NAME.lock`
 
 A test whose program is missing reports NOT RUN. The fixtures have session scope, so any other fixture can use them.
 """
@@ -50,16 +49,3 @@ def node_modules() -> Path:
     if not (CLIENTS_DIR / ".npm").exists():
         _missing("node_modules")
     return CLIENTS_DIR / "node_modules"
-
-
-@pytest.fixture(scope="session")
-def python_environment() -> Callable[[str], Path]:
-    """Return a function that finds the `bin` directory of the environment built from `requirements/NAME.lock`."""
-
-    def find(name: str) -> Path:
-        environment = CLIENTS_DIR / "python" / name
-        if not (environment / ".ready").exists():
-            _missing(f"the Python environment {name}")
-        return environment / "bin"
-
-    return find

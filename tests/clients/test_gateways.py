@@ -1,4 +1,4 @@
-"""The example configurations for Traefik and Caddy, and the example AuthZEN client, with a real sidecar and voters."""
+"""The example configurations for Traefik and Caddy, with a real sidecar and voters."""
 
 from __future__ import annotations
 
@@ -14,10 +14,8 @@ from tests.support.nginx import running
 from tests.support.permits import RunningSidecar, approvers_decide, bank_cluster, running_sidecar
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
 from tests.support.sidecar import (
-    EXAMPLES,
     Reply,
     ask,
-    check_agent_example,
     example_bank,
     free_address,
     gateway_example,
@@ -25,8 +23,6 @@ from tests.support.sidecar import (
 )
 
 pytestmark = pytest.mark.cluster
-
-AUTHZEN_AGENT = EXAMPLES / "agents" / "authzen_agent.py"
 
 
 class Site(NamedTuple):
@@ -138,39 +134,3 @@ def test_caddy_example_blocks_quarantined_agents(site: Site, program: Callable[[
             assert status("agent-7", line) == 403
             assert status("unknown", line) == 400
         assert status("agent-8") == 200
-
-
-def test_apparitor_example_gets_permits_and_waits_for_approval(
-    site: Site, python_environment: Callable[[str], Path]
-) -> None:
-    check_agent_example([python_environment("apparitor") / "python", AUTHZEN_AGENT], site.cluster, site.sidecar)
-
-
-APPARITOR_VARIANTS = """
-import asyncio, json, sys
-from apparitor.config import ScannerConfig
-from apparitor.engine import AuthorizationEngine
-
-async def verdict(calls, **settings):
-    headers = {"Authorization": "Bearer " + sys.argv[2]}
-    config = ScannerConfig(pdp_url="http://" + sys.argv[1], allow_insecure_pdp=True, agent_id="agent-7",
-                           default_headers=headers, read_timeout_s=60, request_budget_s=60, **settings)
-    calls = [{"type": "function", "function": {"name": "pay", "arguments": json.dumps(call)}} for call in calls]
-    print((await AuthorizationEngine(config).evaluate_tool_calls(calls)).verdict.name)
-
-asyncio.run(verdict([{"amount": 1}, {"amount": 2}], redact_arguments=False))
-asyncio.run(verdict([{"amount": 1}, {"amount": 9000}], redact_arguments=False))
-asyncio.run(verdict([{"amount": 1}]))
-asyncio.run(verdict([{"amount": 1, "note": "n" * 5000}], redact_arguments=False))
-"""
-
-
-def test_apparitor_batch_works_and_redacted_or_truncated_call_is_blocked(
-    site: Site, python_environment: Callable[[str], Path]
-) -> None:
-    python = python_environment("apparitor") / "python"
-    command = [str(python), "-c", APPARITOR_VARIANTS, site.sidecar.address, site.sidecar.token("agent-7")]
-    result = subprocess.run(command, capture_output=True, text=True, check=True, env={})
-    assert result.stdout.split() == ["ALLOW", "BLOCK", "BLOCK", "BLOCK"]
-    with site.cluster.client() as client:
-        assert not list(client.list_proposals("open")), "approvers must never see placeholders instead of values"

@@ -1,4 +1,4 @@
-"""Tests of remote policies against OPA, the AuthZEN API of the sidecar, monitor workers and hostile servers."""
+"""Tests of remote policies against OPA, a scripted AuthZEN server, monitor workers and hostile servers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,6 @@ import httpx2
 import pytest
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
-from tests.support.permits import bank_cluster, running_sidecar
 from tests.support.policy_servers import (
     call,
     evaluate_all,
@@ -142,15 +141,34 @@ def test_cluster_with_opa_policy_allows_denies_and_reviews(opa: Callable[..., Po
 # -------------------------------------------------------------------------------------------------------------- AuthZEN
 
 
-@pytest.mark.cluster
-def test_authzen_policy_against_sidecar_follows_its_outcomes(tmp_path: Path, token_file: Path) -> None:
-    with bank_cluster(tmp_path) as bank, running_sidecar(bank) as sidecar:
-        policy = http_policy("authzen", f"http://{sidecar.address}/access/v1/evaluation", token_file=str(token_file))
-        [unauthenticated] = evaluate_all(policy, call(amount=900))
-        token_file.write_text(sidecar.token("agent-7"))
-        evaluations = evaluate_all(policy, *(call(amount=amount) for amount in (900, 9000, 4200)))
+def test_authzen_policy_sends_standard_request_and_follows_each_answer(token_file: Path) -> None:
+    answers: list[tuple[dict[str, Any], str]] = [
+        ({"decision": True}, "approve"),
+        ({"decision": False}, "reject"),
+        ({"decision": False, "context": {"outcome": "review"}}, "none"),
+        ({"decision": False, "context": {"outcome": "pending"}}, "none"),
+    ]
+    received = []
+
+    async def respond(request: Request) -> Response:
+        if request.headers.get("Authorization") != f"Bearer {token_file.read_text().strip()}":
+            return Response(status_code=401)
+        received.append(await request.json())
+        return JSONResponse(answers[len(received) - 1][0])
+
+    with scripted_server(respond) as server:
+        url = f"http://127.0.0.1:{server.port}/access/v1/evaluation"
+        [unauthenticated] = evaluate_all(http_policy("authzen", url), call(amount=900))
+        policy = http_policy("authzen", url, token_file=str(token_file))
+        evaluations = evaluate_all(policy, *(call(amount=900) for _ in answers))
     assert (unauthenticated.result, unauthenticated.is_lost) == (None, True)
-    assert list(map(vote_of, evaluations)) == ["approve", "reject", "none"]
+    assert list(map(vote_of, evaluations)) == [vote for _, vote in answers]
+    assert (received[0]["subject"], received[0]["action"]) == ({"type": "agent", "id": "agent-7"}, {"name": "call"})
+    assert received[0]["resource"] == {
+        "type": "tool",
+        "id": "transfer_funds",
+        "properties": {"arguments": {"amount": 900}},
+    }
 
 
 # ------------------------------------------------------------------------------------------------------ hostile servers

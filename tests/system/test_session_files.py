@@ -1,4 +1,4 @@
-"""Tests how a real sidecar follows conversations: session files that lag, change or stall, and LiteLLM's requests."""
+"""Tests how a real sidecar follows conversations: session files that lag, change or stall."""
 
 from __future__ import annotations
 
@@ -138,23 +138,3 @@ def test_sidecar_neither_opens_named_file_nor_shares_sessions(client: Client) ->
     body = {"project": "/", "paths": ["/"], "has_transcript": True, "event": other.event("1")}
     assert other.post("", json=body).status_code == 200
     assert (other.recording.received(other.agent)[-1].entries, other.offset()) == (None, 0)
-
-
-@pytest.mark.parametrize(
-    ("prompts", "setting", "kinds"),
-    [(["a"], "on", ["user"]), (["a", "b"], "on", ["user", "gap"]), (["a"], "off", None), ([], "on", None)],
-)
-def test_litellm_response_has_transcript_only_of_its_own_request(
-    client: Client, prompts: list[str], setting: str, kinds: list[str] | None
-) -> None:
-    url = f"http://{client.sidecar.address}/beta/litellm_basic_guardrail_api"
-    headers = {"Authorization": f"Bearer {client.token}", "X-Acp-Transcript": setting}
-    phases: list[dict[str, Any]] = [
-        {"input_type": "request", "structured_messages": [{"role": "user", "content": text}]} for text in prompts
-    ]
-    phases.append({"input_type": "response", "tool_calls": [{"function": {"name": "pay", "arguments": "{}"}}]})
-    for phase in phases:
-        body = phase | {"request_data": {}, "litellm_call_id": "1"}
-        assert httpx2.post(url, json=body, headers=headers, trust_env=False, timeout=60).json() == {"action": "NONE"}
-    (request,) = client.recording.received(client.agent)
-    assert (None if request.entries is None else [kind for kind, _, _ in request.entries]) == kinds

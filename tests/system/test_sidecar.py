@@ -1,4 +1,4 @@
-"""The sidecar's adapters with real voters: the native API, AuthZEN and forward authentication."""
+"""The sidecar's adapters with real voters: the native API and forward authentication."""
 
 from __future__ import annotations
 
@@ -148,76 +148,6 @@ def test_permit_client_through_sidecar_follows_call_life_cycle(cluster: Cluster,
         cluster.settle()
         approvers_decide(cluster, "remote")
         assert permits.admit(replace(first, arguments=b'{"amount":2002}'), 30).arguments == {"amount": 2001}
-
-
-def evaluation(amount: object, subject: str = "zen", kind: str = "agent", **fields: object) -> dict[str, Any]:
-    resource = {"type": "tool", "id": "pay", "properties": {"arguments": {"amount": amount}}}
-    return {"subject": {"type": kind, "id": subject}, "action": {"name": "call"}, "resource": resource, **fields}
-
-
-def test_authzen_evaluation_distinguishes_outcomes(cluster: Cluster, sidecar: RunningSidecar) -> None:
-    agent_token = sidecar.token("zen")
-    metadata = ask(sidecar.address, "/.well-known/authzen-configuration", host=sidecar.address).json
-    path = metadata["access_evaluation_endpoint"].removeprefix(f"http://{sidecar.address}")
-
-    def send(body: object, *lines: str, token: str = agent_token) -> Reply:
-        return ask(sidecar.address, path, body, *lines, token=token)
-
-    def outcome(reply: Reply) -> tuple[int, bool, str]:
-        return reply.status, reply.json["decision"], reply.json["context"]["outcome"]
-
-    allowed = send(evaluation(900, unknown_field=1), "X-Request-ID: r-1")
-    assert (outcome(allowed), allowed.headers["X-Request-ID"]) == ((200, True, "allowed"), "r-1")
-    assert outcome(send(evaluation(9000))) == (200, False, "denied")
-    assert outcome(send(evaluation(900, "other"))) == (200, False, "denied")
-    gateway = sidecar.token("pep", is_gateway=True)
-    assert outcome(send(evaluation(900, "other"), token=gateway)) == (200, True, "allowed")
-    assert send(evaluation(900, "anna", "user"), token=gateway).status == 400
-    assert send(evaluation(900), "Content-Type: text/plain").status == 400
-    for invalid in (
-        evaluation("***redacted***"),
-        evaluation(900, resource={"type": "tool", "id": "pay"}),
-        evaluation(900, resource={"type": "tool", "id": "pay", "properties": {"arguments": {"_truncated": True}}}),
-        evaluation(900, action=None),
-        evaluation(900, action={"name": 1}),
-        b"",
-    ):
-        assert send(invalid).outcome == (400, "invalid")
-
-    annas = evaluation(2000, "anna", "user", context={"conversation_id": "c"})
-    assert outcome(send(annas)) == (200, False, "pending")
-    approvers_decide(cluster, "zen")
-    assert outcome(send({**annas, "subject": {"type": "user", "id": "eve"}})) == (200, False, "pending")
-    assert outcome(settled(lambda: send(annas))) == (200, True, "allowed")
-    assert outcome(send(annas)) == (200, False, "pending")
-
-    first = send(evaluation(2000)).json["context"]
-    retry = send(evaluation(2000, context={"idempotency_key": first["idempotency_key"]})).json["context"]
-    assert retry["proposal_id"] == first["proposal_id"]
-
-
-def test_authzen_batch_applies_defaults_and_semantics(sidecar: RunningSidecar) -> None:
-    token = sidecar.token("batch")
-
-    def decisions(semantic: str, *amounts: object) -> list[bool]:
-        items = [{"resource": evaluation(amount)["resource"]} for amount in amounts]
-        body = evaluation(1, "batch", evaluations=items, options={"evaluations_semantic": semantic})
-        reply = ask(sidecar.address, "/access/v1/evaluations", body, token=token)
-        return [item["decision"] for item in reply.json["evaluations"]]
-
-    assert decisions("execute_all", 1, 9000, "***redacted***", 2) == [True, False, False, True]
-    assert decisions("deny_on_first_deny", 1, 9000, 2) == [True, False]
-    assert decisions("permit_on_first_permit", 9000, 1, 2) == [False, True]
-    assert ask(sidecar.address, "/access/v1/evaluations", evaluation(1, "batch"), token=token).json["decision"] is True
-    too_many = evaluation(1, "batch", evaluations=[{}] * 33)
-    assert ask(sidecar.address, "/access/v1/evaluations", too_many, token=token).status == 400
-
-
-def test_authzen_resource_other_than_tool_is_judged_whole(cluster: Cluster, sidecar: RunningSidecar) -> None:
-    body = evaluation(0, "records", resource={"type": "record", "id": "r-1"}, action={"name": "delete"})
-    context = ask(sidecar.address, "/access/v1/evaluation", body, token=sidecar.token("records")).json["context"]
-    shown = until(lambda: cluster.acp("show", context["proposal_id"]).out)
-    assert ("record.delete" in shown, "r-1" in shown) == (True, True)
 
 
 def test_forward_auth_allows_only_unambiguous_permitted_requests(

@@ -162,16 +162,6 @@ def test_sidecar_with_one_megabyte_of_messages_passes_them_to_policies(sidecar: 
     expected = {describe(from_messages(messages, TOOLS))}
     body = {"tool": "pay", "arguments": {}, "messages": messages, "tools": TOOLS}
     assert seen_in(decode(post(sidecar, token, "/v1/permit", body)[1]["permit"].encode(), Permit)) == expected
-    question = {
-        "subject": {"type": "user", "id": "ana"},
-        "action": {"name": "call"},
-        "resource": {"type": "tool", "id": "pay", "properties": {"arguments": {}}},
-        "context": {"messages": messages, "tools": TOOLS},
-    }
-    single = post(sidecar, token, "/access/v1/evaluation", question)[1]
-    batch = post(sidecar, token, "/access/v1/evaluations", {**question, "evaluations": [{}, {}]})[1]
-    for decision in (single, *batch["evaluations"]):
-        assert seen_in(decode(decision["context"]["permit"].encode(), Permit)) == expected
 
 
 def test_sidecar_with_head_of_another_agent_rejects_the_increment(sidecar: RunningSidecar) -> None:

@@ -47,9 +47,7 @@ _log = logging.getLogger(__name__)
 
 def sidecar(
     directory: DirectoryOption = None,
-    listen: Annotated[
-        str | None, "Address for agents, hooks and AuthZEN clients: HOST:PORT or unix:PATH.", "ADDRESS"
-    ] = None,
+    listen: Annotated[str | None, "Address for agents and hooks: HOST:PORT or unix:PATH.", "ADDRESS"] = None,
     agent: Annotated[
         list[str] | None,
         "Name of every caller at --listen, which then needs no token. NAME=ADDRESS adds a listener for that agent "

@@ -190,18 +190,6 @@ class PermitEnforcer:
                 if stored is not None and (permit := await self._await_approval(call, stored, deadline)) is not None:
                     return permit
 
-    async def is_approved(self, call: ToolCall) -> bool:
-        """Return whether `admit` would find an approval for a call. The result authorizes nothing.
-
-        Raises:
-            PermitUnavailableError: The store or the status list cannot be read.
-        """
-        with _failing_closed(call):
-            stored = await self._stored(self._store.find, call.key) if self._may_be_stored(call) else None
-            if stored is None or stored.permit is None:
-                return False
-            return (await self._look_up(stored, stored.permit)).permit is not None
-
     async def withdraw(self, call: ToolCall) -> None:
         """Withdraw a call if it is pending. The call can then never be redeemed, even if no voter is reachable.
 

@@ -9,6 +9,6 @@ A request passes through these modules:
 4. An adapter translates the request into tool calls. `workers` parses large bodies in another process.
 5. `adapter.Request.decide` requests the permit. It is the only path from an adapter to the enforcer.
 
-The adapters are `native`, `authzen`, `forward_auth`, `hooks` and `litellm`. `service` lists their routes and runs the
-process, and `follower` keeps the status list fresh.
+The adapters are `native`, `forward_auth` and `hooks`. `service` lists their routes and runs the process, and
+`follower` keeps the status list fresh.
 """

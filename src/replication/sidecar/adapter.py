@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -225,15 +225,13 @@ class Request:
         if content_type not in ("application/json", "application/json;charset=utf-8"):
             raise InvalidToolCallError(f"the Content-Type must be application/json, not {content_type!r:.80}")
 
-    async def parse(
-        self, function: Callable[..., T], *arguments: object, max_inline_bytes: int = MAX_INLINE_BYTES
-    ) -> T:
+    async def parse(self, function: Callable[..., T], *arguments: object) -> T:
         """Return `function(body, *arguments)`, computed in a worker process if the body is large.
 
         The function must be at module level, and must raise only `InvalidToolCallError`. Its result must be picklable
-        and small, such as `ToolCall` objects. Lower `max_inline_bytes` if the function processes the body many times.
+        and small, such as `ToolCall` objects.
         """
-        if len(self.body) <= max_inline_bytes:
+        if len(self.body) <= MAX_INLINE_BYTES:
             return function(self.body, *arguments)
         return await self._backend.workers.run(self._account, function, self.body, *arguments)
 
@@ -309,16 +307,6 @@ class Request:
         call = f"{permit.request.agent} to call {permit.request.tool}"
         return printable(f"only shadow mode allowed {call}: {summarize_reasons(waived)}")
 
-    async def is_approved(self, call: ToolCall) -> bool:
-        """Return whether approvers have approved a pending call, without redeeming the approval.
-
-        Raises:
-            PermitError: The caller may not act as the call's agent, or the lookup failed.
-        """
-        call = self._bind(call)
-        async with self._account.slot():
-            return await self._enforcer().is_approved(call)
-
     async def withdraw(self, call: ToolCall) -> None:
         """Withdraw a call of the caller's family if the call is pending.
 
@@ -329,16 +317,6 @@ class Request:
         async with self._account.slot():
             self._account.charge(PROPOSAL_SECONDS)
             await self._enforcer().withdraw(call)
-
-    async def gather(self, steps: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
-        """Run coroutines that raise nothing concurrently, at the caller's expense, and return their results."""
-
-        async def run(step: Coroutine[Any, Any, T]) -> T:
-            return await metered(step, self._account.charge)
-
-        async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(run(step)) for step in steps]
-        return [task.result() for task in tasks]
 
     def _keep(self, transcript: Transcript) -> Transcript:
         """Return the cache's copy of a transcript, and charge the caller for the entries that are new.

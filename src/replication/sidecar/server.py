@@ -410,7 +410,7 @@ def _require_direct_client(headers: Mapping[bytes, bytes], listener: ListenerSet
     """
     if not _BROWSER_HEADERS.isdisjoint(headers):
         raise InvalidToolCallError("the sidecar does not serve browsers. Remove the Origin and Sec-Fetch-Site headers")
-    # A gateway treats every 200 as permission, but here a 200 can be a health check or an AuthZEN denial.
+    # A gateway treats every 200 as permission, but here a 200 can be a health check or the status of a held agent.
     if not _GATEWAY_HEADERS.isdisjoint(headers):
         raise InvalidToolCallError("this address does not serve forward authentication. Use acp sidecar --forward-auth")
     # After DNS rebinding, a web page has the same origin as a loopback listener, but still sends its own host name.

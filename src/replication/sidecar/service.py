@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from replication._util.listener import listening
 from replication.gate.gate import Gate
-from replication.sidecar import authzen, hooks, litellm, native
+from replication.sidecar import hooks, native
 from replication.sidecar.adapter import Backend, Route
 from replication.sidecar.callers import ListenerSettings
 from replication.sidecar.server import Server
@@ -21,12 +21,7 @@ from replication.sidecar.workers import Workers
 if TYPE_CHECKING:
     from replication.permits.enforcer import PermitEnforcer
 
-ROUTES: Final[tuple[Route, ...]] = (
-    *native.ROUTES,
-    *authzen.ROUTES,
-    *hooks.ROUTES,
-    *litellm.ROUTES,
-)
+ROUTES: Final[tuple[Route, ...]] = (*native.ROUTES, *hooks.ROUTES)
 """The routes of every listener, except those for forward authentication."""
 
 _log = logging.getLogger(__name__)

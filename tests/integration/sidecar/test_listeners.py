@@ -62,7 +62,7 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
 
 def test_sidecar_without_agent_option_refuses_callers_and_names_next_step(host: Host) -> None:
     assert "acp sidecar token AGENT" in host.sidecar.log.read_text()
-    for target, body in (("/v1/status", None), ("/v1/permit", CALL), ("/access/v1/evaluation", {})):
+    for target, body in (("/v1/status", None), ("/v1/permit", CALL)):
         for token in ("", "acp_" + "0" * 64, "../genesis"):
             reply = ask(host.shared, target, body, "X-Agent-Id: alice", token=token)
             assert (reply.status, reply.json["code"]) == (401, "SIDECAR_TOKEN_REFUSED")
@@ -203,7 +203,7 @@ def test_forward_auth_path_or_header_cannot_select_weaker_check(host: Host) -> N
 
 def test_forward_auth_request_on_main_listener_gets_no_200(host: Host) -> None:
     token = host.sidecar.token("proxy", is_gateway=True)
-    for path in ("/healthz", "/v1/status", "/.well-known/authzen-configuration"):
+    for path in ("/healthz", "/v1/status"):
         assert ask(host.alice, path, None, "X-Forwarded-Uri: /pay").status == 400
     reply = ask(host.shared, f"/{token}/gate/read")
     assert (reply.status, token[:20] in reply.text) == (404, False)

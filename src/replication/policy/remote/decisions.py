@@ -55,7 +55,7 @@ class OpaClient:
 
 
 class AuthzenClient:
-    """Asks for an access evaluation. A tool call has the form that the sidecar accepts."""
+    """Asks for an access evaluation. The agent is the subject, and the tool is the resource."""
 
     checks: tuple[str, ...] = ()
 
