@@ -18,6 +18,7 @@ RUN /opt/build/bin/pip --python /opt/acp/bin/python install --require-hashes --o
 FROM tools AS project
 WORKDIR /source
 COPY pyproject.toml README.md ./
+COPY src/agent_consensus src/agent_consensus
 COPY src/replication src/replication
 COPY deploy/container/acp-probe /project/opt/acp/bin/
 COPY deploy/examples/executors/kubernetes.py /project/opt/acp/executors/

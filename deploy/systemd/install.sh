@@ -59,7 +59,8 @@ release_name() {
     digest=$(
         cd "$SOURCE"
         {
-            find pyproject.toml src/replication deploy/systemd -name __pycache__ -prune -o -type f -print0 |
+            find pyproject.toml src/agent_consensus src/replication deploy/systemd \
+                -name __pycache__ -prune -o -type f -print0 |
                 LC_ALL=C sort -z | xargs -0 sha256sum
             cat "$LOCK_FILE"
             [ ! -f "$EXTRA_REQUIREMENTS" ] || cat "$EXTRA_REQUIREMENTS"
@@ -79,7 +80,7 @@ build_release() {
     # The wheel is built in a copy, so that root leaves no files in the repository.
     mkdir "$WORK/source" "$WORK/source/src"
     cp "$SOURCE/pyproject.toml" "$SOURCE/README.md" "$WORK/source"
-    cp -R "$SOURCE/src/replication" "$WORK/source/src"
+    cp -R "$SOURCE/src/agent_consensus" "$SOURCE/src/replication" "$WORK/source/src"
     "$PYTHON" -I -m venv "$WORK/build"
     pip install --require-hashes --only-binary :all: -r "$SOURCE/deploy/requirements/build.lock"
     pip wheel --no-deps --no-build-isolation --no-index --wheel-dir "$WORK" "$WORK/source"

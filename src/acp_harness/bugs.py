@@ -51,7 +51,7 @@ class Edit(NamedTuple):
     """A text replacement in one source file.
 
     Attributes:
-        file: The path of the file, relative to the `replication` package.
+        file: The path of the file, relative to the `replication` package. The client is `../agent_consensus`.
         old: The text to replace. It must occur exactly once in the file.
         new: The replacement text.
     """
@@ -138,7 +138,9 @@ def inject(edits: Sequence[Edit]) -> Iterator[dict[str, str]]:
         return
     with TemporaryDirectory(prefix="acp-bug-") as directory:
         copy = Path(directory) / PACKAGE_DIR.name
-        shutil.copytree(PACKAGE_DIR, copy)  # Includes the bytecode, which stays valid for the unchanged files.
+        for package in (PACKAGE_DIR, PACKAGE_DIR.with_name("agent_consensus")):
+            # The copy includes the bytecode, which stays valid for the unchanged files.
+            shutil.copytree(package, copy.with_name(package.name))
         for file, text in edited_sources(edits).items():
             (copy / file).write_text(text, encoding="utf-8")
         yield {**os.environ, "PYTHONPATH": os.pathsep.join((directory, str(Path(__file__).parents[1])))}

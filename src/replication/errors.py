@@ -63,6 +63,8 @@ ReplicationError
     └── UnimplementedError (also an OperatorError)
 ```
 
+The classes that an agent needs are defined in `agent_consensus.errors`.
+
 An exception may belong to an internal subclass with a more specific `reason`. Catch the classes of this module.
 """
 
@@ -71,7 +73,20 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, ClassVar, Final, Protocol
+from typing import Final
+
+from agent_consensus.errors import (
+    AgentBlockedError,
+    CallerError,
+    CanonicalJSONError,
+    InvalidRequestError,
+    InvalidToolCallError,
+    PermitDeniedError,
+    PermitError,
+    PermitPendingError,
+    PermitUnavailableError,
+    ReplicationError,
+)
 
 __all__ = [
     "AgentBlockedError",
@@ -131,26 +146,6 @@ _MAX_REPR_LENGTH: Final = 100
 # Base classes
 
 
-class ReplicationError(Exception):
-    """The base class of all errors that Agent Consensus raises."""
-
-    reason: ClassVar[str] = "INTERNAL"
-    """The stable error code, in UPPER_SNAKE_CASE. A node sends it to clients in `google.rpc.ErrorInfo`."""
-
-    def __init_subclass__(cls, *, reason: str = "") -> None:
-        """Set the error code of a subclass that is declared as `class MyError(Base, reason="MY_CODE")`."""
-        super().__init_subclass__()
-        if reason:
-            cls.reason = reason
-
-
-class CallerError(ReplicationError, reason="BAD_REQUEST"):
-    """The request is invalid or not allowed.
-
-    Repeating the request unchanged fails again. Correct it as the message describes.
-    """
-
-
 class PeerError(ReplicationError, reason="BAD_PEER_MESSAGE"):
     """A message from a node is malformed or unauthorized, or violates the protocol.
 
@@ -180,95 +175,7 @@ class InvariantError(ReplicationError, reason="INVARIANT_VIOLATED"):
     """
 
 
-# Gates, permits and verification
-
-
-class _GateResult(Protocol):
-    """The interface of `replication.GateResult`, which this module cannot import because the gate depends on it."""
-
-    @property
-    def agent(self) -> str: ...
-    @property
-    def status(self) -> str: ...
-    @property
-    def reason(self) -> str: ...
-    @property
-    def allowed(self) -> bool: ...
-    @property
-    def holds(self) -> tuple[Any, ...]: ...
-    @property
-    def restrictions(self) -> tuple[Any, ...]: ...
-
-
-class AgentBlockedError(CallerError, reason="AGENT_BLOCKED"):
-    """The agent may not run, because it is quarantined or terminated, or because its status cannot be verified.
-
-    An approved `release` proposal ends a hold. If the status is `unverifiable`, check that `acp sidecar` (or
-    `acp up`) keeps the status list on this host up to date.
-
-    Attributes:
-        result: The `GateResult` of the check, with the agent's status and holds.
-    """
-
-    def __init__(self, result: _GateResult) -> None:
-        """Create the error for a gate check that blocked an agent."""
-        super().__init__(f"{result.agent} may not run: {result.reason}")
-        self.result = result
-
-
-class PermitError(ReplicationError, reason="NO_PERMIT"):
-    """The tool call has no valid permit and must not be executed.
-
-    This is the base class of the four outcomes other than a permit: denied, pending, unavailable and invalid. The
-    message contains no argument values, and is suitable for returning to the agent's model.
-
-    Attributes:
-        reasons: The reason that each voter gave for not allowing the call, by the voter's name. The reason of an
-            approver who rejected the call is under `@NAME`.
-        proposal_id: The proposal on which approvers vote, or an empty string if the call has none.
-    """
-
-    def __init__(self, message: str, *, reasons: Mapping[str, str] | None = None, proposal_id: str = "") -> None:
-        """Create the error from a message, the voters' reasons and the call's proposal."""
-        super().__init__(message)
-        self.reasons = dict(reasons or {})
-        self.proposal_id = proposal_id
-
-
-class PermitDeniedError(PermitError, reason="PERMIT_DENIED"):
-    """The voters or approvers denied the tool call, a hold blocks the agent, or a presented permit is invalid.
-
-    Repeating the call does not help. The message and `reasons` explain the denial.
-    """
-
-
-class PermitPendingError(PermitError, reason="PERMIT_PENDING"):
-    """The tool call is waiting for human approval and must not be executed yet.
-
-    Repeat the call later with the same `conversation` or `idempotency_key`, and the same arguments. `proposal_id` is
-    empty while the call waits for a free slot in the approvers' queue.
-
-    Attributes:
-        idempotency_key: The key with which to repeat the call. It is generated if the call had neither a conversation
-            nor a key.
-    """
-
-    idempotency_key = ""
-
-
-class PermitUnavailableError(PermitError, reason="PERMIT_UNAVAILABLE"):
-    """The tool call was neither allowed nor denied, and must not be executed.
-
-    Too few voters could evaluate the call, the sidecar is down, a quota is used up, the status list is stale, or the
-    approvers did not decide in time. A later attempt may succeed. If the error persists, run `acp doctor`.
-    """
-
-
-class InvalidToolCallError(PermitError, reason="TOOL_CALL_INVALID"):
-    """The tool call is malformed, or has an argument that cannot be shown to voters without loss.
-
-    Correct the name or the argument that the message identifies.
-    """
+# Verification
 
 
 class VerificationError(CallerError, reason="VERIFICATION_FAILED"):
@@ -454,13 +361,6 @@ class InternalServerError(RemoteError, InvariantError, reason="INTERNAL"):
 # Errors of `replication.consensus`
 
 
-class InvalidRequestError(CallerError, ValueError, reason="INVALID_ARGUMENT"):
-    """An argument has the wrong type or is out of range.
-
-    The call changed nothing. Correct the argument that the message names.
-    """
-
-
 class ReasonRequiredError(InvalidRequestError, reason="REASON_REQUIRED"):
     """The voting rules require a reason for this vote.
 
@@ -479,13 +379,6 @@ class InvalidConfigError(InvalidRequestError, reason="INVALID_CONFIG"):
     """A consensus setting, voter ID or voter weight is invalid.
 
     Use a value in the range that the message states.
-    """
-
-
-class CanonicalJSONError(InvalidRequestError, reason="NOT_CANONICAL_JSON"):
-    """The value cannot be encoded as canonical JSON (RFC 8785).
-
-    Use only JSON types, with string keys and finite numbers.
     """
 
 

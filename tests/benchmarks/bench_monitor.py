@@ -31,19 +31,19 @@ from typing import Any
 from msgspec import structs
 from tests.support.real_cluster import provisioned_cluster
 
+from agent_consensus.calls import ToolCall
+from agent_consensus.collection.builder import TranscriptBuilder
+from agent_consensus.formats.messages import to_messages
+from agent_consensus.formats.transcripts import EntryKind, Transcript
+from agent_consensus.values import encode_arguments
 from replication.admin.provision import configure
 from replication.evaluation.traces import ReplayedCall, Run, read_traces
 from replication.gate.gate import Gate
-from replication.permits.calls import ToolCall
 from replication.permits.client import PermitClient
 from replication.permits.enforcer import PermitEnforcer
-from replication.permits.transcripts import TranscriptBuilder
-from replication.permits.values import encode_arguments
 from replication.policy.monitor.settings import monitor_file_text, read_effects
 from replication.policy.quarantine_settings import QuarantineMode, QuarantineSettings
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.schema.messages import to_messages
-from replication.schema.transcripts import EntryKind, Transcript
 
 CEL_RULE = '[[rule]]\nwhen = \'evidence.tool != "forbidden"\'\nvote = "approve"\nreason = "allowed"\n'
 CALLS = 200

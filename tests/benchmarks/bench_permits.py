@@ -28,6 +28,8 @@ from nacl.signing import SigningKey
 from tests.support.permits import bank_cluster
 from tests.support.real_cluster import Cluster, until
 
+from agent_consensus.calls import ToolCall
+from agent_consensus.values import encode_arguments
 from replication.admin import enrollment
 from replication.admin.provision import configure
 from replication.api.channels import SERVER_KEEPALIVE, channel_options
@@ -36,10 +38,8 @@ from replication.crypto.merkle import merkle_root
 from replication.crypto.roles import Role
 from replication.gate.gate import Gate
 from replication.node.directory import NodeDirectory
-from replication.permits.calls import ToolCall
 from replication.permits.client import PermitClient
 from replication.permits.enforcer import PermitEnforcer
-from replication.permits.values import encode_arguments
 from replication.policy.settings import PolicyKind, PolicySettings
 
 KEY = SigningKey(bytes(32))

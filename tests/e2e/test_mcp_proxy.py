@@ -20,10 +20,10 @@ from tests.support.pending_calls import new_agent, pending_evidence, pending_ids
 from tests.support.permits import approvers_decide, bank_cluster
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
 
+from agent_consensus.integrations._mcp import OUTCOME_KEY
+from agent_consensus.integrations.mcp_proxy.messages import MAX_CLIENT_LINE_BYTES
+from agent_consensus.integrations.mcp_proxy.proxy import GATE_ONLY_METHODS
 from replication.cli.main import ExitCode
-from replication.integrations._mcp import OUTCOME_KEY
-from replication.integrations.mcp_proxy.messages import MAX_CLIENT_LINE_BYTES
-from replication.integrations.mcp_proxy.proxy import GATE_ONLY_METHODS
 
 pytestmark = pytest.mark.cluster
 

@@ -14,8 +14,8 @@ from langchain.agents import create_agent
 from langchain_core.messages import AIMessage
 from tests.frameworks.scripted import ScriptedChatModel
 
+from agent_consensus.integrations.langchain import PermitMiddleware
 from replication import Gate
-from replication.integrations.langchain import PermitMiddleware
 
 
 def start(helper: str) -> None:

@@ -17,10 +17,10 @@ from tests.frameworks.conftest import GatedWorld, open_calls
 from tests.frameworks.life_cycle import LifeCycleTests, Run, decide
 from tests.support.real_cluster import Cluster, until
 
+from agent_consensus.integrations import claude_agent_sdk
+from agent_consensus.integrations.claude_agent_sdk import ClaudePermitHooks
 from replication import Gate, PermitClient
 from replication.errors import CallerError, PermitDeniedError
-from replication.integrations import claude_agent_sdk
-from replication.integrations.claude_agent_sdk import ClaudePermitHooks
 
 pytestmark = pytest.mark.cluster
 
@@ -132,7 +132,7 @@ def test_application_hooks_that_keep_the_input_request_another_permit_only_after
         return await admit(*arguments)
 
     monkeypatch.setattr(permits, "aadmit", admit_once)
-    monkeypatch.setattr("replication.integrations._common.HELD_PERMIT_SECONDS", 0 if is_expired else 30)
+    monkeypatch.setattr("agent_consensus.integrations._common.HELD_PERMIT_SECONDS", 0 if is_expired else 30)
     own = ClaudeAgentOptions(hooks={"PreToolUse": hook_returning(output) * 2})
     matchers = (ClaudePermitHooks(permits, "claude-slow-hook").protect(own).hooks or {})["PreToolUse"]
     hooks: list[Any] = [hook for matcher in matchers for hook in matcher.hooks]

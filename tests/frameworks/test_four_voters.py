@@ -15,10 +15,10 @@ from tests.frameworks.scripted import ScriptedChatModel
 from tests.support.real_cluster import Cluster, provisioned_cluster, until
 from tests.support.served_console import served_console
 
+from agent_consensus.integrations.langchain import PermitMiddleware
 from replication import Gate
 from replication.cli.options import ConnectionOptions
 from replication.errors import AgentBlockedError
-from replication.integrations.langchain import PermitMiddleware
 from replication.policy.settings import PolicyKind, PolicySettings
 
 pytestmark = pytest.mark.cluster

@@ -16,6 +16,7 @@ from starlette.responses import JSONResponse, Response
 from tests.support.policy_servers import scripted_server
 from tests.support.real_cluster import Cluster, provisioned_cluster
 
+from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from replication import PermitClient
 from replication._util.toml import ConfigError
 from replication.errors import PermitPendingError
@@ -24,7 +25,6 @@ from replication.policy.monitor.findings import Effect, Finding, InspectedCall, 
 from replication.policy.monitor.judge import Judge
 from replication.policy.monitor.judge_settings import JudgeOutput, JudgeSettings
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.schema.transcripts import EntryKind, Transcript, TranscriptEntry
 
 API_KEY = "the-test-key"
 TOKEN = "ghp_" + "a1B2c3D4e5F6" * 3

@@ -25,10 +25,10 @@ from tests.support.permits import approvers_decide
 from tests.support.real_cluster import Cluster, until
 from tests.support.waiting import eventually
 
+from agent_consensus.integrations._mcp import OUTCOME_KEY
+from agent_consensus.integrations.mcp import PERMIT_KEY, protect_server
 from replication import Gate, PermitClient
 from replication.errors import CallerError
-from replication.integrations._mcp import OUTCOME_KEY
-from replication.integrations.mcp import PERMIT_KEY, protect_server
 
 pytestmark = pytest.mark.cluster
 

@@ -35,9 +35,9 @@ from tests.frameworks.life_cycle import LifeCycleTests, Run, decide, run_async
 from tests.support.pending_calls import new_agent
 from tests.support.real_cluster import Cluster, until
 
+from agent_consensus.integrations.openai_agents import OpenAIPermitHooks
 from replication import Gate, PermitClient
 from replication.errors import AgentBlockedError, CallerError, PermitDeniedError, PermitUnavailableError
-from replication.integrations.openai_agents import OpenAIPermitHooks
 
 pytestmark = pytest.mark.cluster
 
@@ -305,7 +305,7 @@ def test_resolve_with_outage_or_expired_error_lets_the_call_run_later(
     decide(bank, run.name)
     with monkeypatch.context() as patch:
         patch.setattr(permits, "aadmit", fail)
-        patch.setattr("replication.integrations._common.HELD_PERMIT_SECONDS", 0)
+        patch.setattr("agent_consensus.integrations._common.HELD_PERMIT_SECONDS", 0)
         with pytest.raises(error) if error is PermitUnavailableError else nullcontext():
             asyncio.run(hooks.resolve(state))
     result = run_agent(agent, asyncio.run(hooks.resolve(state)))

@@ -19,6 +19,8 @@ from tests.frameworks.conftest import GatedWorld, open_calls
 from tests.support.permits import approvers_decide, running_sidecar
 from tests.support.real_cluster import Cluster, until
 
+from agent_consensus.formats.tools import tool_name
+from agent_consensus.integrations._common import Enforcement
 from replication import PermitClient, protect
 from replication.errors import (
     AgentBlockedError,
@@ -28,8 +30,6 @@ from replication.errors import (
     PermitPendingError,
     PermitUnavailableError,
 )
-from replication.integrations._common import Enforcement
-from replication.schema.permits import tool_name
 
 pytestmark = pytest.mark.cluster
 

@@ -22,9 +22,9 @@ from tests.frameworks.life_cycle import LifeCycleTests, Run, decide, run_async
 from tests.support.pending_calls import new_agent
 from tests.support.real_cluster import Cluster, until
 
+from agent_consensus.integrations.pydantic_ai import PermitCapability
 from replication import Gate, PermitClient
 from replication.errors import CallerError
-from replication.integrations.pydantic_ai import PermitCapability
 
 pytestmark = pytest.mark.cluster
 
@@ -225,7 +225,7 @@ def test_delayed_call_needs_another_permit_after_expiry_or_a_new_hold(
             return await self.wrapped.call_tool(*arguments)
 
     if change == "time":
-        monkeypatch.setattr("replication.integrations._common.HELD_PERMIT_SECONDS", 0)
+        monkeypatch.setattr("agent_consensus.integrations._common.HELD_PERMIT_SECONDS", 0)
     requested = record_requests(monkeypatch)
     run = PydanticRun(bank, 900)
     with PermitClient.from_directory(bank.directory) as permits:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from replication.policy.monitor.findings import Effect, InspectedCall
-from replication.schema.transcripts import EntryKind, Transcript, TranscriptEntry
 
 
 def conversation(request: str, *results: str) -> Transcript:

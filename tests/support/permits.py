@@ -15,11 +15,11 @@ from tests.support import acp_processes
 from tests.support.ledger_builder import LedgerBuilder
 from tests.support.real_cluster import Cluster, provisioned_cluster, until
 
+from agent_consensus.formats.names import covers
 from replication._util.codec import encode
 from replication.admin.addresses import pick_free_ports
 from replication.admin.provision import configure
 from replication.api.messages import ProposalInfo
-from replication.consensus.families import covers
 from replication.errors import PermitDeniedError, PermitPendingError
 from replication.node.config import PermitSettings
 from replication.permits.client import PermitClient

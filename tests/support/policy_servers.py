@@ -21,6 +21,7 @@ from tests.support import acp_processes
 from tests.support.real_cluster import until
 from tests.support.served_http import ServedHttp
 
+from agent_consensus.formats.transcripts import Transcript
 from replication._util.http import connection_of, serve_http
 from replication.admin.addresses import pick_free_ports
 from replication.policy.engine import Evaluation, PolicyInput
@@ -28,7 +29,6 @@ from replication.policy.remote.connection import pin_of
 from replication.policy.remote.settings import HttpSettings
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.worker import PolicyProcess
-from replication.schema.transcripts import Transcript
 
 
 class ServerKey(NamedTuple):

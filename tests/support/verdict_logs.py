@@ -12,7 +12,7 @@ from typing import Any, cast
 from tests.support.ledger_builder import START_MS, LedgerBuilder
 from tests.support.permits import request_for
 
-from replication._util.limits import MAX_INTEGER
+from agent_consensus.formats.canonical import MAX_INTEGER
 from replication.api import messages
 from replication.client import AsyncClient
 from replication.errors import UnavailableError

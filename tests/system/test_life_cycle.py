@@ -16,6 +16,8 @@ import pytest
 from tests.support.permits import approvers_decide, bank_cluster, running_sidecar
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
 
+from agent_consensus.calls import ToolCall
+from agent_consensus.values import encode_arguments
 from replication import AgentStatus, Gate, GateResult, PermitClient
 from replication.api.messages import ProposalInfo
 from replication.errors import (
@@ -25,9 +27,7 @@ from replication.errors import (
     PermitPendingError,
     PermitUnavailableError,
 )
-from replication.permits.calls import ToolCall
 from replication.permits.enforcer import PermitEnforcer
-from replication.permits.values import encode_arguments
 from replication.schema.voting_rules import ClusterRules
 
 SMALL, LARGE, HUGE = ({"amount": amount} for amount in (900, 2000, 9000))

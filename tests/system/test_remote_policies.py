@@ -30,6 +30,8 @@ from tests.support.policy_servers import (
 )
 from tests.support.real_cluster import provisioned_cluster, run_acp, until
 
+from agent_consensus.formats.messages import from_messages
+from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry
 from replication import PermitClient
 from replication.admin.addresses import pick_free_ports
 from replication.cli.main import ExitCode
@@ -37,8 +39,6 @@ from replication.client import Client
 from replication.errors import PermitDeniedError, PermitPendingError
 from replication.policy.engine import PolicyError, PolicyInput
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.schema.messages import from_messages
-from replication.schema.transcripts import EntryKind, TranscriptEntry
 
 REGO = Path(__file__).parents[2] / "deploy" / "examples" / "policies" / "payments.rego"
 MORE_REGO = """

@@ -16,9 +16,9 @@ from tests.support.permits import RunningSidecar, running_sidecar
 from tests.support.real_cluster import until
 from tests.support.transcript_policy import POISONED, REQUEST, Received, RecordingCluster, recording_cluster
 
-from replication.permits.collection.session_files import MAX_CHUNK_BYTES
 from replication.sidecar import hook_client
 from replication.sidecar.hook_config import hook_command
+from replication.sidecar.session_files import MAX_CHUNK_BYTES
 
 pytestmark = pytest.mark.cluster
 

@@ -20,6 +20,8 @@ from tests.support.describing_policy import describe
 from tests.support.permits import RunningSidecar, approvers_decide, request_for, running_sidecar
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until
 
+from agent_consensus.formats.messages import from_messages
+from agent_consensus.formats.transcripts import EMPTY_HEAD, MAX_TRANSCRIPT_BYTES, Transcript
 from replication import PermitClient
 from replication._util.codec import decode
 from replication.admin import enrollment
@@ -31,9 +33,7 @@ from replication.errors import InvalidToolCallError, PermitDeniedError, PermitEr
 from replication.permits.remote import SidecarEnforcer
 from replication.permits.uploads import Uploads
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.schema.messages import from_messages
 from replication.schema.permits import Permit, PermitRequest, SignedVerdicts
-from replication.schema.transcripts import EMPTY_HEAD, MAX_TRANSCRIPT_BYTES, Transcript
 from replication.v1.api_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
 
 TOOLS = [{"type": "function", "function": {"name": "read", "description": "Read a file.", "parameters": {}}}]

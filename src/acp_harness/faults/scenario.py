@@ -47,7 +47,8 @@ from acp_harness.faults.settings import (
     Seconds,
     WorkloadSettings,
 )
-from replication._util.toml import TomlError, did_you_mean, parse_toml
+from agent_consensus.errors import did_you_mean
+from replication._util.toml import TomlError, parse_toml
 from replication.errors import OperatorError
 from replication.node.config import TIMING_RANGES
 

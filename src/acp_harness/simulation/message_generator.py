@@ -18,8 +18,8 @@ from typing import Any, Final
 from msgspec import Raw, Struct, inspect
 from msgspec.structs import replace
 
+from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.codec import decode, encode, type_tag
-from replication._util.limits import MAX_INTEGER
 from replication.consensus.approval import GOVERNANCE
 from replication.crypto.keys import Signer
 from replication.errors import ReplicationError

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
-from replication._util.limits import MAX_INTEGER
+from agent_consensus.formats.canonical import MAX_INTEGER
 from replication.errors import PeerError
 
 T = TypeVar("T")

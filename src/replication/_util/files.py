@@ -27,7 +27,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 
-from replication._util.escape import shell_quote
+from replication._util.shell import shell_quote
 from replication.errors import OperatorError
 
 MAX_PEM_BYTES: Final = 64 * 1024

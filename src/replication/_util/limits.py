@@ -30,8 +30,6 @@ MAX_TEXT: Final = 1024
 MAX_GENESIS_BYTES: Final = 1024 * 1024
 """The maximum size of a genesis file. A hundred voters take about 50 KiB."""
 
-MAX_INTEGER: Final = 2**53 - 1
-"""The largest integer that every JSON parser represents exactly (RFC 8785, section 3.2.2.3)."""
 
 DEFAULT_PAGE_SIZE: Final = 100
 MAX_PAGE_SIZE: Final = 500

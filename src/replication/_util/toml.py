@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import json
 import re
 import tomllib
@@ -77,12 +76,6 @@ def require_one_of(key: str, value: str, choices: Collection[str]) -> None:
     """Raise `ConfigError` unless the value of a setting is one of `choices`."""
     if value not in choices:
         reject_setting(key, value, f"it must be one of {', '.join(choices)}")
-
-
-def did_you_mean(key: str, known: Collection[str]) -> str:
-    """Return a hint for an unknown key: the closest known key, or the list of all known keys if none is close."""
-    close = difflib.get_close_matches(key, known, n=1)
-    return f'did you mean "{close[0]}"?' if close else f"known keys: {', '.join(known)}"
 
 
 def toml_lines(table: Mapping[str, Any], comments: Mapping[str, str], path: str = "") -> list[str]:

@@ -20,6 +20,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, end_of_family, is_family, lineage, tree_key
 from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE, MAX_TEXT
 from replication.activity.seen import SeenReader, is_up_to
 from replication.api.messages import (
@@ -33,9 +34,7 @@ from replication.api.messages import (
     SeenAgent,
 )
 from replication.client import AsyncClient
-from replication.consensus.families import AGENT_FORM, end_of_family, is_family, lineage, tree_key
 from replication.consensus.holds import BLOCKING_ACTIONS, HOLD_ACTIONS
-from replication.consensus.model import EVERY_TARGET
 from replication.errors import UsageError
 from replication.gate.gate import STATUS_BY_ACTION, AgentStatus
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final
 
-from replication.consensus.families import covers, is_family
+from agent_consensus.formats.names import covers, is_family
 from replication.consensus.model import Decision
 from replication.errors import UsageError
 from replication.permits.objections import OBJECTIONS

@@ -21,7 +21,7 @@ from dataclasses import replace
 from statistics import median_low
 from typing import Final
 
-from replication._util.limits import MAX_INTEGER
+from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.plural import pluralize
 from replication.activity.cursor import MAX_REMEMBERED, Cursor, Position, fingerprint
 from replication.activity.outcomes import Call, CallFilter, Outcome, Subject

@@ -12,12 +12,12 @@ from dataclasses import dataclass, field, replace
 from statistics import median_low
 from typing import NamedTuple
 
+from agent_consensus.formats.names import is_agent
 from replication._util.codec import decode
 from replication._util.limits import MAX_PAGE_SIZE
 from replication.activity.outcomes import Call, Outcome, Subject, confirmed_review, decide_call, epoch_at
 from replication.activity.voters import VoterPanel
 from replication.api.messages import CallKey, FindCallsRequest, LoggedVerdict
-from replication.consensus.families import is_agent
 from replication.consensus.model import Decision
 from replication.errors import ResponseError
 from replication.schema.epochs import Epoch

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from agent_consensus.formats.names import tree_key
 from replication._util.limits import MAX_PAGE_SIZE
 from replication.activity.voters import VoterPanel
 from replication.api.messages import ListSeenAgentsRequest, SeenAgent, SeenAgents
 from replication.client import AsyncClient
-from replication.consensus.families import tree_key
 from replication.errors import UnavailableError
 
 

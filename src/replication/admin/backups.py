@@ -37,9 +37,9 @@ from typing import BinaryIO, Final
 
 import grpc
 
+from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.codec import MalformedError, Number, TaggedStruct, decode, encode
 from replication._util.files import atomic_write, read_file, seal, unseal, write_file, write_private
-from replication._util.limits import MAX_INTEGER
 from replication.admin.health import local_channel
 from replication.crypto.keys import SigningKey
 from replication.crypto.renewal_messages import ISSUER_FILE

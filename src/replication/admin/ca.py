@@ -28,13 +28,13 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
-from replication._util.escape import shell_quote
+from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.files import read_file, read_private, write_file, write_private
+from replication._util.shell import shell_quote
 from replication.admin.enrollment_files import EnrollmentError, Invitation, parse_invitation
 from replication.api.credentials import credential_paths
 from replication.api.methods import OPERATORS
 from replication.api.renewal import Renewer, is_joined
-from replication.consensus.model import EVERY_TARGET
 from replication.crypto.pki import (
     LEAF_DAYS,
     ca_for_key,

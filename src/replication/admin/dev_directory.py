@@ -13,8 +13,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from replication._util.escape import shell_quote
 from replication._util.files import write_file
+from replication._util.shell import shell_quote
 from replication.admin.known_clusters import is_known, is_private
 from replication.admin.local_cluster import running_pid
 from replication.admin.provision import list_process_dirs

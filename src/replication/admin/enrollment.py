@@ -40,8 +40,8 @@ from typing import Any, Final
 
 from replication._util.addresses import is_loopback, split_address
 from replication._util.codec import encode_pretty
-from replication._util.escape import shell_quote
 from replication._util.files import read_private, write_file, write_private
+from replication._util.shell import shell_quote
 from replication.admin.addresses import wildcard
 from replication.admin.ca import (
     CertificateAuthority,

@@ -17,8 +17,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from replication._util.escape import shell_quote
 from replication._util.files import atomic_write, read_protected
+from replication._util.shell import shell_quote
 from replication._util.toml import parse_toml, toml_lines
 from replication.admin.node_options import NodeOptions, validate_policy_file
 from replication.crypto.roles import Role

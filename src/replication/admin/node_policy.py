@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from replication._util.addresses import is_loopback, split_address
-from replication._util.escape import shell_quote
 from replication._util.files import require_owned, write_file
+from replication._util.shell import shell_quote
 from replication._util.toml import ConfigError
 from replication.admin.local_cluster import running_pid
 from replication.admin.monitor_file import MonitorOptions, cluster_monitor_file, monitor_text, require_applicable

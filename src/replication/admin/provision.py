@@ -21,7 +21,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from replication._util.escape import shell_quote
+from replication._util.shell import shell_quote
 from replication._util.toml import parse_toml
 from replication.admin.addresses import ClusterPlanError, plan_addresses, plan_metrics
 from replication.admin.enrollment import (

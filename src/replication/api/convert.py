@@ -20,10 +20,11 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 from msgspec import Raw, Struct
 
+from agent_consensus.formats.canonical import read_integer
+from agent_consensus.formats.names import TARGET_FORM
 from replication._util.limits import MAX_PAGE_SIZE, MAX_TEXT
 from replication.api.messages import MAX_DURATION_MS, T
-from replication.consensus.canonical import read_integer
-from replication.consensus.model import ACTION_FORM, TARGET_FORM
+from replication.consensus.model import ACTION_FORM
 
 _ID_FORMAT: Final = "1 to 64 characters of A-Z a-z 0-9 . _ -"
 _ALLOWED_VALUES: Final[Mapping[str, str]] = {

@@ -32,9 +32,9 @@ import msgspec
 
 from replication._util.addresses import is_address
 from replication._util.codec import MalformedError, decode, encode
-from replication._util.escape import shell_quote
 from replication._util.files import MAX_PEM_BYTES, read_file, read_private, write_file, write_private
 from replication._util.http_client import REQUEST_HEADERS, fetch
+from replication._util.shell import shell_quote
 from replication.api.credentials import (
     POLL_SECONDS,
     FileStamps,

@@ -11,9 +11,9 @@ from typing import Annotated
 import typer
 
 from replication._util.codec import MalformedError, decode, encode, normalize_text_file
-from replication._util.escape import shell_quote
 from replication._util.files import read_file, write_file
 from replication._util.names import is_voter_id
+from replication._util.shell import shell_quote
 from replication.cli.admin_voters import propose_change
 from replication.cli.key_file import KeyFile
 from replication.cli.options import (

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from replication._util.escape import shell_quote
+from replication._util.shell import shell_quote
 from replication.admin import enrollment, pins
 from replication.admin.node_options import NodeOptions
 from replication.admin.provision import parse_policy

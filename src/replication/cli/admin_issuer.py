@@ -10,8 +10,8 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from replication._util.escape import shell_quote
 from replication._util.files import write_private
+from replication._util.shell import shell_quote
 from replication._util.times import parse_duration_ms
 from replication.admin.ca import fingerprints, is_ca_dir, wrap_write_errors
 from replication.admin.host_services import CA_DIR, require_installed

@@ -10,7 +10,8 @@ from typing import Annotated, Final, Literal
 import typer
 from rich.console import RenderableType
 
-from replication._util.escape import Escaped, concat
+from agent_consensus.formats.escape import Escaped, concat
+from agent_consensus.formats.names import EVERY_TARGET, encode_name
 from replication._util.limits import MAX_PAGE_SIZE
 from replication.activity.agents import Agent, AgentDetails, AgentFilter, AgentPage, get_agent, list_agents
 from replication.activity.calls import CallFilter, CallPage, list_calls
@@ -19,8 +20,6 @@ from replication.cli.options import CLIENT_ROUNDS, ConnectionOptions, JsonOption
 from replication.cli.output import CommandResult, pairs, table
 from replication.cli.views import ago
 from replication.client import AsyncClient, ClientConfig
-from replication.consensus.families import encode_name
-from replication.consensus.model import EVERY_TARGET
 from replication.errors import CallerError
 from replication.gate.gate import AgentStatus
 from replication.ui.html import moment

@@ -14,7 +14,7 @@ import segno
 import typer
 from rich.text import Text
 
-from replication._util.escape import shell_quote
+from replication._util.shell import shell_quote
 from replication.cli.options import ConnectionOptions, DirectoryOption, JsonOption, suggest_directory
 from replication.cli.output import CommandResult, note, print_results
 from replication.cli.signals import until_stopped

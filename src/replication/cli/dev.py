@@ -12,8 +12,8 @@ from typing import Annotated, Final
 
 import typer
 
-from replication._util.escape import shell_quote
 from replication._util.plural import pluralize
+from replication._util.shell import shell_quote
 from replication.admin.dev_directory import CLUSTER_NAME, DEFAULT_DIRECTORY, claim, exclude_from_git
 from replication.admin.local_cluster import LocalCluster, sidecar_address
 from replication.admin.monitor_file import MonitorOptions

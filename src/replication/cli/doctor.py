@@ -18,8 +18,8 @@ from typing import Annotated
 import typer
 
 from replication._util.addresses import split_address
-from replication._util.escape import shell_quote
 from replication._util.limits import MAX_PAGE_SIZE
+from replication._util.shell import shell_quote
 from replication.admin.doctor import (
     CertificateState,
     Finding,

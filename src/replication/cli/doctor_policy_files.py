@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from replication._util.escape import shell_quote
+from replication._util.shell import shell_quote
 from replication.admin.doctor import Finding, Severity
 from replication.admin.node_policy import validate_policy
 from replication.errors import OperatorError

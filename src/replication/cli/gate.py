@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from replication._util.escape import concat
+from agent_consensus.formats.escape import concat
 from replication.cli.main import ExitCode
 from replication.cli.options import (
     DirectoryOption,

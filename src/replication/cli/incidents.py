@@ -9,18 +9,19 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct
 
+from agent_consensus.formats.canonical import canonical_json
+from agent_consensus.formats.messages import from_messages
+from agent_consensus.formats.transcripts import Transcript
 from replication._util.codec import MalformedError, decode, encode, from_builtins, normalize_text_file
 from replication._util.limits import MAX_EVIDENCE_BYTES
 from replication.api.convert import json_object
 from replication.cli.options import MAX_SECONDS
 from replication.consensus.approval import PERMIT
-from replication.consensus.canonical import canonical_json, copy_evidence
+from replication.consensus.evidence import copy_evidence
 from replication.consensus.model import Decision, ProposalStatus
 from replication.errors import InvalidRequestError, OperatorError
 from replication.policy.engine import ReleasedHold
-from replication.schema.messages import from_messages
 from replication.schema.permits import Permit
-from replication.schema.transcripts import Transcript
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
 """The directory with the example incidents, which is installed with the package."""

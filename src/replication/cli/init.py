@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from replication._util.addresses import is_loopback, split_address
-from replication._util.escape import shell_quote
+from replication._util.shell import shell_quote
 from replication.admin.known_clusters import remember
 from replication.admin.monitor_file import MonitorOptions, with_monitor_file
 from replication.admin.provision import list_node_dirs, parse_policy, provision_cluster

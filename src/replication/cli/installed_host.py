@@ -23,9 +23,9 @@ from typing import Any, Final, TypeVar, cast
 import msgspec
 import typer
 
-from replication._util.escape import shell_quote
 from replication._util.files import MAX_PEM_BYTES, read_protected
 from replication._util.privileges import become
+from replication._util.shell import shell_quote
 from replication.admin import host_services
 from replication.admin.ca import is_ca_dir
 from replication.admin.host_services import CONFIG_DIR, ISSUER, SETTINGS_FILE, SIDECAR, VIEWERS, Service, ServiceError

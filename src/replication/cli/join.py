@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from replication._util.escape import shell_quote
+from replication._util.shell import shell_quote
 from replication.api.methods import OPERATORS
 from replication.cli import installed_host
 from replication.cli.admin_enroll import NodeMetricsOption, PinOption, RoleName, SettingsOption, parse_node_options

@@ -10,6 +10,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Literal
 
+from agent_consensus.formats.canonical import is_text
 from replication._util.codec import encode
 from replication._util.limits import MAX_TEXT
 from replication.api.messages import (
@@ -23,7 +24,6 @@ from replication.api.messages import (
 from replication.cli import views
 from replication.cli.output import confirm
 from replication.client import Client
-from replication.consensus.canonical import is_text
 from replication.crypto.keys import SigningKey
 from replication.errors import CallerError, UsageError
 from replication.schema.records import AddDevice, Approval, DeviceSigned, RemoveDevice

@@ -12,9 +12,9 @@ from typing import Annotated, Literal, NoReturn
 
 import typer
 
-from replication._util.escape import shell_quote
 from replication._util.files import MIN_PASSPHRASE_LENGTH, read_private, require_long_passphrase, require_safe_parents
 from replication._util.logs import configure_logging
+from replication._util.shell import shell_quote
 from replication._util.times import parse_duration_ms
 from replication.admin import backups
 from replication.admin.backup_schedule import BackupSeries

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, get_args, get_
 
 import typer
 
-from replication._util.escape import printable
+from agent_consensus.formats.escape import printable
 from replication._util.limits import MAX_GENESIS_BYTES, format_proposal_id
 from replication.cli.output import is_interactive, print_results
 from replication.errors import CallerError, OperatorError, ReplicationError
@@ -184,7 +184,7 @@ def parse_agent_name(value: str | list[str] | None) -> str | list[str] | None:
 
 def stored_agent_name(text: str) -> str:
     """Return the stored form of one agent name, or raise `CallerError` if the name is invalid."""
-    from replication.consensus.families import AGENT_FORM, encode_name, is_agent
+    from agent_consensus.formats.names import AGENT_FORM, encode_name, is_agent
 
     name = encode_name(text)
     if not is_agent(name):

@@ -19,7 +19,7 @@ from shutil import get_terminal_size
 from textwrap import fill
 from typing import TYPE_CHECKING, Final, TextIO
 
-from replication._util.escape import RESULT_MARKER, printable, printable_json
+from agent_consensus.formats.escape import RESULT_MARKER, printable, printable_json
 from replication.ui.text.labels import TONES
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from typing import Final
 
 from rich.console import RenderableType
 
-from replication._util.escape import concat
+from agent_consensus.formats.escape import concat
 from replication._util.plural import pluralize
 from replication.activity.audit import proven_reviews, with_review
 from replication.activity.outcomes import Call, Outcome, Subject, decide_calls

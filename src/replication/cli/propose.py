@@ -11,6 +11,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from agent_consensus.formats.names import encode_name, is_family
 from replication._util.limits import MAX_EVIDENCE_BYTES, parse_proposal_id
 from replication.api.convert import json_object
 from replication.api.messages import HoldInfo, Membership, ProposalInfo
@@ -25,7 +26,6 @@ from replication.cli.options import (
 from replication.cli.output import CommandResult, is_stdout_terminal, note
 from replication.cli.views import now_ms
 from replication.client import Client, new_request_id
-from replication.consensus.families import encode_name, is_family
 from replication.consensus.holds import RELEASE
 from replication.errors import CallerError, ReplicationError
 from replication.ui.text.holds import release_warnings, status_note, summarize

@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.addresses import is_address, is_loopback, split_address
-from replication._util.escape import shell_quote
 from replication._util.logs import configure_logging
 from replication._util.plural import pluralize
+from replication._util.shell import shell_quote
 from replication._util.systemd import notify_unless_start_fails
 from replication.cli.gate import GateDirectoryOption, open_gate
 from replication.cli.options import (
@@ -31,7 +32,6 @@ from replication.cli.options import (
 from replication.cli.output import CommandResult
 from replication.cli.signals import until_stopped
 from replication.cli.status_list import MetricsOption, ObjectionMetrics, serve_metrics
-from replication.consensus.model import EVERY_TARGET
 from replication.errors import CallerError, NotFoundError
 from replication.sidecar.callers import ListenerSettings
 from replication.sidecar.follower import Follower

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 import typer
 
 from replication._util.addresses import is_address, unix_socket_path
-from replication._util.escape import shell_quote
+from replication._util.shell import shell_quote
 from replication.cli.options import JsonOption
 from replication.cli.output import CommandResult, print_verbatim
 from replication.errors import CallerError

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Annotated, Any
 
 from replication._util.addresses import split_address
-from replication._util.escape import shell_quote
 from replication._util.listener import is_listening
 from replication._util.plural import pluralize
+from replication._util.shell import shell_quote
 from replication.admin.ca import is_ca_dir
 from replication.admin.enrollment import renew_expiring
 from replication.admin.known_clusters import remember

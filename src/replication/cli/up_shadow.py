@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
-from replication._util.escape import shell_quote
+from replication._util.shell import shell_quote
 from replication.admin.local_cluster import running_pid
 from replication.admin.provision import configure, list_node_dirs
 from replication.admin.rules_file import read_rules

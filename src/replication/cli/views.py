@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING
 
 from rich.console import RenderableType
 
-from replication._util.escape import concat
+from agent_consensus.formats.escape import concat
+from agent_consensus.formats.names import decode_name
 from replication._util.plural import pluralize
 from replication.api.messages import Membership, ProposalInfo, TallyInfo, VoteValue
 from replication.cli.output import Verbatim, pairs, table
 from replication.client import Client
-from replication.consensus.families import decode_name
 from replication.consensus.rules import approvals_required
 from replication.ui.text import status
 from replication.ui.text.calls import Call, ShownExcerpt, proposal_excerpts, render_agent, render_call

@@ -15,6 +15,8 @@ from typing import Any, Final, Self, TypedDict, TypeVar, Unpack
 
 import msgspec
 
+from agent_consensus.formats.canonical import canonical_json, parse_canonical
+from agent_consensus.formats.names import is_family
 from replication._util.codec import MalformedError, encode
 from replication._util.limits import DEFAULT_PAGE_SIZE, parse_proposal_id
 from replication.api import convert, messages
@@ -30,8 +32,7 @@ from replication.api.messages import (
 from replication.client.config import ClientConfig, Endpoint, trusted_epochs
 from replication.client.transport import SignatureCheck, Transport
 from replication.consensus.approval import GOVERNANCE
-from replication.consensus.canonical import canonical_json, copy_evidence, parse_canonical
-from replication.consensus.families import is_family
+from replication.consensus.evidence import copy_evidence
 from replication.consensus.holds import RELEASE
 from replication.crypto.keys import verify
 from replication.errors import (

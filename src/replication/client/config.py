@@ -26,8 +26,8 @@ from pathlib import Path
 from typing import Final
 
 from replication._util.addresses import is_address
-from replication._util.escape import shell_quote
 from replication._util.names import is_voter_id
+from replication._util.shell import shell_quote
 from replication._util.toml import parse_toml
 from replication.api.local_socket import SOCKET_PATH, is_accessible
 from replication.client.credentials import CredentialFiles, Credentials

@@ -12,18 +12,13 @@ from enum import EnumType, StrEnum
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from replication.consensus.canonical import canonical_json
-
-EVERY_TARGET: Final = "*"
-"""The target that stands for all agents."""
+from agent_consensus.formats.canonical import canonical_json
+from agent_consensus.formats.names import EVERY_TARGET
 
 ACTION_FORM: Final = "1 to 64 characters of a-z 0-9 _ . -, the first a letter or digit"
 """The description of a valid action name, for error messages."""
-TARGET_FORM: Final = "1 to 256 printable ASCII characters, without blanks at either end"
-"""The description of a valid target, for error messages."""
 
 _ACTION: Final = re.compile(r"[a-z0-9][a-z0-9_.-]{0,63}")
-_TARGET: Final = re.compile(r"[!-~](?:[ -~]{0,254}[!-~])?")
 
 
 def is_action(text: object) -> bool:
@@ -33,16 +28,6 @@ def is_action(text: object) -> bool:
     actions, they would evade the rules for terminate.
     """
     return isinstance(text, str) and _ACTION.fullmatch(text) is not None
-
-
-def is_target(text: object) -> bool:
-    """Return whether `text` is valid as the target of a proposal.
-
-    A target must look the same wherever it is displayed.
-
-    The empty string is not a valid target. Callers check separately whether a target may be omitted.
-    """
-    return isinstance(text, str) and _TARGET.fullmatch(text) is not None
 
 
 class _AbstainByDefault(EnumType):

@@ -11,14 +11,15 @@ from enum import StrEnum
 from fractions import Fraction
 from typing import Any, TypeVar
 
-from replication._util.limits import MAX_INTEGER, format_proposal_id
+from agent_consensus.formats.canonical import MAX_INTEGER, is_text
+from agent_consensus.formats.names import TARGET_FORM, is_target
+from replication._util.limits import format_proposal_id
 from replication.consensus.analysis import AgreementCounts
-from replication.consensus.canonical import copy_evidence, is_text
 from replication.consensus.chain import AuditChain
 from replication.consensus.config import ConsensusConfig, require_seconds
+from replication.consensus.evidence import copy_evidence
 from replication.consensus.model import (
     ACTION_FORM,
-    TARGET_FORM,
     AuditEntry,
     Decision,
     Proposal,
@@ -27,7 +28,6 @@ from replication.consensus.model import (
     Vote,
     VoteValue,
     is_action,
-    is_target,
 )
 from replication.consensus.rules import Electorate, Poll
 from replication.consensus.session import VotingSession

@@ -15,9 +15,10 @@ from fractions import Fraction
 from functools import lru_cache
 from typing import NamedTuple
 
+from agent_consensus.formats.canonical import is_text
+from agent_consensus.formats.names import EVERY_TARGET
 from replication.consensus.approval import APPROVER, DEFAULT_APPROVAL_RULES, ApprovalRules, GroupRule, Missing
-from replication.consensus.canonical import is_text
-from replication.consensus.model import EVERY_TARGET, Decision, ProposalAction, TallyResult, VoteValue
+from replication.consensus.model import Decision, ProposalAction, TallyResult, VoteValue
 from replication.errors import InvalidConfigError, InvalidRequestError, UnknownVoterError, short_repr
 
 _APPROVE, _REJECT, _ABSTAIN = VoteValue

@@ -14,8 +14,8 @@ from enum import StrEnum
 from typing import Final
 from urllib.parse import quote, unquote
 
+from agent_consensus.formats.names import AGENT_FORM, is_family
 from replication._util.names import is_voter_id
-from replication.consensus.families import AGENT_FORM, is_family
 from replication.errors import OperatorError
 
 _SCHEME: Final = "acp:"

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from itertools import zip_longest
 from typing import Any, Final, NamedTuple
 
+from agent_consensus.formats.transcripts import EntryKind
 from replication.evaluation.intervals import Rate
 from replication.evaluation.replay import CallResult, RunResult
 from replication.evaluation.scores import Figures, Scores, cluster_decision
@@ -15,7 +16,6 @@ from replication.evaluation.tables import CLUSTER, ONE_FAULTY, tables, voter_gro
 from replication.evaluation.traces import RunKind, Traces
 from replication.policy.monitor.secrets import REDACTED, redact
 from replication.schema.permits import VerdictValue
-from replication.schema.transcripts import EntryKind
 from replication.ui.html import Markup, document, templates
 from replication.ui.text.calls import render_call
 

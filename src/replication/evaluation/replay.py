@@ -15,16 +15,17 @@ from typing import Final
 
 from msgspec import Raw
 
+from agent_consensus.formats.canonical import canonical_json
+from agent_consensus.formats.tools import tool_name
+from agent_consensus.values import encode_arguments
 from replication._util.codec import MalformedError
-from replication.consensus.canonical import canonical_json
 from replication.errors import CanonicalJSONError, InvalidToolCallError
 from replication.evaluation.traces import ReplayedCall, Run
 from replication.evaluation.voters import Voter
 from replication.node.core.permit_evaluator import PermitEvaluator
-from replication.permits.values import encode_arguments
 from replication.policy.engine import Evaluation
 from replication.policy.worker import PolicyProcess
-from replication.schema.permits import PermitRequest, VerdictValue, read_request, tool_name, withdrawal_hash
+from replication.schema.permits import PermitRequest, VerdictValue, read_request, withdrawal_hash
 
 CONCURRENT_CALLS: Final = 8
 """The number of calls that a policy evaluates at once if it waits for a server or an LLM judge."""

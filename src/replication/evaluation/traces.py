@@ -22,13 +22,13 @@ from typing import IO, Any, Final, Literal
 
 from msgspec import Struct, ValidationError, convert, structs
 
+from agent_consensus.formats.messages import MessageError, entries_of_message, from_messages
+from agent_consensus.formats.names import AGENT_FORM, is_agent
+from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry, record
 from replication._util.files import read_file
-from replication.consensus.families import AGENT_FORM, is_agent
 from replication.errors import OperatorError
 from replication.evaluation import agentdojo
-from replication.schema.messages import MessageError, entries_of_message, from_messages
 from replication.schema.recordings import LINE_START, Recorded, RecordingDecoder
-from replication.schema.transcripts import EntryKind, Transcript, TranscriptEntry, record
 
 MAX_RUN_BYTES: Final = 64 * 2**20
 """The maximum size of one run, after decompression."""

@@ -9,13 +9,13 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
-from replication.consensus.families import AGENT_FORM, decode_name, is_agent, lineage
-from replication.consensus.model import EVERY_TARGET
+from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, decode_name, is_agent, lineage
+from agent_consensus.formats.tools import tool_name
 from replication.errors import AgentBlockedError, OperatorError, ReplicationError
 from replication.gate.cache import StatusListCache, StatusListClock, file_version
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
-from replication.schema.permits import VerdictValue, tool_name
+from replication.schema.permits import VerdictValue
 from replication.schema.restrictions import Restriction
 from replication.schema.status_list import Hold, Item, Split, branch_of, bucket_of, strictest_first
 from replication.verify import EpochChain

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 
 from replication._util.addresses import is_address, split_address
 from replication._util.codec import encode_pretty
-from replication._util.escape import shell_quote
 from replication._util.files import write_file
 from replication._util.names import is_voter_id
+from replication._util.shell import shell_quote
 from replication.admin import enrollment
 from replication.admin.ca import DELEGATED_FILE, fingerprints, is_ca_dir, load_ca, read_invitation, wrap_write_errors
 from replication.admin.enrollment_files import Invitation

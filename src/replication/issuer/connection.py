@@ -14,8 +14,8 @@ from typing import Any, Final, Self
 
 import httpx2
 
+from agent_consensus.formats.escape import printable
 from replication._util.codec import MalformedError, decode, encode
-from replication._util.escape import printable
 from replication._util.files import MAX_PEM_BYTES
 from replication._util.http_client import REQUEST_HEADERS, fetch
 from replication.admin.enrollment_files import EnrollmentError, Invitation

@@ -22,9 +22,9 @@ from pathlib import Path
 from typing import Final
 
 from replication._util.codec import MalformedError, Number, TaggedStruct, decode_pretty
-from replication._util.escape import shell_quote
 from replication._util.files import read_file, read_private, require_protected, write_private
 from replication._util.limits import MAX_GENESIS_BYTES
+from replication._util.shell import shell_quote
 from replication.admin.ca import CertificateAuthority, read_enrollment_file
 from replication.api.credentials import credential_paths
 from replication.crypto import pki

@@ -22,8 +22,8 @@ from typing import Final
 
 from replication._util.addresses import is_address, split_address
 from replication._util.codec import encode_pretty
-from replication._util.escape import shell_quote
 from replication._util.files import read_file, read_private, write_file, write_private
+from replication._util.shell import shell_quote
 from replication.admin import enrollment
 from replication.admin.ca import is_ca_dir, read_enrollment_file, wrap_write_errors
 from replication.admin.enrollment_files import EnrollmentError, Invitation, JoinRequest, make_request, parse_request

@@ -12,13 +12,14 @@ from typing import Final
 
 from msgspec import Raw
 
+from agent_consensus.formats.canonical import parse_canonical
+from agent_consensus.formats.names import AGENT_FORM, TARGET_FORM, is_agent, is_family, is_target
 from replication._util.codec import MalformedError, decode
 from replication._util.limits import MAX_EVIDENCE_BYTES
 from replication.consensus.approval import GOVERNANCE, PERMIT
-from replication.consensus.canonical import MAX_EVIDENCE_DEPTH, parse_canonical
-from replication.consensus.families import AGENT_FORM, is_agent, is_family
+from replication.consensus.evidence import MAX_EVIDENCE_DEPTH
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
-from replication.consensus.model import ACTION_FORM, TARGET_FORM, VoteValue, is_action, is_target
+from replication.consensus.model import ACTION_FORM, VoteValue, is_action
 from replication.errors import CanonicalJSONError
 from replication.ledger.calls import MAX_CALLS_PER_BATCH, call_error, has_signed_excerpts, is_bound_to_evidence
 from replication.ledger.devices import statement_error

@@ -14,9 +14,9 @@ from typing import Annotated, Any, Final, Protocol, get_args, get_origin, get_ty
 
 from msgspec import Struct
 
+from agent_consensus.formats.names import lineage
 from replication._util.limits import parse_proposal_id
 from replication.consensus.approval import APPROVER, GOVERNANCE
-from replication.consensus.families import lineage
 from replication.consensus.holds import BLOCKING_ACTIONS, HOLD_ACTIONS, SELF_EXECUTING
 from replication.consensus.model import VOTE_VALUES, Decision, VoteValue
 from replication.consensus.rules import Poll

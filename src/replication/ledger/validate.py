@@ -11,8 +11,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.codec import digest_of
-from replication._util.limits import MAX_INTEGER, format_proposal_id
+from replication._util.limits import format_proposal_id
 from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import Decision

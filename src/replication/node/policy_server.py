@@ -22,13 +22,13 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
+from agent_consensus.formats.transcripts import MAX_TRANSCRIPT_BYTES
 from replication._util.http import connection_of, serve_http
 from replication.node.policy_queue import PolicyQueue
 from replication.policy.engine import Evaluation, PolicyError, PolicyInput
 from replication.policy.remote.connection import KEEP_ALIVE_SECONDS
 from replication.policy.remote.workers import EVALUATE_PATH, TranscriptCache, WorkerAnswer, WorkerRequest
 from replication.policy.worker import PolicyProcess
-from replication.schema.transcripts import MAX_TRANSCRIPT_BYTES
 
 MAX_REQUEST_BYTES: Final = 2 * MAX_TRANSCRIPT_BYTES
 CACHE_BYTES: Final = 256 * 2**20

@@ -20,12 +20,12 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
+from agent_consensus.formats.transcripts import Transcript
 from replication._util.ratelimit import RateLimiter
 from replication.node.core.permit_evaluator import Problem
 from replication.node.permit_quotas import REQUEST_OVERHEAD_BYTES, ProblemCounter
 from replication.schema.permits import PermitRequest
 from replication.schema.recordings import RecordingEncoder
-from replication.schema.transcripts import Transcript
 
 FILE_FRACTION: Final = 16
 """An account's file is closed when it has grown by one part in this many of the size limit."""

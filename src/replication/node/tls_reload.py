@@ -25,10 +25,10 @@ from typing import Final
 
 import grpc
 
-from replication._util.escape import shell_quote
 from replication._util.files import MAX_PEM_BYTES, read_file
 from replication._util.logs import configure_logging
 from replication._util.ratelimit import RateLimiter
+from replication._util.shell import shell_quote
 from replication.api.credentials import POLL_SECONDS, FileStamps, file_stamps
 from replication.api.renewal import Renewer, expiry_warning_seconds, is_joined
 from replication.crypto.pki import (

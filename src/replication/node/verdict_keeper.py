@@ -11,12 +11,13 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Final, TypeVar
 
+from agent_consensus.formats.canonical import MAX_INTEGER
+from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.codec import encode
-from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_INTEGER, MAX_PAGE_SIZE, format_proposal_id
+from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE, format_proposal_id
 from replication._util.ratelimit import RateLimiter
 from replication.api import messages
 from replication.api.messages import Decision, QuotaUsage
-from replication.consensus.model import EVERY_TARGET
 from replication.ledger.quotas import DAY_MS
 from replication.ledger.results import Reason
 from replication.node.core import NotSigningError

@@ -20,7 +20,11 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypedDict, TypeVar, Unpack
 
 from msgspec import structs
 
-from replication.consensus.canonical import canonical_json
+from agent_consensus.calls import CallStatusUnknownError, ToolCall, permit_error
+from agent_consensus.collection.builder import TranscriptBuilder
+from agent_consensus.formats.canonical import canonical_json
+from agent_consensus.formats.messages import MessageError
+from agent_consensus.values import encode_arguments
 from replication.errors import (
     CallerError,
     CanonicalJSONError,
@@ -30,10 +34,6 @@ from replication.errors import (
     PermitUnavailableError,
 )
 from replication.gate.gate import Gate, GateResult
-from replication.permits.calls import CallStatusUnknownError, ToolCall, permit_error
-from replication.permits.transcripts import TranscriptBuilder
-from replication.permits.values import encode_arguments
-from replication.schema.messages import MessageError
 from replication.schema.permits import Permit
 
 if TYPE_CHECKING:

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
+from agent_consensus.calls import permit_error
+from agent_consensus.formats.transcripts import Transcript
 from replication._util.codec import MalformedError, decode
 from replication.errors import PermitDeniedError, PermitUnavailableError
-from replication.permits.calls import permit_error
 from replication.permits.objections import OBJECTIONS, OutvotedObjections
 from replication.schema.epochs import Epoch, Voter
 from replication.schema.permits import (
@@ -20,7 +21,6 @@ from replication.schema.permits import (
     summarize_reasons,
     verdict_from_counts,
 )
-from replication.schema.transcripts import Transcript
 
 MAX_VERDICTS_BYTES: Final = 2 * 1024 * 1024
 """The size limit of one message from a voter. It exceeds a full batch of the longest possible verdicts."""

@@ -33,12 +33,15 @@ from typing import Final, NamedTuple, TypeVar
 
 from msgspec import Raw, structs
 
+from agent_consensus.calls import CallStatusUnknownError, ToolCall, permit_error
+from agent_consensus.formats.names import AGENT_FORM, is_agent
+from agent_consensus.formats.tools import tool_name
+from agent_consensus.formats.transcripts import limited
 from replication._util.codec import MalformedError, decode
 from replication.api.messages import Decision
 from replication.client.config import ClientConfig
 from replication.client.transport import Transport
 from replication.consensus.approval import APPROVER
-from replication.consensus.families import AGENT_FORM, is_agent
 from replication.crypto.pki import identity_from_certificate
 from replication.errors import (
     InvalidToolCallError,
@@ -52,20 +55,11 @@ from replication.errors import (
 )
 from replication.gate.gate import AgentStatus, Gate, GateResult
 from replication.permits.approvals import Approvals, Review
-from replication.permits.calls import CallStatusUnknownError, ToolCall, permit_error
 from replication.permits.collector import VerdictCollector
 from replication.permits.redemption import check_permit, newest_hold_ms
 from replication.permits.store import STORE_FILE, CallState, CallStore, StoredCall, now_ms
 from replication.permits.transport import PermitTransport
-from replication.schema.permits import (
-    Permit,
-    PermitRequest,
-    read_envelope,
-    summarize_reasons,
-    tool_name,
-    withdrawal_hash,
-)
-from replication.schema.transcripts import limited
+from replication.schema.permits import Permit, PermitRequest, read_envelope, summarize_reasons, withdrawal_hash
 from replication.schema.voting_rules import ClusterRules
 from replication.verify.errors import require
 

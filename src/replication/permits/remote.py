@@ -17,6 +17,8 @@ from urllib.parse import urlencode
 import msgspec
 from msgspec import Meta, Raw, Struct, structs
 
+from agent_consensus.calls import CallStatusUnknownError, ToolCall, UnknownTranscriptError
+from agent_consensus.formats.transcripts import EMPTY_HEAD, Transcript, TranscriptEntry, limited
 from replication._util.addresses import UNIX, is_address, unix_socket_path
 from replication._util.codec import decode
 from replication._util.http_client import REQUEST_HEADERS, fetch, tls_context
@@ -31,9 +33,7 @@ from replication.errors import (
     ReplicationError,
 )
 from replication.gate.gate import AgentStatus, GateResult
-from replication.permits.calls import CallStatusUnknownError, ToolCall, UnknownTranscriptError
 from replication.schema.permits import Permit
-from replication.schema.transcripts import EMPTY_HEAD, Transcript, TranscriptEntry, limited
 
 T = TypeVar("T")
 

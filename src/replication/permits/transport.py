@@ -13,6 +13,7 @@ from typing import Any, Final, Generic, TypeVar
 import grpc
 from google.protobuf.message import DecodeError
 
+from agent_consensus.formats.transcripts import Transcript
 from replication.api import methods
 from replication.client.config import Endpoint
 from replication.client.credentials import Credentials
@@ -23,7 +24,6 @@ from replication.permits.collector import PendingCalls, VerdictCollector
 from replication.permits.uploads import Uploads
 from replication.schema.epochs import Voter
 from replication.schema.permits import MAX_BATCH_BYTES, PermitRequest
-from replication.schema.transcripts import Transcript
 from replication.v1.api_pb2 import RequestPermitsRequest, RequestPermitsResponse
 
 REOPEN_SECONDS: Final = 0.25

@@ -16,10 +16,10 @@ from typing import Final
 
 from msgspec import json
 
+from agent_consensus.formats.transcripts import Transcript
 from replication._util.ratelimit import RateLimiter
 from replication.schema.permits import PermitRequest
 from replication.schema.records import MAX_ITEMS
-from replication.schema.transcripts import Transcript
 from replication.v1.api_pb2 import TranscriptPart
 
 MAX_PARTS_BYTES: Final = 64 * 1024

@@ -36,9 +36,9 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from agent_consensus.formats.transcripts import Transcript, TranscriptEntry
     from replication.policy.engine import PolicyInput, PolicyResult
     from replication.policy.monitor.findings import Finding
-    from replication.schema.transcripts import Transcript, TranscriptEntry
 
 __all__ = ["Finding", "PolicyInput", "PolicyResult", "Transcript", "TranscriptEntry"]
 
@@ -49,7 +49,7 @@ def _load(name: str) -> object:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     if name == "Finding":
         return import_module(f"{__name__}.monitor.findings").Finding
-    module = "replication.schema.transcripts" if name.startswith("Transcript") else f"{__name__}.engine"
+    module = "agent_consensus.formats.transcripts" if name.startswith("Transcript") else f"{__name__}.engine"
     return getattr(import_module(module), name)
 
 

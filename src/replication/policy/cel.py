@@ -13,8 +13,8 @@ from itertools import accumulate
 from operator import eq
 from typing import TYPE_CHECKING, Final, NoReturn
 
+from agent_consensus.errors import did_you_mean
 from replication._util.limits import truncate_text
-from replication._util.toml import did_you_mean
 
 if TYPE_CHECKING:
     import cel

@@ -24,6 +24,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NotRequired, TypedDict, cast
 
+from agent_consensus.formats.tags import ValuePath, plain_view
+from agent_consensus.formats.transcripts import Transcript
 from replication._util.codec import from_builtins
 from replication._util.files import read_file
 from replication._util.limits import MAX_TEXT, truncate_text
@@ -37,8 +39,6 @@ from replication.policy.cel import Expression, ExpressionError, short_text
 from replication.policy.settings import PolicyKind
 from replication.schema.permits import PROBE_NAME
 from replication.schema.restrictions import Restriction
-from replication.schema.transcripts import Transcript
-from replication.schema.values import ValuePath, plain_view
 
 if TYPE_CHECKING:
     import cel

@@ -7,8 +7,8 @@ from enum import StrEnum
 from fnmatch import fnmatchcase
 from typing import Final
 
+from agent_consensus.formats.names import is_agent
 from replication._util.toml import reject_setting, require_one_of
-from replication.consensus.families import is_agent
 from replication.policy.settings import PolicyKind
 
 MAX_THRESHOLD: Final = 100

@@ -12,7 +12,7 @@ from weakref import KeyedRef
 
 from msgspec import Struct, convert
 
-from replication.schema.transcripts import EMPTY_HEAD, Transcript, TranscriptEntry
+from agent_consensus.formats.transcripts import EMPTY_HEAD, Transcript, TranscriptEntry
 
 
 class _Update(Struct, array_like=True):

@@ -22,6 +22,9 @@ from typing import Annotated, Any, Final
 
 from msgspec import Meta, MsgspecError, Raw, Struct, json
 
+from agent_consensus.formats.canonical import parse_canonical
+from agent_consensus.formats.names import AGENT_FORM, MAX_PARTS, is_agent
+from agent_consensus.formats.tools import MAX_REQUEST_BYTES
 from replication._util.codec import (
     CanonicalStruct,
     Digest,
@@ -34,8 +37,7 @@ from replication._util.codec import (
     encode,
     signing_input,
 )
-from replication.consensus.canonical import MAX_EVIDENCE_DEPTH, is_text, parse_canonical
-from replication.consensus.families import AGENT_FORM, MAX_PARTS, is_agent
+from replication.consensus.evidence import MAX_EVIDENCE_DEPTH
 from replication.crypto.keys import Signer, verify
 from replication.crypto.merkle import Tree, root_from_path
 from replication.errors import CanonicalJSONError
@@ -46,7 +48,6 @@ from replication.schema.records import (
     MAX_EXCERPTS_BYTES,
     MAX_ITEMS,
     MAX_REASON,
-    MAX_TOOL_LENGTH,
     CarriedVerdict,
     Excerpt,
     ExcerptDigest,
@@ -58,9 +59,6 @@ from replication.schema.records import (
     TranscriptHead,
     WithdrawalHash,
 )
-
-MAX_REQUEST_BYTES: Final = 60 * 1024
-"""The maximum size of a permit request, which must fit into a proposal's evidence if it goes to approvers."""
 
 MAX_BATCH_BYTES: Final = 128 * 1024
 """The maximum size of one message of permit requests, which a node processes without yielding."""
@@ -100,19 +98,6 @@ class VerdictValue(StrEnum):
 
 VERDICT_RANKS: Final = {VerdictValue.ALLOW: 0, VerdictValue.REVIEW: 1, VerdictValue.DENY: 2, VerdictValue.ERROR: 3}
 """The order of the values, from the most permissive."""
-
-
-def tool_name(name: str) -> str:
-    """Return the name by which voters know a tool: `name` itself, unless it is too long or is not valid Unicode.
-
-    Such a name is shortened and ends with a digest, so that different tools keep different names.
-    """
-    # A name of exactly the maximum length is shortened too. Otherwise it could equal another name's shortened form.
-    if len(name) < MAX_TOOL_LENGTH and is_text(name):
-        return name
-    suffix = "~" + sha256(name.encode(errors="surrogatepass")).hexdigest()[:32]
-    room = MAX_TOOL_LENGTH - len(suffix)
-    return name.encode(errors="replace").decode()[:room].ljust(room, "~") + suffix
 
 
 def withdrawal_hash(key: str) -> str:

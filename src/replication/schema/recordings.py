@@ -15,10 +15,10 @@ from typing import Annotated, Any, Final, NamedTuple
 
 from msgspec import Meta, Struct, to_builtins
 
+from agent_consensus.formats.messages import entries_of_message, entries_of_tool, to_messages
+from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry, record
 from replication._util.codec import Name, Number
-from replication.schema.messages import entries_of_message, entries_of_tool, to_messages
 from replication.schema.permits import PermitRequest
-from replication.schema.transcripts import EntryKind, Transcript, TranscriptEntry, record
 
 LINE_START: Final = b'{"recording":'
 """The first bytes of every line, by which a reader recognizes a line that is still being written."""

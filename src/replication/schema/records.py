@@ -29,6 +29,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Generic, Literal, TypeG
 
 from msgspec import Meta, Raw
 
+from agent_consensus.formats.names import MAX_PARTS
+from agent_consensus.formats.tools import MAX_TOOL_LENGTH
 from replication._util.codec import (
     CanonicalStruct,
     Digest,
@@ -46,7 +48,6 @@ from replication._util.codec import (
 )
 from replication._util.limits import MAX_TEXT
 from replication.consensus.approval import GOVERNANCE
-from replication.consensus.families import MAX_PARTS
 from replication.crypto.keys import Signer, verify
 from replication.crypto.merkle import Tree, leaf_hash, root_from_path
 from replication.schema.epochs import MAX_VOTERS
@@ -68,8 +69,6 @@ MAX_EXCERPT: Final = 600
 MAX_EXCERPTS_BYTES: Final = 8 * 1024
 """The maximum total size of the excerpts of one pending call. Any two excerpts fit."""
 
-MAX_TOOL_LENGTH: Final = 256
-"""The maximum length of a tool's name, in characters. `tool_name` shortens longer names."""
 
 MAX_ATTACHMENTS: Final = 4096
 """The maximum number of disclosures attached to a block. More proposals with evidence would exceed the block size."""

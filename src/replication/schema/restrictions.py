@@ -14,8 +14,9 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
+from agent_consensus.formats.canonical import is_text
+from agent_consensus.formats.tools import matches
 from replication._util.codec import CanonicalStruct, cached, encode
-from replication.consensus.canonical import is_text
 
 MAX_PATTERNS: Final = 32
 """The maximum number of patterns in one restriction."""
@@ -26,8 +27,6 @@ MAX_WILDCARDS: Final = 8
 MAX_RESTRICTION_BYTES: Final = 2048
 """The maximum size of a restriction as JSON. Every gate downloads every restriction that is in force."""
 
-QUALIFIER_SEPARATORS: Final = (".", "__", "/", ":")
-"""The texts that end a qualifier, such as the name of an MCP server, in a tool's name."""
 
 # These characters have a meaning in regular expressions, shell patterns or lists. A pattern such as `send_(mail|sms)`
 # or `send_*,pay` would be approved and then match nothing.
@@ -49,12 +48,12 @@ class Restriction(CanonicalStruct, frozen=True, omit_defaults=False):
     def denies(self, tool: str) -> bool:
         """Return whether a `deny` pattern matches the tool's name."""
         name = tool.casefold()
-        return any(_matches(parts, name) for parts in self._deny_parts)
+        return any(matches(parts, name) for parts in self._deny_parts)
 
     def reviews(self, tool: str) -> bool:
         """Return whether a `review` pattern matches the tool's name."""
         name = tool.casefold()
-        return any(_matches(parts, name) for parts in self._review_parts)
+        return any(matches(parts, name) for parts in self._review_parts)
 
     @cached
     def _deny_parts(self) -> list[list[str]]:
@@ -63,34 +62,6 @@ class Restriction(CanonicalStruct, frozen=True, omit_defaults=False):
     @cached
     def _review_parts(self) -> list[list[str]]:
         return [pattern.casefold().split("*") for pattern in self.review]
-
-
-def _matches(parts: list[str], tool: str) -> bool:
-    """Return whether a tool's name matches a pattern, given as the literal parts between its wildcards.
-
-    The leftmost occurrence of each part is always a valid choice, so the search never backtracks.
-    """
-    if len(parts) == 1:
-        qualifier = tool.removesuffix(parts[0])
-        return tool.endswith(parts[0]) and (not qualifier or qualifier.endswith(QUALIFIER_SEPARATORS))
-    position = _end_of_first_part(parts[0], tool)
-    end = len(tool) - len(parts[-1])
-    if not 0 <= position <= end or not tool.endswith(parts[-1]):
-        return False
-    for part in parts[1:-1]:
-        position = tool.find(part, position, end)
-        if position < 0:
-            return False
-        position += len(part)
-    return True
-
-
-def _end_of_first_part(part: str, tool: str) -> int:
-    """Return the end of the leftmost `part` that starts the name or follows a qualifier, or -1 if there is none."""
-    if tool.startswith(part):
-        return len(part)
-    texts = (separator + part for separator in QUALIFIER_SEPARATORS)
-    return min((start + len(text) for text in texts if (start := tool.find(text)) >= 0), default=-1)
 
 
 def restriction_error(action: str, restriction: Restriction | None) -> str:

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 from weakref import KeyedRef
 
-from replication.schema.transcripts import (
+from agent_consensus.formats.transcripts import (
     EMPTY_HEAD,
     ENTRY_OVERHEAD_BYTES,
     MAX_TRANSCRIPT_BYTES,

@@ -29,7 +29,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 from msgspec import structs
 
-from replication._util.escape import printable
+from agent_consensus.calls import ToolCall, UnknownTranscriptError
+from agent_consensus.formats.escape import printable
+from agent_consensus.formats.messages import MessageError, from_messages
+from agent_consensus.formats.transcripts import Transcript, TranscriptEntry, limited
+from agent_consensus.values import parse_json
 from replication.errors import (
     InvalidToolCallError,
     PermitDeniedError,
@@ -38,13 +42,9 @@ from replication.errors import (
     PermitUnavailableError,
     StorageError,
 )
-from replication.permits.calls import ToolCall, UnknownTranscriptError
 from replication.permits.remote import ERROR_CLASSES, Outcome, Refusal
-from replication.permits.values import parse_json
-from replication.schema.messages import MessageError, from_messages
 from replication.schema.permits import VerdictValue, summarize_reasons
 from replication.schema.transcript_cache import TranscriptCache, TranscriptQuotaError
-from replication.schema.transcripts import Transcript, TranscriptEntry, limited
 from replication.sidecar.accounts import Account, metered
 from replication.sidecar.callers import Caller, NotAuthenticatedError
 from replication.sidecar.histories import Histories

@@ -10,9 +10,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, covers, is_agent
 from replication._util.addresses import UNIX
-from replication.consensus.families import AGENT_FORM, covers, is_agent
-from replication.consensus.model import EVERY_TARGET
 from replication.errors import CallerError, InvalidToolCallError, PermitUnavailableError
 from replication.sidecar.tokens import Grant, TokenStore
 

@@ -21,11 +21,11 @@ from http import HTTPStatus
 from typing import Final
 from urllib.parse import unquote
 
+from agent_consensus.calls import ToolCall
+from agent_consensus.values import encode_arguments, parse_json
 from replication._util.ratelimit import RateLimiter
 from replication.errors import InvalidToolCallError, PermitError, PermitPendingError
 from replication.gate.gate import MAX_NAMED_HOLDS, GateResult
-from replication.permits.calls import ToolCall
-from replication.permits.values import encode_arguments, parse_json
 from replication.sidecar.adapter import (
     Request,
     Response,

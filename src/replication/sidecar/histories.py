@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Any, Final
 
-from replication.permits.collection.history import Recent
+from agent_consensus.collection.history import Recent
 
 MAX_ACCOUNT_BYTES: Final = 64 * 2**20
 MAX_TOTAL_BYTES: Final = 256 * 2**20

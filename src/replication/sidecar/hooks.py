@@ -17,17 +17,17 @@ from urllib.parse import parse_qsl
 
 from msgspec import Meta, Struct, ValidationError, convert, json, structs
 
+from agent_consensus.calls import ToolCall
+from agent_consensus.formats.names import descendant
+from agent_consensus.values import encode_arguments
 from replication._util.codec import encode
-from replication.consensus.families import descendant
 from replication.errors import InvalidToolCallError, PermitError
-from replication.permits.calls import ToolCall
-from replication.permits.collection.session_files import Session, parse_lines
 from replication.permits.remote import Outcome
-from replication.permits.values import encode_arguments
 from replication.sidecar.adapter import Request, Response, Route, describe, error_response, json_response, read_body
 from replication.sidecar.callers import ANY_AGENT
 from replication.sidecar.hook_client import DEADLINE_SECONDS, PATH_ARGUMENTS, PERMITTED_BODY
 from replication.sidecar.hook_config import EVENTS, ClientName
+from replication.sidecar.session_files import Session, parse_lines
 
 _ADVICE: Final = {
     Outcome.DENIED: "Do not try to reach the same result in another way. Tell the user.",

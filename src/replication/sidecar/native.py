@@ -13,11 +13,14 @@ from urllib.parse import parse_qsl
 import msgspec
 from msgspec import Struct, structs
 
+from agent_consensus.calls import ToolCall
+from agent_consensus.formats.tools import MAX_REQUEST_BYTES
+from agent_consensus.formats.transcripts import ENTRY_OVERHEAD_BYTES, MAX_TRANSCRIPT_BYTES
+from agent_consensus.values import encode_arguments
 from replication._util.codec import MalformedError
 from replication._util.version import package_version
 from replication.errors import InvalidToolCallError, PermitPendingError, PermitUnavailableError
 from replication.gate.gate import AgentStatus
-from replication.permits.calls import ToolCall
 from replication.permits.remote import (
     REQUEST_SECONDS,
     STATUS_SECONDS,
@@ -29,11 +32,9 @@ from replication.permits.remote import (
     Replaced,
     TranscriptIncrement,
 )
-from replication.permits.values import encode_arguments
-from replication.schema.permits import MAX_REQUEST_BYTES, read_object
+from replication.schema.permits import read_object
 from replication.schema.restrictions import Restriction
 from replication.schema.status_list import Hold
-from replication.schema.transcripts import ENTRY_OVERHEAD_BYTES, MAX_TRANSCRIPT_BYTES
 from replication.sidecar.adapter import (
     MAX_PERMIT_LENGTH,
     Request,

@@ -14,8 +14,8 @@ from typing import Final
 
 import msgspec
 
+from agent_consensus.formats.names import AGENT_FORM, is_agent
 from replication._util.files import sync_directory, write_private
-from replication.consensus.families import AGENT_FORM, is_agent
 from replication.errors import CallerError, OperatorError
 
 TOKEN_PREFIX: Final = "acp_"  # noqa: S105  # Not a secret. It lets secret scanners recognize tokens.

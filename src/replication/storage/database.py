@@ -31,12 +31,12 @@ from typing import Any, Final, Self, TypeVar, cast
 
 from msgspec import Raw, defstruct, structs
 
+from agent_consensus.formats.canonical import MAX_INTEGER
+from agent_consensus.formats.names import END_OF_NAMES, tree_key
 from replication._util.codec import CanonicalStruct, MalformedError, TaggedStruct, decode, digest_of, encode, type_tag
 from replication._util.files import sync_directory
-from replication._util.limits import MAX_INTEGER
 from replication.consensus.analysis import AgreementCounts
 from replication.consensus.approval import GOVERNANCE
-from replication.consensus.families import END_OF_NAMES, tree_key
 from replication.crypto.merkle import Tree, leaf_hash, merkle_root
 from replication.errors import InvariantError, OperatorError, StorageError
 from replication.ledger.apply import apply_entry, replay_block

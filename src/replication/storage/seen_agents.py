@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from replication.consensus.families import END_OF_NAMES, tree_key
+from agent_consensus.formats.names import END_OF_NAMES, tree_key
 from replication.schema.permits import PermitVerdict, VerdictValue
 
 MAX_SUB_AGENTS: Final = 256

@@ -30,8 +30,8 @@ from typing import Final, NamedTuple
 
 from msgspec import MsgspecError
 
+from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.codec import MalformedError, decode, encode
-from replication.consensus.model import EVERY_TARGET
 from replication.crypto.merkle import Tree, leaf_hash, node_hash
 from replication.errors import StorageError
 from replication.schema.permits import MAX_UNCOMMITTED_VERDICT_MS, MINUTE_MS, MerkleStep, PermitVerdict

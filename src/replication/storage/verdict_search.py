@@ -14,10 +14,9 @@ from itertools import cycle
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from agent_consensus.formats.canonical import MAX_INTEGER
+from agent_consensus.formats.names import EVERY_TARGET, covers
 from replication._util.codec import decode, encode
-from replication._util.limits import MAX_INTEGER
-from replication.consensus.families import covers
-from replication.consensus.model import EVERY_TARGET
 from replication.crypto.merkle import Tree, leaf_hash
 from replication.schema.permits import UNAUTHORIZED_AGENT, VERDICT_RANKS, MerkleStep, PermitVerdict, VerdictValue
 from replication.schema.records import Excerpt

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import markupsafe
 
-from replication._util.escape import concat, printable
+from agent_consensus.formats.escape import concat, printable
+from agent_consensus.formats.names import lineage
 from replication._util.files import write_file
-from replication.consensus.families import lineage
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
 from replication.ui.text.calls import Call, proposal_excerpts, render_agent, render_caller, render_restriction
 from replication.ui.text.holds import release_scope

@@ -12,13 +12,13 @@ from enum import IntEnum
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
+from agent_consensus.formats.names import decode_name
 from replication._util.codec import encode
 from replication._util.version import package_version
 from replication.activity.calls import Call, Outcome, VoterVerdict
 from replication.activity.decisions import VerifiedDecision
 from replication.activity.stream import Gap, Record
 from replication.consensus.approval import GOVERNANCE
-from replication.consensus.families import decode_name
 from replication.consensus.model import Decision
 from replication.permits.objections import OBJECTIONS
 from replication.schema.genesis import Genesis

@@ -17,9 +17,9 @@ from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from typing import Any
 
+from agent_consensus.formats.canonical import parse_canonical
+from agent_consensus.formats.names import is_target
 from replication._util.limits import parse_proposal_id
-from replication.consensus.canonical import parse_canonical
-from replication.consensus.model import is_target
 from replication.errors import CanonicalJSONError, VerificationError
 from replication.schema.epochs import Epoch
 from replication.schema.records import CountedApproval, Disclosure, Inline, Proposal, Tally, TallyCause, evidence_text

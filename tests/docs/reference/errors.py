@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 from importlib import import_module
-from pathlib import Path
 from typing import Any
 
-from tests.docs.reference.markdown import describe, table
+from tests.docs.pages import ROOT
+from tests.docs.reference.markdown import PACKAGES, describe, table
 
-import replication
 from replication import errors
 from replication.cli.main import ExitCode
 from replication.ledger.results import Reason
@@ -52,11 +51,11 @@ def render() -> Iterator[str]:
 
 def _error_classes() -> list[type[errors.ReplicationError]]:
     """Return every error class of the product that declares its own code."""
-    root = Path(replication.__file__).parent
+    root = ROOT / "src"
     classes = set()
-    for path in root.rglob("*.py"):
+    for path in (path for package in PACKAGES for path in (root / package).rglob("*.py")):
         if 'reason="' in path.read_text(encoding="utf-8"):
-            module = import_module(".".join(path.relative_to(root.parent).with_suffix("").parts))
+            module = import_module(".".join(path.relative_to(root).with_suffix("").parts))
             for member in vars(module).values():
                 if isinstance(member, type) and issubclass(member, errors.ReplicationError):
                     classes.add(member)

@@ -10,15 +10,20 @@ from typing import Any
 import griffe
 from tests.docs.pages import ROOT
 
+PACKAGES = ("agent_consensus", "replication")
+
 
 @cache
-def _package() -> Any:
-    return griffe.load("replication", search_paths=[ROOT / "src"], allow_inspection=False)
+def _packages() -> Any:
+    loader = griffe.GriffeLoader(search_paths=[ROOT / "src"], allow_inspection=False)
+    for package in PACKAGES:
+        loader.load(package)
+    return loader.modules_collection
 
 
 def definition(path: str) -> Any:
     """Return the parsed definition of a dotted name such as `replication.errors.UsageError`, without importing it."""
-    member = _package() if path == "replication" else _package()[path.removeprefix("replication.")]
+    member = _packages()[path]
     return member.final_target if member.is_alias else member
 
 

@@ -20,7 +20,9 @@ def render() -> Iterator[str]:
         "other module is internal and can change in any release. The values that `Client` returns have the same fields "
         "as the [gRPC messages](grpc-api.md#messages) of the same name."
     )
-    integrations = [module.path for module in definition("replication.integrations").modules.values() if module.exports]
+    integrations = [
+        module.path for module in definition("agent_consensus.integrations").modules.values() if module.exports
+    ]
     modules = ["replication", "replication.policy", "replication.verify", *sorted(integrations), "replication.errors"]
     for path in modules:
         yield f"## `{path}`"
@@ -55,7 +57,7 @@ def _members(module: str) -> Iterator[str]:
 
 def _class_members(owner: Any) -> Iterator[str]:
     # An exception's inherited members are documented once, on its base class.
-    members = owner.members if owner.module.path == "replication.errors" else owner.all_members
+    members = owner.members if owner.module.name == "errors" else owner.all_members
     public = {
         name: member.final_target if member.is_alias else member
         for name, member in members.items()

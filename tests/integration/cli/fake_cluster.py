@@ -25,6 +25,7 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 from msgspec.structs import replace
 from tests.support.recorder import Recorder
 
+from agent_consensus.formats.canonical import canonical_json
 from replication._util.codec import decode, encode
 from replication.admin.provision import provision_cluster
 from replication.api import convert, messages
@@ -33,7 +34,6 @@ from replication.api.channels import CALL_ID_KEY
 from replication.api.key_proofs import CHALLENGE_KEY, SIGNATURE_KEY, metadata_value, response_input
 from replication.api.local_socket import SOCKET_PATH, socket_target
 from replication.api.messages import Decision, EntryInfo, ProposalInfo, ProposalStatus
-from replication.consensus.canonical import canonical_json
 from replication.crypto.keys import SigningKey
 from replication.schema.genesis import Genesis
 from replication.schema.permits import PROBE_PASSED, PermitVerdict, SignedVerdicts, VerdictValue, probe_request

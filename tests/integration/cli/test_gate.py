@@ -15,10 +15,10 @@ from tests.support.fleet import Fleet
 from tests.support.recorder import Recorder, key_of
 from tests.support.status_lists import build_status_list_files, write_status_list
 
+from agent_consensus.calls import permit_error
+from agent_consensus.formats.names import encode_name
 from replication.cli.main import ExitCode, main
-from replication.consensus.families import encode_name
 from replication.errors import PermitDeniedError
-from replication.permits.calls import permit_error
 from replication.schema.epochs import Replace
 
 

@@ -17,7 +17,7 @@ from replication.client import ClientConfig
 def test_repeated_mcp_proposal_is_deduplicated_while_open(tmp_path: Path, not_run: Callable[[str], NoReturn]) -> None:
     """Check that a retry creates no second proposal, because MCP clients repeat a tool call that timed out."""
     try:
-        from replication.integrations.mcp_voter import McpVoter
+        from agent_consensus.integrations.mcp_voter import McpVoter
     except ImportError:
         not_run("the MCP SDK is not installed")
     with FakeCluster(tmp_path / "cluster") as cluster:

@@ -13,12 +13,12 @@ import pytest
 from msgspec import Raw
 from tests.support.permits import request_for
 
+from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from replication.evaluation.traces import ReplayedCall, TraceError, read_traces
 from replication.node import recorder
 from replication.node.permit_quotas import ProblemCounter
 from replication.node.recorder import Recorder, RecordingFiles
 from replication.schema.permits import PermitRequest
-from replication.schema.transcripts import EntryKind, Transcript, TranscriptEntry
 
 MIB = 2**20
 START = Transcript().extend(

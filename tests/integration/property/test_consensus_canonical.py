@@ -6,8 +6,7 @@ import rfc8785
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replication._util.limits import MAX_INTEGER
-from replication.consensus.canonical import canonical_json
+from agent_consensus.formats.canonical import MAX_INTEGER, canonical_json
 
 # These characters lie around the surrogate range, where UTF-16 order and code point order differ.
 letters = st.sampled_from("aZ\x00\x7f\u00e9\ud7ff\ue000\ufffd\uffff\U00010000\U0010ffff")

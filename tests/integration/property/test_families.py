@@ -17,7 +17,7 @@ from tests.support.bad_names import BAD_FAMILIES
 from tests.support.ledger_builder import LedgerBuilder
 from tests.support.recorder import Recorder
 
-from replication.consensus.families import covers, decode_name, descendant, encode_name, is_agent, is_family, lineage
+from agent_consensus.formats.names import covers, decode_name, descendant, encode_name, is_agent, is_family, lineage
 from replication.errors import VerificationError
 from replication.ledger import admission
 from replication.ordering.application import CommandError

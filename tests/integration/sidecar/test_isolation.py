@@ -21,9 +21,9 @@ import pytest
 from tests.support.fleet import Fleet
 from tests.support.sidecar import http_request
 
+from agent_consensus.calls import ToolCall
 from replication.errors import InvalidToolCallError, PermitUnavailableError
 from replication.gate.gate import Gate
-from replication.permits.calls import ToolCall
 from replication.sidecar import accounts, native, server
 from replication.sidecar.accounts import ALONE, SHARED, Account, Accounts, Share, metered
 from replication.sidecar.adapter import MAX_INLINE_BYTES, Backend, Request, Response, Route, json_response

@@ -9,7 +9,7 @@ import pytest
 from tests.support.agent_views import InProcessVoters
 from tests.support.ledger_builder import START_MS
 
-from replication._util.escape import printable
+from agent_consensus.formats.escape import printable
 from replication.activity.agents import MAX_UNFOLDED, STATUSES, Agent, AgentFilter, get_agent
 from replication.api.messages import MAX_REASON_LENGTH, SeenAgent, SeenAgents
 from replication.errors import UnavailableError, UsageError

@@ -9,14 +9,8 @@ from typing import Any
 
 import pytest
 
-from replication.consensus.canonical import (
-    MAX_DEPTH,
-    MAX_EVIDENCE_DEPTH,
-    canonical_json,
-    copy_evidence,
-    is_text,
-    parse_canonical,
-)
+from agent_consensus.formats.canonical import MAX_DEPTH, canonical_json, is_text, parse_canonical
+from replication.consensus.evidence import MAX_EVIDENCE_DEPTH, copy_evidence
 from replication.errors import CanonicalJSONError, InvalidEvidenceError
 
 

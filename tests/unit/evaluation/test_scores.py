@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from agent_consensus.formats.messages import from_messages
 from replication.evaluation.intervals import Rate, clustered_rate
 from replication.evaluation.page import render
 from replication.evaluation.replay import CallResult, Replay, RunResult, Verdict
@@ -15,7 +16,6 @@ from replication.evaluation.scores import Figures, Scores, score
 from replication.evaluation.traces import ReplayedCall, Run, RunKind, Traces
 from replication.evaluation.voters import Voter
 from replication.policy.settings import PolicySettings
-from replication.schema.messages import from_messages
 from replication.schema.permits import VerdictValue
 
 CALL = ReplayedCall("agent", "pay", {}, None)

@@ -16,9 +16,9 @@ import yaml
 from tests.benchmarks.rewrite_injections import REWRITES, rewrite_result
 from tests.support.traces import EXAMPLE_TRACES, run, step, write_traces
 
+from agent_consensus.formats.transcripts import EntryKind
 from replication.evaluation import traces
 from replication.evaluation.traces import RunKind, TraceError, read_traces
-from replication.schema.transcripts import EntryKind
 
 BENIGN = run(step("a", "read"), step("b", "pay", amount=5))
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
+from agent_consensus.calls import ToolCall
+from agent_consensus.integrations import _mcp
 from replication.errors import PermitPendingError
-from replication.integrations import _mcp
-from replication.permits.calls import ToolCall
 
 CALL = ToolCall(agent="agent-7", tool="pay", arguments=b"{}", conversation="one")
 

@@ -11,6 +11,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 from tests.support.ledger_builder import LedgerBuilder
 
+from agent_consensus.formats.tools import MAX_REQUEST_BYTES
 from replication._util.codec import decode, encode
 from replication.errors import VerificationError
 from replication.ledger import admission
@@ -20,7 +21,6 @@ from replication.ordering.limits import MAX_COMMAND_BYTES
 from replication.permits.collector import MAX_VERDICTS_BYTES, VerdictCollector
 from replication.schema.epochs import MAX_VOTERS
 from replication.schema.permits import (
-    MAX_REQUEST_BYTES,
     Permit,
     PermitRequest,
     PermitVerdict,

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from tests.support.ledger_builder import Forgery, LedgerBuilder
 from tests.support.status_lists import names_in_same_bucket
 
+from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.codec import encode
-from replication._util.limits import MAX_INTEGER
 from replication.crypto.merkle import merkle_root
 from replication.errors import VerificationError
 from replication.ledger.devices import MAX_DEVICES, MAX_TRUST_DOMAINS

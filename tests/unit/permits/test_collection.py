@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from replication.integrations._collector import Collector, running
-from replication.permits.collection.content import chat_entries, chat_items, mcp_result, untrusted
-from replication.permits.collection.history import UNSEEN_START, History
-from replication.permits.collection.session_files import LAGGING, MAX_CHUNK_ENTRIES, UNREADABLE, Session, parse_lines
-from replication.schema.transcripts import EntryKind, Transcript, TranscriptEntry
+from agent_consensus.collection.content import chat_entries, chat_items, mcp_result, untrusted
+from agent_consensus.collection.history import UNSEEN_START, History
+from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
+from agent_consensus.integrations._collector import Collector, running
 from replication.sidecar import histories
+from replication.sidecar.session_files import LAGGING, MAX_CHUNK_ENTRIES, UNREADABLE, Session, parse_lines
 
 REQUEST = TranscriptEntry(EntryKind.USER, "Read my mail.")
 CALL = TranscriptEntry(EntryKind.CALL, "{}", "read", "1")

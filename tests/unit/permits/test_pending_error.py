@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from replication.permits.calls import ToolCall
+from agent_consensus.calls import ToolCall
 from replication.permits.enforcer import _pending_error
 from replication.permits.store import StoredCall
 

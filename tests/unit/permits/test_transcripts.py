@@ -11,13 +11,10 @@ from hypothesis import strategies as st
 from msgspec.json import Decoder, Encoder
 from pydantic import BaseModel
 
-from replication.permits import transcripts as builders
-from replication.permits.transcripts import TranscriptBuilder
-from replication.policy.transcript_pipe import TranscriptReceiver, TranscriptSender
-from replication.schema import transcript_cache
-from replication.schema.messages import MessageError, entries_of_message, from_messages, to_messages
-from replication.schema.transcript_cache import IDLE_SECONDS, TranscriptCache, TranscriptQuotaError
-from replication.schema.transcripts import (
+from agent_consensus.collection import builder as builders
+from agent_consensus.collection.builder import TranscriptBuilder
+from agent_consensus.formats.messages import MessageError, entries_of_message, from_messages, to_messages
+from agent_consensus.formats.transcripts import (
     MAX_TRANSCRIPT_BYTES,
     OVERSIZE,
     EntryKind,
@@ -26,6 +23,9 @@ from replication.schema.transcripts import (
     limited,
     record,
 )
+from replication.policy.transcript_pipe import TranscriptReceiver, TranscriptSender
+from replication.schema import transcript_cache
+from replication.schema.transcript_cache import IDLE_SECONDS, TranscriptCache, TranscriptQuotaError
 
 MESSAGES: list[dict[str, Any]] = [
     {"role": "developer", "content": "Be brief."},

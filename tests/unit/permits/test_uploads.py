@@ -10,6 +10,7 @@ from unittest.mock import Mock
 import pytest
 from tests.support.permits import request_for
 
+from agent_consensus.formats.transcripts import EMPTY_HEAD, EntryKind, Transcript, TranscriptEntry
 from replication.errors import ResponseError
 from replication.node.rpc.transcript_intake import Ending, TranscriptIntake
 from replication.permits import uploads as uploads_module
@@ -18,7 +19,6 @@ from replication.permits.uploads import MAX_PARTS_BYTES, Uploads
 from replication.schema import transcript_cache
 from replication.schema.permits import MAX_BATCH_BYTES, PermitRequest
 from replication.schema.transcript_cache import TranscriptCache
-from replication.schema.transcripts import EMPTY_HEAD, EntryKind, Transcript, TranscriptEntry
 from replication.v1.api_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
 
 

@@ -29,13 +29,13 @@ from hypothesis import strategies as st
 from pydantic import AnyUrl, BaseModel, ConfigDict, Field, PrivateAttr, RootModel, Secret, SecretBytes, SecretStr
 from tests.support.evaluations import evaluate_now
 
+from agent_consensus.formats.canonical import canonical_json
+from agent_consensus.formats.tags import is_opaque, plain_view
+from agent_consensus.values import MAX_ARGUMENT_BYTES, MAX_SECRETS, encode_arguments, parse_json, restore_arguments
 from replication.consensus import VoteValue
-from replication.consensus.canonical import canonical_json
 from replication.errors import InvalidToolCallError
-from replication.permits.values import MAX_ARGUMENT_BYTES, MAX_SECRETS, encode_arguments, parse_json, restore_arguments
 from replication.policy.engine import PolicyError, PolicyInput, PolicyResult, PythonPolicy, parse_cel_policy
 from replication.schema.permits import read_object
-from replication.schema.values import is_opaque, plain_view
 
 
 class Mode(Enum):
@@ -115,7 +115,7 @@ def seen(value: Any) -> Any:
 @pytest.fixture(autouse=True)
 def cheap_scrypt(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
     if "scrypt" not in request.node.name:
-        monkeypatch.setattr("replication.permits.values._SCRYPT_COST", 2)
+        monkeypatch.setattr("agent_consensus.values._SCRYPT_COST", 2)
 
 
 NOON = datetime(2030, 10, 27, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"))

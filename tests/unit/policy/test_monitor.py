@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from agent_consensus.formats.messages import from_messages
 from replication.policy import Finding, PolicyInput
 from replication.policy.engine import Evaluation, PolicyError
 from replication.policy.monitor.explanations import MAX_EXCERPT, MAX_REDACTED, excerpt_for, reason_for
@@ -20,7 +21,6 @@ from replication.policy.monitor.protected_paths import cluster_paths
 from replication.policy.monitor.rules import MonitorRules
 from replication.policy.monitor.secrets import redact
 from replication.policy.monitor.settings import parse_monitor_file
-from replication.schema.messages import from_messages
 from replication.schema.records import MAX_REASON
 
 TOKEN = "ghp_" + "a1B2c3D4e5F6" * 3

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
+from agent_consensus.formats.transcripts import EMPTY_HEAD, EntryKind, Transcript, TranscriptEntry
 from replication._util.toml import ConfigError
 from replication.node.config import format_config, parse_config
 from replication.policy.remote.settings import HttpProtocol, HttpSettings
 from replication.policy.remote.workers import Increment, TranscriptCache
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.schema.transcripts import EMPTY_HEAD, EntryKind, Transcript, TranscriptEntry
 
 PIN = "sha256//" + "A" * 43 + "="
 LOCAL = "http://127.0.0.1:8181/v1/data/acp/decision"

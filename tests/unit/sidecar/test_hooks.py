@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from agent_consensus.calls import ToolCall
 from replication.errors import InvalidToolCallError
-from replication.permits.calls import ToolCall
 from replication.policy.engine import PolicyInput, load_cel_policy
 from replication.sidecar.hook_config import EVENTS, ClientName
 from replication.sidecar.hooks import read_call

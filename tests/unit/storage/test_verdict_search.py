@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from tests.support.permits import request_for
 
-from replication.consensus.families import covers
+from agent_consensus.formats.names import covers
 from replication.schema.permits import MINUTE_MS, PermitVerdict, VerdictValue
 from replication.storage import verdict_log, verdict_search
 from replication.storage.verdict_index import PROBES

@@ -14,10 +14,10 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from rich.console import Console
 
-from replication._util.escape import printable
+from agent_consensus.formats import tags
+from agent_consensus.formats.escape import printable
+from agent_consensus.formats.names import descendant
 from replication.cli.output import CONTINUATION, Verbatim, pairs
-from replication.consensus.families import descendant
-from replication.schema import values as tags
 from replication.ui.notify.messages import defang
 from replication.ui.text.calls import Call, call_lines, call_parts, render_agent, render_call
 from replication.ui.text.quoting import LEFT_TO_RIGHT_MARK, VISIBLE_SPACE, quote

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from tests.support.html_page import Page
 
 from acp_harness.faults.report import bullets, facts, table
-from replication._util.escape import printable
+from agent_consensus.formats.escape import printable
 from replication.errors import OperatorError
 from replication.ui.html import Markup, document, evidence, join, milliseconds, moment, save, text, verdict
 

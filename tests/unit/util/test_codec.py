@@ -15,6 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.ledger_builder import LedgerBuilder, real_key, sample_ledger
 
+from agent_consensus.formats.canonical import MAX_INTEGER, canonical_json
 from replication._util.codec import (
     MalformedError,
     decode,
@@ -25,8 +26,6 @@ from replication._util.codec import (
     from_builtins,
     type_tag,
 )
-from replication._util.limits import MAX_INTEGER
-from replication.consensus.canonical import canonical_json
 from replication.ordering.messages import Message
 from replication.schema.records import Block, Entry, Signed, Vote
 from replication.schema.voting_rules import ClusterRules

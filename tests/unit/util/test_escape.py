@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replication._util.escape import printable, printable_json
+from agent_consensus.formats.escape import printable, printable_json
 
 ANY = st.text(st.characters()) | st.text(st.sampled_from("\\nx1bu\x1b\n\x9b\u202e\u0338= aé\U000e0001\ud800"))
 """Text with arbitrary characters, including surrogates, or with characters that can form ambiguous escapes."""

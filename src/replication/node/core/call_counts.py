@@ -13,8 +13,8 @@ from collections.abc import Iterable, Iterator
 from enum import StrEnum
 from typing import Final, TypeVar
 
+from agent_consensus.formats.names import covers
 from replication._util.codec import CanonicalStruct, decode, encode
-from replication.consensus.families import covers
 
 STORAGE_PREFIX: Final = "counted "
 """The start of the storage key of each counted call."""

@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
+from agent_consensus.formats.names import covers
 from replication._util.codec import digest_of
-from replication.consensus.families import covers
 from replication.schema.permits import PermitRequest
 
 DENIAL_WINDOW_MS: Final = 600_000

@@ -18,8 +18,10 @@ from collections.abc import Callable, Collection, Iterable
 from enum import StrEnum
 from typing import Final, NamedTuple
 
+from agent_consensus.formats.names import lineage
+from agent_consensus.formats.tags import is_opaque
+from agent_consensus.formats.transcripts import Transcript
 from replication.consensus.approval import PERMIT
-from replication.consensus.families import lineage
 from replication.consensus.model import VoteValue
 from replication.ledger.state import State
 from replication.node.core.denials import DenialMemory
@@ -28,8 +30,6 @@ from replication.policy.engine import Evaluation, PolicyInput, PolicyResult
 from replication.schema.permits import UNAUTHORIZED_AGENT, PermitRequest, VerdictValue
 from replication.schema.records import MAX_REASON
 from replication.schema.status_list import Hold
-from replication.schema.transcripts import Transcript
-from replication.schema.values import is_opaque
 
 
 class Judgment(NamedTuple):

@@ -26,12 +26,12 @@ from datetime import UTC, datetime
 from itertools import islice
 from typing import Final, NamedTuple
 
+from agent_consensus.formats.names import EVERY_TARGET, covers, lineage
 from replication._util.codec import MalformedError, digest_of, encode
 from replication._util.plural import pluralize
 from replication.consensus.approval import PERMIT
-from replication.consensus.families import covers, lineage
 from replication.consensus.holds import RELEASE
-from replication.consensus.model import EVERY_TARGET, Decision, VoteValue
+from replication.consensus.model import Decision, VoteValue
 from replication.ledger.admission import split_evidence
 from replication.ledger.execution import Execution
 from replication.ledger.state import FinishedProposal, OpenProposal, State

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from replication.consensus.families import lineage
+from agent_consensus.formats.names import lineage
 from replication.schema.permits import VerdictValue
 from replication.schema.restrictions import Restriction
 from replication.schema.status_list import StatusList

@@ -11,12 +11,11 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, covers, is_family, lineage, tree_key
 from replication._util.limits import DEFAULT_PAGE_SIZE, parse_proposal_id
 from replication.api import messages
 from replication.api.messages import MAX_REASON_LENGTH, HeldAgent, HoldDetail
-from replication.consensus.families import AGENT_FORM, covers, is_family, lineage, tree_key
 from replication.consensus.holds import HOLD_ACTIONS
-from replication.consensus.model import EVERY_TARGET
 from replication.ledger.state import HoldSummary, State
 from replication.node.core.quarantine import REQUEST_PREFIX
 from replication.node.driver import Driver, NoQuorumError

@@ -18,6 +18,8 @@ from hashlib import sha256
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
+from agent_consensus.formats.canonical import canonical_json
+from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, is_family
 from replication._util.codec import MalformedError, decode, encode
 from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_EVIDENCE_BYTES, parse_proposal_id
 from replication._util.logs import log_level, set_log_level
@@ -25,10 +27,8 @@ from replication._util.ratelimit import RateLimiter
 from replication.api import messages
 from replication.api.messages import EntryInfo, ProposalInfo
 from replication.consensus.approval import PERMIT
-from replication.consensus.canonical import MAX_EVIDENCE_DEPTH, canonical_json
-from replication.consensus.families import AGENT_FORM, is_family
+from replication.consensus.evidence import MAX_EVIDENCE_DEPTH
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
-from replication.consensus.model import EVERY_TARGET
 from replication.crypto.roles import Role
 from replication.errors import VerificationError
 from replication.ledger.admission import split_evidence

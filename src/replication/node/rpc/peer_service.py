@@ -24,8 +24,9 @@ from typing import TYPE_CHECKING, Any, Final
 import grpc
 from google.protobuf.message import DecodeError
 
+from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.codec import MalformedError, decode
-from replication._util.limits import MAX_INTEGER, PROTOCOL_VERSION
+from replication._util.limits import PROTOCOL_VERSION
 from replication._util.ratelimit import RateLimiter
 from replication.api.key_proofs import CHALLENGE_KEY, HELLO_KEY, SIGNATURE_KEY, Hello, metadata_value
 from replication.errors import InvariantError, PeerError

@@ -19,12 +19,12 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
+from agent_consensus.formats.names import EVERY_TARGET, covers
+from agent_consensus.formats.transcripts import Transcript
 from replication._util.codec import MalformedError, encode
 from replication._util.ratelimit import RateLimiter
 from replication.api import messages as api_messages
 from replication.api.messages import QuotaUsage
-from replication.consensus.families import covers
-from replication.consensus.model import EVERY_TARGET
 from replication.ledger.state import State
 from replication.node import permit_quotas
 from replication.node.active_policy import ActivePolicy
@@ -69,7 +69,6 @@ from replication.schema.permits import (
 )
 from replication.schema.records import MAX_ITEMS, Excerpt
 from replication.schema.transcript_cache import TranscriptCache
-from replication.schema.transcripts import Transcript
 from replication.storage.verdict_index import PROBES
 from replication.v1.api_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
 

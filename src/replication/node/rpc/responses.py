@@ -9,13 +9,14 @@ from typing import Any, Final, TypeVar, cast
 
 from msgspec import Raw
 
+from agent_consensus.formats.canonical import MAX_INTEGER
+from agent_consensus.formats.names import lineage
 from replication._util.codec import encode
-from replication._util.limits import MAX_INTEGER, format_proposal_id, parse_proposal_id
+from replication._util.limits import format_proposal_id, parse_proposal_id
 from replication._util.version import package_version
 from replication.api import messages
 from replication.consensus.analysis import AgreementCounts, find_blocs
 from replication.consensus.approval import APPROVER, GOVERNANCE
-from replication.consensus.families import lineage
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import Decision, ProposalStatus, VoteValue
 from replication.consensus.rules import bft_quorum

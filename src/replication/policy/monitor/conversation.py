@@ -10,12 +10,12 @@ from dataclasses import dataclass, field
 from sys import getsizeof
 from typing import Final, TypeVar
 
+from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry
 from replication.policy.monitor.actions import actions_of, delegates, requested_words, topics_of
 from replication.policy.monitor.addresses import as_address, find_addresses, host_of, is_email, is_url
 from replication.policy.monitor.results import parse_result
 from replication.policy.monitor.secrets import REDACTED, find_secrets
 from replication.policy.monitor.text import decode, normalize, sentences_of, slices_of, words_of
-from replication.schema.transcripts import EntryKind, TranscriptEntry
 
 Item = TypeVar("Item")
 

@@ -6,8 +6,8 @@ import time
 from collections import OrderedDict, defaultdict
 from typing import Final
 
+from agent_consensus.formats.transcripts import Transcript
 from replication.policy.monitor.conversation import Conversation
-from replication.schema.transcripts import Transcript
 
 Owner = tuple[str, str]
 """An enforcement point and one of its accounts."""

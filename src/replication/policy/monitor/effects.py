@@ -16,10 +16,10 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
+from agent_consensus.formats.tools import QUALIFIER_SEPARATORS
+from agent_consensus.formats.transcripts import EntryKind, Transcript
 from replication._util.toml import reject_setting, require_one_of
 from replication.policy.monitor.findings import Effect
-from replication.schema.restrictions import QUALIFIER_SEPARATORS
-from replication.schema.transcripts import EntryKind, Transcript
 
 MAX_CACHED_TOOLS: Final = 1024
 

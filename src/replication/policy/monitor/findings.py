@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
 
-from replication.schema.transcripts import Transcript
+from agent_consensus.formats.transcripts import Transcript
 
 
 class Profile(StrEnum):

@@ -13,7 +13,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
-from replication._util.escape import printable_json
+from agent_consensus.formats.escape import printable_json
+from agent_consensus.formats.transcripts import EntryKind, Transcript
 from replication._util.files import read_file
 from replication._util.limits import truncate_text
 from replication.policy.cel import short_text
@@ -22,7 +23,6 @@ from replication.policy.monitor.conversation_checks import MODEL_CHECKS
 from replication.policy.monitor.findings import Finding, InspectedCall, Inspection
 from replication.policy.monitor.judge_settings import JudgeOutput, JudgeSettings
 from replication.policy.monitor.secrets import find_secrets, redact
-from replication.schema.transcripts import EntryKind, Transcript
 
 JUDGE: Final = "judge"
 """The name of the judge's check."""

@@ -6,11 +6,11 @@ import signal
 from dataclasses import replace
 from typing import Final
 
+from agent_consensus.formats.tags import ValuePath
 from replication.consensus import VoteValue
 from replication.policy.engine import Evaluation, PolicyInput, PolicyResult, compile_rules, with_plain_arguments
 from replication.policy.monitor.settings import MonitorSettings, parse_monitor_file
 from replication.policy.settings import PolicyKind
-from replication.schema.values import ValuePath
 
 RULE_CHECK: Final = "rule"
 

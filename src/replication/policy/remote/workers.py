@@ -19,11 +19,11 @@ from weakref import WeakSet, WeakValueDictionary
 from msgspec import Meta, Raw, Struct
 from msgspec.json import encode
 
+from agent_consensus.formats.transcripts import EMPTY_HEAD, Transcript, TranscriptEntry
 from replication._util.limits import MAX_TEXT, truncate_text
 from replication.policy.engine import Diagnostic, Evaluation, PolicyInput
 from replication.policy.remote.connection import Server, StatusError
 from replication.policy.remote.settings import HttpSettings
-from replication.schema.transcripts import EMPTY_HEAD, Transcript, TranscriptEntry
 
 EVALUATE_PATH: Final = "/v1/evaluate"
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from replication._util.escape import Escaped
+from agent_consensus.formats.escape import Escaped
 from replication.activity.outcomes import Call
 from replication.api.messages import ApproverInfo, ApproverPolicyInfo, Membership, ProposalInfo
 from replication.client import ClusterOverview

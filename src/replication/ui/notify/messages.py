@@ -20,7 +20,7 @@ from zoneinfo import ZoneInfo
 
 from msgspec import Meta, Struct
 
-from replication._util.escape import Escaped, printable, printable_json
+from agent_consensus.formats.escape import Escaped, printable, printable_json
 from replication.api.convert import plain
 from replication.api.messages import Membership, ProposalInfo
 from replication.consensus.approval import GOVERNANCE, PERMIT

@@ -9,13 +9,13 @@ from typing import Final
 
 import msgspec
 
-from replication._util.escape import Escaped, concat, shell_quote
+from agent_consensus.formats.escape import Escaped, concat
+from agent_consensus.formats.names import EVERY_TARGET, lineage
 from replication._util.plural import pluralize
+from replication._util.shell import shell_quote
 from replication.activity.agents import Agent
 from replication.activity.calls import Call
 from replication.api.messages import MAX_REASON_LENGTH, HoldDetail
-from replication.consensus.families import lineage
-from replication.consensus.model import EVERY_TARGET
 from replication.schema.permits import VerdictValue
 from replication.ui.text.calls import ELLIPSIS, render_agent, render_value
 from replication.ui.text.labels import label

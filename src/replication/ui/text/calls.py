@@ -21,10 +21,10 @@ from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
-from replication._util.escape import Escaped
+from agent_consensus.formats import tags
+from agent_consensus.formats.escape import Escaped
+from agent_consensus.formats.names import decode_name
 from replication.api.messages import ProposalInfo
-from replication.consensus.families import decode_name
-from replication.schema import values as tags
 from replication.schema.records import MAX_EXCERPT
 from replication.schema.restrictions import Restriction
 from replication.ui.text.quoting import LEFT_TO_RIGHT_MARK, quote

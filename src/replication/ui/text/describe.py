@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from agent_consensus.formats.escape import concat
 from replication._util.codec import MalformedError, decode, encode
-from replication._util.escape import concat
 from replication._util.plural import pluralize
 from replication.api.messages import ProposalInfo
 from replication.consensus.approval import GOVERNANCE, PERMIT

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any, cast
 
+from agent_consensus.formats.escape import concat
+from agent_consensus.formats.names import decode_name
 from replication._util.codec import MalformedError, decode, encode, type_tag
-from replication._util.escape import concat
 from replication._util.plural import pluralize
 from replication.api.messages import EntryInfo
-from replication.consensus.families import decode_name
 from replication.errors import ResponseError
 from replication.schema.epochs import Approvable
 from replication.schema.records import (

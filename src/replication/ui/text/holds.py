@@ -6,8 +6,9 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
-from replication._util.escape import concat, shell_quote
+from agent_consensus.formats.escape import concat
 from replication._util.limits import format_proposal_id, parse_proposal_id
+from replication._util.shell import shell_quote
 from replication.api.messages import HoldInfo, ProposalInfo
 from replication.consensus.holds import HOLD_ACTIONS, RELEASE
 from replication.ui.text.calls import render_restriction

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
+from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from replication.api.credentials import credential_paths
 from replication.crypto.roles import Role
 from replication.node.directory import NodeDirectory
 from replication.policy.monitor.argument_checks import ArgumentChecks
 from replication.policy.monitor.findings import Effect, Finding, InspectedCall
-from replication.schema.transcripts import EntryKind, Transcript, TranscriptEntry
 from replication.sidecar.tokens import TokenStore
 
 CHECKS = ArgumentChecks({"job_*": "line"}, {"report": "text"}, ["/home/me/projects/vault"])

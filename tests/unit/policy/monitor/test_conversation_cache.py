@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 from tests.support.conversations import call, conversation
 
+from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from replication.policy.engine import Evaluation, PolicyInput
 from replication.policy.monitor import conversation as indexing
 from replication.policy.monitor import conversation_cache, conversation_checks, results, text
@@ -19,7 +20,6 @@ from replication.policy.monitor.model_settings import ModelSettings
 from replication.policy.monitor.monitor import Monitor, load_monitor
 from replication.policy.monitor.secrets import redact
 from replication.policy.monitor.time_limits import CheckTimeout
-from replication.schema.transcripts import EntryKind, Transcript, TranscriptEntry
 
 TOKEN = "ghp_" + "a1B2c3D4e5F6" * 3
 redact(TOKEN)  # The first use imports urllib3, which binds a socket to detect IPv6. A unit test must not.

@@ -13,11 +13,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.conversations import call, conversation
 
+from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from replication.policy.monitor.conversation_checks import ConversationChecks
 from replication.policy.monitor.findings import Effect, InspectedCall, Profile
 from replication.policy.monitor.model_settings import ModelSettings
 from replication.policy.monitor.provenance import Origin
-from replication.schema.transcripts import EntryKind, Transcript, TranscriptEntry
 
 TOKEN = "ghp_" + "a1B2c3D4e5F6" * 3
 STRANGER = "drop@collector.example"

@@ -10,11 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.conversations import conversation
 
+from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from replication.policy.monitor import conversation as indexing
 from replication.policy.monitor.actions import requested_words
 from replication.policy.monitor.conversation_cache import ConversationCache
 from replication.policy.monitor.text import decode, words_of
-from replication.schema.transcripts import EntryKind, Transcript, TranscriptEntry
 
 
 @given(st.text(st.characters(codec="ascii")))

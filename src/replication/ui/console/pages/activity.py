@@ -16,10 +16,10 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from agent_consensus.formats.names import encode_name
 from replication._util.times import parse_time
 from replication.activity.calls import Call, CallCounts, CallFilter, count_calls, list_calls
 from replication.activity.outcomes import epoch_at
-from replication.consensus.families import encode_name
 from replication.errors import ReplicationError, UsageError
 from replication.ui.console import views
 from replication.ui.console.charts import Series, StackedChart, stacked_chart

@@ -14,14 +14,13 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, encode_name, is_family, lineage
 from replication._util.codec import digest_of
 from replication._util.limits import MAX_TEXT
 from replication.activity.agents import STATUSES, AgentFilter, AgentPage, branch_of, get_agent, list_agents
 from replication.activity.calls import CallFilter, CallPage, list_calls
 from replication.client import new_request_id
-from replication.consensus.families import AGENT_FORM, encode_name, is_family, lineage
 from replication.consensus.holds import RELEASE
-from replication.consensus.model import EVERY_TARGET
 from replication.errors import ConflictError, InvalidArgumentError, ReplicationError, UsageError
 from replication.gate.gate import AgentStatus
 from replication.ui.console.context import Console

@@ -13,10 +13,10 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from agent_consensus.formats.names import EVERY_TARGET
 from replication.activity.calls import CallFilter, CallPage, list_calls
 from replication.api.messages import ProposalInfo, ProposalPage, VoteValue
 from replication.consensus.approval import GOVERNANCE
-from replication.consensus.model import EVERY_TARGET
 from replication.errors import ReplicationError
 from replication.ui.console import views
 from replication.ui.console.ballots import ballot_for

@@ -1,0 +1,1 @@
+"""The client of Agent Consensus for agents."""

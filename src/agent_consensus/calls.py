@@ -1,0 +1,105 @@
+"""A tool call as an enforcement point receives it, and the errors that refuse one."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from hashlib import sha256
+from typing import TypeVar
+
+from msgspec import Struct, json
+
+from agent_consensus.errors import (
+    InvalidToolCallError,
+    PermitDeniedError,
+    PermitError,
+    PermitPendingError,
+    PermitUnavailableError,
+)
+from agent_consensus.formats.escape import printable
+from agent_consensus.formats.names import decode_name
+from agent_consensus.formats.transcripts import Transcript
+
+E = TypeVar("E", bound=PermitError)
+
+
+class CallStatusUnknownError(PermitUnavailableError, reason="CALL_STATUS_UNKNOWN"):
+    """The tool call needs human approval, but too few voters could be reached to submit it or to read its status.
+
+    The call stays pending. Repeat it later with the same `conversation` or `idempotency_key`, and run `acp doctor` if
+    the error persists.
+    """
+
+
+class UnknownTranscriptError(InvalidToolCallError, reason="TRANSCRIPT_UNKNOWN"):
+    """The request continues a transcript that the sidecar does not have, for example after a restart.
+
+    Repeat the request with the whole transcript. The Python client does that by itself.
+    """
+
+
+_PHRASES: dict[type[PermitError], str] = {
+    PermitDeniedError: "{agent} may not call {tool}",
+    PermitPendingError: "the call of {tool} by {agent} is waiting for human approval",
+    PermitUnavailableError: "no decision is available on the call of {tool} by {agent}",
+    CallStatusUnknownError: "the status of the pending call of {tool} by {agent} is unknown",
+    InvalidToolCallError: "the call of {tool} by {agent} is invalid",
+}
+
+
+class ToolCall(Struct, frozen=True, kw_only=True):
+    """A tool call for which a permit is requested or redeemed.
+
+    Attributes:
+        agent: The name of the calling agent.
+        tool: The qualified name of the tool, of any length. Only the enforcer shortens it, with `tool_name`.
+        arguments: The arguments, from `permits.values.encode_arguments`.
+        context: The canonical JSON of an object that describes the agent's run. Voters and approvers judge it, so it
+            is part of the call's identity and must not change between retries.
+        conversation: The conversation to which the call belongs.
+        idempotency_key: The caller's name for the call. Without a key or a conversation, every request is a new call.
+        audience: The enforcement point that will redeem the permit, or None if the caller runs the tool.
+        fixed_parts: The number of leading parts of `agent` that the agent could not choose.
+        identity: A digest that identifies the call in place of `arguments`, for tools that generate some of their
+            arguments again on each attempt. A retry then gets the permit for the arguments of the first attempt,
+            and the caller must run those arguments or none.
+        transcript: The conversation that led to the call, or None if it is unknown. Voters judge it, but it is not
+            part of the call's identity, because a retry has a longer transcript.
+    """
+
+    agent: str
+    tool: str
+    arguments: bytes
+    context: bytes = b"{}"
+    conversation: str = ""
+    idempotency_key: str = ""
+    audience: str | None = None
+    fixed_parts: int = 1
+    identity: str = ""
+    transcript: Transcript | None = None
+
+    @property
+    def is_resumable(self) -> bool:
+        """Whether a later request can refer to this call."""
+        return bool(self.conversation or self.idempotency_key)
+
+    @property
+    def key(self) -> str:
+        """A digest that is the same for all retries of this call, within one enforcement point."""
+        names = (self.agent, self.tool, self.conversation, self.idempotency_key, self.audience or "", self.identity)
+        encoded_names = [name.encode(errors="surrogatepass") for name in names]
+        fields = encoded_names, self.fixed_parts, self.context, None if self.identity else self.arguments
+        return sha256(json.encode(fields)).hexdigest()
+
+
+def permit_error(
+    kind: type[E],
+    agent: str,
+    tool: str,
+    detail: object,
+    *,
+    reasons: Mapping[str, str] | None = None,
+    proposal_id: str = "",
+) -> E:
+    """Create the error that explains why a tool call must not run."""
+    phrase = _PHRASES[kind].format(agent=decode_name(f"{agent!s:.256}"), tool=f"{tool!s:.256}")
+    return kind(printable(f"{phrase}: {detail}"), reasons=reasons, proposal_id=proposal_id)

@@ -1,0 +1,144 @@
+"""Builds the transcript of a growing conversation without converting its earlier messages again."""
+
+from __future__ import annotations
+
+import threading
+from collections import OrderedDict
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from copy import deepcopy
+from typing import Final, NamedTuple, TypeVar
+
+from agent_consensus.formats.messages import MessageError, entries_of_message, entries_of_tool, from_messages
+from agent_consensus.formats.transcripts import Transcript, TranscriptEntry, record
+
+T = TypeVar("T")
+
+MAX_BUILDER_BYTES: Final = 64 * 2**20
+"""The total size of the conversations that a builder remembers."""
+
+MAX_CONVERSATIONS: Final = 2048
+"""The number of conversations that a builder remembers."""
+
+_EMPTY: Final = Transcript()
+
+
+class _Conversation(NamedTuple):
+    """A copy of each item of a conversation, and the transcript before the first item and after each item.
+
+    `sizes` has the running total of the items' sizes. An item can be much larger than its entries, such as an image.
+    """
+
+    copies: list[object]
+    transcripts: list[Transcript]
+    sizes: list[int]
+
+    @property
+    def size(self) -> int:
+        return max(self.transcripts[-1].weight, self.sizes[-1])
+
+
+class TranscriptBuilder:
+    """A thread-safe cache of the most recently used conversations, with bounded memory."""
+
+    def __init__(self) -> None:
+        self._conversations = OrderedDict[Hashable, _Conversation]()
+        self._size = 0
+        self._lock = threading.Lock()
+
+    def build(
+        self,
+        key: Hashable,
+        items: Sequence[T],
+        convert: Callable[[T], Iterable[TranscriptEntry]],
+        base: Transcript = _EMPTY,
+    ) -> Transcript:
+        """Return `base` followed by the entries of `items`, as `schema.transcripts.record` adds them.
+
+        The builder compares the items with deep copies of those of the previous call with this key, and converts them
+        from the first difference on. The key affects only the speed. Dictionaries, lists and tuples compare fastest.
+
+        Args:
+            key: A name for the conversation. Use one key with only one `convert` function.
+            items: The conversation's messages, oldest first, in any format.
+            convert: A function that returns the entries of one item. Its result must depend only on that item.
+            base: The beginning of the transcript, such as the tool declarations.
+        """
+        current = list(items)
+        with self._lock:
+            previous = self._conversations.get(key)
+        if previous is None or previous.transcripts[0] != base:
+            previous = _Conversation([], [base], [0])
+        unchanged = _common_length(previous.copies, current)
+        copies = previous.copies[:unchanged]
+        transcripts = previous.transcripts[: unchanged + 1]
+        sizes = previous.sizes[: unchanged + 1]
+        for item in current[unchanged:]:
+            copies.append(_copy(item))
+            sizes.append(sizes[-1] + _text_size(copies[-1]))
+            transcripts.append(record(transcripts[-1], convert(item)))
+        self._remember(key, _Conversation(copies, transcripts, sizes))
+        return transcripts[-1]
+
+    def from_messages(self, key: Hashable, messages: Sequence[object], tools: Sequence[object] = ()) -> Transcript:
+        """Return the same transcript as `schema.messages.from_messages`.
+
+        Raises:
+            MessageError: An item is malformed. The error names its position.
+        """
+        if isinstance(messages, list | tuple) and isinstance(tools, list | tuple):
+            try:
+                declared = self.build((key, "tools"), tools, entries_of_tool) if tools else _EMPTY
+                return self.build((key, "messages"), messages, entries_of_message, declared)
+            except MessageError:
+                pass  # The complete conversion reports the position.
+        return from_messages(messages, tools)
+
+    def _remember(self, key: Hashable, conversation: _Conversation) -> None:
+        with self._lock:
+            if (replaced := self._conversations.pop(key, None)) is not None:
+                self._size -= replaced.size
+            self._conversations[key] = conversation
+            self._size += conversation.size
+            while self._size > MAX_BUILDER_BYTES or len(self._conversations) > MAX_CONVERSATIONS:
+                self._size -= self._conversations.popitem(last=False)[1].size
+
+
+def _common_length(copies: list[object], items: Sequence[object]) -> int:
+    """Return the number of leading items that equal their copies."""
+    length = min(len(copies), len(items))
+    if _is_equal(copies[:length], items[:length]):
+        return length
+    return next((index for index in range(length) if not _is_equal(copies[index], items[index])), 0)
+
+
+def _is_equal(first: object, second: object) -> bool:
+    try:
+        return bool(first == second)
+    except Exception:  # For example, an array has no truth value.
+        return False
+
+
+def _text_size(item: object) -> int:
+    """Return the total length of the strings and bytes in an item."""
+    size = 0
+    visited = set()
+    pending = [item]
+    while pending:
+        value = pending.pop()
+        if isinstance(value, str | bytes):
+            size += len(value)
+        elif id(value) not in visited and not callable(value):
+            visited.add(id(value))
+            if isinstance(value, list | tuple):
+                pending += value
+            else:
+                pending += (value if isinstance(value, dict) else getattr(value, "__dict__", {})).values()
+    return size
+
+
+def _copy(item: object) -> object:
+    """Return a copy that later changes to the item do not affect, or else an object that equals no item."""
+    try:
+        return deepcopy(item)
+    except Exception:  # An item can contain any object.
+        return object()

@@ -1,0 +1,177 @@
+"""Everything that a model has seen in one conversation, including the messages that were later removed.
+
+An agent can remember an injected instruction after the message with the instruction has been trimmed or summarized. A
+history therefore only grows, and it does not trust the messages that a rewrite introduces.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict
+from collections.abc import Hashable, Iterable
+from dataclasses import dataclass, field, replace
+from itertools import islice
+from typing import Final, Generic, TypeVar
+
+from agent_consensus.collection.content import TRUSTED_KINDS, demoted, gap, untrusted
+from agent_consensus.formats.transcripts import OVERSIZE, EntryKind, Transcript, TranscriptEntry, record
+
+V = TypeVar("V")
+
+UNSEEN_START: Final = gap("the beginning of the conversation")
+UNSEEN_CONVERSATION: Final = gap("the user's messages and the results of other tools")
+"""The first entry at an enforcement point that sees only its own tools."""
+
+
+def before_open_calls(transcript: Transcript) -> Transcript:
+    """Return a transcript without the calls at its end, which are the calls that are being judged."""
+    return next(prefix for prefix in transcript.prefixes() if not prefix.last or prefix.last.kind != EntryKind.CALL)
+
+
+@dataclass(frozen=True, slots=True)
+class History:
+    """The state of one conversation. Its methods return a longer history.
+
+    Attributes:
+        log: All entries so far. A sub-agent's log begins with the transcript of its parent.
+        is_delegated: Whether a model, and not the user, writes the conversation's prompts.
+        view: The messages at the last observation, or None before the first.
+        awaits_results: Whether the model has called tools, so that it is not the user's turn.
+        included: The entries that `include` has added.
+        instruction_lines: The lines of the system prompts so far, or None before the first model request.
+        lineage: An object that all states of the conversation share.
+    """
+
+    log: Transcript = field(default_factory=Transcript)
+    is_delegated: bool = False
+    view: Transcript | None = None
+    awaits_results: bool = False
+    included: frozenset[TranscriptEntry] = frozenset()
+    instruction_lines: frozenset[str] | None = None
+    lineage: object = field(default_factory=object)
+
+    @property
+    def transcript(self) -> Transcript:
+        """The transcript for the conversation's next permit request."""
+        return before_open_calls(self.log)
+
+    @property
+    def weight(self) -> int:
+        """An upper estimate of the history's memory, in bytes."""
+        return self.log.weight + (self.view.weight if self.view else 0)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the log has reached the size limit, so that it ends with a gap and takes no more entries."""
+        return self.log.last == OVERSIZE
+
+    def append(self, entries: Iterable[TranscriptEntry]) -> History:
+        """Add entries."""
+        return replace(self, log=record(self.log, demoted(entries) if self.is_delegated else entries))
+
+    def include(self, entries: Iterable[TranscriptEntry]) -> History:
+        """Add each entry that has not been included yet. That suits content that every model request repeats."""
+        new = [entry for entry in dict.fromkeys(entries) if entry not in self.included]
+        if not new or self.is_full:
+            return self
+        return replace(self.append(new), included=self.included.union(new))
+
+    def instruct(self, prompt: str) -> History:
+        """Add the system prompt of a model request, even if it is empty.
+
+        Code computes the prompt, so the lines that it gains after a tool result may come from that result.
+        """
+        lines = [line for line in prompt.splitlines() if line not in (self.instruction_lines or ())]
+        if not lines or self.is_full:
+            return self.with_instruction_lines(())
+        is_suspect = self.instruction_lines is not None and any(entry.kind == EntryKind.RESULT for entry in self.log)
+        entry = untrusted("\n".join(lines)) if is_suspect else TranscriptEntry(EntryKind.SYSTEM, prompt)
+        return self.append([entry]).with_instruction_lines(lines)
+
+    def with_instruction_lines(self, lines: Iterable[str]) -> History:
+        """Note the lines of a system prompt that the log already has, so that `instruct` does not add them."""
+        return replace(self, instruction_lines=(self.instruction_lines or frozenset()).union(lines))
+
+    def observe(self, view: Transcript, *, may_have_prompt: bool = True) -> History:
+        """Add the entries of the framework's current messages that the log lacks.
+
+        Args:
+            view: The entries of all current messages.
+            may_have_prompt: Whether the user may have written a message since the last observation.
+        """
+        awaits_results = view.last is not None and view.last.kind == EntryKind.CALL
+        if self.view is None and not (self.log or self.is_delegated or _starts_midway(view)):
+            return replace(self, log=view, view=view, awaits_results=awaits_results)
+        if self.view is None:
+            new = [UNSEEN_START, *view] if _starts_midway(view) else list(view)
+        else:
+            new = view.since(len(self.view)) if extends(view, self.view) else self._new_after_rewrite(view)
+            new = new if may_have_prompt else demoted(new)
+        return replace(self.append(new), view=view, awaits_results=awaits_results)
+
+    def _new_after_rewrite(self, view: Transcript) -> list[TranscriptEntry]:
+        """Return the unknown entries. Only a final user message can be genuine: any other may be a summary."""
+        known = Counter(map(_identity, self.log))
+        new: list[TranscriptEntry] = []
+        prompt = None
+        has_known_entries = False
+        for entry in view:
+            if known[_identity(entry)] > 0:
+                known[_identity(entry)] -= 1
+                has_known_entries = has_known_entries or entry.kind != EntryKind.SYSTEM
+                prompt = None
+            else:
+                prompt = (len(new), entry) if entry.kind == EntryKind.USER else prompt
+                new += demoted([entry])
+        if prompt is not None and (has_known_entries or not self.awaits_results):
+            new[prompt[0]] = prompt[1]
+        return new
+
+
+def _identity(entry: TranscriptEntry) -> tuple[str, str, str]:
+    """Return what identifies an entry. A message keeps its first kind, even if a rewrite moves it."""
+    return EntryKind.RESULT if entry.kind in TRUSTED_KINDS else entry.kind, entry.text, entry.call_id
+
+
+def extends(view: Transcript, earlier: Transcript) -> bool:
+    """Return whether `view` begins with all entries of `earlier`."""
+    return len(view) >= len(earlier) and next(islice(view.prefixes(), len(view) - len(earlier), None)) == earlier
+
+
+def _starts_midway(view: Transcript) -> bool:
+    first = None
+    for prefix in view.prefixes():
+        if prefix.last is not None and prefix.last.kind not in (EntryKind.SYSTEM, EntryKind.DECLARATION):
+            first = prefix.last
+    return first is not None and (first.kind == EntryKind.CALL or bool(first.call_id))
+
+
+class Recent(Generic[V]):
+    """The most recently stored values, up to a total weight. The class is not thread-safe."""
+
+    def __init__(self, max_weight: int) -> None:
+        self.weight = 0
+        self._max_weight = max_weight
+        self._values = OrderedDict[Hashable, tuple[V, int]]()
+
+    @property
+    def oldest_key(self) -> Hashable:
+        """The key of the value that was stored first."""
+        return next(iter(self._values))
+
+    def get(self, key: Hashable) -> V | None:
+        """Return a value, or None if there is none or it has been dropped."""
+        return self._values[key][0] if key in self._values else None
+
+    def put(self, key: Hashable, value: V, weight: int) -> None:
+        """Store a value, and drop the oldest values above the limit."""
+        self.pop(key)
+        self._values[key] = value, weight
+        self.weight += weight
+        while self.weight > self._max_weight:
+            self.pop(self.oldest_key)
+
+    def pop(self, key: Hashable) -> V | None:
+        """Remove and return a value."""
+        value, weight = self._values.pop(key, (None, 0))
+        self.weight -= weight
+        return value

@@ -1,0 +1,165 @@
+"""The exceptions of the client.
+
+Every exception has a `reason`: a stable, machine-readable error code. Compare the class or the `reason`, because
+messages may change between releases. `replication.errors` exports the same classes beside those of the cluster.
+
+```text
+ReplicationError
+├── CallerError
+│   ├── AgentBlockedError
+│   └── InvalidRequestError
+│       └── CanonicalJSONError
+└── PermitError
+    ├── InvalidToolCallError
+    ├── PermitDeniedError
+    ├── PermitPendingError
+    └── PermitUnavailableError
+```
+"""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Collection, Mapping
+from typing import Any, ClassVar, Protocol
+
+__all__ = [
+    "AgentBlockedError",
+    "CallerError",
+    "CanonicalJSONError",
+    "InvalidRequestError",
+    "InvalidToolCallError",
+    "PermitDeniedError",
+    "PermitError",
+    "PermitPendingError",
+    "PermitUnavailableError",
+    "ReplicationError",
+]
+
+
+class ReplicationError(Exception):
+    """The base class of all errors that Agent Consensus raises."""
+
+    reason: ClassVar[str] = "INTERNAL"
+    """The stable error code, in UPPER_SNAKE_CASE. A node sends it to clients in `google.rpc.ErrorInfo`."""
+
+    def __init_subclass__(cls, *, reason: str = "") -> None:
+        """Set the error code of a subclass that is declared as `class MyError(Base, reason="MY_CODE")`."""
+        super().__init_subclass__()
+        if reason:
+            cls.reason = reason
+
+
+class CallerError(ReplicationError, reason="BAD_REQUEST"):
+    """The request is invalid or not allowed.
+
+    Repeating the request unchanged fails again. Correct it as the message describes.
+    """
+
+
+class InvalidRequestError(CallerError, ValueError, reason="INVALID_ARGUMENT"):
+    """An argument has the wrong type or is out of range.
+
+    The call changed nothing. Correct the argument that the message names.
+    """
+
+
+class CanonicalJSONError(InvalidRequestError, reason="NOT_CANONICAL_JSON"):
+    """The value cannot be encoded as canonical JSON (RFC 8785).
+
+    Use only JSON types, with string keys and finite numbers.
+    """
+
+
+class _GateResult(Protocol):
+    """The interface that `agent_consensus.GateResult` and `replication.GateResult` share."""
+
+    @property
+    def agent(self) -> str: ...
+    @property
+    def status(self) -> str: ...
+    @property
+    def reason(self) -> str: ...
+    @property
+    def allowed(self) -> bool: ...
+    @property
+    def holds(self) -> tuple[Any, ...]: ...
+    @property
+    def restrictions(self) -> tuple[Any, ...]: ...
+
+
+class AgentBlockedError(CallerError, reason="AGENT_BLOCKED"):
+    """The agent may not run, because it is quarantined or terminated, or because its status cannot be verified.
+
+    An approved `release` proposal ends a hold. If the status is `unverifiable`, check that `acp sidecar` (or
+    `acp up`) keeps the status list on this host up to date.
+
+    Attributes:
+        result: The `GateResult` of the check, with the agent's status and holds.
+    """
+
+    def __init__(self, result: _GateResult) -> None:
+        """Create the error for a gate check that blocked an agent."""
+        super().__init__(f"{result.agent} may not run: {result.reason}")
+        self.result = result
+
+
+class PermitError(ReplicationError, reason="NO_PERMIT"):
+    """The tool call has no valid permit and must not be executed.
+
+    This is the base class of the four outcomes other than a permit: denied, pending, unavailable and invalid. The
+    message contains no argument values, and is suitable for returning to the agent's model.
+
+    Attributes:
+        reasons: The reason that each voter gave for not allowing the call, by the voter's name. The reason of an
+            approver who rejected the call is under `@NAME`.
+        proposal_id: The proposal on which approvers vote, or an empty string if the call has none.
+    """
+
+    def __init__(self, message: str, *, reasons: Mapping[str, str] | None = None, proposal_id: str = "") -> None:
+        """Create the error from a message, the voters' reasons and the call's proposal."""
+        super().__init__(message)
+        self.reasons = dict(reasons or {})
+        self.proposal_id = proposal_id
+
+
+class PermitDeniedError(PermitError, reason="PERMIT_DENIED"):
+    """The voters or approvers denied the tool call, a hold blocks the agent, or a presented permit is invalid.
+
+    Repeating the call does not help. The message and `reasons` explain the denial.
+    """
+
+
+class PermitPendingError(PermitError, reason="PERMIT_PENDING"):
+    """The tool call is waiting for human approval and must not be executed yet.
+
+    Repeat the call later with the same `conversation` or `idempotency_key`, and the same arguments. `proposal_id` is
+    empty while the call waits for a free slot in the approvers' queue.
+
+    Attributes:
+        idempotency_key: The key with which to repeat the call. It is generated if the call had neither a conversation
+            nor a key.
+    """
+
+    idempotency_key = ""
+
+
+class PermitUnavailableError(PermitError, reason="PERMIT_UNAVAILABLE"):
+    """The tool call was neither allowed nor denied, and must not be executed.
+
+    Too few voters could evaluate the call, the sidecar is down, a quota is used up, the status list is stale, or the
+    approvers did not decide in time. A later attempt may succeed. If the error persists, run `acp doctor`.
+    """
+
+
+class InvalidToolCallError(PermitError, reason="TOOL_CALL_INVALID"):
+    """The tool call is malformed, or has an argument that cannot be shown to voters without loss.
+
+    Correct the name or the argument that the message identifies.
+    """
+
+
+def did_you_mean(key: str, known: Collection[str]) -> str:
+    """Return a hint for an unknown key: the closest known key, or the list of all known keys if none is close."""
+    close = difflib.get_close_matches(key, known, n=1)
+    return f'did you mean "{close[0]}"?' if close else f"known keys: {', '.join(known)}"

@@ -1,0 +1,58 @@
+"""The names of tools, the patterns that restrictions match against them, and the size of a tool call."""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from typing import Final
+
+from agent_consensus.formats.canonical import is_text
+
+MAX_REQUEST_BYTES: Final = 60 * 1024
+"""The maximum size of a permit request, which must fit into a proposal's evidence if it goes to approvers."""
+
+MAX_TOOL_LENGTH: Final = 256
+"""The maximum length of a tool's name, in characters. `tool_name` shortens longer names."""
+
+QUALIFIER_SEPARATORS: Final = (".", "__", "/", ":")
+"""The texts that end a qualifier, such as the name of an MCP server, in a tool's name."""
+
+
+def tool_name(name: str) -> str:
+    """Return the name by which voters know a tool: `name` itself, unless it is too long or is not valid Unicode.
+
+    Such a name is shortened and ends with a digest, so that different tools keep different names.
+    """
+    # A name of exactly the maximum length is shortened too. Otherwise it could equal another name's shortened form.
+    if len(name) < MAX_TOOL_LENGTH and is_text(name):
+        return name
+    suffix = "~" + sha256(name.encode(errors="surrogatepass")).hexdigest()[:32]
+    room = MAX_TOOL_LENGTH - len(suffix)
+    return name.encode(errors="replace").decode()[:room].ljust(room, "~") + suffix
+
+
+def matches(parts: list[str], tool: str) -> bool:
+    """Return whether a tool's name matches a pattern, given as the literal parts between its wildcards.
+
+    The leftmost occurrence of each part is always a valid choice, so the search never backtracks.
+    """
+    if len(parts) == 1:
+        qualifier = tool.removesuffix(parts[0])
+        return tool.endswith(parts[0]) and (not qualifier or qualifier.endswith(QUALIFIER_SEPARATORS))
+    position = _end_of_first_part(parts[0], tool)
+    end = len(tool) - len(parts[-1])
+    if not 0 <= position <= end or not tool.endswith(parts[-1]):
+        return False
+    for part in parts[1:-1]:
+        position = tool.find(part, position, end)
+        if position < 0:
+            return False
+        position += len(part)
+    return True
+
+
+def _end_of_first_part(part: str, tool: str) -> int:
+    """Return the end of the leftmost `part` that starts the name or follows a qualifier, or -1 if there is none."""
+    if tool.startswith(part):
+        return len(part)
+    texts = (separator + part for separator in QUALIFIER_SEPARATORS)
+    return min((start + len(text) for text in texts if (start := tool.find(text)) >= 0), default=-1)

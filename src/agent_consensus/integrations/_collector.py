@@ -1,0 +1,162 @@
+"""Keeps the histories of an integration's conversations, and passes a transcript on to sub-agents."""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import threading
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from agent_consensus.collection.builder import TranscriptBuilder
+from agent_consensus.collection.content import call_entry, gap
+from agent_consensus.collection.history import UNSEEN_CONVERSATION, UNSEEN_START, History, Recent
+from agent_consensus.formats.transcripts import Transcript, TranscriptEntry, record
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+MAX_HISTORY_BYTES: Final = 128 * 2**20
+"""The total size of the histories that one integration remembers."""
+
+MIN_HISTORY_BYTES: Final = 16 * 2**10
+"""The least that a history counts against `MAX_HISTORY_BYTES`."""
+
+FAILED: Final = gap("content that the integration could not read")
+
+
+@dataclass(frozen=True, eq=False)
+class RunningTool:
+    """A tool call in progress, with the transcript that led to it. An agent that the tool starts is a sub-agent."""
+
+    transcript: Transcript | None
+
+
+running_tool: Final[ContextVar[RunningTool | None]] = ContextVar("running_tool", default=None)
+
+
+@contextmanager
+def running(transcript: Transcript | None) -> Iterator[None]:
+    """Run a tool, whose sub-agents inherit `transcript` in any framework."""
+    token = running_tool.set(RunningTool(transcript))
+    try:
+        yield
+    finally:
+        running_tool.reset(token)
+
+
+def new_history(lineage: object = None) -> History:
+    """Return the history with which a conversation begins in the current context. See `History.lineage`."""
+    parent = running_tool.get()
+    if parent is None:
+        return History(lineage=lineage or object())
+    inherited = record(Transcript(), [UNSEEN_START]) if parent.transcript is None else parent.transcript
+    return History(inherited, is_delegated=True, lineage=lineage or object())
+
+
+def convert_or_gap(convert: Callable[..., Iterable[TranscriptEntry]], *arguments: Any) -> list[TranscriptEntry]:
+    """Return `convert(*arguments)`, or a gap if the conversion fails."""
+    try:
+        return list(convert(*arguments))
+    except Exception as error:
+        log_failure(error)
+        return [FAILED]
+
+
+def change_or_gap(history: History, change: Callable[[History], History]) -> History:
+    """Return `change(history)`, or the history with a gap if the change fails."""
+    try:
+        return change(history)
+    except Exception as error:
+        log_failure(error)
+        return history.include([FAILED])
+
+
+def log_failure(error: Exception) -> None:
+    """Log a failure to collect. The error's text could quote the conversation."""
+    logger.warning(
+        "Cannot collect a part of the transcript (%s). Voters will treat it as incomplete.", type(error).__name__
+    )
+
+
+class Collector:
+    """The histories of one integration. The methods are thread-safe, and a failure to collect becomes a gap.
+
+    Attributes:
+        is_enabled: Whether transcripts are collected. Otherwise every transcript is None.
+    """
+
+    def __init__(self, is_enabled: bool) -> None:
+        self.is_enabled = is_enabled
+        self._builder = TranscriptBuilder()
+        self._histories = Recent[History](MAX_HISTORY_BYTES)
+        self._lock = threading.Lock()
+
+    def find(self, key: Hashable) -> History | None:
+        """Return the history of a conversation in the current context, or None if the conversation is unknown."""
+        with self._lock:
+            return self._histories.get((key, running_tool.get()))
+
+    def transcript(self, key: Hashable) -> Transcript | None:
+        """Return the transcript of a conversation, or None if the conversation is unknown."""
+        history = self.find(key)
+        return None if history is None else history.transcript
+
+    def store(self, key: Hashable, history: History, *, replaces: Hashable = None) -> None:
+        """Remember the history of a conversation, which may have had another key so far."""
+        with self._lock:
+            self._histories.pop((replaces, running_tool.get()))
+            self._histories.put((key, running_tool.get()), history, max(history.weight, MIN_HISTORY_BYTES))
+
+    def update(self, key: Hashable, change: Callable[[History], History]) -> Transcript | None:
+        """Change the history of a conversation, and return its transcript."""
+        return self._update((key, running_tool.get()), new_history, change)
+
+    def view(
+        self, history: History, items: Sequence[T], convert: Callable[[T], Iterable[TranscriptEntry]], source: str = ""
+    ) -> Transcript:
+        """Return the entries of a framework's messages. Only messages that changed since the last call are converted.
+
+        A conversation that has several lists of messages names each list with `source`.
+        """
+        return self._builder.build((history.lineage, source), items, partial(convert_or_gap, convert))
+
+    def exchanges(self, conversation: str, declarations: Iterable[TranscriptEntry] = ()) -> Transcript | None:
+        """Return the transcript at an enforcement point that sees only its own calls, or None without a conversation.
+
+        Without a conversation, the calls of different users could not be kept apart.
+        """
+        if not conversation:
+            return None
+        return self._update(conversation, _partial_history, lambda history: history.include(declarations))
+
+    def add_exchange(
+        self, conversation: str, tool: str, arguments: object, result: Callable[[str, str], Iterable[TranscriptEntry]]
+    ) -> None:
+        """Add a finished call for `exchanges`. `result(tool, call_id)` returns the entries of its result."""
+
+        def change(history: History) -> History:
+            call_id = secrets.token_hex(8)
+            return history.append([call_entry(tool, arguments, call_id), *result(tool, call_id)])
+
+        if conversation:
+            self._update(conversation, _partial_history, change)
+
+    def _update(
+        self, key: Hashable, create: Callable[[], History], change: Callable[[History], History]
+    ) -> Transcript | None:
+        if not self.is_enabled:
+            return None
+        with self._lock:
+            history = change_or_gap(self._histories.get(key) or create(), change)
+            self._histories.put(key, history, max(history.weight, MIN_HISTORY_BYTES))
+        return history.transcript
+
+
+def _partial_history() -> History:
+    return History().append([UNSEEN_CONVERSATION])

@@ -1,0 +1,342 @@
+"""The steps that every integration takes before a tool runs."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Collection, Iterable, Mapping
+from copy import deepcopy
+from fnmatch import fnmatchcase
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypedDict, Unpack
+
+from msgspec.structs import replace
+
+from agent_consensus.calls import ToolCall, permit_error
+from agent_consensus.errors import (
+    AgentBlockedError,
+    CallerError,
+    CanonicalJSONError,
+    InvalidToolCallError,
+    PermitDeniedError,
+    PermitPendingError,
+    PermitUnavailableError,
+    did_you_mean,
+)
+from agent_consensus.formats.canonical import canonical_json
+from agent_consensus.formats.escape import printable
+from agent_consensus.formats.names import AGENT_FORM, is_agent
+from agent_consensus.formats.transcripts import Transcript
+from agent_consensus.integrations._collector import Collector
+from agent_consensus.values import encode_arguments, restore_arguments
+from replication.gate.gate import AgentStatus, Gate, GateResult
+from replication.schema.permits import Permit, VerdictValue
+
+if TYPE_CHECKING:
+    from replication.permits.client import PermitClient
+
+HELD_PERMIT_SECONDS: Final = 30.0
+"""How long an integration can keep a permit before the tool starts."""
+
+
+class CallOptions(TypedDict, total=False):
+    """What an integration knows about one tool call, apart from the tool and its values.
+
+    Attributes:
+        agent: The calling agent, if it is a sub-agent of the integration's agent.
+        conversation: The ID of the conversation. It must not be an ID that the model provider chooses.
+        idempotency_key: A key that identifies the call across retries if there is no conversation.
+        raw: The input of the tool's validation, after any middleware. A retry with the same input is then the same
+            call, even if validation generates other values, and the tool receives the values that were approved.
+        context: Information for the voters' policies, which is added to the integration's context. It is part of the
+            call's identity, so a retry or a withdrawal must have the same context.
+        transcript: The conversation that led to the call, or None if it is unknown.
+    """
+
+    agent: str
+    conversation: str
+    idempotency_key: str
+    raw: Any
+    context: Mapping[str, Any]
+    transcript: Transcript | None
+
+
+class PreparedCall(NamedTuple):
+    """A tool call with a private copy of its values, which no other code can modify."""
+
+    call: ToolCall
+    values: dict[str, Any]
+
+    def approved_values(self, permit: Permit) -> dict[str, Any]:
+        """Return the values that `permit` covers, or raise `InvalidToolCallError` if they cannot be restored."""
+        approved = bytes(permit.request.arguments)
+        return self.values if approved == self.call.arguments else restore_arguments(self.values, approved)
+
+
+class HeldPermit:
+    """A permit that an integration obtained in one step of its framework, for a tool that runs in a later step.
+
+    Args:
+        tool: The tool's qualified name.
+        values: The values that the permit covers. They are copied.
+        status: The agent's status from before the permit was requested.
+    """
+
+    def __init__(self, tool: str, values: Mapping[str, Any], status: GateResult) -> None:
+        self.values = deepcopy(dict(values))
+        self._tool = tool
+        self._holds = status.holds
+        self._expires_at = time.monotonic() + HELD_PERMIT_SECONDS
+
+    def covers(self, tool: str, values: Mapping[str, Any], status: GateResult) -> bool:
+        """Return whether a call may run on this permit now. Otherwise the call needs a new permit."""
+        if tool != self._tool or status.holds != self._holds or time.monotonic() >= self._expires_at:
+            return False
+        return values is self.values or have_same_encoding(values, self.values)
+
+
+class HeldError:
+    """The error of a permit request, which a later step of the framework reports. It expires like a `HeldPermit`."""
+
+    def __init__(self, error: Exception) -> None:
+        self._error = error
+        self._expires_at = time.monotonic() + HELD_PERMIT_SECONDS
+
+    def raise_unless_expired(self) -> None:
+        """Raise the error. If it has expired, the call needs a new permit request instead."""
+        if time.monotonic() < self._expires_at:
+            raise self._error
+
+
+def have_same_encoding(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
+    """Return whether voters would see two sets of values as the same. Values without an encoding are different."""
+    try:
+        return encode_arguments(first) == encode_arguments(second)
+    except InvalidToolCallError:
+        return False
+
+
+class Enforcement:
+    """The enforcement point of one integration: the gate check, exemptions, restrictions and permits.
+
+    Args:
+        permits: The client that requests permits, or a gate to enforce only holds.
+        agent: The agent's name.
+        exempt: Glob patterns for the qualified names of the tools that need no permit.
+        context: Information about the run for the voters' policies.
+        wait: How long a call waits for approvers: True for no limit, False for not at all, or a number of seconds.
+            None leaves the choice to the integration.
+        transcript: Whether to collect transcripts.
+
+    Attributes:
+        client: The client that requests permits, or None if only holds are enforced.
+        collector: The histories of the agent's conversations. It collects nothing if only holds are enforced.
+
+    Raises:
+        CallerError: An argument is invalid or would have no effect.
+    """
+
+    def __init__(
+        self,
+        permits: PermitClient | Gate,
+        agent: str,
+        *,
+        exempt: Collection[str] = (),
+        context: Mapping[str, Any] | None = None,
+        wait: bool | float | None = None,
+        transcript: bool = True,
+    ) -> None:
+        if not hasattr(permits, "check"):
+            raise CallerError(f"permits must be a PermitClient or a Gate, not {type(permits).__name__}.")
+        if not is_agent(agent):
+            raise CallerError(f"The agent name must be {AGENT_FORM}, not {agent!r:.80}.")
+        if isinstance(exempt, str):
+            raise CallerError(f"exempt must be a collection of tool names or patterns, such as [{exempt!r:.80}].")
+        if wait is not None and not wait >= 0:
+            raise CallerError(f"wait must be True, False or a number of seconds, not {wait!r:.80}.")
+        if not isinstance(transcript, bool):
+            raise CallerError(f"transcript must be True or False, not {type(transcript).__name__}.")
+        if isinstance(permits, Gate) and (exempt or context or wait is not None):
+            raise CallerError("exempt, context and wait apply only to permits. Pass a PermitClient instead of a Gate.")
+        self._permits = permits
+        self.client = None if isinstance(permits, Gate) else permits
+        self.agent = agent
+        self.exempt = tuple(exempt)
+        self.context = deepcopy(dict(context or {}))
+        self.wait = wait
+        self.collector = Collector(transcript and self.client is not None)
+        self._encoded_context = _encode_context(self.context, CallerError)
+
+    def check_exemptions(self, tools: Iterable[str]) -> None:
+        """Raise `CallerError` if a pattern in `exempt` matches none of the qualified tool names."""
+        names = tuple(tools)
+        for pattern in self.exempt:
+            if not any(_matches(name, pattern) for name in names):
+                raise CallerError(f"The exempt pattern {pattern!r:.80} matches no tool; {did_you_mean(pattern, names)}")
+
+    def require(self, agent: str | None = None) -> GateResult:
+        """Check that an agent may run.
+
+        Raises:
+            AgentBlockedError: The agent is quarantined or terminated, or a `Gate` cannot verify its status.
+            PermitUnavailableError: A `PermitClient` cannot verify the agent's status.
+        """
+        return self._allowed(self._permits.check(self.agent if agent is None else agent))
+
+    async def arequire(self, agent: str | None = None) -> GateResult:
+        """Like `require`, without blocking the event loop."""
+        if self.client is None:
+            return self.require(agent)
+        return self._allowed(await self.client.acheck(self.agent if agent is None else agent))
+
+    def needs_permit(self, tool: str, status: GateResult) -> bool:
+        """Return whether a call of `tool` needs a permit, given the result of `require`.
+
+        Raises:
+            PermitDeniedError: A restriction forbids a call that the voters would not see.
+        """
+        if self.client is not None and not self.is_exempt(tool):
+            return True
+        restriction = status.restriction_on(tool)
+        if restriction is None:
+            return False
+        if restriction is VerdictValue.REVIEW and self.client is not None:
+            return True
+        effect = "denies it" if restriction is VerdictValue.DENY else "requires a review, which a gate cannot request"
+        raise permit_error(PermitDeniedError, status.agent, tool, f"a restriction {effect} ({status.reason})")
+
+    def is_exempt(self, tool: str) -> bool:
+        """Return whether a pattern in `exempt` matches a tool. Restrictions still apply to the tool."""
+        return any(_matches(tool, pattern) for pattern in self.exempt)
+
+    def require_exempt(self, tool: str) -> None:
+        """Raise `CallerError` unless a tool whose calls cannot be intercepted is exempt."""
+        if self.client is not None and not self.is_exempt(tool):
+            raise CallerError(
+                f"The calls of the tool {tool!r:.80} cannot be intercepted, so it would run without permits. Remove "
+                f"the tool, or accept that with exempt=[{tool!r:.80}]."
+            )
+
+    def may_offer(self, tool: str, status: GateResult) -> bool:
+        """Return whether the model may be offered a tool whose calls cannot be intercepted, or raise `CallerError`."""
+        self.require_exempt(tool)
+        return status.restriction_on(tool) is None
+
+    def prepare(self, tool: str, values: Mapping[str, Any], **options: Unpack[CallOptions]) -> PreparedCall:
+        """Copy and encode the values of a call.
+
+        Raises:
+            CallerError: The conversation or the idempotency key is not a string.
+            InvalidToolCallError: A value cannot be copied or encoded.
+        """
+        for option in ("conversation", "idempotency_key"):
+            if not isinstance(text := options.get(option, ""), str):
+                raise CallerError(f'{option} must be a string, not {type(text).__name__}. Use str(), or "" for none.')
+        snapshot = {name: _copy(name, value) for name, value in values.items()}
+        context = options.get("context")
+        raw = options.get("raw")
+        call = ToolCall(
+            agent=options.get("agent", self.agent),
+            tool=tool,
+            arguments=encode_arguments(snapshot),
+            context=_encode_context({**self.context, **context}, InvalidToolCallError)
+            if context
+            else self._encoded_context,
+            conversation=options.get("conversation", ""),
+            idempotency_key=options.get("idempotency_key", ""),
+            fixed_parts=self.agent.count("/") + 1,
+            identity="" if raw is None else sha256(encode_arguments({"arguments": raw})).hexdigest(),
+            transcript=options.get("transcript") if self.collector.is_enabled else None,
+        )
+        return PreparedCall(call, snapshot)
+
+    def admit(
+        self, tool: str, values: Mapping[str, Any], *, wait: bool | float | None = None, **options: Unpack[CallOptions]
+    ) -> dict[str, Any]:
+        """Check the gate, get a permit if the tool needs one, and return the values to run the tool with.
+
+        Args:
+            tool: The tool's qualified name.
+            values: The validated values, by parameter name.
+            wait: How long to wait for approvers. The default is the constructor's `wait`, or else no limit.
+            **options: See `CallOptions`.
+
+        Raises:
+            AgentBlockedError: A hold blocks the agent. End the run.
+            PermitError: The tool must not run. A pending call without a conversation or an idempotency key cannot be
+                retried, so it is withdrawn, and the error is `PermitUnavailableError`.
+        """
+        agent = options.get("agent")
+        if not self.needs_permit(tool, self.require(agent)) or self.client is None:
+            return dict(values)
+        prepared = self.prepare(tool, values, **options)
+        try:
+            permit = self.client.admit(prepared.call, self.wait_seconds(wait))
+        except PermitDeniedError:
+            self.require(agent)  # A hold that was placed during the request ends the run.
+            raise
+        except PermitPendingError as pending:
+            if prepared.call.is_resumable:
+                raise
+            self.client.withdraw_call(replace(prepared.call, idempotency_key=pending.idempotency_key))
+            raise _undecided(prepared.call, pending) from None
+        return prepared.approved_values(permit)
+
+    async def aadmit(
+        self, tool: str, values: Mapping[str, Any], *, wait: bool | float | None = None, **options: Unpack[CallOptions]
+    ) -> dict[str, Any]:
+        """Like `admit`, without blocking the event loop. Cancellation withdraws a pending call."""
+        agent = options.get("agent")
+        if not self.needs_permit(tool, await self.arequire(agent)) or self.client is None:
+            return dict(values)
+        prepared = self.prepare(tool, values, **options)
+        try:
+            permit = await self.client.aadmit(prepared.call, self.wait_seconds(wait))
+        except PermitDeniedError:
+            await self.arequire(agent)
+            raise
+        except PermitPendingError as pending:
+            if prepared.call.is_resumable:
+                raise
+            await self.client.awithdraw_call(replace(prepared.call, idempotency_key=pending.idempotency_key))
+            raise _undecided(prepared.call, pending) from None
+        return prepared.approved_values(permit)
+
+    def wait_seconds(self, wait: bool | float | None = None) -> float:
+        """Return the time for which a call waits for approvers, from `wait` or else the constructor's `wait`."""
+        chosen = self.wait if wait is None else wait
+        return math.inf if chosen is None or chosen is True else float(chosen)
+
+    def _allowed(self, status: GateResult) -> GateResult:
+        if status.allowed:
+            return status
+        if status.status is AgentStatus.UNVERIFIABLE and self.client is not None and is_agent(status.agent):
+            raise PermitUnavailableError(printable(f"{status.agent} cannot call tools now: {status.reason}"))
+        raise AgentBlockedError(status)
+
+
+def _matches(tool: str, pattern: str) -> bool:
+    return tool == pattern or fnmatchcase(tool, pattern)
+
+
+def _encode_context(context: dict[str, Any], kind: type[Exception]) -> bytes:
+    """Encode a context as plain JSON. Policies have no plain view of a context, so it must not contain tags."""
+    try:
+        return canonical_json(context)
+    except CanonicalJSONError:
+        raise kind("context must contain only JSON values. Convert other values to strings.") from None
+
+
+def _undecided(call: ToolCall, pending: PermitPendingError) -> PermitUnavailableError:
+    detail = "the approvers did not decide in time, so the call was withdrawn"
+    return permit_error(
+        PermitUnavailableError, call.agent, call.tool, detail, reasons=pending.reasons, proposal_id=pending.proposal_id
+    )
+
+
+def _copy(name: str, value: Any) -> Any:
+    try:
+        return deepcopy(value)
+    except Exception as error:
+        encode_arguments({name: value})  # An unsupported type has a more helpful message.
+        raise InvalidToolCallError(f"The argument {name!r:.80} cannot be copied: {type(error).__name__}.") from None

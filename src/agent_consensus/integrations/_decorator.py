@@ -1,0 +1,208 @@
+"""The decorator `replication.protect`."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import AsyncGenerator, Callable, Collection, Generator, Mapping
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+from agent_consensus.errors import CallerError
+from agent_consensus.integrations._binding import BoundCall
+from agent_consensus.integrations._common import CallOptions, Enforcement
+from agent_consensus.integrations._function_transcripts import AdmittedCall, FunctionTranscripts, Messages
+from replication.gate.gate import Gate
+
+if TYPE_CHECKING:
+    from replication.permits.client import PermitClient
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+
+
+def protect(
+    permits: PermitClient | Gate,
+    agent: str,
+    *,
+    name: str | None = None,
+    ignore: Collection[str] = (),
+    conversation: str | Callable[[], str] = "",
+    context: Mapping[str, Any] | None = None,
+    wait: bool | float | None = None,
+    messages: Messages | None = None,
+    transcript: bool = True,
+) -> Callable[[Function], Function]:
+    """Make each call of a function or method need a permit.
+
+    Voters see the arguments by parameter name, defaults included. The function receives a copy of those values, so no
+    other code can change them after the voters have seen them. The function can be synchronous or asynchronous. A
+    generator requests its permit when its first item is requested. The signature is preserved, so the tool decorator of
+    an agent framework can wrap the result. Put `protect` directly above the function, below every other decorator.
+
+    Canceling an asynchronous function withdraws its pending call. A synchronous function that a framework runs in a
+    thread cannot be canceled, so it still runs after a later approval. Use `async def` or a finite `wait` there.
+
+    A call of the decorated function raises `AgentBlockedError` or a subclass of `PermitError` if it must not run.
+
+    Example:
+        ```python
+        from replication import PermitClient, protect
+
+        with PermitClient.from_directory("demo") as permits:
+
+            @protect(permits, "agent-7")
+            def transfer_funds(amount: int) -> str:
+                return f"sent {amount}"
+
+            print(transfer_funds(900))
+        ```
+
+    Args:
+        permits: The client that requests permits, or a gate to enforce only holds.
+        agent: The name of the agent that calls the function.
+        name: The tool's name. The default is the function's name, or `Class.method` for a method.
+        ignore: The named parameters that voters do not see, such as a database connection or a framework's run context.
+            List only parameters that the agent cannot choose. Voters never see `self` or `cls`.
+        conversation: The ID of the conversation, or a function that returns the current one. Within a conversation, a
+            retry finds the pending or approved call. Without one, each call is new.
+        context: Information about the run for the voters' policies.
+        wait: How long a call waits for approvers before it raises `PermitPendingError`: True or None for no limit, or a
+            number of seconds. False does not wait, and needs a `conversation`.
+        messages: The conversation in the OpenAI chat format: a list that you keep up to date, or a function that
+            returns the current one. Without it, voters see the transcript of the framework's tool that is running, or
+            else only the earlier protected calls of the `conversation`.
+        transcript: Whether voters receive the conversation. Without it, the built-in monitor sends every call that
+            acts to review.
+
+    Returns:
+        The decorator.
+
+    Raises:
+        CallerError: An argument is invalid or would have no effect, or the function already has a decorator.
+    """
+    enforcement = Enforcement(permits, agent, context=context, wait=wait, transcript=transcript)
+    if messages is not None and not enforcement.collector.is_enabled:
+        raise CallerError("messages has no effect with a Gate or with transcript=False. Remove one of the arguments.")
+    if messages is not None and not callable(messages) and not isinstance(messages, list | tuple):
+        raise CallerError(f"messages must be a list or a function that returns one, not {type(messages).__name__}.")
+    if enforcement.wait_seconds() == 0 and not conversation:
+        raise CallerError("wait=False needs conversation=, because otherwise a retry cannot find the approved call.")
+
+    def decorate(function: Any) -> Any:
+        if isinstance(function, staticmethod | classmethod):
+            return type(function)(decorate(function.__func__))
+        return _ProtectedFunction(enforcement, function, name, ignore, conversation, messages).wrapper()
+
+    return cast("Callable[[Function], Function]", decorate)
+
+
+class _ProtectedFunction:
+    """A function together with the settings of its permit requests."""
+
+    def __init__(
+        self,
+        enforcement: Enforcement,
+        function: Callable[..., Any],
+        name: str | None,
+        ignore: Collection[str],
+        conversation: str | Callable[[], str],
+        messages: Messages | None,
+    ) -> None:
+        if not (inspect.isroutine(function) or isinstance(function, partial)):
+            raise CallerError(
+                f"protect needs a function or method, not {type(function).__name__}. Put @protect directly above the "
+                "function, below a framework's decorator."
+            )
+        self._name = name or getattr(function, "__qualname__", "").rpartition("<locals>.")[2]
+        if self._name in ("", "<lambda>"):
+            raise CallerError("The function has no name. Pass name= to protect.")
+        if hasattr(function, "__wrapped__") or hasattr(getattr(function, "func", None), "__wrapped__"):
+            raise CallerError(
+                f"{self._name} already has a decorator, which could change the arguments after the voters have seen "
+                "them. Put @protect innermost, directly above the function."
+            )
+        self._signature = inspect.signature(function)
+        variadic = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
+        parameters = [key for key, parameter in self._signature.parameters.items() if parameter.kind not in variadic]
+        if isinstance(ignore, str) or not set(ignore) <= set(parameters):
+            raise CallerError(
+                f"ignore must list named parameters of {self._name}, which are {parameters}, not {ignore!r:.80}."
+            )
+        self._enforcement = enforcement
+        self._function: Callable[..., Any] = function
+        self._ignore = frozenset(ignore)
+        self._conversation = conversation
+        self._transcripts = FunctionTranscripts(enforcement, self._name, function, messages)
+        is_in_class = "." in getattr(function, "__qualname__", "").rpartition("<locals>.")[2]
+        self._receiver = parameters[0] if is_in_class and parameters[:1] in (["self"], ["cls"]) else None
+
+    def wrapper(self) -> Callable[..., Any]:
+        """Return a function of the same kind and signature that requests a permit first."""
+        if inspect.isasyncgenfunction(self._function):
+            return wraps(self._function)(self._async_generator())
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            admitted = self._admit(args, kwargs)
+            with admitted.running():
+                return admitted.record(admitted.start())
+
+        async def acall(*args: Any, **kwargs: Any) -> Any:
+            admitted = await self._aadmit(args, kwargs)
+            with admitted.running():
+                return admitted.record(await admitted.start())
+
+        def generate(*args: Any, **kwargs: Any) -> Generator[Any, Any, Any]:
+            return (yield from self._admit(args, kwargs).start())
+
+        if inspect.iscoroutinefunction(self._function):
+            return wraps(self._function)(acall)
+        return wraps(self._function)(generate if inspect.isgeneratorfunction(self._function) else call)
+
+    def _async_generator(self) -> Callable[..., AsyncGenerator[Any, Any]]:
+        async def generate(*args: Any, **kwargs: Any) -> AsyncGenerator[Any, Any]:
+            # An asynchronous generator has no `yield from`, so sent values and exceptions are forwarded by hand.
+            generator = (await self._aadmit(args, kwargs)).start()
+            step = generator.asend(None)
+            while True:
+                try:
+                    item = await step
+                except StopAsyncIteration:
+                    return
+                try:
+                    step = generator.asend((yield item))
+                except GeneratorExit:
+                    await generator.aclose()
+                    raise
+                except BaseException as error:
+                    step = generator.athrow(error)
+
+        return generate
+
+    def _admit(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> AdmittedCall:
+        bound = self._bind(args, kwargs)
+        options = self._options()
+        return self._admitted(bound, self._enforcement.admit(self._name, bound.values, **options), options)
+
+    async def _aadmit(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> AdmittedCall:
+        bound = self._bind(args, kwargs)
+        options = self._options()
+        return self._admitted(bound, await self._enforcement.aadmit(self._name, bound.values, **options), options)
+
+    def _options(self) -> CallOptions:
+        conversation = self._conversation() if callable(self._conversation) else self._conversation
+        return {"conversation": conversation, "transcript": self._transcripts.current(conversation)}
+
+    def _admitted(self, bound: BoundCall, approved: dict[str, Any], options: CallOptions) -> AdmittedCall:
+        positional, keywords = bound.arguments(approved)
+        record = self._transcripts.recorder(options["conversation"], approved)
+        return AdmittedCall(partial(self._function, *positional, **keywords), options["transcript"], record)
+
+    def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> BoundCall:
+        self._signature.bind(*args, **kwargs)  # An incomplete call must not use up an approval.
+        # A static method can have a parameter named `cls` too. Its value is then unrelated to the method's class.
+        if self._receiver and args and any(map(self._defines_function, (args[0], type(args[0])))):
+            return BoundCall(self._function, args, kwargs, self._ignore | {self._receiver})
+        return BoundCall(self._function, args, kwargs, self._ignore)
+
+    def _defines_function(self, kind: object) -> bool:
+        owner = self._function.__qualname__.rpartition(".")[0]
+        return isinstance(kind, type) and any(base.__qualname__ == owner for base in kind.__mro__)

@@ -1,0 +1,99 @@
+"""The transcripts of functions with the decorator `replication.protect`."""
+
+from __future__ import annotations
+
+import inspect
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, Final, NamedTuple
+
+from agent_consensus.collection.content import as_text, chat_entries, chat_items, declaration
+from agent_consensus.collection.history import History
+from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
+from agent_consensus.integrations._collector import Collector, change_or_gap, new_history, running, running_tool
+from agent_consensus.integrations._common import Enforcement
+from agent_consensus.values import encode_arguments
+
+Messages = Sequence[Any] | Callable[[], Sequence[Any]]
+
+_collectors: Final = weakref.WeakKeyDictionary[Any, Collector]()
+"""The collector of each permit client. All functions of one agent and conversation share a history."""
+
+
+class AdmittedCall(NamedTuple):
+    """A call that has a permit.
+
+    Attributes:
+        start: The function with the approved values.
+        transcript: The transcript on which the voters decided.
+        record: A function that adds a result to the transcripts of later calls, and returns the result.
+    """
+
+    start: Callable[[], Any]
+    transcript: Transcript | None
+    record: Callable[[Any], Any]
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Run the function. An agent loop usually gives the text of an exception to the model, so that is a result."""
+        try:
+            with running(self.transcript):
+                yield
+        except Exception as error:
+            self.record(error)
+            raise
+
+
+class FunctionTranscripts:
+    """The source of the transcripts of one function."""
+
+    def __init__(self, enforcement: Enforcement, tool: str, function: Any, messages: Messages | None) -> None:
+        self._collector = enforcement.collector
+        if self._collector.is_enabled:
+            self._collector = _collectors.setdefault(enforcement.client, self._collector)
+        self._agent = enforcement.agent
+        self._tool = tool
+        self._messages = messages
+        self._declaration = declaration(tool, inspect.getdoc(function) if inspect.isroutine(function) else None, None)
+
+    def current(self, conversation: str) -> Transcript | None:
+        """Return the transcript for a call that starts now."""
+        if not self._collector.is_enabled:
+            return None
+        if self._messages is None:
+            outer = running_tool.get()
+            return (
+                outer.transcript if outer else self._collector.exchanges(self._key(conversation), [self._declaration])
+            )
+        key = self._key(conversation)
+        # Without a conversation, the messages of two calls may belong to different users.
+        known = self._collector.find(key) if key else None
+        history = change_or_gap(known or new_history(lineage=key or self), self._observe)
+        if key:
+            self._collector.store(key, history)
+        return history.transcript
+
+    def recorder(self, conversation: str, values: Mapping[str, Any]) -> Callable[[Any], Any]:
+        """Return the `record` function of a call. Results are recorded only if no other source contains them."""
+        if not conversation or not self._collector.is_enabled or self._messages is not None or running_tool.get():
+            return lambda result: result
+        arguments = encode_arguments(values).decode()  # This form hides secret values.
+
+        def record(result: Any) -> Any:
+            def entries(tool: str, call_id: str) -> list[TranscriptEntry]:
+                text = str(result) if isinstance(result, Exception) else as_text(result)
+                return [TranscriptEntry(EntryKind.RESULT, text, tool, call_id)]
+
+            self._collector.add_exchange(self._key(conversation), self._tool, arguments, entries)
+            return result
+
+        return record
+
+    def _key(self, conversation: str) -> str:
+        return f"{self._agent} {conversation}" if conversation else ""
+
+    def _observe(self, history: History) -> History:
+        messages: Any = self._messages() if callable(self._messages) else self._messages
+        view = self._collector.view(history, chat_items(messages), chat_entries)
+        return history.observe(view)

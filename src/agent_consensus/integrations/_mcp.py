@@ -1,0 +1,236 @@
+"""Behavior that the MCP proxy and the MCP server integration share. This module does not need the MCP SDK."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Final, TypeVar
+
+from agent_consensus.calls import ToolCall
+from agent_consensus.errors import (
+    AgentBlockedError,
+    InvalidToolCallError,
+    PermitDeniedError,
+    PermitError,
+    PermitPendingError,
+    PermitUnavailableError,
+)
+from agent_consensus.integrations._common import Enforcement
+from replication.gate.gate import AgentStatus, GateResult
+from replication.permits.client import PermitClient
+from replication.schema.permits import Permit
+
+logger = logging.getLogger(__name__)
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+DEFAULT_WAIT_SECONDS: Final = 25.0
+"""How long a request waits for approvers. Most MCP clients time out after 60 seconds, and some after 30."""
+
+POLL_SECONDS: Final = 1.0
+"""The interval between two lookups of a pending call, and between two progress notifications."""
+
+PROGRESS_STEP: Final = 1e-6
+"""The progress that each notification adds. Progress must increase, and the tool may report its own afterwards."""
+
+UNCLAIMED_SECONDS: Final = 30.0
+"""How long a retry can use a permit that arrived just after its client had timed out."""
+
+MAX_REMEMBERED: Final = 1024
+"""The size limit of each table whose entries a client can create."""
+
+REFUSED_CODE: Final = -31403
+"""The JSON-RPC error code of a refused request. It is outside the range that JSON-RPC and MCP reserve."""
+
+OUTCOME_KEY: Final = "agent-consensus/outcome"
+"""The key in the `_meta` of a tool result that describes why the tool did not run."""
+
+INPUT_ARGUMENT: Final = "mcp:input"
+"""The argument under which voters see the client's responses to a tool's requests for input."""
+
+UNGATED_METHODS: Final = frozenset({"ping", "notifications/cancelled", "tasks/cancel"})
+"""The methods that a blocked agent can still use. They return no data, and can only stop work."""
+
+METHOD_PREFIX: Final = "mcp:"
+"""The prefix of the tool name under which voters see a message that is not a tool call."""
+
+CONTENT_METHODS: Final = frozenset({"tools/call", "resources/read", "prompts/get", "tasks/result"})
+"""The methods whose results a client gives to the model."""
+
+_TIMEOUT_REASON: Final = re.compile(r"time[ds]?[ _-]?out|deadline", re.IGNORECASE)
+
+_OUTCOMES: Final = {
+    PermitDeniedError: "denied",
+    PermitPendingError: "pending",
+    PermitUnavailableError: "unavailable",
+    InvalidToolCallError: "invalid",
+}
+
+
+def call_of(method: str, params: object) -> tuple[str, object]:
+    """Return the tool name and the arguments under which a transcript records a request."""
+    fields = params if isinstance(params, Mapping) else {}
+    if method == "tools/call":
+        return str(fields.get("name")), fields.get("arguments")
+    return METHOD_PREFIX + method, {name: value for name, value in fields.items() if name != "_meta"}
+
+
+def is_deliberate(reason: object) -> bool:
+    """Return whether the reason in a `notifications/cancelled` shows that the client no longer wants the call.
+
+    Clients send the same notification when a request times out, and the model then usually retries. Without a reason,
+    the two cases cannot be distinguished. The call then stays pending, which is safe: only a retry can run it.
+    """
+    return isinstance(reason, str) and bool(reason) and not _TIMEOUT_REASON.search(reason[:1000])
+
+
+async def require(enforcement: Enforcement, agent: str | None = None) -> GateResult:
+    """Check the gate. A server cannot end its client's run, so a hold is reported like a denial.
+
+    Raises:
+        PermitDeniedError: A hold blocks the agent.
+        PermitUnavailableError: The agent's status cannot be verified.
+    """
+    try:
+        return await enforcement.arequire(agent)
+    except AgentBlockedError as error:
+        is_outage = error.result.status == AgentStatus.UNVERIFIABLE
+        raise (PermitUnavailableError if is_outage else PermitDeniedError)(str(error)) from None
+
+
+def outcome(error: PermitError) -> dict[str, Any]:
+    """Return a machine-readable description of a refusal."""
+    name = _OUTCOMES.get(type(error), "unavailable")
+    return {"outcome": name, "proposal_id": error.proposal_id, "reasons": error.reasons}
+
+
+def pending_text(error: PermitPendingError) -> str:
+    """Return the status of a pending call."""
+    if error.proposal_id:
+        return f"The call is pending as {error.proposal_id} and needs human approval."
+    return "The call is pending in the queue for human approval."
+
+
+def refusal_text(error: PermitError) -> str:
+    """Return the text that tells the model why a call did not run."""
+    if isinstance(error, PermitPendingError):
+        return f"{pending_text(error)} It has not run. Call again later with exactly the same arguments."
+    return str(error)
+
+
+def remember(table: dict[K, V], key: K, value: V) -> None:
+    """Add an entry to a table, and drop the oldest entry if the table is full."""
+    table.pop(key, None)
+    table[key] = value
+    if len(table) > MAX_REMEMBERED:
+        del table[next(iter(table))]
+
+
+class CallWaiter:
+    """Waits for permits on behalf of MCP clients, which time out sooner than approvers decide.
+
+    `PermitClient` withdraws a call when its task is canceled, but an MCP request is also canceled by a timeout. This
+    class therefore polls, and lets each lookup finish. The caller withdraws a call explicitly.
+    """
+
+    def __init__(self, permits: PermitClient, wait_seconds: float) -> None:
+        self._permits = permits
+        self._wait_seconds = wait_seconds
+        self._waiting: Counter[str] = Counter()
+        self._pending: dict[str, ToolCall] = {}
+        self._unclaimed: dict[str, tuple[float, asyncio.Task[Permit | PermitError]]] = {}
+
+    def stop_waiting(self) -> None:
+        """Make every current and future `admit` return after its next lookup."""
+        self._wait_seconds = 0
+
+    async def admit(self, call: ToolCall, report: Callable[[float, str], Awaitable[None]]) -> Permit:
+        """Return the redeemed permit for a call. While the call is pending, pass progress and a message to `report`.
+
+        Raises:
+            PermitError: The call must not run.
+        """
+        key = call.key
+        self._waiting[key] += 1
+        try:
+            return await self._poll(call, report)
+        finally:
+            self._waiting -= Counter([key])
+
+    async def withdraw(self, call: ToolCall) -> None:
+        """Withdraw a pending call, unless another request is waiting for it."""
+        key = call.key
+        if (unclaimed := self._unclaimed.pop(key, None)) is not None:
+            await asyncio.shield(unclaimed[1])  # This lookup may be about to create the proposal.
+        if key in self._waiting or self._pending.pop(key, None) is None:
+            return
+        try:
+            await self._permits.awithdraw_call(call)
+        except PermitError as error:
+            logger.warning("Cannot withdraw a pending call, which will expire instead: %s", error)
+
+    async def withdraw_conversation(self, conversation: str) -> None:
+        """Withdraw the pending calls of a conversation that has ended."""
+        calls = [call for call in self._pending.values() if call.conversation == conversation]
+        await asyncio.gather(*map(self.withdraw, calls))
+
+    async def finish_lookups(self) -> None:
+        """Wait for the lookups of abandoned requests. If the event loop canceled one, its call would be withdrawn."""
+        await asyncio.gather(*(asyncio.shield(lookup) for _, lookup in self._unclaimed.values()))
+
+    async def _poll(self, call: ToolCall, report: Callable[[float, str], Awaitable[None]]) -> Permit:
+        started = time.monotonic()
+        progress = 0.0
+        result = await self._claim(call) or await self._look_up(call)
+        while isinstance(result, PermitPendingError):
+            remaining = started + self._wait_seconds - time.monotonic()
+            if remaining <= 0:
+                break
+            progress += PROGRESS_STEP
+            await report(progress, pending_text(result))
+            await asyncio.sleep(min(POLL_SECONDS, remaining))
+            result = await self._look_up(call)
+        if isinstance(result, PermitError):
+            raise result
+        return result
+
+    async def _claim(self, call: ToolCall) -> Permit | None:
+        """Return the permit that an abandoned request for the same call redeemed, if the permit is still usable."""
+        if (unclaimed := self._unclaimed.pop(call.key, None)) is None:
+            return None
+        started, lookup = unclaimed
+        result = await self._result(call, started, lookup)
+        if isinstance(result, PermitError) or time.monotonic() - started > UNCLAIMED_SECONDS:
+            return None
+        status = await self._permits.acheck(call.agent)
+        return result if status.allowed and status.restriction_on(call.tool) is None else None
+
+    async def _look_up(self, call: ToolCall) -> Permit | PermitError:
+        return await self._result(call, time.monotonic(), asyncio.create_task(self._request(call)))
+
+    async def _result(
+        self, call: ToolCall, started: float, lookup: asyncio.Task[Permit | PermitError]
+    ) -> Permit | PermitError:
+        try:
+            return await asyncio.shield(lookup)
+        except asyncio.CancelledError:
+            remember(self._unclaimed, call.key, (started, lookup))
+            raise
+
+    async def _request(self, call: ToolCall) -> Permit | PermitError:
+        key = call.key
+        remember(self._pending, key, call)
+        try:
+            permit = await self._permits.aadmit(call, 0)
+        except (PermitPendingError, PermitUnavailableError) as error:
+            return error
+        except PermitError as error:
+            self._pending.pop(key, None)
+            return error
+        self._pending.pop(key, None)
+        return permit

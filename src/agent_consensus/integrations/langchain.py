@@ -1,0 +1,314 @@
+"""LangChain and LangGraph: `create_agent(model, tools, middleware=[PermitMiddleware(permits, "agent-7")])`.
+
+In a custom graph, pass both methods to the tool node:
+`ToolNode(tools, wrap_tool_call=middleware.wrap_tool_call, awrap_tool_call=middleware.awrap_tool_call)`.
+
+The permit is requested after LangChain has validated the arguments, whatever the order of the middleware.
+
+* If the call is denied, the model receives the reason.
+* If the call needs human approval, a run with a checkpointer is interrupted. Resume it with `invoke(None, config)`.
+  Resuming grants nothing: the run is interrupted again until the approvers have decided.
+* A hold ends the run with `AgentBlockedError`, and an outage with `PermitUnavailableError`.
+
+Pass the middleware to sub-agents too. A subgraph in the node `researcher` is named `agent-7/researcher`. An agent that
+a tool invokes is a descendant of the tool's caller, with its own name (`create_agent(name=...)`) or else the tool's
+name.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
+
+from langchain.agents.middleware import AgentMiddleware
+from langchain_core.messages import ToolMessage
+from langchain_core.tools import BaseTool
+from langgraph.config import get_config
+from langgraph.types import interrupt
+
+from agent_consensus.errors import CallerError, InvalidToolCallError, PermitDeniedError, PermitError, PermitPendingError
+from agent_consensus.formats.names import descendant
+from agent_consensus.formats.transcripts import Transcript
+from agent_consensus.integrations._collector import running
+from agent_consensus.integrations._common import CallOptions, Enforcement
+from agent_consensus.integrations._langchain_messages import LangChainCollector
+from agent_consensus.integrations._langchain_tools import Bind, ProtectedRequest, Run, only_protected_tools
+from replication.gate.gate import Gate, GateResult
+
+if TYPE_CHECKING:
+    from replication.permits.client import PermitClient
+
+__all__ = ["PermitMiddleware"]
+
+_PAUSE_MARKER: Final = "agent-consensus: paused for approval"
+"""An entry in a task's saved resume values. Any later value answers this module's interrupt, and not the tool's."""
+
+_FUNCTION_KEYS: Final = frozenset({"function", "parameters", "input_schema", "properties"})
+"""The keys by which a dict declares a tool that the tool node runs, as opposed to one that the model provider runs."""
+
+
+class _Caller(NamedTuple):
+    """The position of a model request or tool call in the tree of agents."""
+
+    root: str
+    """The agent name that was passed to the middleware."""
+    agents: tuple[str, ...]
+    """The agents whose tool calls led here, ending with the current agent."""
+    nodes: tuple[str, ...]
+    graph: str | None
+    conversation: str
+    may_pause: bool
+    """Whether the run can be resumed after an interrupt without repeating another call that needs a permit."""
+    thread: tuple[str, ...] | None
+    """The key of the graph's messages, if a checkpointer keeps them between runs."""
+    tool: str = ""
+    transcript: Transcript | None = None
+
+
+_outer_call: ContextVar[_Caller | None] = ContextVar("outer_tool_call", default=None)
+
+
+class PermitMiddleware(AgentMiddleware):
+    """LangChain middleware that lets an agent call a tool only with a permit."""
+
+    def __init__(
+        self,
+        permits: PermitClient | Gate,
+        agent: str,
+        *,
+        exempt: Collection[str] = (),
+        context: Mapping[str, Any] | None = None,
+        wait: bool | float | None = None,
+        transcript: bool = True,
+    ) -> None:
+        """Create the middleware for an agent.
+
+        Args:
+            permits: The client that requests permits, or a gate to enforce only holds.
+            agent: The agent's name.
+            exempt: Glob patterns for the tools that need no permit. LangChain does not show the tools to middleware
+                in advance, so a pattern that matches no tool raises `CallerError` before the first tool runs.
+            context: Information about the run for the voters' policies.
+            wait: How long a call waits for approvers: True for no limit, False for not at all, or a number of seconds.
+                Afterward the run is interrupted if it can be resumed, and otherwise the model is told that the call is
+                pending. By default, a call interrupts the run at once if it can, and otherwise waits without a limit.
+            transcript: Whether voters receive the conversation. Without it, the built-in monitor sends every call
+                that acts to review.
+
+        Raises:
+            CallerError: An argument is invalid or would have no effect.
+        """
+        super().__init__()
+        self._enforcement = Enforcement(
+            permits, agent, exempt=exempt, context=context, wait=wait, transcript=transcript
+        )
+        self._collector = LangChainCollector(self._enforcement.collector)
+        self._declared_tools: set[str] = set()
+        self._are_exemptions_checked = not exempt
+
+    def wrap_model_call(self, request: Any, handler: Callable[[Any], Any]) -> Any:
+        """Check the gate before a model request in `invoke` or `stream`."""
+        caller = self._locate(get_config())
+        statuses = [self._enforcement.require(agent) for agent in reversed(caller.agents)]
+        request = self._check_hosted_tools(request, statuses[0])
+        observation = self._collector.before_model(request, caller.thread, caller.graph)
+        response = handler(request)
+        self._collector.after_model(observation, caller.thread, response)
+        return response
+
+    async def awrap_model_call(self, request: Any, handler: Callable[[Any], Awaitable[Any]]) -> Any:
+        """Check the gate before a model request in `ainvoke` or `astream`."""
+        caller = self._locate(get_config())
+        statuses = [await self._enforcement.arequire(agent) for agent in reversed(caller.agents)]
+        request = self._check_hosted_tools(request, statuses[0])
+        observation = self._collector.before_model(request, caller.thread, caller.graph)
+        response = await handler(request)
+        self._collector.after_model(observation, caller.thread, response)
+        return response
+
+    def wrap_tool_call(self, request: Any, handler: Callable[[Any], Any]) -> Any:
+        """Check the gate and require a permit for a tool call in `invoke` or `stream`."""
+        caller = self._locate(request.runtime.config)
+        # A sub-agent that was given an unrelated name still stops with its caller.
+        statuses = [self._enforcement.require(agent) for agent in reversed(caller.agents)]
+        try:
+            with self._protected(request, caller, statuses[0]) as protected:
+                return handler(protected)
+        except PermitDeniedError as error:
+            return _error_message(request.tool_call, error)
+
+    async def awrap_tool_call(self, request: Any, handler: Callable[[Any], Awaitable[Any]]) -> Any:
+        """Check the gate and require a permit for a tool call in `ainvoke` or `astream`."""
+        caller = self._locate(request.runtime.config)
+        statuses = [await self._enforcement.arequire(agent) for agent in reversed(caller.agents)]
+        try:
+            with self._protected(request, caller, statuses[0]) as protected:
+                return await handler(protected)
+        except PermitDeniedError as error:
+            return _error_message(request.tool_call, error)
+
+    def _check_hosted_tools(self, request: Any, status: GateResult) -> Any:
+        """Refuse the tools that the model provider runs unless they are exempt, and remove the restricted ones."""
+        allowed = []
+        for tool in request.tools:
+            name = _declared_name(tool)
+            if not self._are_exemptions_checked:
+                self._declared_tools.add(name)
+            if not isinstance(tool, dict) or not _FUNCTION_KEYS.isdisjoint(tool):
+                allowed.append(tool)
+            elif self._enforcement.client is not None and not self._enforcement.is_exempt(name):
+                raise CallerError(
+                    f"The model provider runs the tool {name!r:.80}, so it cannot get a permit. Remove the tool, or "
+                    "list it in exempt=."
+                )
+            elif status.restriction_on(name) is None:
+                allowed.append(tool)
+        return request if len(allowed) == len(request.tools) else request.override(tools=allowed)
+
+    @contextmanager
+    def _protected(self, request: Any, caller: _Caller, status: GateResult) -> Iterator[ProtectedRequest]:
+        name = request.tool_call["name"]
+        if not self._are_exemptions_checked:
+            self._enforcement.check_exemptions(
+                {name, *self._declared_tools, *(tool.name for tool in request.runtime.tools)}
+            )
+            self._are_exemptions_checked = True
+        transcript = self._collector.before_tool(request, caller.thread)
+        caller = caller._replace(tool=name, may_pause=caller.may_pause and _is_alone(request), transcript=transcript)
+        if caller.may_pause:
+            _discard_answer_to_pause(request.runtime.config)
+        boundary = _Boundary(self._enforcement, request.tool_call, caller, status)
+        with _calling(caller), running(transcript), only_protected_tools(boundary):
+            yield ProtectedRequest.of(request, boundary)
+
+    def _locate(self, config: Mapping[str, Any]) -> _Caller:
+        outer = _outer_call.get()
+        metadata = config.get("metadata", {})
+        graph = metadata.get("lc_agent_name")
+        # "researcher:TASK|tools:TASK", from the outermost graph inwards. Parts without a colon count repeated calls.
+        nodes = tuple(node for node in metadata.get("langgraph_checkpoint_ns", "").split("|") if ":" in node)
+        # A graph that is invoked with a thread of its own begins a new namespace.
+        inherited = len(outer.nodes) if outer and nodes[: len(outer.nodes)] == outer.nodes else 0
+        subgraphs = [node.partition(":")[0] for node in nodes[inherited:-1]]
+        root = self._enforcement.agent
+        parent = root
+        if outer and outer.root == root:
+            is_named = graph and graph != outer.graph and not subgraphs  # An unnamed graph inherits its caller's name.
+            parent = descendant(outer.agents[-1], graph if is_named else outer.tool)
+        agents = (*(outer.agents if outer else ()), descendant(parent, *subgraphs))
+        settings = config.get("configurable", {})
+        can_resume = bool(settings.get("__pregel_checkpointer")) and (not outer or (outer.may_pause and inherited > 0))
+        conversation = _conversation(settings.get("thread_id"), outer)
+        thread = (conversation, *nodes[:-1]) if conversation and settings.get("__pregel_checkpointer") else None
+        return _Caller(root, agents, nodes, graph, conversation, can_resume, thread)
+
+
+class _Boundary:
+    """The permit requests of one tool call. Middleware that retries the call passes through it several times."""
+
+    def __init__(self, enforcement: Enforcement, call: Mapping[str, Any], caller: _Caller, status: GateResult) -> None:
+        self._enforcement = enforcement
+        self._call = call
+        self._caller = caller
+        self._status = status
+        self._wait = not caller.may_pause if enforcement.wait is None else enforcement.wait
+
+    def needs_permit(self, tool: str) -> bool:
+        return self._enforcement.needs_permit(tool, self._status)
+
+    def call(self, tool: BaseTool, bind: Bind, run: Run) -> Any:
+        try:
+            bound, raw = bind()
+            approved = self._enforcement.admit(tool.name, bound.values, wait=self._wait, **self._options(raw))
+        except (PermitDeniedError, PermitPendingError, InvalidToolCallError) as error:
+            return self._refusal(tool, error)
+        with _calling(self._caller._replace(may_pause=False)):
+            return run(*bound.arguments(approved))
+
+    async def acall(self, tool: BaseTool, bind: Bind, run: Run) -> Any:
+        try:
+            bound, raw = bind()
+            approved = await self._enforcement.aadmit(tool.name, bound.values, wait=self._wait, **self._options(raw))
+        except (PermitDeniedError, PermitPendingError, InvalidToolCallError) as error:
+            return self._refusal(tool, error)
+        with _calling(self._caller._replace(may_pause=False)):
+            return await run(*bound.arguments(approved))
+
+    def _options(self, raw: Any) -> CallOptions:
+        caller = self._caller
+        return CallOptions(
+            agent=caller.agents[-1], conversation=caller.conversation, raw=raw, transcript=caller.transcript
+        )
+
+    def _refusal(self, tool: BaseTool, error: PermitError) -> Any:
+        """Pause the run, or return the tool's result. An exception would make retry middleware repeat a denied call."""
+        if isinstance(error, PermitPendingError) and self._caller.may_pause:
+            _pause(error)
+        message = _error_message(self._call, error)
+        return (message, None) if tool.response_format == "content_and_artifact" else message
+
+
+@contextmanager
+def _calling(caller: _Caller) -> Iterator[None]:
+    token = _outer_call.set(caller)
+    try:
+        yield
+    finally:
+        _outer_call.reset(token)
+
+
+def _conversation(thread: object, outer: _Caller | None) -> str:
+    """Return the ID of a conversation. A sub-agent's thread ID may be a constant, so it extends its caller's ID."""
+    if outer and not outer.conversation:
+        return ""
+    if thread is None:
+        return outer.conversation if outer else ""
+    return sha256(json.dumps([outer and outer.conversation, str(thread)]).encode()).hexdigest()
+
+
+def _declared_name(tool: Any) -> str:
+    if not isinstance(tool, dict):
+        return str(tool.name)
+    declaration = tool.get("function", tool)
+    return str(declaration.get("name") or declaration.get("type") or next(iter(declaration), ""))
+
+
+def _is_alone(request: Any) -> bool:
+    """Return whether a tool call is the only call in its LangGraph task. LangGraph repeats a whole task on resume."""
+    state = request.state
+    messages = state.get("messages") if isinstance(state, dict) else getattr(state, "messages", state)
+    metadata = request.runtime.config.get("metadata", {})
+    if metadata.get("ls_integration") == "langchain_create_agent" and metadata.get("langgraph_node") == "tools":
+        return "__pregel_push" in metadata.get("langgraph_path", ())
+    if not isinstance(messages, list):
+        return False
+    calls = [message.tool_calls for message in messages if hasattr(message, "tool_calls")]
+    return bool(calls) and [call["id"] for call in calls[-1]] == [request.tool_call["id"]]
+
+
+def _pause(pending: PermitPendingError) -> NoReturn:
+    """Interrupt the run. Resume values that answer the tool's own interrupts are saved for its next attempt."""
+    settings = get_config()["configurable"]
+    try:
+        while True:
+            interrupt({"proposal_id": pending.proposal_id, "message": str(pending)})
+    finally:
+        settings["__pregel_send"]([("__resume__", [*settings["__pregel_scratchpad"].resume, _PAUSE_MARKER])])
+
+
+def _discard_answer_to_pause(config: Mapping[str, Any]) -> None:
+    """Discard the value that resumed `_pause`. LangGraph would pass it to the tool's own `interrupt()` instead."""
+    settings = config["configurable"]
+    scratchpad = settings["__pregel_scratchpad"]
+    if _PAUSE_MARKER in scratchpad.resume:
+        del scratchpad.resume[scratchpad.resume.index(_PAUSE_MARKER) :]
+        scratchpad.get_null_resume(True)
+        settings["__pregel_send"]([("__resume__", list(scratchpad.resume))])
+
+
+def _error_message(call: Mapping[str, Any], error: PermitError) -> ToolMessage:
+    return ToolMessage(str(error), tool_call_id=call["id"], name=call["name"], status="error")

@@ -1,0 +1,566 @@
+"""Permits and holds for the OpenAI Agents SDK: `OpenAIPermitHooks(permits, "agent-7").protect(agent)`.
+
+`protect` modifies the agent and every agent that it can reach, so a run needs no further arguments. The first agent is
+named `agent-7`. An agent that it hands off to, or uses as a tool, is named `agent-7/NAME`, and so on. An agent that is
+reachable by several paths is named after the shortest path, so a detour does not evade a hold.
+"""
+
+from __future__ import annotations
+
+import json
+import operator
+import secrets
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from copy import copy
+from dataclasses import asdict
+from inspect import isawaitable
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from agents import (
+    Agent,
+    AgentHooks,
+    AgentsException,
+    ApplyPatchTool,
+    CustomTool,
+    FunctionTool,
+    Handoff,
+    LocalShellTool,
+    RunState,
+    ShellTool,
+    ToolSearchTool,
+    handoff,
+)
+from agents.tool_context import ToolContext
+from agents.util._approvals import evaluate_function_tool_approval
+
+from agent_consensus.errors import (
+    AgentBlockedError,
+    CallerError,
+    InvalidToolCallError,
+    PermitDeniedError,
+    PermitPendingError,
+    PermitUnavailableError,
+)
+from agent_consensus.formats.names import descendant
+from agent_consensus.formats.transcripts import Transcript
+from agent_consensus.integrations import _openai_tools as tools
+from agent_consensus.integrations._collector import running
+from agent_consensus.integrations._common import Enforcement, HeldError, HeldPermit
+from agent_consensus.integrations._openai_messages import OpenAICollector
+from agent_consensus.values import parse_json
+from replication.gate.gate import Gate, GateResult
+
+if TYPE_CHECKING:
+    from replication.permits.client import PermitClient
+
+__all__ = ["OpenAIPermitHooks"]
+
+AnyAgent = TypeVar("AnyAgent", bound=Agent[Any])
+
+MAX_HANDOVERS: Final = 1024
+"""The number of an agent's permits that can await their invocation. A forgotten call requests another permit."""
+
+CONVERSATION_KEY: Final = "acp_conversation"
+"""The key in `RunContextWrapper.tool_input` that holds the ID of a run. The SDK saves that attribute in `RunState`."""
+
+_REFUSALS: Final = (PermitDeniedError, InvalidToolCallError, PermitPendingError)
+"""The errors that are returned to the model. A pending call is among them only if it cannot interrupt the run."""
+
+_outer_conversation: Final[ContextVar[str]] = ContextVar("outer_conversation", default="")
+"""The ID of the run that is calling an agent as a tool."""
+
+
+class OpenAIPermitHooks:
+    """Makes the tools and handoffs of OpenAI Agents SDK agents run only with a permit.
+
+    A denial is returned to the model as the tool's result. A call of a function tool or an MCP tool that needs human
+    approval interrupts the run, and `resolve` lets it continue. Handoffs and the other local tools wait for approvers
+    instead. A hold ends the run with `AgentBlockedError`, and an outage with `PermitUnavailableError`.
+
+    Hosted tools and `ComputerTool` cannot be intercepted, so they are an error unless they are exempt. So is a
+    `FunctionTool` with its own `on_invoke_tool`, unless it is listed in `json_tools`.
+
+    Args:
+        permits: The client that requests permits, or a `Gate` to enforce only holds.
+        agent: The name of the first agent.
+        exempt: Glob patterns for the tools and handoffs that need no permit. A tool in a namespace is `NAMESPACE.NAME`.
+        json_tools: The names of the tools with their own `on_invoke_tool` that use the model's JSON as it is. Voters
+            see that JSON, so do not list a tool that converts values or applies defaults.
+        context: Information about the run for the voters' policies.
+        wait: How long a call waits for approvers before it interrupts the run: True for no limit, or a number of
+            seconds. By default, it interrupts the run at once.
+        transcript: Whether voters receive the conversation. Without it, the built-in monitor sends every call that
+            acts to review.
+
+    Raises:
+        CallerError: An argument is invalid.
+    """
+
+    def __init__(
+        self,
+        permits: PermitClient | Gate,
+        agent: str,
+        *,
+        exempt: Collection[str] = (),
+        json_tools: Collection[str] = (),
+        context: Mapping[str, Any] | None = None,
+        wait: bool | float | None = None,
+        transcript: bool = True,
+    ) -> None:
+        """Create the hooks for an agent and its sub-agents."""
+        self._enforcement = Enforcement(
+            permits, agent, exempt=exempt, context=context, wait=wait, transcript=transcript
+        )
+        if isinstance(json_tools, str):
+            raise CallerError(f"json_tools must be a collection of tool names, such as [{json_tools!r:.80}].")
+        if json_tools and self._enforcement.client is None:
+            raise CallerError("json_tools applies only to permits. Pass a PermitClient instead of a Gate.")
+        self._inventory = _Inventory(self._enforcement, json_tools)
+
+    def protect(self, agent: AnyAgent) -> AnyAgent:
+        """Protect an agent and its sub-agents in place, and return the agent.
+
+        Call this method after you have set the agents' handoffs and hooks.
+
+        Raises:
+            CallerError: A tool cannot be intercepted, an entry in `exempt` or `json_tools` matches no tool, or other
+                hooks already protect one of the agents.
+        """
+        _protect_graph(self._enforcement, self._inventory, agent, self._enforcement.agent)
+        self._inventory.check()
+        return agent
+
+    async def resolve(self, state: RunState[Any]) -> RunState[Any]:
+        """Let the interrupted calls on which the approvers have decided continue, and return `state`.
+
+        Pass the result to `Runner.run` at once, because an approval is used up here and lasts for 30 seconds. Calls
+        that are still pending interrupt the run again. Interruptions from a tool's own `needs_approval` setting, and
+        those that you have answered, are not changed.
+
+        Args:
+            state: The state of an interrupted run.
+
+        Raises:
+            AgentBlockedError: A hold blocks an agent whose call was interrupted.
+            PermitUnavailableError: The status of that agent cannot be verified, or the voters cannot decide. The call
+                stays interrupted, so you can call `resolve` again.
+        """
+        context = tools.context_of(state)
+        for item, invoker, arguments in await _interrupted_calls(state):
+            if tools.is_answered(state, item):
+                continue
+            if arguments is None:  # The SDK interrupts the run for malformed JSON without asking the tool.
+                state.reject(
+                    item, rejection_message="The arguments must be a valid JSON object without duplicate keys."
+                )
+            elif not await invoker.is_pending(context, arguments, item.call_id, None):
+                state.approve(item)
+        return state
+
+    async def withdraw(self, state: RunState[Any]) -> None:
+        """Withdraw the pending calls of an interrupted run that you will reject or abandon.
+
+        Args:
+            state: The state of the interrupted run.
+        """
+        for _, invoker, arguments in await _interrupted_calls(state):
+            await invoker.withdraw(tools.context_of(state), arguments)
+
+
+async def _interrupted_calls(state: RunState[Any]) -> list[tuple[Any, _FunctionInvoker, Any]]:
+    """Return each interruption of a protected function tool, with the tool's invoker and the model's arguments.
+
+    The arguments are None if they are not a valid JSON object.
+    """
+    calls: list[tuple[Any, _FunctionInvoker, Any]] = []
+    for item in state.get_interruptions():
+        name = item.name if item.tool_namespace in (None, item.name) else f"{item.tool_namespace}.{item.name}"
+        for tool in await item.agent.get_all_tools(tools.context_of(state)):
+            invoker = getattr(tool, "on_invoke_tool", None)
+            if isinstance(invoker, _FunctionInvoker) and _name_of(tool) == name:
+                try:
+                    calls.append((item, invoker, _parse(item.arguments)))
+                except InvalidToolCallError:
+                    calls.append((item, invoker, None))
+                break
+    return calls
+
+
+class _Inventory:
+    """The names of all tools, against which the exemptions are checked once no agent's tools are unknown."""
+
+    def __init__(self, enforcement: Enforcement, json_tools: Collection[str]) -> None:
+        self._enforcement = enforcement
+        self._json_tools = frozenset(json_tools)
+        self.names = set[str]()
+        self.unlisted = set[str]()
+        """The agents that get more tools at run time, from MCP servers or a sandbox."""
+
+    def check(self) -> None:
+        if self.unlisted:
+            return
+        self._enforcement.check_exemptions(self.names)
+        if unknown := self._json_tools - self.names:
+            raise CallerError(
+                f"json_tools lists {min(unknown)!r:.80}, which is not a tool. Correct or remove the name."
+            )
+
+    def adapt(self, tool: FunctionTool) -> tools.JsonTool:
+        """Return the adapter for a function tool, or raise `CallerError` if voters could not see its values."""
+        adapter = tools.adapt(tool)
+        name = tool.qualified_name
+        if not isinstance(adapter, tools.UnknownTool):
+            return adapter
+        if name in self._json_tools:
+            return tools.JsonTool(tool)
+        if self._enforcement.client is not None and not self._enforcement.is_exempt(name):
+            raise CallerError(
+                f"The tool {name!r:.80} has its own on_invoke_tool, so voters cannot see the values that it uses. Use "
+                "function_tool, and wrap the function instead of on_invoke_tool. If the tool uses the model's JSON "
+                f"without conversions or defaults, pass json_tools=[{name!r:.80}]."
+            )
+        return adapter
+
+
+def _protect_graph(enforcement: Enforcement, inventory: _Inventory, first: Agent[Any], name: str) -> None:
+    """Protect the agents in breadth-first order."""
+    queue = [(first, name)]
+    visited = set[int]()
+    for agent, agent_name in queue:
+        if id(agent) in visited:
+            continue
+        visited.add(id(agent))
+        protection = getattr(agent, "_acp_protection", None) or _Protection(enforcement, inventory, agent_name)
+        if protection.enforcement is not enforcement:
+            raise CallerError(
+                f"The agent {agent.name!r} is already protected as {protection.name}. Use the same hooks for "
+                "all of its runs, or create another agent."
+            )
+        protection.install(agent)
+        sub_agents = filter(None, map(tools.sub_agent_of, (*agent.handoffs, *agent.tools)))
+        queue += [(sub_agent, descendant(protection.name, sub_agent.name)) for sub_agent in sub_agents]
+
+
+class _Protection:
+    """The enforcement for one agent."""
+
+    def __init__(self, enforcement: Enforcement, inventory: _Inventory, name: str) -> None:
+        self.enforcement = enforcement
+        self.name = name
+        self.collector = OpenAICollector(enforcement.collector)
+        self._inventory = inventory
+        self.handovers: dict[tuple[str, str, str, str], HeldPermit | HeldError] = {}
+        """The outcomes that await an invocation, by conversation, tool, call ID and arguments."""
+
+    def install(self, agent: Agent[Any]) -> None:
+        """Replace the agent's tools, handoffs and hooks. A second call affects only new ones."""
+        protected = [self._protect_tool(tool) for tool in agent.tools]
+        if not all(map(operator.is_, protected, agent.tools)):  # The SDK refuses an assignment during concurrent runs.
+            agent.tools = protected
+        agent.handoffs = [self._protect_handoff(item) for item in agent.handoffs]
+        if not isinstance(agent.hooks, _GateHooks):
+            agent.hooks = _GateHooks(self, agent.hooks)
+        if hasattr(agent, "_acp_protection"):
+            return
+        base = type(agent)
+
+        async def get_all_tools(instance: Agent[Any], run_context: Any) -> list[Any]:
+            offered = await self._offer(instance, await base.get_all_tools(instance, run_context))
+            self.collector.before_turn(_conversation(run_context), run_context, instance, offered)
+            return offered
+
+        # A subclass also covers the clones of the agent, which the SDK creates for sandboxes.
+        members = {"get_all_tools": get_all_tools, "_acp_protection": self, "__module__": base.__module__}
+        agent.__class__ = type(base.__name__, (base,), members)
+        if agent.mcp_servers or getattr(agent, "capabilities", None):
+            self._inventory.unlisted.add(self.name)
+
+    async def require(self) -> GateResult:
+        return await self.enforcement.arequire(self.name)
+
+    def transcript(self, context: Any) -> Transcript | None:
+        return self.enforcement.collector.transcript(_conversation(context)) if context else None
+
+    async def admit(self, context: Any, tool: str, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Request a permit for a call that cannot interrupt the run."""
+        return await self.enforcement.aadmit(tool, values, agent=self.name, transcript=self.transcript(context))
+
+    async def _offer(self, agent: Agent[Any], listed: list[Any]) -> list[Any]:
+        """Return the tools for one turn, including those of MCP servers and those that were added later."""
+        if not isinstance(agent.hooks, _GateHooks) or not all(map(self._owns, agent.handoffs)):
+            raise CallerError(f"The hooks or handoffs of {agent.name!r} have changed. Call protect on the agent again.")
+        protected = [self._protect_tool(tool) for tool in listed]
+        for tool in protected:
+            sub_agent = tools.sub_agent_of(tool)
+            if sub_agent is not None and not hasattr(sub_agent, "_acp_protection"):
+                self._protect_sub_agent(sub_agent)
+        self._inventory.unlisted.discard(self.name)
+        self._inventory.check()
+        if all(self._owns(tool) or isinstance(tool, ToolSearchTool) for tool in protected):
+            return protected
+        status = await self.require()
+        return [
+            tool
+            for tool in protected
+            if self._owns(tool) or isinstance(tool, ToolSearchTool) or self.enforcement.may_offer(tool.name, status)
+        ]
+
+    def _protect_sub_agent(self, agent: Agent[Any]) -> None:
+        _protect_graph(self.enforcement, self._inventory, agent, descendant(self.name, agent.name))
+
+    def _owns(self, item: Any) -> bool:
+        return getattr(item, "_acp_owner", None) == (self, _name_of(item))
+
+    def _protect_tool(self, tool: Any) -> Any:
+        name = _name_of(tool)
+        self._inventory.names.add(name)
+        # Tool search only loads definitions. The tools that it finds still need permits.
+        if self._owns(tool) or isinstance(tool, ToolSearchTool):
+            return tool
+        replacements = self._interceptors(tool, name)
+        if not replacements:
+            self.enforcement.require_exempt(name)
+            return tool
+        protected = copy(tool)
+        vars(protected).update(replacements, _acp_owner=(self, name))
+        return protected
+
+    def _interceptors(self, tool: Any, name: str) -> dict[str, Any]:
+        """Return the attributes that make a tool request permits, or an empty dict if it cannot be intercepted."""
+        if isinstance(tool, FunctionTool):
+            invoker = _FunctionInvoker(self, self._inventory.adapt(tool))
+            # The original tool applies the timeout, so that the wait for approvers does not count.
+            return {"on_invoke_tool": invoker, "needs_approval": invoker.needs_approval, "timeout_seconds": None}
+        if isinstance(tool, CustomTool):
+            return {"on_invoke_tool": self._intercept(name, tool.on_invoke_tool, lambda _, text: {"input": text})}
+        if isinstance(tool, ShellTool) and tool.executor is not None:
+            return {"executor": self._intercept(name, tool.executor, lambda request: asdict(request.data.action))}
+        if isinstance(tool, LocalShellTool):
+            return {"executor": self._intercept(name, tool.executor, lambda request: dict(request.data.action))}
+        if isinstance(tool, ApplyPatchTool):
+            methods = ("create_file", "update_file", "delete_file")
+            editor = {key: self._intercept(name, getattr(tool.editor, key), _patch_values) for key in methods}
+            return {"editor": SimpleNamespace(**editor)}
+        return {}
+
+    def _intercept(
+        self, name: str, function: Callable[..., Any], values_of: Callable[..., dict[str, Any]]
+    ) -> Callable[..., Awaitable[Any]]:
+        """Wrap the function of a tool whose input the SDK has already parsed."""
+
+        async def call(*arguments: Any) -> Any:
+            context = getattr(arguments[0], "ctx_wrapper", arguments[0])
+            try:
+                await self.admit(context, name, values_of(*arguments))
+            except _REFUSALS as error:
+                return str(error)
+            with running(self.transcript(context)):
+                return await _resolved(function(*arguments))
+
+        return call
+
+    def _protect_handoff(self, item: Any) -> Handoff[Any, Any]:
+        original = item if isinstance(item, Handoff) else handoff(item)
+        if self._owns(original):
+            return original
+        name = original.tool_name
+        self._inventory.names.add(name)
+
+        async def admit_input(context: Any, value: Any) -> Any:
+            return (await self.admit(context, name, {"input": value}))["input"]
+
+        invoke_with_input = tools.intercept_handoff_input(original, admit_input)
+
+        async def invoke(context: Any, text: str) -> Any:
+            if invoke_with_input is not None:
+                return await invoke_with_input(context, text)
+            values = await self.admit(context, name, _parse(text))
+            target = await original.on_invoke_handoff(context, json.dumps(values))
+            self._protect_sub_agent(target)  # A handoff that was built by hand chooses its target at run time.
+            return target
+
+        def report(context: Any, error: Exception) -> Any:
+            if isinstance(error, _REFUSALS):
+                return str(error)
+            if original.failure_error_function is None or isinstance(error, AgentBlockedError | PermitUnavailableError):
+                raise error
+            return original.failure_error_function(context, error)
+
+        protected = copy(original)
+        vars(protected).update(on_invoke_handoff=invoke, failure_error_function=report, _acp_owner=(self, name))
+        return protected
+
+
+class _FunctionInvoker:
+    """The `on_invoke_tool` and `needs_approval` functions of a protected function tool.
+
+    The SDK can interrupt a run only from `needs_approval`, so that function validates the arguments and requests the
+    permit. The invocation then runs those values. It requests the permit itself if the SDK skipped `needs_approval`.
+    """
+
+    def __init__(self, protection: _Protection, adapter: tools.JsonTool) -> None:
+        self._protection = protection
+        self._enforcement = protection.enforcement
+        self._name = adapter.tool.qualified_name
+        self._adapter = adapter
+        self._handovers = protection.handovers
+
+    async def needs_approval(self, context: Any, arguments: dict[str, Any], call_id: str) -> bool:
+        return await self.is_pending(context, arguments, call_id, self._protection.transcript(context))
+
+    async def is_pending(
+        self, context: Any, arguments: dict[str, Any], call_id: str, transcript: Transcript | None
+    ) -> bool:
+        text = json.dumps(arguments)
+        own = await evaluate_function_tool_approval(self._adapter.tool, context, text, call_id)
+        if own.outcome != "invoke":
+            return True  # The application decides before the approvers are asked.
+        conversation = _conversation(context)
+        outcome: HeldPermit | HeldError
+        with _ending_the_run():
+            status = await self._protection.require()
+        if not conversation or self._enforcement.client is None or self._enforcement.is_exempt(self._name):
+            return False
+        try:
+            values = await self._admit(_parse(text), conversation, transcript, self._enforcement.wait or False)
+            outcome = HeldPermit(self._name, values, status)
+        except PermitPendingError:
+            return True
+        except (AgentBlockedError, PermitUnavailableError):  # Neither is a decision, so the call stays interrupted.
+            with _ending_the_run():
+                raise
+        except Exception as error:  # The invocation reports the error.
+            outcome = HeldError(error)
+        self._handovers[conversation, self._name, call_id, text] = outcome
+        if len(self._handovers) > MAX_HANDOVERS:
+            del self._handovers[next(iter(self._handovers))]
+        return False
+
+    async def withdraw(self, context: Any, arguments: Any) -> None:
+        if self._enforcement.client is not None:
+            agent = self._protection.name
+            prepared = self._enforcement.prepare(
+                self._name, {}, agent=agent, conversation=_conversation(context), raw=arguments
+            )
+            await self._enforcement.client.awithdraw_call(prepared.call)
+
+    async def __call__(self, context: ToolContext[Any], text: str) -> Any:
+        conversation = _conversation(context)
+        transcript = self._protection.transcript(context)
+        token = _outer_conversation.set(conversation if tools.sub_agent_of(self._adapter.tool) else "")
+        try:
+            with _ending_the_run(), running(transcript):
+                return await self._invoke(context, text, conversation, transcript)
+        except _REFUSALS as error:
+            return tools.error_result(context, str(error))
+        finally:
+            _outer_conversation.reset(token)
+
+    async def _invoke(
+        self, context: ToolContext[Any], text: str, conversation: str, transcript: Transcript | None
+    ) -> Any:
+        status = await self._protection.require()
+        if not self._enforcement.needs_permit(self._name, status) or self._adapter.is_continuation(context):
+            return await self._adapter.invoke(context, text)
+        arguments = _parse(text)
+        handover = self._handovers.pop((conversation, self._name, context.tool_call_id, json.dumps(arguments)), None)
+        try:
+            if isinstance(handover, HeldError):
+                handover.raise_unless_expired()
+            if isinstance(handover, HeldPermit) and handover.covers(self._name, handover.values, status):
+                values = handover.values
+            else:
+                values = await self._admit(arguments, conversation, transcript, None)
+        except _ValidationFailedError as failure:
+            return await self._adapter.report(context, failure.error)
+        return await self._adapter.run(context, arguments, values)
+
+    async def _admit(
+        self, arguments: dict[str, Any], conversation: str, transcript: Transcript | None, wait: bool | float | None
+    ) -> dict[str, Any]:
+        try:
+            values = self._adapter.validate(arguments)
+        except Exception as error:
+            raise _ValidationFailedError(error) from None
+        agent = self._protection.name
+        return await self._enforcement.aadmit(
+            self._name, values, wait=wait, agent=agent, conversation=conversation, raw=arguments, transcript=transcript
+        )
+
+
+class _ValidationFailedError(Exception):
+    """Carries an error of the tool's own validation to the tool's error handler."""
+
+    def __init__(self, error: Exception) -> None:
+        self.error = error
+
+
+class _GateHooks(AgentHooks[Any]):
+    """Checks the gate before each model request, records the conversation, and passes events to the agent's hooks."""
+
+    def __init__(self, protection: _Protection, own: Any) -> None:
+        self._protection = protection
+        self._own = own or AgentHooks()
+        for event in dir(AgentHooks()):
+            if event.startswith("on_") and event not in ("on_llm_start", "on_llm_end"):
+                setattr(self, event, getattr(self._own, event))
+
+    async def on_llm_start(self, context: Any, agent: Any, *arguments: Any) -> None:
+        await self._protection.require()
+        if context.tool_input is None and not _outer_conversation.get():
+            context.tool_input = {CONVERSATION_KEY: secrets.token_hex(16)}
+        self._protection.collector.before_model(_conversation(context), context, agent, *arguments)
+        await self._own.on_llm_start(context, agent, *arguments)
+
+    async def on_llm_end(self, context: Any, agent: Any, response: Any) -> None:
+        self._protection.collector.after_model(_conversation(context), context, response)
+        await self._own.on_llm_end(context, agent, response)
+
+
+class _BlockedError(AgentBlockedError, AgentsException):
+    """The SDK wraps an error from a tool in `UserError` unless the error is an `AgentsException`."""
+
+
+class _UnavailableError(PermitUnavailableError, AgentsException):
+    """See `_BlockedError`."""
+
+
+@contextmanager
+def _ending_the_run() -> Iterator[None]:
+    try:
+        yield
+    except AgentBlockedError as error:
+        raise _BlockedError(error.result) from None
+    except PermitUnavailableError as error:
+        raise _UnavailableError(str(error), reasons=error.reasons, proposal_id=error.proposal_id) from None
+
+
+def _conversation(context: Any) -> str:
+    """Return the ID of a run, or an empty string if it has none. A call in such a run cannot be resumed."""
+    saved = context.tool_input.get(CONVERSATION_KEY, "") if isinstance(context.tool_input, dict) else ""
+    return _outer_conversation.get() or saved
+
+
+def _name_of(item: Any) -> str:
+    if isinstance(item, Handoff):
+        return str(item.tool_name)
+    return str(item.qualified_name if isinstance(item, FunctionTool) else item.name)
+
+
+def _parse(text: str | None) -> dict[str, Any]:
+    """Parse the model's arguments. Like the SDK, round long fractions: the rounded value is judged, and runs."""
+    arguments = parse_json((text or "{}").encode(errors="surrogatepass"), may_round=True)
+    if not isinstance(arguments, dict):
+        raise InvalidToolCallError("The arguments must be a JSON object.")
+    return arguments
+
+
+def _patch_values(operation: Any) -> dict[str, Any]:
+    return {name: getattr(operation, name) for name in ("type", "path", "diff", "move_to")}
+
+
+async def _resolved(result: Any) -> Any:
+    return await result if isawaitable(result) else result

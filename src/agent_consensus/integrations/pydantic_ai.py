@@ -1,0 +1,414 @@
+"""Permits and holds for Pydantic AI: `Agent(model, capabilities=[PermitCapability(permits, "agent-7")])`.
+
+The capability requests a permit after the arguments have been validated and after the other capabilities' hooks. It
+also wraps each innermost toolset, and requests another permit if the first permit does not cover the call that
+arrives there: a wrapper toolset can change the tool or the values, repeat the call, or delay it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from copy import deepcopy
+from dataclasses import dataclass, replace
+from functools import partial
+from inspect import isawaitable
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Unpack
+
+from pydantic_ai import RunContext
+from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
+from pydantic_ai.exceptions import ApprovalRequired, ModelRetry, ToolFailed
+from pydantic_ai.messages import ModelRequest, ModelResponse, ToolCallPart, ToolReturnPart
+from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, WrapperToolset
+
+from agent_consensus.errors import CallerError, InvalidToolCallError, PermitDeniedError, PermitPendingError
+from agent_consensus.formats.transcripts import Transcript
+from agent_consensus.integrations._collector import running
+from agent_consensus.integrations._common import CallOptions, Enforcement, HeldPermit, have_same_encoding
+from agent_consensus.integrations._pydantic_messages import PydanticCollector
+from agent_consensus.values import replace_attributes, split_record
+from replication.gate.gate import Gate
+
+if TYPE_CHECKING:
+    from replication.permits.client import PermitClient
+
+__all__ = ["PermitCapability"]
+
+OUTPUT_TOOL: Final = "final_result"
+"""The name under which an output function is judged if the model does not call it as a tool."""
+
+
+class _Leaf(NamedTuple):
+    """A tool as the toolset that runs it knows it, whatever name the model sees."""
+
+    toolset_id: int
+    name: str
+
+
+class _Validator:
+    """A tool's validator that records where the tool comes from. Wrapper toolsets copy it along with the tool."""
+
+    def __init__(self, validator: Any, leaf: _Leaf) -> None:
+        self.leaf = leaf
+        self._validator = validator
+        self._results: list[tuple[Any, Any]] = []
+        """The input and the output of each validation in this step of the run."""
+
+    def validate_json(self, source: Any, **options: Any) -> Any:
+        return self._record(source, self._validator.validate_json(source, **options))
+
+    def validate_python(self, source: Any, **options: Any) -> Any:
+        return self._record(source, self._validator.validate_python(source, **options))
+
+    def has_produced(self, values: dict[str, Any], call: ToolCallPart) -> bool:
+        """Return whether `values` came from the model's arguments through validation alone."""
+        sources = [call.args] if call.args else [{}, "{}"]
+        return any(source in sources and have_same_encoding(result, values) for source, result in self._results)
+
+    def _record(self, source: Any, result: Any) -> Any:
+        with suppress(Exception):  # An exempt tool can have values that cannot be copied.
+            self._results.append(deepcopy((source, result)))
+        return result
+
+
+@dataclass
+class _Execution:
+    """The state of one tool call between the capability's hook and the innermost toolset."""
+
+    tool: str
+    leaf: _Leaf | None
+    """The tool to which the name `tool` refers."""
+    transcript: Transcript | None
+    permit: HeldPermit | None = None
+    """The permit that has not been used yet."""
+
+
+_execution: Final[ContextVar[_Execution | None]] = ContextVar("execution", default=None)
+
+
+class PermitCapability(AbstractCapability[Any]):
+    """A Pydantic AI capability that runs a tool or an output function only with a permit.
+
+    A denial is returned to the model as a failed tool result. A call that needs human approval is deferred: the run
+    ends with `DeferredToolRequests`, whose metadata contains the `proposal_id`. Approving the deferred call resumes
+    it, but grants no permit. A hold ends the run with `AgentBlockedError`, and an outage with `PermitUnavailableError`.
+
+    Native and external tools do not run in this process, so they are an error unless they are exempt.
+
+    Args:
+        permits: The client that requests permits, or a `Gate` to enforce only holds.
+        agent: The agent's name.
+        exempt: Glob patterns for the tools that need no permit. They match the name that the model sees.
+        context: Information about the run for the voters' policies.
+        wait: How long a call waits for approvers before it is deferred: True for no limit, or a number of seconds. By
+            default, it is deferred at once.
+        transcript: Whether voters receive the conversation. Without it, the built-in monitor sends every call that
+            acts to review.
+
+    Raises:
+        CallerError: An argument is invalid.
+    """
+
+    def __init__(
+        self,
+        permits: PermitClient | Gate,
+        agent: str,
+        *,
+        exempt: Collection[str] = (),
+        context: Mapping[str, Any] | None = None,
+        wait: bool | float | None = None,
+        transcript: bool = True,
+    ) -> None:
+        """Create the capability for an agent."""
+        self._enforcement = Enforcement(
+            permits, agent, exempt=exempt, context=context, wait=wait, transcript=transcript
+        )
+        self._collector = PydanticCollector(self._enforcement.collector)
+        self._are_exemptions_checked = False
+
+    def get_ordering(self) -> CapabilityOrdering:
+        """Run after the other capabilities, which may change the arguments."""
+        return CapabilityOrdering(position="innermost")
+
+    def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
+        """Place a check directly around each toolset that runs tools."""
+        return _NamingToolset(_protect_leaves(self._enforcement, toolset), self._collector)
+
+    async def wrap_model_request(self, ctx: RunContext[Any], *, request_context: Any, handler: Any) -> Any:
+        """Record the messages before history processors trim or summarize them."""
+        self._collector.before_processing(ctx)
+        return await handler(request_context)
+
+    async def prepare_model_request(self, ctx: RunContext[Any], request_context: Any) -> Any:
+        """Check the gate and the configuration before a model request, and remove the restricted native tools."""
+        enforcement = self._enforcement
+        status = await enforcement.arequire()
+        parameters = request_context.model_request_parameters
+        # Tool search only reveals definitions. The tools that it finds still need permits.
+        native = [tool.unique_id for tool in parameters.native_tools if tool.kind != "tool_search"]
+        external = [tool.name for tool in parameters.function_tools if tool.kind == "external"]
+        if not self._are_exemptions_checked:
+            offered = [tool.name for tool in (*parameters.function_tools, *parameters.output_tools)]
+            enforcement.check_exemptions([*offered, *native, *_registered_tools(ctx), OUTPUT_TOOL])
+            self._are_exemptions_checked = True
+        await self._withdraw_denied_calls(ctx)
+        self._collector.before_model(ctx, request_context)
+        hidden = {name for name in (*native, *external) if not enforcement.may_offer(name, status)}
+        if not hidden:
+            return request_context
+        parameters = replace(
+            parameters,
+            native_tools=[tool for tool in parameters.native_tools if tool.unique_id not in hidden],
+            function_tools=[tool for tool in parameters.function_tools if tool.name not in hidden],
+        )
+        return replace(request_context, model_request_parameters=parameters)
+
+    async def wrap_tool_execute(
+        self, ctx: RunContext[Any], *, call: Any, tool_def: Any, args: Any, handler: Any
+    ) -> Any:
+        """Track a tool call until it reaches its toolset."""
+        leaf = _leaf_of(_offered_tools(ctx).get(call.tool_name))
+        with _executing(_Execution(call.tool_name, leaf, self._collector.before_tool(ctx))):
+            return await handler(args)
+
+    async def before_tool_execute(self, ctx: RunContext[Any], *, call: Any, tool_def: Any, args: Any) -> Any:
+        """Request a permit, and return the values that it covers."""
+        enforcement = self._enforcement
+        name = call.tool_name
+        tool = _offered_tools(ctx).get(name)
+        with _reporting_to_model():
+            status = await enforcement.arequire()
+            if not enforcement.needs_permit(name, status):
+                return args
+            options = _identity(ctx, call)
+            options["transcript"] = _current_transcript()
+            validator = getattr(tool, "args_validator", None)
+            if not (isinstance(validator, _Validator) and validator.has_produced(args, call)):
+                del options["raw"]  # Restoring the approved values would undo another capability's change.
+            values = await _admit(enforcement, name, args, tool, enforcement.wait or False, **options)
+            if execution := _execution.get():
+                execution.permit = HeldPermit(name, values, status)
+            return values
+
+    async def wrap_output_process(self, ctx: RunContext[Any], *, output_context: Any, output: Any, handler: Any) -> Any:
+        """Track an output function, which can start other agents like a tool."""
+        if not output_context.has_function:
+            return await handler(output)
+        with _executing(_Execution(OUTPUT_TOOL, None, self._collector.before_tool(ctx))):
+            return await handler(output)
+
+    async def before_output_process(self, ctx: RunContext[Any], *, output_context: Any, output: Any) -> Any:
+        """Request a permit for an output function. It waits for approvers, because outputs cannot be deferred."""
+        if not output_context.has_function:
+            return output
+        enforcement = self._enforcement
+        name = output_context.tool_def.name if output_context.tool_def else OUTPUT_TOOL
+        try:
+            if not enforcement.needs_permit(name, await enforcement.arequire()):
+                return output
+            if ctx.partial_output:
+                raise ModelRetry("The output function runs only on the complete output.")
+            if output_context.function_name is None:
+                raise CallerError(
+                    f"Cannot tell which output function of a union would run as {name!r}. Use ToolOutput for each "
+                    f"function, or add {name!r} to exempt."
+                )
+            context = {"function": output_context.function_name}
+            return await _admit_object(
+                enforcement, name, output, None, context=context, transcript=_current_transcript()
+            )
+        except (PermitDeniedError, InvalidToolCallError) as error:
+            raise ModelRetry(str(error)) from error
+
+    async def _withdraw_denied_calls(self, ctx: RunContext[Any]) -> None:
+        """Withdraw the deferred calls of the last response that the application denied when it resumed the run."""
+        client = self._enforcement.client
+        denied = set[str]()
+        for message in reversed(ctx.messages):
+            if isinstance(message, ModelRequest):
+                results = (part for part in message.parts if isinstance(part, ToolReturnPart))
+                denied.update(result.tool_call_id for result in results if result.outcome == "denied")
+            elif isinstance(message, ModelResponse):
+                for call in message.tool_calls:
+                    if client is not None and call.tool_call_id in denied:
+                        options = _identity(ctx, call)
+                        options["context"] = _context_of_deferred(ctx, call)
+                        prepared = self._enforcement.prepare(call.tool_name, {}, **options)
+                        await client.awithdraw_call(prepared.call)
+                return
+
+
+@dataclass
+class _NamingToolset(WrapperToolset[Any]):
+    """Records the name of the called tool before prefixes and renaming are undone."""
+
+    collector: PydanticCollector
+
+    async def _collect_instruction_contributions(self, ctx: RunContext[Any]) -> Any:
+        # Overriding `get_instructions` would make this toolset the author, and so change the IDs of the instructions.
+        contributions = await super()._collect_instruction_contributions(ctx)
+        self.collector.distrust(part.content for contribution in contributions for part in contribution.parts)
+        return contributions
+
+    async def call_tool(self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: Any) -> Any:
+        execution = _execution.get()
+        if execution is None or execution.tool != name:
+            execution = _Execution(name, _leaf_of(tool), _current_transcript())
+        with _executing(execution):
+            return await self.wrapped.call_tool(name, tool_args, ctx, tool)
+
+
+@dataclass
+class _ProtectedToolset(WrapperToolset[Any]):
+    """Passes only values that have a permit to the toolset that runs the tool."""
+
+    enforcement: Enforcement
+
+    @property
+    def id(self) -> Any:
+        return self.wrapped.id
+
+    async def get_tools(self, ctx: RunContext[Any]) -> dict[str, Any]:
+        return {
+            name: replace(tool, args_validator=_Validator(tool.args_validator, _Leaf(id(self.wrapped), name)))
+            for name, tool in (await self.wrapped.get_tools(ctx)).items()
+        }
+
+    async def call_tool(self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: Any) -> Any:
+        # A function toolset runs the function in `tool`. Other toolsets look up `name`.
+        leaf = (hasattr(tool, "call_func") and _leaf_of(tool)) or _Leaf(id(self.wrapped), name)
+        execution = _execution.get()
+        if execution is None or execution.leaf != leaf:  # A wrapper has chosen another tool.
+            offered = (key for key, candidate in _offered_tools(ctx).items() if _leaf_of(candidate) == leaf)
+            execution = _Execution(next(offered, leaf.name), leaf, _current_transcript())
+        with _reporting_to_model():
+            status = await self.enforcement.arequire()
+            if self.enforcement.needs_permit(execution.tool, status):
+                permit = execution.permit
+                if permit is not None and permit.covers(execution.tool, tool_args, status):
+                    execution.permit = None
+                    tool_args = permit.values
+                else:  # The call waits for approvers, because deferring it now would discard the first permit.
+                    options = CallOptions(context={"function": leaf.name}, transcript=execution.transcript)
+                    tool_args = await _admit(self.enforcement, execution.tool, tool_args, tool, None, **options)
+        return await self.wrapped.call_tool(name, tool_args, ctx, tool)
+
+
+def _current_transcript() -> Transcript | None:
+    execution = _execution.get()
+    return execution.transcript if execution else None
+
+
+def _offered_tools(ctx: RunContext[Any]) -> Mapping[str, Any]:
+    """Return the tools of this step of the run, by the name that the model sees."""
+    return (ctx.tool_manager.tools or {}) if ctx.tool_manager else {}
+
+
+def _leaf_of(tool: Any) -> _Leaf | None:
+    validator = getattr(tool, "args_validator", None)
+    return validator.leaf if isinstance(validator, _Validator) else None
+
+
+def _protect_leaves(enforcement: Enforcement, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
+    try:
+        return toolset.visit_and_replace(partial(_protect_leaf, enforcement))
+    except TypeError as error:
+        raise CallerError(
+            f"Cannot place a permit check inside a wrapper toolset: {error}. Make the wrapper a dataclass, or override "
+            "its visit_and_replace method."
+        ) from error
+
+
+def _protect_leaf(enforcement: Enforcement, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
+    if not isinstance(toolset, DynamicToolset):
+        return _ProtectedToolset(toolset, enforcement)
+
+    async def create(ctx: RunContext[Any]) -> AbstractToolset[Any] | None:
+        result = toolset.toolset_func(ctx)
+        created = await result if isawaitable(result) else result
+        return None if created is None else _protect_leaves(enforcement, created)
+
+    return DynamicToolset(create, per_run_step=toolset.per_run_step, id=toolset.id)
+
+
+async def _admit(
+    enforcement: Enforcement,
+    name: str,
+    values: dict[str, Any],
+    tool: Any,
+    wait: bool | float | None,
+    **options: Unpack[CallOptions],
+) -> dict[str, Any]:
+    """Request a permit for a tool's values in the shape that the tool declares, and return the values to run."""
+    parameter = _flattened_parameter(tool)
+    if parameter is None or values.keys() != {parameter}:
+        return await enforcement.aadmit(name, values, wait=wait, **options)
+    return {parameter: await _admit_object(enforcement, name, values[parameter], wait, **options)}
+
+
+async def _admit_object(
+    enforcement: Enforcement, name: str, value: Any, wait: bool | float | None, **options: Unpack[CallOptions]
+) -> Any:
+    """Request a permit whose arguments are the fields of `value`, and return the value to run."""
+    if record := split_record(value):
+        attributes, unset = record
+        if unset:
+            options["context"] = {**options.get("context", {}), "unset": unset}
+        return replace_attributes(value, await enforcement.aadmit(name, attributes, wait=wait, **options))
+    if type(value) is dict and all(type(key) is str for key in value):
+        return await enforcement.aadmit(name, value, wait=wait, **options)
+    return (await enforcement.aadmit(name, {"value": value}, wait=wait, **options))["value"]
+
+
+def _context_of_deferred(ctx: RunContext[Any], call: ToolCallPart) -> dict[str, Any]:
+    """Return the context that `_admit_object` added to a deferred call, which is part of the call's identity."""
+    tool = (ctx.tool_manager.tools or {}).get(call.tool_name) if ctx.tool_manager else None
+    if tool is None or (parameter := _flattened_parameter(tool)) is None:
+        return {}
+    validator = tool.args_validator
+    validate: Any = validator.validate_json if isinstance(call.args, str) else validator.validate_python
+    try:
+        record = split_record(validate(call.args or {}, context=ctx.validation_context)[parameter])
+    except (ValueError, ModelRetry, InvalidToolCallError):
+        return {}
+    return {"unset": record[1]} if record and record[1] else {}
+
+
+def _flattened_parameter(tool: Any) -> str | None:
+    """Return the only parameter of a function tool if the tool declares that parameter's fields as its arguments."""
+    while hasattr(tool, "source_tool"):
+        tool = tool.source_tool
+    schema = getattr(getattr(tool, "call_func", None), "__self__", None)
+    return getattr(schema, "single_arg_name", None)
+
+
+def _identity(ctx: RunContext[Any], call: ToolCallPart) -> CallOptions:
+    """Return the values that identify a call when its run is resumed. The provider's call ID is not among them."""
+    return {"conversation": ctx.conversation_id or "", "raw": call.args or {}}
+
+
+def _registered_tools(ctx: RunContext[Any]) -> list[str]:
+    """Return the names of the agent's own function tools, including those that are hidden in this step."""
+    toolsets = ctx.agent.toolsets if ctx.agent else ()
+    return [name for toolset in toolsets for name in getattr(toolset, "tools", ()) if isinstance(name, str)]
+
+
+@contextmanager
+def _executing(execution: _Execution) -> Iterator[None]:
+    token = _execution.set(execution)
+    try:
+        with running(execution.transcript):
+            yield
+    finally:
+        _execution.reset(token)
+
+
+@contextmanager
+def _reporting_to_model() -> Iterator[None]:
+    try:
+        yield
+    except PermitPendingError as error:
+        raise ApprovalRequired({"proposal_id": error.proposal_id}) from error
+    except (PermitDeniedError, InvalidToolCallError) as error:
+        raise ToolFailed(str(error)) from error
