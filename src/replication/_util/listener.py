@@ -185,18 +185,18 @@ def _remove_stale_socket(path: Path) -> None:
             return
 
 
-def connection_limit() -> int:
-    """Return the number of connections that this process can keep open.
+def connection_limit(connections: int = MAX_CONNECTIONS) -> int:
+    """Return the number of connections that this process can keep open, which is at most `connections`.
 
     The function first raises the process's open-file limit as far as needed, up to the hard limit.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = MAX_CONNECTIONS + RESERVED_FILES
+    wanted = connections + RESERVED_FILES
     if soft != resource.RLIM_INFINITY and soft < wanted:
         soft = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     if soft == resource.RLIM_INFINITY or soft >= wanted:
-        return MAX_CONNECTIONS
+        return connections
     limit = max(soft - RESERVED_FILES, MIN_CONNECTIONS)
     _log.warning(
         (

@@ -33,6 +33,7 @@ from replication.cli.output import CommandResult
 from replication.cli.signals import until_stopped
 from replication.cli.status_list import MetricsOption, ObjectionMetrics, serve_metrics
 from replication.errors import CallerError, NotFoundError
+from replication.sidecar.accounts import DEFAULT_OPEN_REQUESTS
 from replication.sidecar.callers import ListenerSettings
 from replication.sidecar.follower import Follower
 from replication.sidecar.tokens import TokenStore
@@ -58,6 +59,16 @@ def sidecar(
         str | None, "Address for the forward authentication of gateways, such as Traefik.", "ADDRESS"
     ] = None,
     gate_only: Annotated[bool, "Serve status checks only, and refuse all permits. Needs no TLS certificate."] = False,
+    max_open_requests: Annotated[
+        int | None,
+        typer.Option(
+            help="Quota of unanswered requests for each agent, including calls that wait for approvers. Default: "
+            f"{DEFAULT_OPEN_REQUESTS}.",
+            metavar="N",
+            min=1,
+            max=65_536,
+        ),
+    ] = None,
     follow: Annotated[
         list[str] | None, "URL of a status list mirror. Can be repeated. Default: the cluster's nodes.", "URL"
     ] = None,
@@ -86,6 +97,8 @@ def sidecar(
     listeners = parse_listeners(listen, agent or [], forward_auth)
     if gate_only and not listeners:
         raise CallerError("--gate-only has no effect without an address. Specify --listen or --forward-auth.")
+    if max_open_requests is not None and not listeners:
+        raise CallerError("--max-open-requests has no effect without an address. Specify --listen or --forward-auth.")
     gate = open_gate(gate_dir or (directory and directory / "gate"), genesis, directory)
     tokens = _tokens(directory, listeners)
     epoch = trusted_epoch(epoch, directory, gate.genesis)
@@ -97,7 +110,7 @@ def sidecar(
         if listeners:
             from replication.sidecar.service import serve  # imported here so that a mere follower stays small
 
-            steps.append(serve(listeners, gate, enforcer, tokens))
+            steps.append(serve(listeners, gate, enforcer, tokens, max_open_requests or DEFAULT_OPEN_REQUESTS))
         if metrics is not None:
             objections = [] if enforcer is None else [ObjectionMetrics(enforcer.transport.outvoted.counts)]
             agents = [listener.agent for listener in listeners if listener.agent is not None]

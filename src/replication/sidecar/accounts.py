@@ -50,8 +50,18 @@ SLOT_SECONDS: Final = 0.1
 A call that takes longer is waiting for a slow policy or for approvers, and does not keep the nodes busy.
 """
 
-MAX_OPEN_REQUESTS: Final = 256
-"""The maximum number of unanswered requests of one account, including those that wait for approvers."""
+MAX_EVALUATING_BYTES: Final = 1024 * 1024
+"""The maximum total size of one account's calls that wait for verdicts.
+
+A voter refuses the calls that overflow its queue for the account, which is twice as large, or that expire in that
+queue. Further calls therefore wait in the sidecar, where their permit request does not exist yet and cannot expire.
+"""
+
+MAX_EVALUATING_CALLS: Final = 128
+"""The maximum number of one account's calls that wait for verdicts. It is the highest `permits.concurrency`."""
+
+DEFAULT_OPEN_REQUESTS: Final = 1024
+"""The default quota of one account's unanswered requests, including those that wait for approvers."""
 
 MAX_OPEN_BYTES: Final = 32 * 1024 * 1024
 """The maximum total size of the bodies of one account's unanswered requests."""
@@ -73,6 +83,8 @@ class Account:
         self._turns = asyncio.Lock()
         self._slot_queue = asyncio.Lock()
         self._slots: set[object] = set()
+        self._evaluating: dict[object, int] = {}
+        """The size of each call that waits for verdicts, by its slot."""
         self._slot_freed = asyncio.Event()
 
     @property
@@ -93,26 +105,40 @@ class Account:
                 await asyncio.sleep(debt_seconds)
 
     @asynccontextmanager
-    async def slot(self) -> AsyncIterator[None]:
-        """Wait until the account may send another call to the voters, and count that call."""
+    async def slot(self, size: int = 0) -> AsyncIterator[Callable[[], None]]:
+        """Wait until the account may send another call of `size` bytes to the voters, and count that call.
+
+        Yields:
+            A function that stops counting the call, for a call that has its verdicts and waits for approvers.
+        """
         slot = object()
 
-        def release() -> None:
+        def release_slot() -> None:
             self._slots.discard(slot)
             self._slot_freed.set()
 
+        def release_call() -> None:
+            self._evaluating.pop(slot, None)
+            self._slot_freed.set()
+
         async with self._slot_queue:
-            while len(self._slots) >= self._share().calls:
+            while len(self._slots) >= self._share().calls or not self._voters_have_room(size):
                 self._slot_freed.clear()
                 await self._slot_freed.wait()
             await self.turn()
             self._slots.add(slot)
-        timer = asyncio.get_running_loop().call_later(SLOT_SECONDS, release)
+            self._evaluating[slot] = size
+        timer = asyncio.get_running_loop().call_later(SLOT_SECONDS, release_slot)
         try:
-            yield
+            yield release_call
         finally:
             timer.cancel()
-            release()
+            release_slot()
+            release_call()
+
+    def _voters_have_room(self, size: int) -> bool:
+        sizes = self._evaluating.values()
+        return not sizes or (len(sizes) < MAX_EVALUATING_CALLS and sum(sizes) + size <= MAX_EVALUATING_BYTES)
 
 
 class Accounts:

@@ -13,7 +13,7 @@ import socket
 from collections import deque
 from typing import Final
 
-from replication._util.listener import MAX_CONNECTIONS, RESERVED_FILES
+from replication._util.listener import RESERVED_FILES
 
 MAX_PARKED: Final = 16_384
 
@@ -23,12 +23,13 @@ PARK_SECONDS: Final = 5.0
 class Overflow:
     """The sockets that are neither read nor answered, and that are closed after `PARK_SECONDS`.
 
-    The constructor raises the process's open-file limit as far as needed, up to the hard limit.
+    The constructor raises the process's open-file limit as far as needed for these sockets and for
+    `max_connections` served connections, up to the hard limit.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, max_connections: int) -> None:
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        others = MAX_CONNECTIONS + RESERVED_FILES
+        others = max_connections + RESERVED_FILES
         available = others + MAX_PARKED if hard == resource.RLIM_INFINITY else min(hard, others + MAX_PARKED)
         if soft != resource.RLIM_INFINITY and soft < available:
             resource.setrlimit(resource.RLIMIT_NOFILE, (available, hard))

@@ -25,11 +25,19 @@ from urllib.parse import urlsplit
 import h11
 
 from replication._util.addresses import is_loopback
-from replication._util.listener import ANONYMOUS, REQUEST_SECONDS, RETRY_SECONDS, Capacity, connection_limit
+from replication._util.listener import (
+    ANONYMOUS,
+    BACKLOG,
+    MAX_CONNECTIONS,
+    REQUEST_SECONDS,
+    RETRY_SECONDS,
+    Capacity,
+    connection_limit,
+)
 from replication._util.ratelimit import RateLimiter
 from replication.errors import InvalidToolCallError, PermitError, PermitUnavailableError
 from replication.sidecar import forward_auth
-from replication.sidecar.accounts import MAX_OPEN_BYTES, MAX_OPEN_REQUESTS, Account, Accounts, metered
+from replication.sidecar.accounts import MAX_OPEN_BYTES, Account, Accounts, metered
 from replication.sidecar.adapter import Backend, Request, Response, Route, error_response
 from replication.sidecar.callers import Caller, ListenerSettings, authenticate
 from replication.sidecar.overflow import Overflow
@@ -45,8 +53,8 @@ MAX_HEADERS: Final = 128
 
 READ_BYTES: Final = 64 * 1024
 
-MAX_ACCOUNT_CONNECTIONS: Final = 2 * MAX_OPEN_REQUESTS
-"""The number of connections above which an account's new connections are not served."""
+SPARE_CONNECTIONS: Final = 256
+"""The connections that an account may have beyond its quota of open requests, which stay idle or receive a refusal."""
 
 PEEK_BYTES: Final = 4096
 """The size of the longest head by which a connection is identified as soon as it is accepted."""
@@ -74,16 +82,25 @@ _log = logging.getLogger(__name__)
 
 
 class Server:
-    """The HTTP server for all listeners of one sidecar."""
+    """The HTTP server for all listeners of one sidecar.
 
-    def __init__(self, backend: Backend, routes: Sequence[Route], tokens: TokenStore | None) -> None:
+    `max_open_requests` is each account's quota of unanswered requests. All bounds on connections derive from it.
+    """
+
+    def __init__(
+        self, backend: Backend, routes: Sequence[Route], tokens: TokenStore | None, max_open_requests: int
+    ) -> None:
+        self.max_open_requests = max_open_requests
         self.backend = backend
         self.tokens = tokens
         self.accounts = Accounts()
         self.routes = {(route.method, route.path): route for route in routes}
         self.connection_counts = Counter[str]()
-        self._overflow = Overflow()
-        self._capacity = Capacity(connection_limit())
+        self._max_account_connections = max_open_requests + SPARE_CONNECTIONS
+        # One account alone stays below the point at which connections are evicted.
+        max_connections = max(MAX_CONNECTIONS, 2 * self._max_account_connections)
+        self._overflow = Overflow(max_connections)
+        self._capacity = Capacity(connection_limit(max_connections))
         self._connections: dict[_Connection, asyncio.Task[None]] = {}
         self._warnings = RateLimiter(1 / 60, 1)
 
@@ -94,6 +111,8 @@ class Server:
                 group.create_task(self._overflow.run())
                 for listening, settings in listeners.items():
                     listening.setblocking(False)
+                    # A full queue makes a nonblocking connect to a Unix socket fail instead of wait.
+                    listening.listen(max(BACKLOG, self._max_account_connections))
                     group.create_task(self._accept(listening, settings))
         finally:
             tasks = list(self._connections.values())
@@ -139,7 +158,7 @@ class Server:
 
     def _is_surplus(self, accepted: socket.socket, settings: ListenerSettings) -> bool:
         """Return whether a new connection is known to belong to an account that has too many connections."""
-        if len(self._connections) < MAX_ACCOUNT_CONNECTIONS:
+        if len(self._connections) < self._max_account_connections:
             return False
         holder = settings.agent
         with suppress(OSError):
@@ -148,7 +167,7 @@ class Server:
                     holder = authenticate(start[: end.end()], settings, self.tokens).account
                 except PermitError:
                     holder = _unauthenticated_holder(start[: end.end()], settings)
-        if holder is None or self.connection_counts[holder] < MAX_ACCOUNT_CONNECTIONS:
+        if holder is None or self.connection_counts[holder] < self._max_account_connections:
             return False
         self.warn(f"quota {holder}", f"too many connections from {holder or 'unauthenticated callers'}")
         return True
@@ -312,8 +331,8 @@ class _Connection:
     @contextmanager
     def _counted(self, exchange: _Exchange) -> Iterator[None]:
         """Count a request and its body toward the account's limits."""
-        if self._account.open_requests >= MAX_OPEN_REQUESTS:
-            raise self._over_quota(f"{MAX_OPEN_REQUESTS} open requests")
+        if self._account.open_requests >= self._server.max_open_requests:
+            raise self._over_quota(f"{self._server.max_open_requests} open requests (acp sidecar --max-open-requests)")
         self._account.open_requests += 1
         try:
             yield
@@ -321,8 +340,8 @@ class _Connection:
             self._account.open_requests -= 1
             self._account.open_bytes -= exchange.body_bytes
 
-    def _over_quota(self, limit: str) -> PermitUnavailableError:
-        problem = f"{self.holder} has reached its limit of {limit} at the sidecar"
+    def _over_quota(self, quota: str) -> PermitUnavailableError:
+        problem = f"the account {self.holder} has reached the sidecar's quota of {quota}"
         self._server.warn(f"quota {self.holder}", problem)
         return PermitUnavailableError(f"{problem}. Try again later")
 

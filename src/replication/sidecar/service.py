@@ -28,7 +28,11 @@ _log = logging.getLogger(__name__)
 
 
 async def serve(
-    listeners: Sequence[ListenerSettings], gate: Gate, enforcer: PermitEnforcer | None, tokens: TokenStore | None
+    listeners: Sequence[ListenerSettings],
+    gate: Gate,
+    enforcer: PermitEnforcer | None,
+    tokens: TokenStore | None,
+    max_open_requests: int,
 ) -> None:
     """Serve requests until the task is canceled, and then close the enforcer.
 
@@ -41,7 +45,7 @@ async def serve(
         if enforcer is not None:
             stack.push_async_callback(enforcer.close)
         sockets = {stack.enter_context(_listen(settings)): settings for settings in listeners}
-        server = Server(Backend(gate, enforcer, workers), ROUTES, tokens)
+        server = Server(Backend(gate, enforcer, workers), ROUTES, tokens, max_open_requests)
         gc.freeze()  # A full collection would otherwise scan all imported modules while calls wait.
         _log.info("listening on %s", ", ".join(map(_describe, listeners)))
         await server.serve(sockets)
