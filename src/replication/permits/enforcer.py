@@ -151,7 +151,14 @@ class PermitEnforcer:
         if problem := await asyncio.shield(self._store_check):
             raise StorageError(problem)
 
-    async def admit(self, call: ToolCall, wait_seconds: float = 0, evaluation: Evaluation | None = None) -> Permit:
+    async def admit(
+        self,
+        call: ToolCall,
+        wait_seconds: float = 0,
+        evaluation: Evaluation | None = None,
+        *,
+        on_pending: Callable[[], None] = lambda: None,
+    ) -> Permit:
         """Return the permit for a call that the voters allowed, or that approvers approved.
 
         Canceling this coroutine does not withdraw the call.
@@ -160,6 +167,7 @@ class PermitEnforcer:
             call: The tool call.
             wait_seconds: How long to wait for approvers.
             evaluation: The result of `begin`, if the caller has already collected the verdicts.
+            on_pending: A function that is called when the call has its verdicts and starts to wait for approvers.
 
         Raises:
             PermitError: The call must not run.
@@ -181,8 +189,10 @@ class PermitEnforcer:
                         call = structs.replace(call, idempotency_key=secrets.token_hex(16))
                     stored = await self._make_pending(call, evaluation)
                     evaluation = None
-                if stored is not None and (permit := await self._await_approval(call, stored, deadline)) is not None:
-                    return permit
+                if stored is not None:
+                    on_pending()
+                    if (permit := await self._await_approval(call, stored, deadline)) is not None:
+                        return permit
 
     async def withdraw(self, call: ToolCall) -> None:
         """Withdraw a call if it is pending. The call can then never be redeemed, even if no voter is reachable.

@@ -281,15 +281,16 @@ class Request:
         call = self._bind(call)
         if permit is not None and len(permit) > MAX_PERMIT_LENGTH:
             raise InvalidToolCallError(f"a permit must have at most {MAX_PERMIT_LENGTH} characters, not {len(permit)}")
-        async with self._account.slot():
-            self._account.charge((len(call.arguments) + len(call.context)) * VOTER_SECONDS_PER_BYTE)
+        size = len(call.arguments) + len(call.context)
+        async with self._account.slot(size) as release:
+            self._account.charge(size * VOTER_SECONDS_PER_BYTE)
             if permit is not None:
                 return await self._enforcer().redeem(call, permit)
             if call.transcript is not None:
                 call = structs.replace(call, transcript=self._keep(limited(call.transcript)))
             seconds_left = self.deadline - asyncio.get_running_loop().time() - RESPONSE_SECONDS
             try:
-                admitting = self._enforcer().admit(call, max(0, min(wait_seconds, seconds_left)))
+                admitting = self._enforcer().admit(call, max(0, min(wait_seconds, seconds_left)), on_pending=release)
                 return await metered(admitting, self._charge_for_voters)
             except PermitPendingError:
                 self._account.charge(PROPOSAL_SECONDS)

@@ -25,7 +25,7 @@ from agent_consensus.calls import ToolCall
 from replication.errors import InvalidToolCallError, PermitUnavailableError
 from replication.gate.gate import Gate
 from replication.sidecar import accounts, native, server
-from replication.sidecar.accounts import ALONE, SHARED, Account, Accounts, Share, metered
+from replication.sidecar.accounts import ALONE, DEFAULT_OPEN_REQUESTS, SHARED, Account, Accounts, Share, metered
 from replication.sidecar.adapter import MAX_INLINE_BYTES, Backend, Request, Response, Route, json_response
 from replication.sidecar.callers import ListenerSettings
 from replication.sidecar.tokens import TokenStore
@@ -33,7 +33,7 @@ from replication.sidecar.workers import Workers
 
 
 class BlockingEnforcer:
-    """An enforcer that allows every call, but never answers calls of the tool `block`."""
+    """An enforcer that allows every call, but never answers calls of the tools `block` and `review`."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[ToolCall, float]] = []
@@ -42,11 +42,13 @@ class BlockingEnforcer:
     async def check_store(self) -> None:
         pass
 
-    async def admit(self, call: ToolCall, wait_seconds: float) -> Any:
+    async def admit(self, call: ToolCall, wait_seconds: float, on_pending: Callable[[], None]) -> Any:
         self.calls.append((call, wait_seconds))
         if call.tool == "crash":
             raise KeyError("secret")
-        if call.tool == "block":
+        if call.tool == "review":
+            on_pending()
+        if call.tool in ("block", "review"):
             self.blocked += 1
             try:
                 await asyncio.Event().wait()
@@ -72,12 +74,12 @@ ROUTES = (
 
 
 class Bench:
-    def __init__(self, directory: Path, listening: socket.socket) -> None:
+    def __init__(self, directory: Path, listening: socket.socket, max_open_requests: int) -> None:
         self.enforcer = BlockingEnforcer()
         self.tokens = TokenStore(directory)
         self.workers = Workers()
         backend = Backend(Gate.from_directory(Fleet(directory).directory), cast(Any, self.enforcer), self.workers)
-        self.server = server.Server(backend, ROUTES, self.tokens)
+        self.server = server.Server(backend, ROUTES, self.tokens, max_open_requests)
         self.writers: list[asyncio.StreamWriter] = []
         self._address = listening.getsockname()
 
@@ -98,9 +100,9 @@ class Bench:
 
 
 @asynccontextmanager
-async def serving(directory: Path) -> AsyncIterator[Bench]:
+async def serving(directory: Path, max_open_requests: int) -> AsyncIterator[Bench]:
     with socket.create_server(("127.0.0.1", 0)) as listening:
-        bench = Bench(directory, listening)
+        bench = Bench(directory, listening, max_open_requests)
         task = asyncio.create_task(bench.server.serve({listening: ListenerSettings("127.0.0.1:1", "--listen")}))
         try:
             yield bench
@@ -113,9 +115,11 @@ async def serving(directory: Path) -> AsyncIterator[Bench]:
             await bench.workers.close()
 
 
-def run(directory: Path, scenario: Callable[[Bench], Awaitable[None]]) -> None:
+def run(
+    directory: Path, scenario: Callable[[Bench], Awaitable[None]], max_open_requests: int = DEFAULT_OPEN_REQUESTS
+) -> None:
     async def main() -> None:
-        async with asyncio.timeout(60), serving(directory) as bench:
+        async with asyncio.timeout(60), serving(directory, max_open_requests) as bench:
             await scenario(bench)
 
     asyncio.run(main())
@@ -150,7 +154,6 @@ def test_flood_under_many_names_gets_only_its_accounts_calls(
 
 
 def test_account_at_request_or_byte_limit_is_refused_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "MAX_OPEN_REQUESTS", 4)
     monkeypatch.setattr(server, "MAX_OPEN_BYTES", 5000)
 
     async def scenario(bench: Bench) -> None:
@@ -169,6 +172,29 @@ def test_account_at_request_or_byte_limit_is_refused_alone(tmp_path: Path, monke
         assert (await bench.ask(bench.call("many")))[0] == 200
         assert bench.server.accounts.use("large").open_bytes == 0
 
+    run(tmp_path, scenario, max_open_requests=4)
+
+
+@pytest.mark.parametrize(
+    ("tool", "size", "admitted"), [("block", 0, 4), ("block", 400, 2), ("block", 2000, 1), ("review", 400, 8)]
+)
+def test_calls_for_which_voters_have_no_room_wait_unless_others_wait_for_approvers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tool: str, size: int, admitted: int
+) -> None:
+    monkeypatch.setattr(accounts, "SLOT_SECONDS", 0)
+    monkeypatch.setattr(accounts, "MAX_EVALUATING_CALLS", 4)
+    monkeypatch.setattr(accounts, "MAX_EVALUATING_BYTES", 1000)
+
+    async def scenario(bench: Bench) -> None:
+        for _ in range(8):
+            await bench.send(bench.call("eve", tool, context={"a": "a" * size}))
+        await until(lambda: bench.server.accounts.use("eve").open_requests == 8 and bench.enforcer.blocked >= admitted)
+        assert (await bench.ask(bench.call("bob")))[0] == 200
+        assert bench.enforcer.blocked == admitted
+        for writer in bench.writers[:7]:
+            writer.close()
+        await until(lambda: (bench.server.accounts.use("eve").open_requests, bench.enforcer.blocked) == (1, 1))
+
     run(tmp_path, scenario)
 
 
@@ -181,7 +207,7 @@ def test_account_debt_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_health_check_is_answered_during_unauthenticated_flood(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(accounts, "MAX_DEBT_SECONDS", 3600)
-    monkeypatch.setattr(server, "MAX_ACCOUNT_CONNECTIONS", 4)
+    monkeypatch.setattr(server, "SPARE_CONNECTIONS", 2)
 
     async def scenario(bench: Bench) -> None:
         bench.server.accounts.unauthenticated.charge(3600)
@@ -190,7 +216,7 @@ def test_health_check_is_answered_during_unauthenticated_flood(tmp_path: Path, m
         await until(lambda: bench.server.connection_counts[""] >= 4)
         assert (await bench.ask(http_request("/healthz")))[0] == 200
 
-    run(tmp_path, scenario)
+    run(tmp_path, scenario, max_open_requests=2)
 
 
 def test_account_in_debt_waits_before_its_request_is_parsed(tmp_path: Path) -> None:
@@ -211,8 +237,8 @@ def test_account_in_debt_waits_before_its_request_is_parsed(tmp_path: Path) -> N
 def test_connection_flood_leaves_other_agent_connected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flood: str
 ) -> None:
-    monkeypatch.setattr(server, "connection_limit", lambda: 32)
-    monkeypatch.setattr(server, "MAX_ACCOUNT_CONNECTIONS", 8)
+    monkeypatch.setattr(server, "connection_limit", lambda _: 32)
+    monkeypatch.setattr(server, "SPARE_CONNECTIONS", 4)
     monkeypatch.setattr(server, "REQUEST_SECONDS", 3600)
 
     async def scenario(bench: Bench) -> None:
@@ -226,7 +252,7 @@ def test_connection_flood_leaves_other_agent_connected(
         assert (await bench.ask(bench.call("bob")))[0] == 200
         assert (bench.enforcer.blocked, bench.server.connection_counts.total() <= 32) == (1, True)
 
-    run(tmp_path, scenario)
+    run(tmp_path, scenario, max_open_requests=4)
 
 
 def test_large_body_that_never_finishes_parsing_blocks_only_its_account(tmp_path: Path) -> None:

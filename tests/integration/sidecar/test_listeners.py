@@ -27,8 +27,11 @@ from tests.support.sidecar import (
 )
 
 from replication.cli.main import ExitCode, main
-from replication.errors import PermitUnavailableError
+from replication.cli.sidecar import parse_listeners
+from replication.consensus.families import is_agent
+from replication.errors import CallerError, InvalidToolCallError, PermitUnavailableError
 from replication.permits.client import PermitClient
+from replication.sidecar.callers import ListenerSettings, authenticate
 from replication.sidecar.server import MAX_BODY_BYTES
 
 CALL = {"tool": "pay", "arguments": {}}
@@ -42,6 +45,8 @@ class Host(NamedTuple):
     alice: str
     bob: str
     forward_auth: str
+    anyone: str
+    """The socket that accepts any agent name."""
 
 
 @pytest.fixture(scope="module")
@@ -53,8 +58,9 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
     with socket.socket(socket.AF_UNIX) as stale:
         stale.bind(f"{fleet.directory}/bob.sock")
     options = ("--agent", f"alice={alice}", "--agent", f"crew/bob={bob}", "--forward-auth", forward_auth)
-    with running_sidecar(fleet.directory, *GATE_ONLY, *options) as sidecar:
-        yield Host(fleet, sidecar, sidecar.address, alice, bob, forward_auth)
+    anyone = f"unix:{fleet.directory}/any.sock"
+    with running_sidecar(fleet.directory, *GATE_ONLY, *options, "--agent", f"*={anyone}") as sidecar:
+        yield Host(fleet, sidecar, sidecar.address, alice, bob, forward_auth, anyone)
     assert sidecar.process.returncode == 0
     assert not (fleet.directory / "bob.sock").exists()
     assert "cannot handle a request" not in sidecar.log.read_text()
@@ -94,7 +100,8 @@ def test_caller_naming_agent_outside_its_family_is_refused(host: Host, name: str
             ask(address, "/v1/withdraw", named, token=token),
             ask(address, "/v1/redeem", {**named, "permit": "{}"}, token=token),
         ]
-        assert {reply.status for reply in replies} <= {400, 403}
+        code = CallerError.reason if is_agent(name) else InvalidToolCallError.reason
+        assert {(*reply.outcome, reply.json["code"]) for reply in replies} == {(400, "invalid", code)}
         assert ask(address, "/v1/status?agent=crew/bob/2", token=token).json["agent"] == "crew/bob/2"
 
 
@@ -103,8 +110,29 @@ def test_agent_listener_with_token_of_other_caller_refuses_request(host: Host) -
     assert [ask(host.alice, "/v1/status", token=token).status for token in tokens] == [200, 401, 401]
 
 
-def test_agent_socket_is_accessible_only_to_its_owner(host: Host) -> None:
-    assert stat.S_IMODE((host.fleet.directory / "bob.sock").stat().st_mode) == 0o600
+@pytest.mark.parametrize("name", ["bob.sock", "any.sock"])
+def test_socket_without_tokens_is_accessible_only_to_its_owner(host: Host, name: str) -> None:
+    assert stat.S_IMODE((host.fleet.directory / name).stat().st_mode) == 0o600
+
+
+def test_socket_for_any_agent_needs_a_name_and_is_narrowed_by_a_token(host: Host) -> None:
+    for name in ("alice", "crew/bob/2"):
+        assert ask(host.anyone, f"/v1/status?agent={name}").json["agent"] == name
+    assert ask(host.anyone, "/v1/status").outcome == (400, "invalid")
+    tokens = (host.sidecar.token("alice"), host.sidecar.token("eve"), "unknown")
+    assert [ask(host.anyone, "/v1/status?agent=alice", token=token).status for token in tokens] == [200, 400, 401]
+
+
+def test_socket_for_any_agent_gives_each_top_level_name_an_account() -> None:
+    listener = ListenerSettings("unix:any.sock", "--agent", accepts_any_agent=True)
+    heads = [http_request("/v1/status", None, f"X-Agent-Id: {name}") for name in ("crew/1", "crew/2", "bob")]
+    callers = [authenticate(head, listener, None) for head in heads]
+    assert [(caller.account, caller.fixed_parts) for caller in callers] == [("crew", 1), ("crew", 1), ("bob", 1)]
+
+
+def test_listener_for_any_agent_over_tcp_is_refused() -> None:
+    with pytest.raises(CallerError):
+        parse_listeners(None, ["*=127.0.0.1:8090"], None)
 
 
 def test_request_from_web_page_is_refused(host: Host) -> None:
