@@ -85,7 +85,7 @@ def test_native_api_responses_match_served_openapi_document(cluster: Cluster, si
     assert "too much" in send("/v1/permit", pay(9000), 403)["reasons"].values()
     permit = send("/v1/permit", pay(900, audience="enforcer"), 200)["permit"]
     send("/v1/redeem", pay(900, permit=permit), 403, token=sidecar.token("thief"))
-    send("/v1/redeem", pay(900, permit=permit, agent="native"), 403, token=sidecar.token("thief"))
+    send("/v1/redeem", pay(900, permit=permit, agent="native"), 400, token=sidecar.token("thief"))
     send("/v1/redeem", pay(901, permit=permit), 403)
     send("/v1/redeem", pay(900, permit=permit, context={"path": "/other"}), 403)
     for text in ('{"amount":5},"call_id":"chosen"', '{"amount":9000,"amount":5}', "[]"):

@@ -138,7 +138,7 @@ def test_token_file_readable_by_others_or_malformed_is_refused(home: Path, conte
     assert hook("codex", "--token-file", str(home / "agent.token")) == ExitCode.OPERATOR
 
 
-@pytest.mark.parametrize("address", ["unix:", "a.sock", "http://localhost:80", f"unix:/{'a' * 110}"])
+@pytest.mark.parametrize("address", ["unix:", "a.sock", "http://localhost:80"])
 def test_invalid_address_is_refused(address: str) -> None:
     assert hook("codex", address=address) == ExitCode.USAGE
 

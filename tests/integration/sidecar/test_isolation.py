@@ -54,7 +54,7 @@ class BlockingEnforcer:
                 await asyncio.Event().wait()
             finally:
                 self.blocked -= 1
-        return SimpleNamespace(text="permit", request=call)
+        return SimpleNamespace(text="permit", request=call, verdicts={}, certificate="")
 
 
 async def _parser_process(request: Request) -> Response:
