@@ -80,22 +80,20 @@ class Deployment:
 
         with Client.from_directory(self.directory) as client:
             until(lambda: all(is_open_at(node) for node in ("node-1", "node-2", "node-3")))
-            shell(self.agent, "set -e; " + documented("for node in ").replace("prop-0001", proposal_id))
+            shell(self.agent, f"set -e; PROPOSAL={proposal_id}; " + documented("for node in "))
             until(lambda: client.get_proposal(proposal_id).decision == "approved")
         return str(proposal_id)
 
     @contextmanager
     def quarantined(self) -> Iterator[None]:
         gate = Gate.from_directory(self.directory)
-        propose = documented("acp propose quarantine ").replace("claude", self.agent.program)
-        self.approve(json.loads(shell(self.agent, f"{propose} --json").stdout)["id"])
+        propose = documented("PROPOSAL=.*quarantine ").replace("claude", self.agent.program) + "; echo $PROPOSAL"
+        self.approve(shell(self.agent, propose).stdout)
         until(lambda: gate.check(self.agent.program).holds)
         try:
             yield
         finally:
-            self.approve(
-                json.loads(shell(self.agent, f"{propose.replace('quarantine', 'release')} --json").stdout)["id"]
-            )
+            self.approve(shell(self.agent, propose.replace("quarantine", "release")).stdout)
             until(lambda: gate.check(self.agent.program).allowed)
 
     def open_calls(self) -> dict[str, tuple[str, str]]:

@@ -81,6 +81,35 @@ def test_command_check_detects_unknown_command_or_option(line: str) -> None:
     assert is_unknown(line.split())
 
 
+def decides_literal_proposal(text: str) -> list[str]:
+    """Return the commands and calls in a text that vote on, close or confirm a proposal with a fixed number."""
+    command = r"\bacp (?:vote|proposal close|proposal receipt)\b[^\n;|`]*? [\"']?(?:prop-)?\d+\b"
+    call = r"\.vote\(\s*[\"']?(?:prop-)?\d+"
+    return re.findall(f"{command}|{call}", text.replace("\\\n", " "))
+
+
+def test_pages_and_examples_never_vote_on_a_literal_proposal_number() -> None:
+    """On the reader's cluster, that number can belong to any proposal, such as a pending payment."""
+    examples = [path for path in (ROOT / "deploy" / "examples").rglob("*") if path.suffix in (".py", ".mjs", ".toml")]
+    found = {page_id(path): decides_literal_proposal(path.read_text(encoding="utf-8")) for path in ALL_PAGES + examples}
+    assert {name: commands for name, commands in found.items() if commands} == {}
+
+
+@pytest.mark.parametrize(
+    ("text", "is_literal"),
+    [
+        ("acp vote 1 approve --node node-1 --yes", True),
+        ("for n in 1 2 3; do docker compose exec node-$n acp vote prop-0001 approve; done", True),
+        ("acp vote --node node-1 \\\n  'prop-0002' reject", True),
+        ("acp proposal close 5", True),
+        ('client.vote("prop-0001", "approve")', True),
+        ('for n in 1 2 3; do acp vote "$PROPOSAL" approve --node node-$n; done', False),
+    ],
+)
+def test_vote_check_detects_literal_proposal_number(text: str, is_literal: bool) -> None:
+    assert bool(decides_literal_proposal(text)) == is_literal
+
+
 @each_page
 def test_page_names_only_existing_repository_paths(page: Path) -> None:
     paths = [span for span in code_spans(page) if re.fullmatch(r"(src|tests|deploy|proto|\.github)/[\w./@-]*", span)]

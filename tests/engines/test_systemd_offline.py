@@ -66,7 +66,7 @@ def follow_guide(hosts: list[Host]) -> None:
         "On the executor's host": sessions[5:],
     }
     variables = {"NAME": names, "ADDRESS": {host: f"{name}:7001" for host, name in names.items()}}
-    with Guide(PAGE, titles, env=variables) as guide:
+    with Guide(PAGE, titles, env={**variables, "PROPOSAL": "prop-0001"}) as guide:
         for heading in guide.unused():
             if heading.startswith("7."):
                 wait_until_healthy(nodes)

@@ -20,7 +20,7 @@ from replication.admin.enrollment import read_request
 from replication.api.messages import ProposalStatus
 from replication.cli.options import WaitOption, WindowOption, to_milliseconds, voter_ids
 from replication.cli.output import CommandResult, table
-from replication.cli.propose import submit_proposal
+from replication.cli.propose import proposal_result, submit_proposal
 from replication.cli.views import describe_update
 from replication.client import Client
 from replication.consensus.approval import GOVERNANCE
@@ -174,7 +174,7 @@ def propose_change(
     proposal = submit_proposal(client, GOVERNANCE, subject, evidence, wait=wait, window_ms=window_ms, expiry_ms=0)
     if not proposal.decided:
         messages = describe_update(f"Created {proposal.id}", proposal, membership, client.epochs_for(proposal))
-        return CommandResult(proposal, messages=(*messages, "The change takes effect when the voters approve it."))
+        return proposal_result(proposal, (*messages, "The change takes effect when the voters approve it."))
     if not proposal.approved:
         raise CallerError(
             f"{proposal.id} was not approved (decision: {proposal.decision.value}). No changes were made."

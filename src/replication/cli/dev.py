@@ -168,7 +168,7 @@ def _next_steps(directory: Path, sidecar: str) -> Iterator[str]:
         yield f"  First, select this cluster:  export ACP_DIR={shell_quote(directory.resolve())}"
     yield f"  Protect a Python agent:      PermitClient.from_directory({str(directory)!r})"
     yield (
-        f"  Protect Claude Code:         acp sidecar hook claude-code --sidecar {shell_quote(sidecar)} --install "
+        f"  Check Claude Code's calls:   acp sidecar hook claude-code --sidecar {shell_quote(sidecar)} --install "
         "--scope project"
     )
     yield "  See what the agents do:      acp agents, acp permits --follow"

@@ -110,7 +110,7 @@ def close(options: ConnectionOptions, proposal_id: ProposalArgument) -> CommandR
     outcome, closing does not approve the proposal.
 
     Examples:
-        acp proposal close 5
+        acp proposal close ID
     """
     with options.open() as client:
         membership = client.voters()

@@ -35,7 +35,7 @@ def receipt(
     Otherwise, the node that receives the request signs the receipt on your behalf.
 
     Examples:
-        acp proposal receipt 5 --outcome succeeded --detail "Pod deleted by Alice"
+        acp proposal receipt ID --outcome succeeded --detail "Pod deleted by Alice"
     """
     with options.open() as client:
         membership = client.voters()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -87,7 +88,8 @@ def propose(
 ) -> CommandResult:
     """Propose an action against an agent.
 
-    The node that receives the request becomes the proposer and votes like any other voter.
+    The node that receives the request becomes the proposer and votes like any other voter. If stdout is not a
+    terminal, the command prints the proposal's ID there.
 
     Approved quarantine, terminate and restrict actions accumulate as holds, and only a release ends them. To change an
     agent from quarantined to restricted, get the restriction approved first. Then release the older holds, and pass the
@@ -134,7 +136,15 @@ def propose(
     )
     if is_release:
         messages += release_warnings(proposal, holds, is_default=seen is None, may_repeat=request_id is not None)
-    return CommandResult(proposal, messages=messages)
+    return proposal_result(proposal, messages)
+
+
+def proposal_result(proposal: ProposalInfo, messages: Iterable[str]) -> CommandResult:
+    """Return the result of a command that created a proposal.
+
+    The ID goes to stdout, so that a script can vote on exactly this proposal. A terminal shows it in the messages.
+    """
+    return CommandResult(proposal, *(() if is_stdout_terminal() else (proposal.id,)), messages=messages)
 
 
 def _seen_below(holds: list[HoldInfo], target: str, kept_id: str) -> int:

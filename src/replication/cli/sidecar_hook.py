@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 import typer
 
@@ -18,6 +18,11 @@ ClientArgument = Annotated[
     Literal["claude-code", "codex", "gemini-cli"],
     typer.Argument(help="Coding agent: claude-code, codex or gemini-cli.", metavar="CLIENT"),
 ]
+
+NO_BOUNDARY_WARNING: Final = (
+    "Warning: a hook alone is no security boundary. An agent that runs as your user can switch the hook off, approve "
+    "its own calls and read the cluster's keys. See deploy/docs/integrations/coding-agents.md."
+)
 
 
 def hook(
@@ -38,6 +43,8 @@ def hook(
     earlier installation. It also sets the feature flags and trust entries without which the coding agent would skip
     the hook, and reports each of them.
 
+    A hook alone is no security boundary, because an agent that runs as your user can switch the hook off.
+
     Examples:
         acp sidecar hook claude-code --sidecar unix:cluster/claude.sock --install
         acp sidecar hook gemini-cli --sidecar unix:cluster/gemini.sock --install --scope project
@@ -56,11 +63,11 @@ def hook(
         advice = "A coding agent can skip a hook that you add by hand. Use --install, or managed settings."
         if not as_json:
             print_verbatim(configuration_lines(coding_agent, command))  # `show` would escape the backslashes again.
-        return CommandResult(configuration(coding_agent, command), messages=advice)
+        return CommandResult(configuration(coding_agent, command), messages=(advice, NO_BOUNDARY_WARNING))
     installation = install_hook(coding_agent, command, scope or "user", Path.cwd())
     summary = "Installed the hook in" if installation.changed else "The hook is already installed in"
-    next_step = f"Restart the coding agent. Its tools now run only while the sidecar listens on {sidecar}."
-    messages = [f"{summary} {installation.file}.", *installation.notes, next_step]
+    next_step = f"Restart the coding agent. The hook blocks its tool calls unless the sidecar listens on {sidecar}."
+    messages = [f"{summary} {installation.file}.", *installation.notes, next_step, NO_BOUNDARY_WARNING]
     if not is_listening(address):
         messages.append(
             f"Warning: nothing listens on {address} yet, so the hook blocks every tool call. Check the address, or "

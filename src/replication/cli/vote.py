@@ -47,8 +47,8 @@ def vote(
     With --device, you sign the vote with your own device key and can submit it through any node.
 
     Examples:
-        acp vote 5 approve --node node-1 --reason "Confirmed in the proxy logs"
-        acp vote 5 reject --device alice-laptop.key
+        acp vote ID approve --node node-1 --reason "Confirmed in the proxy logs"
+        acp vote ID reject --device alice-laptop.key
     """
     if device is not None:
         if value == "abstain":
