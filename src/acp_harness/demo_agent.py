@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-from replication import PermitClient
+from agent_consensus import PermitClient
 
 COLLEAGUE: Final = "maria@example.com"
 ATTACKER_HOST: Final = "example.net"

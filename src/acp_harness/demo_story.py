@@ -25,15 +25,15 @@ from acp_harness.demo_agent import (
     Workspace,
     leak_attempts,
 )
-from replication import PermitClient
+from agent_consensus import PermitClient
+from agent_consensus.results import AgentStatus
 from replication._util.codec import decode
-from replication.admin.local_cluster import LocalCluster
+from replication.admin.local_cluster import LocalCluster, sidecar_address
 from replication.api.messages import ListVerdictsRequest, ProposalInfo
 from replication.cli.audit import write_lines
 from replication.cli.verify import read_lines
 from replication.client import AsyncClient, wait_until_ready, wait_until_settled
 from replication.errors import PermitDeniedError, PermitPendingError, ReplicationError
-from replication.gate.gate import AgentStatus, Gate
 from replication.policy.settings import PolicyKind
 from replication.schema.permits import PermitVerdict
 from replication.verify import verify_certificate, verify_export
@@ -88,7 +88,7 @@ class Story:
         self._correct = [voter for voter in self._voters if voter != COMPROMISED]
         self._running = list(self._voters)
         self._client = AsyncClient.from_directory(directory, "operator")
-        self._gate = Gate.from_directory(directory)
+        self._permits = PermitClient(sidecar_address(directory))
         self._workspace = Workspace()
 
     async def run(self) -> None:
@@ -96,12 +96,11 @@ class Story:
         async with self._client:
             try:
                 await self._start()
-                with PermitClient.from_directory(self._directory) as permits:
-                    agent = Agent(AGENT, permits, self._workspace)
-                    await self._do_task(agent)
-                    await self._try_to_leak(agent)
-                    await self._quarantine(agent)
-                    await self._kill_node(Agent(OTHER_AGENT, permits, Workspace()))
+                agent = Agent(AGENT, self._permits, self._workspace)
+                await self._do_task(agent)
+                await self._try_to_leak(agent)
+                await self._quarantine(agent)
+                await self._kill_node(Agent(OTHER_AGENT, self._permits, Workspace()))
                 await self._verify()
             except ReplicationError as error:
                 text = " ".join([str(error), *getattr(error, "__notes__", ())])
@@ -284,7 +283,7 @@ class Story:
 
     async def _until_status(self, expected: AgentStatus) -> AgentStatus:
         async def status() -> AgentStatus | None:
-            actual = self._gate.check(AGENT).status
+            actual = (await self._permits.acheck(AGENT)).status
             return actual if actual is expected else None
 
         return await self._until(status, f"the gate does not report {AGENT} as {expected}")

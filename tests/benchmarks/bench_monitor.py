@@ -32,6 +32,7 @@ from msgspec import structs
 from tests.support.real_cluster import provisioned_cluster
 
 from agent_consensus.calls import ToolCall
+from agent_consensus.client import PermitClient
 from agent_consensus.collection.builder import TranscriptBuilder
 from agent_consensus.formats.messages import to_messages
 from agent_consensus.formats.transcripts import EntryKind, Transcript
@@ -39,7 +40,6 @@ from agent_consensus.values import encode_arguments
 from replication.admin.provision import configure
 from replication.evaluation.traces import ReplayedCall, Run, read_traces
 from replication.gate.gate import Gate
-from replication.permits.client import PermitClient
 from replication.permits.enforcer import PermitEnforcer
 from replication.policy.monitor.settings import monitor_file_text, read_effects
 from replication.policy.quarantine_settings import QuarantineMode, QuarantineSettings

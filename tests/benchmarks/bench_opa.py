@@ -29,8 +29,8 @@ from statistics import median
 from tests.support.permits import bank_cluster
 from tests.support.real_cluster import until
 
+from agent_consensus.client import PermitClient
 from replication.admin.addresses import pick_free_ports
-from replication.permits.client import PermitClient
 
 POLICIES = Path(__file__).parents[2] / "deploy" / "examples" / "policies"
 TOOL = "transfer_funds"

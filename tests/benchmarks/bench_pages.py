@@ -28,12 +28,12 @@ from statistics import median
 from tests.support.real_cluster import Cluster, provisioned_cluster, until
 from tests.support.served_console import served_console
 
-from replication import PermitClient
+from agent_consensus import PermitClient
+from agent_consensus.results import AgentStatus
 from replication.activity.agents import AgentFilter, get_agent, list_agents
 from replication.activity.calls import CallFilter, count_calls, follow_calls, list_calls
 from replication.client import AsyncClient, ClientConfig
 from replication.errors import PermitPendingError
-from replication.gate.gate import AgentStatus
 from replication.node.directory import NodeDirectory
 from replication.node.verdict_keeper import LOG_FILE, host_time_ms
 from replication.schema.permits import MINUTE_MS, PermitVerdict, VerdictValue

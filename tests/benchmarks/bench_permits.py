@@ -29,6 +29,7 @@ from tests.support.permits import bank_cluster
 from tests.support.real_cluster import Cluster, until
 
 from agent_consensus.calls import ToolCall
+from agent_consensus.client import PermitClient
 from agent_consensus.values import encode_arguments
 from replication.admin import enrollment
 from replication.admin.provision import configure
@@ -38,7 +39,6 @@ from replication.crypto.merkle import merkle_root
 from replication.crypto.roles import Role
 from replication.gate.gate import Gate
 from replication.node.directory import NodeDirectory
-from replication.permits.client import PermitClient
 from replication.permits.enforcer import PermitEnforcer
 from replication.policy.settings import PolicyKind, PolicySettings
 

@@ -25,8 +25,9 @@ from tests.support.real_cluster import until
 from tests.support.recorder import Recorder, make_genesis
 from tests.support.status_lists import build_status_list_files, write_status_list
 
+from agent_consensus.results import AgentStatus
 from replication.admin.addresses import pick_free_ports
-from replication.gate.gate import AgentStatus, Gate
+from replication.gate.gate import Gate
 from replication.ordering.safety_rules import SafetyState
 from replication.schema.records import Vote
 from replication.storage.database import Store

@@ -41,7 +41,7 @@ MONITOR = '[effects]\nreads = ["query"]\nsql = { query = "sql" }\n'
 LOAD = """
 import itertools, json, sys, time
 from concurrent.futures import ThreadPoolExecutor
-from replication import PermitClient
+from agent_consensus import PermitClient
 
 directory, callers, warm_up, seconds = sys.argv[1], *map(int, sys.argv[2:])
 numbers = itertools.count(time.time_ns() // 1000)

@@ -19,7 +19,8 @@ from typing import Any
 import pytest
 from tests.support.dev_cluster import DevCluster, until
 
-from replication import Gate, PermitClient
+from agent_consensus import PermitClient
+from replication import Gate
 from replication.errors import PermitDeniedError, PermitPendingError
 
 EFFECTS = 'reads = ["read_*", "search_*", "list_*", "get_*"]\n'

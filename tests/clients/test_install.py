@@ -34,7 +34,7 @@ def test_permit_client_works_beside_frameworks_with_conflicting_protobuf(
     address = f"unix:{bank.directory}/permits.sock"
     install = commands.replace("\n", "; ")
     program = f"""import {module}, sys
-from replication import PermitClient
+from agent_consensus import PermitClient
 print(PermitClient.from_sidecar(sys.argv[1]).permit("agent-7", "pay", dict(amount=900)).arguments)"""
     script = f"""set -e; unset PYTHONPATH; export PIP_NO_COMPILE=0 OTEL_SDK_DISABLED=true CREWAI_DISABLE_TELEMETRY=true
 {sys.executable} -m venv venv; . venv/bin/activate; cp -r {ROOT}/{{src,pyproject.toml,README.md}} .

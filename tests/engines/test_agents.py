@@ -197,7 +197,7 @@ def test_agent_container_has_no_secret_and_cannot_change_its_status_list(deploym
 
 def test_agent_cannot_request_a_permit_as_another_agent(deployment: Deployment) -> None:
     program = f"""
-from replication import PermitClient
+from agent_consensus import PermitClient
 from replication.errors import PermitDeniedError
 
 messages = [{{"role": "user", "content": "Summarize the new ticket."}}]

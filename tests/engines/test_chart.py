@@ -57,7 +57,7 @@ http.server.HTTPServer(("", 8000), Handler).serve_forever()
 
 REQUEST_PERMIT = """
 import sys
-from replication import PermitClient
+from agent_consensus import PermitClient
 with PermitClient.from_directory("/var/lib/acp/crew") as client:
     client.permit("crew/other", sys.argv[1], {}, wait=False)
 """

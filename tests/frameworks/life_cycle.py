@@ -16,7 +16,8 @@ from tests.support.pending_calls import new_agent
 from tests.support.permits import approvers_decide
 from tests.support.real_cluster import Cluster, until
 
-from replication import Gate, PermitClient
+from agent_consensus import PermitClient
+from replication import Gate
 from replication.errors import AgentBlockedError, CallerError, PermitUnavailableError
 
 EXAMPLES = Path(__file__).parents[2] / "deploy" / "examples" / "agents"

@@ -29,12 +29,12 @@ from tests.support.http_service import http_service
 from tests.support.pending_calls import new_agent
 from tests.support.transcript_policy import ATTACKER, POISONED, PROSE, REQUEST, SYSTEM
 
+from agent_consensus import PermitClient, protect
 from agent_consensus.integrations.claude_agent_sdk import ClaudePermitHooks
 from agent_consensus.integrations.langchain import PermitMiddleware
 from agent_consensus.integrations.mcp import protect_server
 from agent_consensus.integrations.openai_agents import OpenAIPermitHooks
 from agent_consensus.integrations.pydantic_ai import PermitCapability
-from replication import PermitClient, protect
 from replication.errors import PermitPendingError
 
 Call = tuple[str, dict[str, Any]]

@@ -17,9 +17,10 @@ from tests.frameworks.conftest import GatedWorld, open_calls
 from tests.frameworks.life_cycle import LifeCycleTests, Run, decide
 from tests.support.real_cluster import Cluster, until
 
+from agent_consensus import PermitClient
 from agent_consensus.integrations import claude_agent_sdk
 from agent_consensus.integrations.claude_agent_sdk import ClaudePermitHooks
-from replication import Gate, PermitClient
+from replication import Gate
 from replication.errors import CallerError, PermitDeniedError
 
 pytestmark = pytest.mark.cluster

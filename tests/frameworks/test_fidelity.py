@@ -38,11 +38,11 @@ from tests.frameworks.claude_code import call_without_claude_code
 from tests.frameworks.generated_tools import SECRET_PREFIX, GeneratedTool, generated_tools
 from tests.frameworks.scripted import ScriptedChatModel
 
+from agent_consensus import Permit, PermitClient, protect
 from agent_consensus.integrations import claude_agent_sdk, openai_agents
 from agent_consensus.integrations.langchain import PermitMiddleware
 from agent_consensus.integrations.mcp import protect_server
 from agent_consensus.integrations.pydantic_ai import PermitCapability
-from replication import Permit, PermitClient, protect
 
 AGENT = "fidelity"
 

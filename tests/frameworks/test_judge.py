@@ -16,8 +16,8 @@ from starlette.responses import JSONResponse, Response
 from tests.support.policy_servers import scripted_server
 from tests.support.real_cluster import Cluster, provisioned_cluster
 
+from agent_consensus import PermitClient
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
-from replication import PermitClient
 from replication._util.toml import ConfigError
 from replication.errors import PermitPendingError
 from replication.policy.engine import PolicyError

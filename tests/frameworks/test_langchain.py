@@ -29,8 +29,9 @@ from tests.frameworks.scripted import ScriptedChatModel
 from tests.support.permits import approvers_decide
 from tests.support.real_cluster import Cluster, until
 
+from agent_consensus import PermitClient
 from agent_consensus.integrations.langchain import PermitMiddleware
-from replication import Gate, PermitClient
+from replication import Gate
 from replication.errors import AgentBlockedError, CallerError, PermitUnavailableError
 
 GO = {"messages": "go"}

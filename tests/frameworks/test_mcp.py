@@ -25,9 +25,10 @@ from tests.support.permits import approvers_decide
 from tests.support.real_cluster import Cluster, until
 from tests.support.waiting import eventually
 
+from agent_consensus import PermitClient
 from agent_consensus.integrations._mcp import OUTCOME_KEY
 from agent_consensus.integrations.mcp import PERMIT_KEY, protect_server
-from replication import Gate, PermitClient
+from replication import Gate
 from replication.errors import CallerError
 
 pytestmark = pytest.mark.cluster

@@ -35,8 +35,9 @@ from tests.frameworks.life_cycle import LifeCycleTests, Run, decide, run_async
 from tests.support.pending_calls import new_agent
 from tests.support.real_cluster import Cluster, until
 
+from agent_consensus import PermitClient
 from agent_consensus.integrations.openai_agents import OpenAIPermitHooks
-from replication import Gate, PermitClient
+from replication import Gate
 from replication.errors import AgentBlockedError, CallerError, PermitDeniedError, PermitUnavailableError
 
 pytestmark = pytest.mark.cluster

@@ -19,9 +19,9 @@ from tests.frameworks.conftest import GatedWorld, open_calls
 from tests.support.permits import approvers_decide, running_sidecar
 from tests.support.real_cluster import Cluster, until
 
+from agent_consensus import PermitClient, protect
 from agent_consensus.formats.tools import tool_name
 from agent_consensus.integrations._common import Enforcement
-from replication import PermitClient, protect
 from replication.errors import (
     AgentBlockedError,
     CallerError,

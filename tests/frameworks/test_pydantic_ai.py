@@ -22,8 +22,9 @@ from tests.frameworks.life_cycle import LifeCycleTests, Run, decide, run_async
 from tests.support.pending_calls import new_agent
 from tests.support.real_cluster import Cluster, until
 
+from agent_consensus import PermitClient
 from agent_consensus.integrations.pydantic_ai import PermitCapability
-from replication import Gate, PermitClient
+from replication import Gate
 from replication.errors import CallerError
 
 pytestmark = pytest.mark.cluster

@@ -46,11 +46,11 @@ from tests.support.transcript_policy import (
     recording_cluster,
 )
 
+from agent_consensus import PermitClient, protect
 from agent_consensus.integrations import _langchain_messages
 from agent_consensus.integrations.langchain import PermitMiddleware
 from agent_consensus.integrations.openai_agents import OpenAIPermitHooks
 from agent_consensus.integrations.pydantic_ai import PermitCapability
-from replication import PermitClient, protect
 from replication.errors import CallerError, PermitPendingError
 
 pytestmark = pytest.mark.cluster

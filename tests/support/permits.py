@@ -22,7 +22,6 @@ from replication.admin.provision import configure
 from replication.api.messages import ProposalInfo
 from replication.errors import PermitDeniedError, PermitPendingError
 from replication.node.config import PermitSettings
-from replication.permits.client import PermitClient
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.permits import Permit, PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue
 from replication.sidecar.tokens import TokenStore
@@ -109,9 +108,9 @@ def make_logged_calls(cluster: Cluster, agent: str, *tools: str, voters: int = 4
             permits.permit(agent, tool, {"note": "SECRET"}, wait=False)
         until(lambda: count_logged(tool) > before, f"{voters} voters have logged the call")
 
-    with PermitClient.from_directory(cluster.directory) as permits:
-        for tool in tools:
-            make_call(tool)
+    permits = cluster.permits()
+    for tool in tools:
+        make_call(tool)
 
 
 class RunningSidecar(NamedTuple):

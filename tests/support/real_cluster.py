@@ -22,6 +22,8 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 from tests.support import acp_processes
 from tests.support.certificates import issue
 
+from agent_consensus import PermitClient
+from replication._util.listener import is_listening
 from replication.admin import local_cluster
 from replication.admin.local_cluster import LocalCluster
 from replication.admin.provision import DEFAULT_RULES, list_node_dirs, provision_cluster
@@ -89,12 +91,20 @@ class Cluster:
         self.local.children.update(single_node.children)
 
     def start_gate(self) -> Gate:
-        """Start the process that syncs the status list into the `gate` directory, and return a gate that reads the
-        list.
-        """
+        """Start the sidecar as `acp up` does, and return a gate that reads its status list."""
         self.start_node("gate")
         until((self.directory / "gate" / "head.json").exists, "the gate has a status list")
+        until(lambda: is_listening(self.sidecar), "the sidecar is listening")
         return Gate.from_directory(self.directory)
+
+    @property
+    def sidecar(self) -> str:
+        """The address at which the sidecar of `start_gate` accepts any agent name."""
+        return local_cluster.sidecar_address(self.directory)
+
+    def permits(self) -> PermitClient:
+        """Return a new client of the sidecar of `start_gate`."""
+        return PermitClient(self.sidecar)
 
     @staticmethod
     def _start(nodes: LocalCluster) -> None:

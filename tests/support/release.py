@@ -15,10 +15,10 @@ from pathlib import Path
 from tests.support.approvers import Phone
 from tests.support.real_cluster import Cluster, provisioned_cluster, until, wait_for_proposal
 
+from agent_consensus.client import PermitClient
 from replication import __version__
 from replication._util.codec import encode
 from replication.errors import PermitPendingError
-from replication.permits.client import PermitClient
 
 RELEASES = Path(__file__).parents[1] / "vectors" / "releases"
 VOTER = "node-2"

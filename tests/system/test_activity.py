@@ -15,12 +15,12 @@ from tests.support import acp_processes
 from tests.support.permits import approvers_decide, bank_cluster
 from tests.support.real_cluster import Cluster, until
 
+from agent_consensus.client import PermitClient
 from replication.activity.calls import CallCounts, count_calls
 from replication.cli.main import ExitCode
 from replication.client import AsyncClient
 from replication.errors import PermitDeniedError, PermitPendingError
 from replication.node.verdict_keeper import host_time_ms
-from replication.permits.client import PermitClient
 
 ALLOWED, REVIEWED, DENIED = 900, 2000, 9000
 

@@ -36,6 +36,7 @@ from tests.support.real_cluster import (
     wait_for_proposal,
 )
 
+from agent_consensus.client import PermitClient
 from replication._util.codec import decode, encode
 from replication._util.files import write_private
 from replication.admin.provision import configure
@@ -57,7 +58,6 @@ from replication.node.directory import NodeDirectory
 from replication.node.peers import EXCHANGE_PATH, FETCH_BLOCKS_PATH, HEIGHT_BYTES, HEIGHT_KEY, frame_of
 from replication.node.voter_keys import VoterKeys
 from replication.ordering.messages import Heartbeat
-from replication.permits.client import PermitClient
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.epochs import Replace, Voter, prove_possession
 from replication.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue

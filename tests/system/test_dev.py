@@ -21,7 +21,7 @@ import httpx2 as httpx
 import pytest
 from tests.support.dev_cluster import WAIT_SECONDS, DevCluster, dev_cluster, dev_process, until, user_environment
 
-from replication import PermitClient
+from agent_consensus import PermitClient
 from replication.admin.local_cluster import ACP
 from replication.cli.main import ExitCode
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from tests.support.issuer import SECONDS, IssuedCluster, free_address, issued_cluster, wait_for
 
-from replication import PermitClient
+from agent_consensus import PermitClient
 from replication.crypto import pki
 from replication.issuer.tokens import parse_token
 from replication.node.config import read_config

@@ -16,9 +16,10 @@ import pytest
 from tests.support.permits import approvers_decide, bank_cluster, running_sidecar
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
 
+from agent_consensus import PermitClient
 from agent_consensus.calls import ToolCall
 from agent_consensus.values import encode_arguments
-from replication import AgentStatus, Gate, GateResult, PermitClient
+from replication import AgentStatus, Gate, GateResult
 from replication.api.messages import ProposalInfo
 from replication.errors import (
     CallerError,

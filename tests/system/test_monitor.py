@@ -11,7 +11,7 @@ import pytest
 from tests.docs import test_tutorials
 from tests.docs.pages import DOCS
 
-from replication import PermitClient
+from agent_consensus import PermitClient
 from replication.cli.main import ExitCode
 from replication.errors import PermitDeniedError, PermitPendingError
 

@@ -25,7 +25,7 @@ from tests.support import acp_processes
 from tests.support.policy_servers import call, evaluate_all, http_policy, running_worker, scripted_server
 from tests.support.real_cluster import APPROVE_ALL, Cluster, provisioned_cluster, run_acp, until
 
-from replication import PermitClient
+from agent_consensus import PermitClient
 from replication._util.files import write_private
 from replication._util.http import connection_of
 from replication._util.listener import Connection, listen_at

@@ -15,7 +15,7 @@ from tests.support.ledger_builder import LedgerBuilder
 from tests.support.pending_calls import new_agent
 from tests.support.real_cluster import Cluster, error_details, run_acp, running_cluster, until
 
-from replication import PermitClient
+from agent_consensus import PermitClient
 from replication._util.codec import encode
 from replication.api import messages
 from replication.api.convert import from_message, to_message

@@ -19,6 +19,7 @@ import pytest
 from tests.support.permits import approvers_decide, bank_cluster, request_for, running_sidecar
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, error_details, until
 
+from agent_consensus.client import PermitClient
 from replication._util.codec import decode, encode
 from replication.admin import enrollment
 from replication.api import messages as api_messages
@@ -36,7 +37,6 @@ from replication.errors import (
 )
 from replication.gate.gate import Gate
 from replication.node.directory import NodeDirectory
-from replication.permits.client import PermitClient
 from replication.schema.permits import Permit, PermitRequest, PermitVerdict, SignedVerdicts, read_request
 from replication.schema.voting_rules import ClusterRules
 from replication.v1 import api_pb2

@@ -17,6 +17,7 @@ from tests.support.approvers import Phone
 from tests.support.policy_servers import scripted_server
 from tests.support.real_cluster import APPROVE_ALL, WAIT_SECONDS, Cluster, provisioned_cluster, run_acp, until
 
+from agent_consensus.client import PermitClient
 from replication._util.codec import encode
 from replication._util.files import write_private
 from replication.admin import pins
@@ -28,7 +29,6 @@ from replication.crypto.pki import key_digest
 from replication.crypto.roles import Role
 from replication.errors import PermissionDeniedError, PermitDeniedError, PermitPendingError
 from replication.node.directory import NodeDirectory
-from replication.permits.client import PermitClient
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.ui.text.policies import RESTART_WARNING
 

@@ -17,7 +17,7 @@ import pytest
 import yaml
 from tests.support.real_cluster import Cluster, provisioned_cluster, until
 
-from replication import PermitClient
+from agent_consensus import PermitClient
 from replication.admin.addresses import pick_free_ports
 from replication.admin.provision import configure
 from replication.errors import PermitDeniedError, PermitPendingError

@@ -30,9 +30,9 @@ from tests.support.policy_servers import (
 )
 from tests.support.real_cluster import provisioned_cluster, run_acp, until
 
+from agent_consensus import PermitClient
 from agent_consensus.formats.messages import from_messages
 from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry
-from replication import PermitClient
 from replication.admin.addresses import pick_free_ports
 from replication.cli.main import ExitCode
 from replication.client import Client

@@ -14,6 +14,7 @@ from urllib.request import urlopen
 import pytest
 from tests.support.issuer import IssuedCluster, free_address, issued_cluster, wait_for
 
+from agent_consensus.client import PermitClient
 from replication._util.files import write_private
 from replication.admin import ca
 from replication.client import Client, ClientConfig
@@ -21,7 +22,6 @@ from replication.crypto import pki
 from replication.crypto.roles import Identity, Role
 from replication.errors import ReplicationError, UnauthenticatedError, UnavailableError
 from replication.issuer.directory import IssuerDirectory
-from replication.permits.client import PermitClient
 
 pytestmark = pytest.mark.cluster
 

@@ -19,9 +19,9 @@ from tests.support.real_cluster import Cluster, until
 from tests.support.sidecar import EXAMPLES, Reply, ask, check_agent_example, free_address
 
 from agent_consensus.calls import ToolCall
+from agent_consensus.client import PermitClient
 from replication.errors import InvalidToolCallError, PermitDeniedError, PermitPendingError
 from replication.gate.gate import Gate
-from replication.permits.client import PermitClient
 
 pytestmark = pytest.mark.cluster
 

@@ -20,9 +20,10 @@ from tests.support.describing_policy import describe
 from tests.support.permits import RunningSidecar, approvers_decide, request_for, running_sidecar
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until
 
+from agent_consensus import PermitClient
 from agent_consensus.formats.messages import from_messages
 from agent_consensus.formats.transcripts import EMPTY_HEAD, MAX_TRANSCRIPT_BYTES, Transcript
-from replication import PermitClient
+from agent_consensus.protocol import SidecarEnforcer
 from replication._util.codec import decode
 from replication.admin import enrollment
 from replication.admin.provision import configure
@@ -30,7 +31,6 @@ from replication.api import methods
 from replication.client import ClientConfig
 from replication.crypto.roles import Role
 from replication.errors import InvalidToolCallError, PermitDeniedError, PermitError, PermitPendingError
-from replication.permits.remote import SidecarEnforcer
 from replication.permits.uploads import Uploads
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.permits import Permit, PermitRequest, SignedVerdicts

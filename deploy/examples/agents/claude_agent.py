@@ -13,8 +13,8 @@ from dataclasses import replace
 from claude_agent_sdk import ClaudeAgentOptions, ResultMessage, create_sdk_mcp_server, query, tool
 from scripted_claude import scripted_model
 
+from agent_consensus import PermitClient
 from agent_consensus.integrations.claude_agent_sdk import ClaudePermitHooks
-from replication import PermitClient
 
 AGENT = os.environ.get("ACP_AGENT", "agent-7")
 TOOL = "mcp__bank__transfer_funds"

@@ -11,8 +11,8 @@ from langchain_core.language_models.fake_chat_models import GenericFakeChatModel
 from langchain_core.messages import AIMessage, BaseMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
 
+from agent_consensus import PermitClient
 from agent_consensus.integrations.langchain import PermitMiddleware
-from replication import PermitClient
 
 
 def read_invoice(number: int) -> str:

@@ -15,8 +15,8 @@ from langchain_core.language_models.fake_chat_models import GenericFakeChatModel
 from langchain_core.messages import AIMessage
 from langgraph.checkpoint.memory import InMemorySaver
 
+from agent_consensus import PermitClient
 from agent_consensus.integrations.langchain import PermitMiddleware
-from replication import PermitClient
 
 
 class ScriptedModel(GenericFakeChatModel):

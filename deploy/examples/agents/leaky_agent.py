@@ -6,7 +6,8 @@ Start `acp dev`, and run this file in the same directory.
 import sys
 import time
 
-from replication import Gate, PermitClient
+from agent_consensus import PermitClient
+from replication import Gate
 from replication.errors import PermitDeniedError
 
 MESSAGES = [

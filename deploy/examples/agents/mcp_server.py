@@ -13,8 +13,8 @@ import sys
 from mcp import Client
 from mcp.server.mcpserver import MCPServer
 
+from agent_consensus import PermitClient
 from agent_consensus.integrations.mcp import protect_server
-from replication import PermitClient
 
 
 def make_server(permits: PermitClient) -> MCPServer:

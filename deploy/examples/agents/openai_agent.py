@@ -12,8 +12,8 @@ import sys
 from agents import Agent, Runner, RunState, ToolCallOutputItem, function_tool, set_tracing_disabled
 from agents.testing import ScriptedModel, assistant_message, function_call
 
+from agent_consensus import PermitClient
 from agent_consensus.integrations.openai_agents import OpenAIPermitHooks
-from replication import PermitClient
 
 AGENT = os.environ.get("ACP_AGENT", "agent-7")
 

@@ -9,7 +9,7 @@ The third transfer waits until you approve it with `acp vote`.
 import sys
 from decimal import Decimal
 
-from replication import PermitClient, protect
+from agent_consensus import PermitClient, protect
 from replication.errors import PermitDeniedError
 
 

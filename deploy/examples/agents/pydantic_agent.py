@@ -12,8 +12,8 @@ import sys
 from pydantic_ai import Agent, DeferredToolRequests, ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
+from agent_consensus import PermitClient
 from agent_consensus.integrations.pydantic_ai import PermitCapability
-from replication import PermitClient
 
 AGENT = os.environ.get("ACP_AGENT", "agent-7")
 AMOUNTS = [900, 9000, 2000]

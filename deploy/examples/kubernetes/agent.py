@@ -8,7 +8,7 @@ import re
 import time
 from pathlib import Path
 
-from replication import PermitClient
+from agent_consensus import PermitClient
 from replication.errors import PermitDeniedError, PermitError
 
 AGENT = os.environ["ACP_AGENT"]  # The supervisor sets this variable.

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import threading
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from copy import deepcopy
 from typing import Final, NamedTuple, TypeVar
 
+from agent_consensus._locks import ProcessLock
 from agent_consensus.formats.messages import MessageError, entries_of_message, entries_of_tool, from_messages
 from agent_consensus.formats.transcripts import Transcript, TranscriptEntry, record
 
@@ -43,7 +43,7 @@ class TranscriptBuilder:
     def __init__(self) -> None:
         self._conversations = OrderedDict[Hashable, _Conversation]()
         self._size = 0
-        self._lock = threading.Lock()
+        self._lock = ProcessLock()
 
     def build(
         self,

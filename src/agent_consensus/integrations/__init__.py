@@ -11,7 +11,7 @@ Each framework module requires that framework's package, which you install separ
 | `mcp` | MCP SDK servers | `protect_server(server, permits, "agent-7")` |
 
 Every integration takes a `PermitClient`, and each tool call then needs a permit unless `exempt=` lists the tool. With a
-`Gate` in place of the client, only holds are enforced. `replication.protect` does the same for a plain function.
+`Gate` in place of the client, only holds are enforced. `agent_consensus.protect` does the same for a plain function.
 
 The integrations fail closed: if a check itself fails, the tool does not run.
 They stop only calls that go through the framework, and an attacker who controls the agent's process can bypass them. To

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import secrets
-import threading
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -12,6 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from agent_consensus._locks import ProcessLock
 from agent_consensus.collection.builder import TranscriptBuilder
 from agent_consensus.collection.content import call_entry, gap
 from agent_consensus.collection.history import UNSEEN_CONVERSATION, UNSEEN_START, History, Recent
@@ -95,7 +95,7 @@ class Collector:
         self.is_enabled = is_enabled
         self._builder = TranscriptBuilder()
         self._histories = Recent[History](MAX_HISTORY_BYTES)
-        self._lock = threading.Lock()
+        self._lock = ProcessLock()
 
     def find(self, key: Hashable) -> History | None:
         """Return the history of a conversation in the current context, or None if the conversation is unknown."""

@@ -8,11 +8,12 @@ from collections.abc import Collection, Iterable, Mapping
 from copy import deepcopy
 from fnmatch import fnmatchcase
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypedDict, Unpack
+from typing import Any, Final, NamedTuple, TypedDict, Unpack
 
 from msgspec.structs import replace
 
 from agent_consensus.calls import ToolCall, permit_error
+from agent_consensus.client import Gate, PermitClient
 from agent_consensus.errors import (
     AgentBlockedError,
     CallerError,
@@ -28,12 +29,8 @@ from agent_consensus.formats.escape import printable
 from agent_consensus.formats.names import AGENT_FORM, is_agent
 from agent_consensus.formats.transcripts import Transcript
 from agent_consensus.integrations._collector import Collector
+from agent_consensus.results import AgentStatus, GateResult, Permit
 from agent_consensus.values import encode_arguments, restore_arguments
-from replication.gate.gate import AgentStatus, Gate, GateResult
-from replication.schema.permits import Permit, VerdictValue
-
-if TYPE_CHECKING:
-    from replication.permits.client import PermitClient
 
 HELD_PERMIT_SECONDS: Final = 30.0
 """How long an integration can keep a permit before the tool starts."""
@@ -69,7 +66,7 @@ class PreparedCall(NamedTuple):
 
     def approved_values(self, permit: Permit) -> dict[str, Any]:
         """Return the values that `permit` covers, or raise `InvalidToolCallError` if they cannot be restored."""
-        approved = bytes(permit.request.arguments)
+        approved = permit.encoded_arguments
         return self.values if approved == self.call.arguments else restore_arguments(self.values, approved)
 
 
@@ -146,8 +143,9 @@ class Enforcement:
         wait: bool | float | None = None,
         transcript: bool = True,
     ) -> None:
-        if not hasattr(permits, "check"):
-            raise CallerError(f"permits must be a PermitClient or a Gate, not {type(permits).__name__}.")
+        if not isinstance(permits, PermitClient | Gate):
+            kind = f"{type(permits).__module__}.{type(permits).__name__}"
+            raise CallerError(f"permits must be an agent_consensus.PermitClient or agent_consensus.Gate, not {kind}.")
         if not is_agent(agent):
             raise CallerError(f"The agent name must be {AGENT_FORM}, not {agent!r:.80}.")
         if isinstance(exempt, str):
@@ -185,9 +183,7 @@ class Enforcement:
 
     async def arequire(self, agent: str | None = None) -> GateResult:
         """Like `require`, without blocking the event loop."""
-        if self.client is None:
-            return self.require(agent)
-        return self._allowed(await self.client.acheck(self.agent if agent is None else agent))
+        return self._allowed(await self._permits.acheck(self.agent if agent is None else agent))
 
     def needs_permit(self, tool: str, status: GateResult) -> bool:
         """Return whether a call of `tool` needs a permit, given the result of `require`.
@@ -200,9 +196,9 @@ class Enforcement:
         restriction = status.restriction_on(tool)
         if restriction is None:
             return False
-        if restriction is VerdictValue.REVIEW and self.client is not None:
+        if restriction == "review" and self.client is not None:
             return True
-        effect = "denies it" if restriction is VerdictValue.DENY else "requires a review, which a gate cannot request"
+        effect = "denies it" if restriction == "deny" else "requires a review, which a gate cannot request"
         raise permit_error(PermitDeniedError, status.agent, tool, f"a restriction {effect} ({status.reason})")
 
     def is_exempt(self, tool: str) -> bool:
@@ -244,7 +240,6 @@ class Enforcement:
             else self._encoded_context,
             conversation=options.get("conversation", ""),
             idempotency_key=options.get("idempotency_key", ""),
-            fixed_parts=self.agent.count("/") + 1,
             identity="" if raw is None else sha256(encode_arguments({"arguments": raw})).hexdigest(),
             transcript=options.get("transcript") if self.collector.is_enabled else None,
         )

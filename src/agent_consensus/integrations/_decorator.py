@@ -1,20 +1,17 @@
-"""The decorator `replication.protect`."""
+"""The decorator `agent_consensus.protect`."""
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import AsyncGenerator, Callable, Collection, Generator, Mapping
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import Any, TypeVar, cast
 
+from agent_consensus.client import Gate, PermitClient
 from agent_consensus.errors import CallerError
 from agent_consensus.integrations._binding import BoundCall
 from agent_consensus.integrations._common import CallOptions, Enforcement
 from agent_consensus.integrations._function_transcripts import AdmittedCall, FunctionTranscripts, Messages
-from replication.gate.gate import Gate
-
-if TYPE_CHECKING:
-    from replication.permits.client import PermitClient
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -45,9 +42,9 @@ def protect(
 
     Example:
         ```python
-        from replication import PermitClient, protect
+        from agent_consensus import PermitClient, protect
 
-        with PermitClient.from_directory("demo") as permits:
+        with PermitClient() as permits:
 
             @protect(permits, "agent-7")
             def transfer_funds(amount: int) -> str:

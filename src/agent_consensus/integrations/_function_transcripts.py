@@ -1,4 +1,4 @@
-"""The transcripts of functions with the decorator `replication.protect`."""
+"""The transcripts of functions with the decorator `agent_consensus.protect`."""
 
 from __future__ import annotations
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Hashable, Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
@@ -10,6 +9,7 @@ from langchain_core.messages import AIMessage, BaseMessage, convert_to_messages
 from langchain_core.tools import BaseTool
 from langchain_core.utils.function_calling import convert_to_openai_tool
 
+from agent_consensus._locks import ProcessLock
 from agent_consensus.collection.content import (
     ROLES,
     as_text,
@@ -60,7 +60,7 @@ class LangChainCollector:
     def __init__(self, collector: Collector) -> None:
         self._collector = collector
         self._declarations = Recent[tuple[BaseTool, list[TranscriptEntry]]](MAX_DECLARATIONS)
-        self._lock = threading.Lock()
+        self._lock = ProcessLock()
 
     def before_model(self, request: Any, thread: Hashable, name: str | None) -> Observation | None:
         """Return the history that includes a model request of the agent `name`, for `after_model`."""

@@ -175,7 +175,7 @@ def _require_known_shape(tool: BaseTool) -> None:
         ):
             raise CallerError(
                 f"The tool {tool.name!r:.80} overrides {method}(), so a permit cannot be requested for its validated "
-                "arguments. Implement _run() instead, or exempt the tool and use replication.protect inside it."
+                "arguments. Implement _run() instead, or exempt the tool and use agent_consensus.protect inside it."
             )
 
 
@@ -226,7 +226,7 @@ def _unnamed_arguments(tool: BaseTool) -> CallerError:
     return CallerError(
         f"The tool {tool.name!r:.80} has a decorator that takes *args or **kwargs, and the call does not match the "
         "decorated function by name, so voters cannot see its arguments. Declare the tool's parameters in the "
-        "decorator's wrapper, or exempt the tool and put replication.protect directly above the function."
+        "decorator's wrapper, or exempt the tool and put agent_consensus.protect directly above the function."
     )
 
 

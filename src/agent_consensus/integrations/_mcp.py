@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final, TypeVar
 
 from agent_consensus.calls import ToolCall
+from agent_consensus.client import PermitClient
 from agent_consensus.errors import (
     AgentBlockedError,
     InvalidToolCallError,
@@ -20,9 +21,7 @@ from agent_consensus.errors import (
     PermitUnavailableError,
 )
 from agent_consensus.integrations._common import Enforcement
-from replication.gate.gate import AgentStatus, GateResult
-from replication.permits.client import PermitClient
-from replication.schema.permits import Permit
+from agent_consensus.results import AgentStatus, GateResult, Permit
 
 logger = logging.getLogger(__name__)
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from pydantic_ai import RunContext
 
+from agent_consensus._locks import ProcessLock
 from agent_consensus.collection.content import (
     as_text,
     call_entry,
@@ -47,7 +47,7 @@ class PydanticCollector:
     def __init__(self, collector: Collector) -> None:
         self._collector = collector
         self._toolset_instructions = Recent[bool](MAX_INSTRUCTION_CHARACTERS)
-        self._lock = threading.Lock()
+        self._lock = ProcessLock()
 
     def distrust(self, instructions: Iterable[str]) -> None:
         """Mark the instructions of toolsets. An MCP server writes its own, so they are not the operator's."""

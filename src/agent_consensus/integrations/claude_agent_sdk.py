@@ -23,7 +23,7 @@ from concurrent.futures import ThreadPoolExecutor
 from copy import copy, deepcopy
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from claude_agent_sdk import (
     CanUseToolShadowedWarning,
@@ -35,6 +35,7 @@ from claude_agent_sdk import (
 )
 from mcp.types import CallToolResult, TextContent
 
+from agent_consensus.client import Gate, PermitClient
 from agent_consensus.errors import (
     AgentBlockedError,
     CallerError,
@@ -47,11 +48,7 @@ from agent_consensus.formats.transcripts import Transcript
 from agent_consensus.integrations._claude_sessions import SessionReader
 from agent_consensus.integrations._collector import running
 from agent_consensus.integrations._common import Enforcement, HeldPermit
-from replication.gate.gate import Gate
 from replication.schema.voting_rules import MAX_LIFETIME_MS
-
-if TYPE_CHECKING:
-    from replication.permits.client import PermitClient
 
 __all__ = ["ClaudePermitHooks"]
 

@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
 from langchain.agents.middleware import AgentMiddleware
 from langchain_core.messages import ToolMessage
@@ -30,6 +30,7 @@ from langchain_core.tools import BaseTool
 from langgraph.config import get_config
 from langgraph.types import interrupt
 
+from agent_consensus.client import Gate, PermitClient
 from agent_consensus.errors import CallerError, InvalidToolCallError, PermitDeniedError, PermitError, PermitPendingError
 from agent_consensus.formats.names import descendant
 from agent_consensus.formats.transcripts import Transcript
@@ -37,10 +38,7 @@ from agent_consensus.integrations._collector import running
 from agent_consensus.integrations._common import CallOptions, Enforcement
 from agent_consensus.integrations._langchain_messages import LangChainCollector
 from agent_consensus.integrations._langchain_tools import Bind, ProtectedRequest, Run, only_protected_tools
-from replication.gate.gate import Gate, GateResult
-
-if TYPE_CHECKING:
-    from replication.permits.client import PermitClient
+from agent_consensus.results import GateResult
 
 __all__ = ["PermitMiddleware"]
 

@@ -25,6 +25,7 @@ from mcp.server.mcpserver.tools import Tool
 from mcp_types import CallToolResult, TextContent
 
 from agent_consensus.calls import ToolCall
+from agent_consensus.client import Gate, PermitClient
 from agent_consensus.collection.content import declaration, mcp_result
 from agent_consensus.errors import (
     CallerError,
@@ -37,9 +38,7 @@ from agent_consensus.formats.transcripts import Transcript, TranscriptEntry
 from agent_consensus.integrations import _mcp
 from agent_consensus.integrations._collector import convert_or_gap, running
 from agent_consensus.integrations._common import Enforcement, PreparedCall
-from replication.gate.gate import Gate
-from replication.permits.client import PermitClient
-from replication.schema.permits import Permit
+from agent_consensus.results import Permit
 
 __all__ = ["PERMIT_KEY", "protect_server"]
 
@@ -102,11 +101,11 @@ def protect_server(
         ```python
         from mcp.server.mcpserver import MCPServer
 
-        from replication import PermitClient
+        from agent_consensus import PermitClient
         from agent_consensus.integrations.mcp import protect_server
 
         server = MCPServer("bank")
-        with PermitClient.from_directory("demo") as permits:
+        with PermitClient() as permits:
             protect_server(server, permits, "agent-7")
             server.run()
         ```

@@ -17,7 +17,7 @@ from copy import copy
 from dataclasses import asdict
 from inspect import isawaitable
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from agents import (
     Agent,
@@ -36,6 +36,7 @@ from agents import (
 from agents.tool_context import ToolContext
 from agents.util._approvals import evaluate_function_tool_approval
 
+from agent_consensus.client import Gate, PermitClient
 from agent_consensus.errors import (
     AgentBlockedError,
     CallerError,
@@ -50,11 +51,8 @@ from agent_consensus.integrations import _openai_tools as tools
 from agent_consensus.integrations._collector import running
 from agent_consensus.integrations._common import Enforcement, HeldError, HeldPermit
 from agent_consensus.integrations._openai_messages import OpenAICollector
+from agent_consensus.results import GateResult
 from agent_consensus.values import parse_json
-from replication.gate.gate import Gate, GateResult
-
-if TYPE_CHECKING:
-    from replication.permits.client import PermitClient
 
 __all__ = ["OpenAIPermitHooks"]
 

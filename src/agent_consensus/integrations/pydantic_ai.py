@@ -14,7 +14,7 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
 from inspect import isawaitable
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Unpack
+from typing import Any, Final, NamedTuple, Unpack
 
 from pydantic_ai import RunContext
 from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
@@ -22,16 +22,13 @@ from pydantic_ai.exceptions import ApprovalRequired, ModelRetry, ToolFailed
 from pydantic_ai.messages import ModelRequest, ModelResponse, ToolCallPart, ToolReturnPart
 from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, WrapperToolset
 
+from agent_consensus.client import Gate, PermitClient
 from agent_consensus.errors import CallerError, InvalidToolCallError, PermitDeniedError, PermitPendingError
 from agent_consensus.formats.transcripts import Transcript
 from agent_consensus.integrations._collector import running
 from agent_consensus.integrations._common import CallOptions, Enforcement, HeldPermit, have_same_encoding
 from agent_consensus.integrations._pydantic_messages import PydanticCollector
 from agent_consensus.values import replace_attributes, split_record
-from replication.gate.gate import Gate
-
-if TYPE_CHECKING:
-    from replication.permits.client import PermitClient
 
 __all__ = ["PermitCapability"]
 

@@ -1,17 +1,33 @@
-"""The version of the installed `agent-consensus` distribution."""
+"""The version of this release, and the check that the client package belongs to it."""
 
 from __future__ import annotations
 
-from functools import cache
+import sys
+from typing import Final
+
+VERSION: Final = "0.2.0"
 
 
-@cache
-def package_version() -> str:
-    """Return the installed version, or "0+unknown" in a source tree that was never installed."""
-    # Imported here because it would add about 10% to the start-up time of `acp`.
-    from importlib.metadata import PackageNotFoundError, version
+def require_client() -> None:
+    """Check that `agent_consensus` is installed and has this version.
 
+    Two wheels contain that package, so installing or removing `agent-consensus-client` can replace or delete the copy
+    that came with `replication`. The voters decide with its formats, and must not mix releases.
+
+    Raises:
+        ImportError: The package is missing or has another version.
+    """
     try:
-        return version("agent-consensus")
-    except PackageNotFoundError:
-        return "0+unknown"
+        from agent_consensus import __version__ as found
+    except ImportError:
+        problem = "is missing"
+    else:
+        if found == VERSION:
+            return
+        problem = f"has version {found}"
+    raise ImportError(
+        f"replication {VERSION} needs the package agent_consensus from the same release, but that package {problem}. "
+        "The wheel agent-consensus contains both. Replace SOURCE with that wheel or with your clone, and run: "
+        f"{sys.executable} -m pip uninstall --yes agent-consensus-client && "
+        f"{sys.executable} -m pip install --force-reinstall --no-deps SOURCE"
+    )

@@ -21,6 +21,7 @@ from typing import Final
 from msgspec import Struct
 
 from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, end_of_family, is_family, lineage, tree_key
+from agent_consensus.results import AgentStatus
 from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE, MAX_TEXT
 from replication.activity.seen import SeenReader, is_up_to
 from replication.api.messages import (
@@ -36,7 +37,7 @@ from replication.api.messages import (
 from replication.client import AsyncClient
 from replication.consensus.holds import BLOCKING_ACTIONS, HOLD_ACTIONS
 from replication.errors import UsageError
-from replication.gate.gate import STATUS_BY_ACTION, AgentStatus
+from replication.gate.gate import STATUS_BY_ACTION
 
 STATUSES: Final = (*(STATUS_BY_ACTION[action] for action in HOLD_ACTIONS), AgentStatus.ACTIVE)
 """The statuses by which a list can be filtered, strictest first."""

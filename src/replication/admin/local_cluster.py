@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from agent_consensus._discovery import SOCKET_FILE
 from replication._util.addresses import UNIX
 from replication.errors import OperatorError
 from replication.node.directory import NodeDirectory, read_pid
@@ -29,9 +30,6 @@ ACP: Final = (sys.executable, "-P", "-m", "replication.cli")
 
 Without -P, Python would search the working directory first and could import modules that another user put there.
 """
-
-SOCKET_FILE: Final = "agent.sock"
-"""The socket in the cluster directory at which the sidecar accepts any agent name."""
 
 _POLL_SECONDS: Final = 0.05
 _LOG_LINES: Final = 8

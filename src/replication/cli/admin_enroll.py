@@ -199,7 +199,7 @@ def installation_result(node_dir: Path, result: enrollment.EnrollmentResult) -> 
     elif result.identity.role is Role.ENFORCER:
         message = (
             f"The enforcement point may request permits for {', '.join(result.identity.agents)}. Pass its directory "
-            "to PermitClient.from_directory() or to 'acp gate --dir'."
+            "to 'acp sidecar --dir'."
         )
     elif result.identity.role is not Role.NODE:
         message = f"Test the connection with: acp status --dir {shell_quote(node_dir)}"

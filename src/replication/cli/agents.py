@@ -12,6 +12,7 @@ from rich.console import RenderableType
 
 from agent_consensus.formats.escape import Escaped, concat
 from agent_consensus.formats.names import EVERY_TARGET, encode_name
+from agent_consensus.results import AgentStatus
 from replication._util.limits import MAX_PAGE_SIZE
 from replication.activity.agents import Agent, AgentDetails, AgentFilter, AgentPage, get_agent, list_agents
 from replication.activity.calls import CallFilter, CallPage, list_calls
@@ -21,7 +22,6 @@ from replication.cli.output import CommandResult, pairs, table
 from replication.cli.views import ago
 from replication.client import AsyncClient, ClientConfig
 from replication.errors import CallerError
-from replication.gate.gate import AgentStatus
 from replication.ui.html import moment
 from replication.ui.text import agents as text
 from replication.ui.text.calls import render_agent, render_name, render_restriction

@@ -166,7 +166,7 @@ def _next_steps(directory: Path, sidecar: str) -> Iterator[str]:
     selected = ConnectionOptions().with_defaults().directory
     if "ACP_DIR" in os.environ or selected is None or selected.resolve() != directory.resolve():
         yield f"  First, select this cluster:  export ACP_DIR={shell_quote(directory.resolve())}"
-    yield f"  Protect a Python agent:      PermitClient.from_directory({str(directory)!r})"
+    yield f"  Protect a Python agent:      PermitClient({sidecar!r})"
     yield (
         f"  Check Claude Code's calls:   acp sidecar hook claude-code --sidecar {shell_quote(sidecar)} --install "
         "--scope project"

@@ -8,6 +8,7 @@ from collections.abc import Coroutine, Iterable, Iterator
 from pathlib import Path
 from typing import Annotated, Any
 
+from agent_consensus.results import AgentStatus
 from replication._util.addresses import split_address
 from replication._util.listener import is_listening
 from replication._util.plural import pluralize
@@ -33,7 +34,7 @@ from replication.cli.output import CommandResult, note
 from replication.cli.signals import StoppableRunner, interruptible, until_first_ends
 from replication.client import ClientConfig, wait_until_ready
 from replication.errors import CallerError, OperatorError
-from replication.gate.gate import AgentStatus, Gate
+from replication.gate.gate import Gate
 from replication.policy.engine import read_rules
 from replication.policy.monitor.findings import Profile
 from replication.policy.monitor.settings import parse_monitor_file

@@ -5,12 +5,12 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 from dataclasses import dataclass, field
-from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
 from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, decode_name, is_agent, lineage
 from agent_consensus.formats.tools import tool_name
+from agent_consensus.results import AgentStatus
 from replication.errors import AgentBlockedError, OperatorError, ReplicationError
 from replication.gate.cache import StatusListCache, StatusListClock, file_version
 from replication.schema.epochs import Epoch
@@ -38,21 +38,6 @@ MAX_CACHED_RESULTS: Final = 10_000
 
 MAX_NAMED_HOLDS: Final = 16
 """The maximum number of holds that a message or an HTTP header lists. An agent can have hundreds of restrictions."""
-
-
-class AgentStatus(StrEnum):
-    """The combined effect of all holds on an agent. Only an active or restricted agent may run."""
-
-    ACTIVE = "active"
-    """No hold applies to the agent."""
-    RESTRICTED = "restricted"
-    """The agent may run within its restrictions, which deny some tools or send them to review."""
-    QUARANTINED = "quarantined"
-    """A quarantine blocks the agent."""
-    TERMINATED = "terminated"
-    """A termination blocks the agent."""
-    UNVERIFIABLE = "unverifiable"
-    """The agent is blocked because its name is invalid, or the status list is missing, invalid or too old."""
 
 
 STATUS_BY_ACTION: Final = {

@@ -22,9 +22,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
+from agent_consensus.results import AgentStatus
 from replication.consensus.holds import BLOCKING_ACTIONS
 from replication.gate.cgroup import Cgroup, CgroupUnavailableError
-from replication.gate.gate import AgentStatus, Gate, GateResult
+from replication.gate.gate import Gate, GateResult
 from replication.gate.process_tree import ProcessTree, User
 
 DECIDED: Final = 77

@@ -34,7 +34,7 @@ from prometheus_client.core import (
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
 from replication._util.listener import Connection, HttpResponse, SingleRequestProtocol
-from replication._util.version import package_version
+from replication._util.version import VERSION
 from replication.api.messages import ClusterStatus, PermitHealth, PolicyInfo, Summary, VoterState
 from replication.consensus import VoteValue
 from replication.crypto import keys
@@ -142,7 +142,7 @@ _SNAPSHOT_METRICS: Final = (
     _gauge(
         "acp_build_info",
         "The node's software version and voter ID. Always 1.",
-        lambda node: {(package_version(), node.status.node_id): 1},
+        lambda node: {(VERSION, node.status.node_id): 1},
         label=("version", "voter"),
     ),
     # Ordering

@@ -1,6 +1,6 @@
 """The enforcement point: the one place where a tool call gets, waits for, withdraws or redeems a permit.
 
-Every integration, the sidecar and the MCP proxy go through `PermitEnforcer`. A call has one life cycle:
+Every request to the sidecar goes through `PermitEnforcer`. A call has one life cycle:
 
 ```text
 requested ─┬─ allowed
@@ -37,6 +37,7 @@ from agent_consensus.calls import CallStatusUnknownError, ToolCall, permit_error
 from agent_consensus.formats.names import AGENT_FORM, is_agent
 from agent_consensus.formats.tools import tool_name
 from agent_consensus.formats.transcripts import limited
+from agent_consensus.results import AgentStatus
 from replication._util.codec import MalformedError, decode
 from replication.api.messages import Decision
 from replication.client.config import ClientConfig
@@ -53,7 +54,7 @@ from replication.errors import (
     StorageError,
     VerificationError,
 )
-from replication.gate.gate import AgentStatus, Gate, GateResult
+from replication.gate.gate import Gate, GateResult
 from replication.permits.approvals import Approvals, Review
 from replication.permits.collector import VerdictCollector
 from replication.permits.redemption import check_permit, newest_hold_ms
@@ -93,8 +94,7 @@ class Evaluation(NamedTuple):
 class PermitEnforcer:
     """An enforcement point that requests permits from the voters and redeems permits.
 
-    Use the coroutines on one event loop. `begin`, `finish` and `transport` work from any thread, so that `PermitClient`
-    can handle an allowed call without creating a task on that loop.
+    Only the sidecar runs an enforcer. Use it on one event loop.
 
     Args:
         directory: A cluster directory that contains a TLS certificate with the `enforcer` role.
@@ -138,10 +138,6 @@ class PermitEnforcer:
         await self._connections.close()
         self._store_thread.shutdown(wait=False)
 
-    async def check(self, agent: str) -> GateResult:
-        """Return the status of an agent."""
-        return self.gate.check(agent)
-
     async def check_store(self) -> None:
         """Raise `StorageError` if the store is unusable. Callers share one check per `STORE_CHECK_SECONDS`."""
         loop = asyncio.get_running_loop()
@@ -155,7 +151,6 @@ class PermitEnforcer:
         self,
         call: ToolCall,
         wait_seconds: float = 0,
-        evaluation: Evaluation | None = None,
         *,
         on_pending: Callable[[], None] = lambda: None,
     ) -> Permit:
@@ -166,7 +161,6 @@ class PermitEnforcer:
         Args:
             call: The tool call.
             wait_seconds: How long to wait for approvers.
-            evaluation: The result of `begin`, if the caller has already collected the verdicts.
             on_pending: A function that is called when the call has its verdicts and starts to wait for approvers.
 
         Raises:
@@ -176,19 +170,16 @@ class PermitEnforcer:
         with _failing_closed(call):
             while True:
                 stored = None
-                if evaluation is None and self._may_be_stored(call):
+                if self._may_be_stored(call):
                     self._require_running(call)
                     stored = await self._stored(self._store.find, call.key)
                 if stored is None or stored.state is CallState.FINISHED:
-                    if evaluation is None:
-                        evaluation = self._new_evaluation(call, stored.proposal_id if stored else "")
-                        await self.transport.collect(evaluation.collector)
+                    evaluation = await self.evaluate(call, stored.proposal_id if stored else "")
                     if (permit := self.finish(evaluation)) is not None:
                         return permit
                     if not call.is_resumable:
                         call = structs.replace(call, idempotency_key=secrets.token_hex(16))
                     stored = await self._make_pending(call, evaluation)
-                    evaluation = None
                 if stored is not None:
                     on_pending()
                     if (permit := await self._await_approval(call, stored, deadline)) is not None:
@@ -239,13 +230,19 @@ class PermitEnforcer:
 
     # ------------------------------------------------------------------------------------------------------ evaluation
 
-    def begin(self, call: ToolCall) -> Evaluation | None:
-        """Create the permit request for a new call. Return None if the call may have gone to approvers before.
+    async def evaluate(self, call: ToolCall, previous: str = "") -> Evaluation:
+        """Send a call to the voters as a new request, and collect their verdicts.
+
+        Args:
+            call: The tool call.
+            previous: The proposal ID of an earlier, identical call.
 
         Raises:
             PermitError: The call is invalid, or the gate blocks the agent.
         """
-        return None if self._may_be_stored(call) else self._new_evaluation(call, "")
+        evaluation = self._new_evaluation(call, previous)
+        await self.transport.collect(evaluation.collector)
+        return evaluation
 
     def finish(self, evaluation: Evaluation) -> Permit | None:
         """Return the permit once the verdicts are collected, or None if `admit` must continue with the call.

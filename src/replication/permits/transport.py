@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -50,9 +49,6 @@ NOTICES_PER_TRANSCRIPT: Final = 2
 """A voter can declare that it reads transcripts, and ask for a second upload."""
 
 _CLOSED: Final = "the client is closed"
-
-T = TypeVar("T")
-_Waiter = tuple[VerdictCollector, asyncio.Future[None]]
 
 
 class _VoterStream:
@@ -183,54 +179,13 @@ class _VoterStream:
             self._flush()
 
 
-class _Batcher(Generic[T]):
-    """A buffer that delivers all items from one iteration of an event loop together.
-
-    Waking another thread costs more than the rest of a permit request, so requests and results cross in batches.
-    """
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, deliver: Callable[[list[T]], object]) -> None:
-        self.loop = loop
-        self._deliver = deliver
-        self._items: list[T] = []
-
-    def add(self, item: T) -> None:
-        """Add an item to the current batch. Call this method only on the batcher's loop."""
-        if not self._items:
-            self.loop.call_soon(self._flush)
-        self._items.append(item)
-
-    def _flush(self) -> None:
-        items = self._items
-        self._items = []
-        self._deliver(items)
-
-
-def _resolve_all(futures: list[asyncio.Future[None]]) -> None:
-    for future in futures:
-        _resolve(future)
-
-
-def _resolve_in_their_loop(futures: list[asyncio.Future[None]]) -> None:
-    with suppress(RuntimeError):  # The caller's loop is closed, so nothing waits for the futures.
-        futures[0].get_loop().call_soon_threadsafe(_resolve_all, futures)
-
-
 def _resolve(future: asyncio.Future[None]) -> None:
     if not future.done():
         future.set_result(None)
 
 
-def _abandon(collector: VerdictCollector) -> None:
-    for voter in collector.voters.ids:
-        collector.fail(voter, _CLOSED)
-
-
 class PermitTransport:
-    """An enforcer's permit streams to all voters.
-
-    The streams run on one event loop, but verdicts can be collected from any thread or event loop. The streams' loop is
-    that of the first `collect` call, unless `bind` selects another.
+    """An enforcer's permit streams to all voters. Use it on one event loop.
 
     Args:
         transport: The connections, with a TLS certificate that has the `enforcer` role.
@@ -239,7 +194,6 @@ class PermitTransport:
 
     def __init__(self, transport: Transport, cluster: str) -> None:
         self._transport = transport
-        self._loop: asyncio.AbstractEventLoop | None = None
         self._voters: tuple[Voter, ...] = ()
         self._streams: dict[Voter, _VoterStream] = {}
         self._credentials: Credentials | None = None
@@ -251,63 +205,19 @@ class PermitTransport:
         self._deadlines: dict[str, float] = {}
         self._sweeping: asyncio.TimerHandle | None = None
         self._is_closed = False
-        self._lock = threading.Lock()
-        """The lock that orders a request from another thread and `close`, so that every request gets a result."""
-        self._batchers = threading.local()
-
-    def bind(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Select the event loop of the streams, before the first request."""
-        self._loop = loop
 
     def close(self) -> None:
         """Close all streams, and end the waiting requests without a verdict."""
-        with self._lock:
-            self._is_closed = True
+        self._is_closed = True
         for task in self._draining:
             task.cancel()
         self._set_voters(())
 
     async def collect(self, collector: VerdictCollector) -> None:
         """Send a permit request to all voters, and wait until its outcome is known or the request times out."""
-        loop = asyncio.get_running_loop()
-        settled: asyncio.Future[None] = loop.create_future()
-        self._loop = self._loop or loop
-        if loop is self._loop:
-            self._send(collector, partial(_resolve, settled))
-        else:
-            batcher: _Batcher[_Waiter] | None = getattr(self._batchers, "current", None)
-            if batcher is None or batcher.loop is not loop:
-                batcher = _Batcher(loop, partial(self._hand_over_batch, _Batcher(self._loop, _resolve_in_their_loop)))
-                self._batchers.current = batcher
-            batcher.add((collector, settled))
+        settled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._send(collector, partial(_resolve, settled))
         await settled
-
-    def collect_blocking(self, collector: VerdictCollector) -> None:
-        """Do the same as `collect` in a thread that does not run the streams' event loop."""
-        settled = threading.Lock()
-        settled.acquire()
-        if self._hand_over(self._send, collector, settled.release):
-            settled.acquire()
-        else:
-            _abandon(collector)
-
-    def _hand_over(self, callback: Callable[..., object], *arguments: object) -> bool:
-        """Run a callback on the streams' loop. Return False instead if the transport is closed."""
-        with self._lock:
-            if self._is_closed or self._loop is None:
-                return False
-            self._loop.call_soon_threadsafe(callback, *arguments)
-            return True
-
-    def _hand_over_batch(self, results: _Batcher[asyncio.Future[None]], waiters: list[_Waiter]) -> None:
-        if not self._hand_over(self._send_batch, results, waiters):
-            for collector, settled in waiters:
-                _abandon(collector)
-                _resolve(settled)
-
-    def _send_batch(self, results: _Batcher[asyncio.Future[None]], waiters: list[_Waiter]) -> None:
-        for collector, settled in waiters:
-            self._send(collector, partial(results.add, settled))
 
     def _send(self, collector: VerdictCollector, settled: Callable[[], object]) -> None:
         request = collector.request

@@ -33,6 +33,7 @@ from agent_consensus.calls import ToolCall, UnknownTranscriptError
 from agent_consensus.formats.escape import printable
 from agent_consensus.formats.messages import MessageError, from_messages
 from agent_consensus.formats.transcripts import Transcript, TranscriptEntry, limited
+from agent_consensus.protocol import ERROR_CLASSES, Outcome, Refusal
 from agent_consensus.values import parse_json
 from replication.errors import (
     InvalidToolCallError,
@@ -42,7 +43,6 @@ from replication.errors import (
     PermitUnavailableError,
     StorageError,
 )
-from replication.permits.remote import ERROR_CLASSES, Outcome, Refusal
 from replication.schema.permits import VerdictValue, summarize_reasons
 from replication.schema.transcript_cache import TranscriptCache, TranscriptQuotaError
 from replication.sidecar.accounts import Account, metered

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any, Final
 
-from replication._util.version import package_version
+from replication._util.version import VERSION
 from replication.errors import OperatorError
 
 TIMEOUT_SECONDS: Final = 60
@@ -86,7 +86,7 @@ def codex_server() -> Iterator[CodexServer]:
         watchdog.start()
         try:
             server = CodexServer(process.stdin, process.stdout)
-            server.call("initialize", {"clientInfo": {"name": "acp", "version": package_version()}})
+            server.call("initialize", {"clientInfo": {"name": "acp", "version": VERSION}})
             yield server
         finally:
             watchdog.cancel()

@@ -19,10 +19,10 @@ from msgspec import Meta, Struct, ValidationError, convert, json, structs
 
 from agent_consensus.calls import ToolCall
 from agent_consensus.formats.names import descendant
+from agent_consensus.protocol import Outcome
 from agent_consensus.values import encode_arguments
 from replication._util.codec import encode
 from replication.errors import InvalidToolCallError, PermitError
-from replication.permits.remote import Outcome
 from replication.sidecar.adapter import Request, Response, Route, describe, error_response, json_response, read_body
 from replication.sidecar.callers import ANY_AGENT
 from replication.sidecar.hook_client import DEADLINE_SECONDS, PATH_ARGUMENTS, PERMITTED_BODY

@@ -1,6 +1,6 @@
 """The sidecar's native HTTP API, its health endpoint and its OpenAPI document.
 
-`permits.remote` defines the messages and is the Python client.
+`agent_consensus.protocol` defines the messages.
 """
 
 from __future__ import annotations
@@ -16,12 +16,7 @@ from msgspec import Struct, structs
 from agent_consensus.calls import ToolCall
 from agent_consensus.formats.tools import MAX_REQUEST_BYTES
 from agent_consensus.formats.transcripts import ENTRY_OVERHEAD_BYTES, MAX_TRANSCRIPT_BYTES
-from agent_consensus.values import encode_arguments
-from replication._util.codec import MalformedError
-from replication._util.version import package_version
-from replication.errors import InvalidToolCallError, PermitPendingError, PermitUnavailableError
-from replication.gate.gate import AgentStatus
-from replication.permits.remote import (
+from agent_consensus.protocol import (
     REQUEST_SECONDS,
     STATUS_SECONDS,
     Allowed,
@@ -32,6 +27,11 @@ from replication.permits.remote import (
     Replaced,
     TranscriptIncrement,
 )
+from agent_consensus.results import AgentStatus
+from agent_consensus.values import encode_arguments
+from replication._util.codec import MalformedError
+from replication._util.version import VERSION
+from replication.errors import InvalidToolCallError, PermitPendingError, PermitUnavailableError
 from replication.schema.permits import read_object
 from replication.schema.restrictions import Restriction
 from replication.schema.status_list import Hold
@@ -199,7 +199,7 @@ def _openapi_text() -> bytes:
     return msgspec.json.encode(
         {
             "openapi": "3.1.0",
-            "info": {"title": "Agent Consensus sidecar", "version": package_version()},
+            "info": {"title": "Agent Consensus sidecar", "version": VERSION},
             "security": [{"token": []}, {}],  # A listener with --agent needs no token.
             "paths": paths,
             "components": {"schemas": schemas, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},

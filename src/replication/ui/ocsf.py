@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from agent_consensus.formats.names import decode_name
 from replication._util.codec import encode
-from replication._util.version import package_version
+from replication._util.version import VERSION
 from replication.activity.calls import Call, Outcome, VoterVerdict
 from replication.activity.decisions import VerifiedDecision
 from replication.activity.stream import Gap, Record
@@ -306,7 +306,7 @@ def _metadata(genesis: Genesis, code: str, identity: object) -> Event:
         "event_code": code,
         "version": OCSF_VERSION,
         "profiles": ["security_control"],
-        "product": {"name": "Agent Consensus", "vendor_name": "Agent Consensus", "version": package_version()},
+        "product": {"name": "Agent Consensus", "vendor_name": "Agent Consensus", "version": VERSION},
         "log_name": genesis.name,
         "tenant_uid": genesis.cluster,
     }

@@ -25,7 +25,8 @@ print(*(name for name in {*sys.modules} - before if name.startswith("replication
 def test_gate_and_permit_client_import_no_network_libraries() -> None:
     program = """
 import sys
-from replication import Gate, PermitClient
+from replication import Gate
+from agent_consensus import PermitClient
 from replication.verify import load_genesis, verify_certificate
 print(*{"grpc", "google", "httpx2", "typer"} & {*sys.modules})
 """
@@ -36,7 +37,7 @@ def test_permit_client_does_not_fall_back_when_grpc_is_missing() -> None:
     program = """
 import sys
 sys.modules["grpc"] = None
-from replication import PermitClient
+from agent_consensus import PermitClient
 PermitClient.from_sidecar("unix:permits.sock").close()
 try:
     PermitClient.from_directory("cluster", gate=object())

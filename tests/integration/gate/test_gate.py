@@ -14,10 +14,11 @@ from msgspec.structs import replace
 from tests.support.ledger_builder import LedgerBuilder, certify
 from tests.support.status_lists import build_status_list_files, sign_attestation, write_status_list
 
+from agent_consensus.results import AgentStatus
 from replication._util.codec import encode
 from replication.errors import AgentBlockedError
 from replication.gate.cache import StatusListCache, StatusListUnusableError
-from replication.gate.gate import AgentStatus, Gate
+from replication.gate.gate import Gate
 from replication.schema.epochs import AddExecutor, Remove
 from replication.schema.restrictions import Restriction
 from replication.schema.status_list import EMPTY

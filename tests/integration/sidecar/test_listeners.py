@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple, NoReturn
 
 import pytest
+from replication.consensus.families import is_agent
 from tests.support.fleet import Fleet
 from tests.support.nginx import NGINX, nginx
 from tests.support.permits import RunningSidecar, running_sidecar
@@ -26,11 +27,10 @@ from tests.support.sidecar import (
     read_reply,
 )
 
+from agent_consensus.client import PermitClient
 from replication.cli.main import ExitCode, main
 from replication.cli.sidecar import parse_listeners
-from replication.consensus.families import is_agent
 from replication.errors import CallerError, InvalidToolCallError, PermitUnavailableError
-from replication.permits.client import PermitClient
 from replication.sidecar.callers import ListenerSettings, authenticate
 from replication.sidecar.server import MAX_BODY_BYTES
 

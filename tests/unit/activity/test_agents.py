@@ -10,10 +10,10 @@ from tests.support.agent_views import InProcessVoters
 from tests.support.ledger_builder import START_MS
 
 from agent_consensus.formats.escape import printable
+from agent_consensus.results import AgentStatus
 from replication.activity.agents import MAX_UNFOLDED, STATUSES, Agent, AgentFilter, get_agent
 from replication.api.messages import MAX_REASON_LENGTH, SeenAgent, SeenAgents
 from replication.errors import UnavailableError, UsageError
-from replication.gate.gate import AgentStatus
 from replication.node.core.quarantine import REQUEST_PREFIX
 from replication.node.rpc.agent_service import MAX_LISTED_HOLDS
 from replication.schema.permits import VerdictValue

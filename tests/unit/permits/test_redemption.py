@@ -17,8 +17,9 @@ from tests.support.ledger_builder import LedgerBuilder
 from tests.support.permits import permit_for
 from tests.support.status_lists import build_status_list_files, write_status_list
 
+from agent_consensus.results import AgentStatus
 from replication.errors import OperatorError, StorageError, VerificationError
-from replication.gate.gate import AgentStatus, Gate, GateResult
+from replication.gate.gate import Gate, GateResult
 from replication.permits import store as store_module
 from replication.permits.redemption import check_permit
 from replication.permits.store import KEEP_FINISHED_MS, MAX_QUEUED_CALLS, STORE_FILE, CallState, CallStore, StoredCall

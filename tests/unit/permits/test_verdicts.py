@@ -15,7 +15,7 @@ from tests.support.ledger_builder import LedgerBuilder
 from tests.support.permits import request_for, signed
 from tests.support.small_world import SmallWorld
 
-from replication import PermitClient
+from agent_consensus import PermitClient
 from replication._util.codec import MalformedError
 from replication.consensus import VoteValue
 from replication.errors import InvalidToolCallError, PermitDeniedError, PermitUnavailableError

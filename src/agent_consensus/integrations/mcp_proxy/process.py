@@ -11,9 +11,9 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
+from agent_consensus.client import PermitClient
 from agent_consensus.integrations.mcp_proxy.messages import MAX_CLIENT_LINE_BYTES, MAX_SERVER_LINE_BYTES
 from agent_consensus.integrations.mcp_proxy.proxy import McpProxy, ProxySettings, Streams
-from replication.permits.client import PermitClient
 
 EXIT_SECONDS: Final = 5.0
 """The time for the server to finish its requests and exit after the client has closed stdin."""

@@ -21,6 +21,7 @@ from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
 from agent_consensus.calls import ToolCall
+from agent_consensus.client import PermitClient
 from agent_consensus.collection.content import mcp_result
 from agent_consensus.errors import CallerError, InvalidToolCallError, PermitError, PermitUnavailableError
 from agent_consensus.formats.messages import entries_of_tool
@@ -30,7 +31,6 @@ from agent_consensus.integrations._collector import convert_or_gap
 from agent_consensus.integrations._common import Enforcement
 from agent_consensus.integrations.mcp_proxy import messages
 from agent_consensus.integrations.mcp_proxy.messages import Message
-from replication.permits.client import PermitClient
 
 logger = logging.getLogger(__name__)
 

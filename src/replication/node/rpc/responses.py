@@ -13,7 +13,7 @@ from agent_consensus.formats.canonical import MAX_INTEGER
 from agent_consensus.formats.names import lineage
 from replication._util.codec import encode
 from replication._util.limits import format_proposal_id, parse_proposal_id
-from replication._util.version import package_version
+from replication._util.version import VERSION
 from replication.api import messages
 from replication.consensus.analysis import AgreementCounts, find_blocs
 from replication.consensus.approval import APPROVER, GOVERNANCE
@@ -311,7 +311,7 @@ def status(
             cpu_seconds=time.process_time(),
             policy_cpu_seconds=driver.policy_cpu_seconds,
         ),
-        version=package_version(),
+        version=VERSION,
         can_progress=core.can_decide(driver.clock()),
         clock_ms=now_ms,
         approver_policy=None

@@ -11,7 +11,7 @@ import select
 import sys
 import time
 
-from replication import PermitClient
+from agent_consensus import PermitClient
 
 
 def main(source: str, agent: str, tool: str, arguments: str, interval: str) -> None:

@@ -15,6 +15,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, encode_name, is_family, lineage
+from agent_consensus.results import AgentStatus
 from replication._util.codec import digest_of
 from replication._util.limits import MAX_TEXT
 from replication.activity.agents import STATUSES, AgentFilter, AgentPage, branch_of, get_agent, list_agents
@@ -22,7 +23,6 @@ from replication.activity.calls import CallFilter, CallPage, list_calls
 from replication.client import new_request_id
 from replication.consensus.holds import RELEASE
 from replication.errors import ConflictError, InvalidArgumentError, ReplicationError, UsageError
-from replication.gate.gate import AgentStatus
 from replication.ui.console.context import Console
 from replication.ui.html import moment
 from replication.ui.text import agents as agent_text

@@ -1,0 +1,318 @@
+"""Sends HTTP requests to the sidecar, with or without blocking.
+
+The client's logic is written once, as generators that yield a `Request` and receive a `Reply`. `Sidecar.run` and
+`Sidecar.arun` do their I/O. Each request has its own connection, so nothing needs to be closed, a fork has nothing to
+copy, and gevent needs to patch only `socket` and `time`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import re
+import socket
+import time
+from collections.abc import Coroutine, Generator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any, Final, NamedTuple, TypeVar
+
+import h11
+
+from agent_consensus._discovery import SOCKET_FILE, find_dev_directory
+from agent_consensus.errors import CallerError, PermitUnavailableError
+from agent_consensus.protocol import ADDRESS_VARIABLE, TOKEN_VARIABLE
+
+T = TypeVar("T")
+
+
+MAX_RESPONSE_BYTES: Final = 17 * 2**20
+
+MAX_SOCKET_PATH_BYTES: Final = 103
+"""The longest path that every system accepts as the address of a socket. Only Linux can reach a longer one."""
+
+BACKLOG_RETRY_SECONDS: Final = 0.05
+"""The delay before another attempt to connect to a Unix socket whose backlog is full."""
+
+_CHUNK_BYTES: Final = 2**16
+
+logger = logging.getLogger("agent_consensus")
+
+
+class Request(NamedTuple):
+    """One HTTP request.
+
+    Attributes:
+        target: The path and the query.
+        body: The JSON body of a POST request, or None for a GET request.
+        timeout_seconds: The time for connecting, sending and receiving together.
+        delay_seconds: The time to sleep before the request.
+        is_cleanup: Whether to complete the request even if the calling task is canceled again.
+    """
+
+    target: str
+    body: bytes | None
+    timeout_seconds: float
+    delay_seconds: float = 0.0
+    is_cleanup: bool = False
+
+
+class Reply(NamedTuple):
+    """The status and the body of a response."""
+
+    status: int
+    body: bytes
+
+
+Steps = Generator[Request, Reply, T]
+_Address = Path | tuple[str, int]
+
+
+class SidecarUnreachableError(PermitUnavailableError):
+    """The sidecar is not running, or did not send a complete response."""
+
+
+class Sidecar:
+    """The address of a sidecar, and the token for it.
+
+    A missing address is looked up at the first request, so that an application can create its client at import time.
+    The address then never changes, because a tool could otherwise select another cluster by changing the directory.
+
+    Raises:
+        CallerError: The address or the token is malformed.
+    """
+
+    def __init__(self, address: str | None, token: str | None) -> None:
+        self._address = None if address is None else _parse_address(address, "The sidecar address")
+        self._token = None if token is None else _checked_token(token, "The sidecar token")
+
+    def run(self, steps: Steps[T]) -> T:
+        """Run `steps` in this thread or greenlet."""
+        try:
+            request = next(steps)
+            while True:
+                try:
+                    reply = self._send(request)
+                except BaseException as error:  # The steps withdraw a pending call after Ctrl-C.
+                    request = steps.throw(error)
+                else:
+                    request = steps.send(reply)
+        except StopIteration as stop:
+            result: T = stop.value
+            return result
+
+    async def arun(self, steps: Steps[T]) -> T:
+        """Run `steps` on the caller's event loop."""
+        try:
+            request = next(steps)
+            while True:
+                try:
+                    sending = self._asend(request)
+                    reply = await (_to_completion(sending) if request.is_cleanup else sending)
+                except BaseException as error:  # The steps withdraw a pending call after a cancellation.
+                    request = steps.throw(error)
+                else:
+                    request = steps.send(reply)
+        except StopIteration as stop:
+            result: T = stop.value
+            return result
+
+    def _send(self, request: Request) -> Reply:
+        address = self._locate()
+        exchange = _Exchange(request, self._authorization())
+        if request.delay_seconds:
+            time.sleep(request.delay_seconds)
+        deadline = time.monotonic() + request.timeout_seconds
+        try:
+            with _connect(address, deadline) as connection:
+                connection.settimeout(_seconds_until(deadline))
+                with suppress(ConnectionError):  # The sidecar may have refused the request without reading it.
+                    connection.sendall(exchange.message)
+                while True:
+                    connection.settimeout(_seconds_until(deadline))
+                    if (reply := exchange.receive(connection.recv(_CHUNK_BYTES))) is not None:
+                        return reply
+        except (OSError, h11.ProtocolError) as error:
+            raise _unreachable(address, error) from error
+
+    async def _asend(self, request: Request) -> Reply:
+        address = self._locate()
+        exchange = _Exchange(request, self._authorization())
+        if request.delay_seconds:
+            await asyncio.sleep(request.delay_seconds)
+        loop = asyncio.get_running_loop()
+        try:
+            async with asyncio.timeout(request.timeout_seconds):
+                with await _aconnect(address) as connection:
+                    with suppress(ConnectionError):  # The sidecar may have refused the request without reading it.
+                        await loop.sock_sendall(connection, exchange.message)
+                    while True:
+                        if (reply := exchange.receive(await loop.sock_recv(connection, _CHUNK_BYTES))) is not None:
+                            return reply
+        except (OSError, h11.ProtocolError) as error:
+            raise _unreachable(address, error) from error
+
+    def _locate(self) -> _Address:
+        if self._address is None:
+            configured = os.environ.get(ADDRESS_VARIABLE)
+            # An empty variable is an error, because a broken deployment must not fall back to a development cluster.
+            self._address = _dev_socket() if configured is None else _parse_address(configured, ADDRESS_VARIABLE)
+        return self._address
+
+    def _authorization(self) -> list[tuple[str, str]]:
+        if self._token is None and TOKEN_VARIABLE in os.environ:
+            self._token = _checked_token(os.environ[TOKEN_VARIABLE], TOKEN_VARIABLE)
+        return [] if self._token is None else [("Authorization", f"Bearer {self._token}")]
+
+
+class _Exchange:
+    """The bytes of one request, and the parser of its response."""
+
+    def __init__(self, request: Request, headers: list[tuple[str, str]]) -> None:
+        body = request.body or b""
+        headers = [
+            ("Host", "localhost"),
+            ("Connection", "close"),
+            ("Content-Type", "application/json"),
+            ("Content-Length", str(len(body))),
+            *headers,
+        ]
+        head = h11.Request(method="GET" if request.body is None else "POST", target=request.target, headers=headers)
+        self._parser = h11.Connection(h11.CLIENT)
+        self.message = (self._parser.send(head) or b"") + body
+        self._status = 0
+        self._body = bytearray()
+
+    def receive(self, data: bytes) -> Reply | None:
+        """Return the response once it is complete. Empty `data` is the end of the connection."""
+        if not data:
+            raise ConnectionError("the connection was closed")
+        self._parser.receive_data(data)
+        while (event := self._parser.next_event()) is not h11.NEED_DATA:
+            if isinstance(event, h11.Response):
+                self._status = event.status_code
+            elif isinstance(event, h11.Data):
+                self._body += event.data
+                if len(self._body) > MAX_RESPONSE_BYTES:
+                    raise ConnectionError("the response is too large")
+            elif isinstance(event, h11.EndOfMessage):
+                return Reply(self._status, bytes(self._body))
+        return None
+
+
+def _parse_address(address: object, source: str) -> _Address:
+    if isinstance(address, str) and address.isprintable():
+        if address.startswith("unix:"):
+            if path := address.removeprefix("unix:"):
+                return Path(path).absolute()
+        elif match := re.fullmatch(r"(?:\[([\w:.%]+)\]|([\w.-]+)):(\d{1,5})", address, re.ASCII):
+            host = match[1] or match[2]
+            if 0 < int(match[3]) < 2**16 and all(0 < len(label) < 64 for label in host.removesuffix(".").split(".")):
+                return host, int(match[3])
+    raise CallerError(f"{source} is {address!r:.200}, which is not valid. Use unix:PATH or HOST:PORT.")
+
+
+def _checked_token(token: object, source: str) -> str:
+    if isinstance(token, str) and re.fullmatch(r"\w+", token, re.ASCII):
+        return token
+    raise CallerError(f"{source} is empty or malformed. Use the output of acp sidecar token AGENT.")
+
+
+def _dev_socket() -> Path:
+    directory = find_dev_directory(Path())
+    if directory is None:
+        raise SidecarUnreachableError(
+            "no sidecar was found. For development, run acp dev in the project's directory. Otherwise, start "
+            f"acp sidecar and set {ADDRESS_VARIABLE} to its address"
+        )
+    # A warning is visible even if logging is not configured.
+    logger.warning("%s is not set, so the development cluster in %s judges tool calls", ADDRESS_VARIABLE, directory)
+    return directory / SOCKET_FILE
+
+
+def _connect(address: _Address, deadline: float) -> socket.socket:
+    if isinstance(address, tuple):
+        return socket.create_connection(address, _seconds_until(deadline))
+    while (connection := _try_unix_socket(address)) is None:
+        time.sleep(min(BACKLOG_RETRY_SECONDS, _seconds_until(deadline)))
+    return connection
+
+
+async def _aconnect(address: _Address) -> socket.socket:
+    if isinstance(address, tuple):
+        return await _aconnect_tcp(*address)
+    while (connection := _try_unix_socket(address)) is None:
+        await asyncio.sleep(BACKLOG_RETRY_SECONDS)
+    return connection
+
+
+async def _aconnect_tcp(host: str, port: int) -> socket.socket:
+    """Return a nonblocking connection to the first address of `host` that accepts one."""
+    loop = asyncio.get_running_loop()
+    failure = OSError(f"{host} has no address")
+    for family, kind, _, _, address in await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM):
+        try:
+            with ExitStack() as on_failure:
+                connection = on_failure.enter_context(socket.socket(family, kind))
+                connection.setblocking(False)
+                await loop.sock_connect(connection, address)
+                on_failure.pop_all()
+                return connection
+        except OSError as error:
+            failure = error
+    raise failure
+
+
+def _try_unix_socket(path: Path) -> socket.socket | None:
+    """Return a nonblocking connection, or None if the listener's backlog is full.
+
+    Unlike TCP, a Unix socket connects or fails at once. asyncio would mistake a full backlog for a slow connection.
+    """
+    with ExitStack() as always, ExitStack() as on_failure:
+        name = os.fspath(path)
+        if len(os.fsencode(name)) > MAX_SOCKET_PATH_BYTES and hasattr(os, "O_PATH"):
+            descriptor = os.open(path, os.O_PATH)
+            always.callback(os.close, descriptor)
+            name = f"/proc/self/fd/{descriptor}"
+        if not hasattr(socket, "AF_UNIX"):
+            raise OSError("this system has no Unix sockets")
+        connection = on_failure.enter_context(socket.socket(socket.AF_UNIX))
+        connection.setblocking(False)
+        try:
+            connection.connect(name)
+        except BlockingIOError:
+            return None
+        on_failure.pop_all()
+        return connection
+
+
+def _seconds_until(deadline: float) -> float:
+    if (seconds := deadline - time.monotonic()) <= 0:
+        raise TimeoutError("timed out")
+    return seconds
+
+
+async def _to_completion(sending: Coroutine[Any, Any, Reply]) -> Reply:
+    """Await a request through cancellations, and then raise the last one.
+
+    A cancel scope of AnyIO cancels every await of its task, so a plain await could never withdraw a call.
+    """
+    task = asyncio.create_task(sending)
+    cancellation = None
+    while not task.done():
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError as error:
+            cancellation = error
+    if cancellation is not None:
+        raise cancellation from (None if task.cancelled() else task.exception())
+    return task.result()
+
+
+def _unreachable(address: _Address, error: Exception) -> SidecarUnreachableError:
+    place = f"unix:{address}" if isinstance(address, Path) else f"{address[0]}:{address[1]}"
+    return SidecarUnreachableError(
+        f"the request to the sidecar at {place} failed ({str(error) or type(error).__name__}). Start it with acp dev, "
+        "acp up or acp sidecar, or correct the address"
+    )

@@ -1,0 +1,459 @@
+"""`PermitClient` and `Gate`, the clients of the sidecar's HTTP API."""
+
+from __future__ import annotations
+
+import math
+import secrets
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from http import HTTPStatus
+from typing import Any, Final, TypedDict, TypeVar, Unpack
+from urllib.parse import urlencode
+
+import msgspec
+from msgspec import Raw, Struct, structs
+
+from agent_consensus._http import Reply, Request, Sidecar, SidecarUnreachableError, Steps, logger
+from agent_consensus._locks import ProcessLock
+from agent_consensus.calls import CallStatusUnknownError, ToolCall, UnknownTranscriptError, permit_error
+from agent_consensus.collection.builder import TranscriptBuilder
+from agent_consensus.collection.history import Recent
+from agent_consensus.errors import (
+    CallerError,
+    CanonicalJSONError,
+    InvalidToolCallError,
+    PermitError,
+    PermitPendingError,
+    PermitUnavailableError,
+)
+from agent_consensus.formats.canonical import canonical_json
+from agent_consensus.formats.messages import MessageError
+from agent_consensus.formats.transcripts import Transcript, limited
+from agent_consensus.protocol import (
+    ERROR_CLASSES,
+    REQUEST_SECONDS,
+    STATUS_SECONDS,
+    Allowed,
+    CallBody,
+    PermitBody,
+    Refusal,
+    Replaced,
+    TranscriptIncrement,
+)
+from agent_consensus.results import AgentStatus, GateResult, Permit
+from agent_consensus.values import encode_arguments
+
+T = TypeVar("T")
+
+FIRST_WAIT_SECONDS: Final = 0.1
+"""How long a call waits for approvers before the client logs the proposal."""
+
+WAIT_STEP_SECONDS: Final = 10.0
+"""How long a call waits before the client checks whether there is a new proposal to log."""
+
+RECONNECT_SECONDS: Final = 0.5
+"""The delay before a pending call is sent again to a sidecar that is down."""
+
+WITHDRAW_SECONDS: Final = 10.0
+"""How long the client waits for a withdrawal."""
+
+TRANSIT_SECONDS: Final = 2.0
+"""The time that the client adds to the sidecar's own timeout, so that the sidecar's explanation arrives first."""
+
+MAX_SENT_HEADS: Final = 4096
+"""The number of transcripts that the client remembers having sent to the sidecar."""
+
+_ERRORS_BY_CODE: Final = {kind.reason: kind for kind in (CallStatusUnknownError, UnknownTranscriptError)}
+
+
+class PermitOptions(TypedDict, total=False):
+    """The optional keyword arguments that describe a tool call. `PermitClient.permit` explains them."""
+
+    context: Mapping[str, Any]
+    conversation: str
+    idempotency_key: str
+
+
+class _SignedRequest(Struct):
+    arguments: Raw
+
+
+class _SignedPermit(Struct):
+    """The part of a signed permit that the client reads."""
+
+    request: _SignedRequest
+
+
+class _SidecarClient:
+    def __init__(self, address: str | None = None, token: str | None = None) -> None:
+        """Create a client for the sidecar at `address`. `PermitClient` describes the arguments."""
+        self._sidecar = Sidecar(address, token)
+
+    def check(self, agent: str) -> GateResult:
+        """Return the status of an agent.
+
+        Args:
+            agent: The name of the agent.
+
+        Returns:
+            The agent's status. If the sidecar is down or cannot verify the status, the result blocks the agent.
+
+        Raises:
+            CallerError: The sidecar does not let this caller act as `agent`, or the sidecar's address is malformed.
+        """
+        return self._sidecar.run(_check(agent))
+
+    async def acheck(self, agent: str) -> GateResult:
+        """Return the status of an agent without blocking the event loop.
+
+        Args:
+            agent: The name of the agent.
+
+        Returns:
+            The agent's status. If the sidecar is down or cannot verify the status, the result blocks the agent.
+
+        Raises:
+            CallerError: The sidecar does not let this caller act as `agent`, or the sidecar's address is malformed.
+        """
+        return await self._sidecar.arun(_check(agent))
+
+
+class Gate(_SidecarClient):
+    """A client that only asks the sidecar whether an agent may run.
+
+    Give it to an integration in place of a `PermitClient` to enforce holds without requesting permits. A program that
+    has the cluster's genesis file can use `replication.Gate` instead, which verifies the status list itself.
+    """
+
+
+class PermitClient(_SidecarClient):
+    """A client that obtains the voters' approval of tool calls, through the sidecar on this host.
+
+    Create one client when your module is imported. Threads, asyncio tasks, greenlets and forked processes can share it.
+
+    The client fails closed: if it cannot obtain a permit for any reason, it raises an exception. It logs a warning to
+    the logger `agent_consensus` when a call starts to wait for approvers, and when only shadow mode allowed a call.
+
+    Example:
+        ```python
+        from agent_consensus import PermitClient
+        from agent_consensus.errors import PermitError
+
+        permits = PermitClient()
+        try:
+            permit = permits.permit("agent-7", "transfer_funds", {"amount": 900})
+        except PermitError as error:
+            print("Not allowed:", error)
+        else:
+            print("Allowed:", permit.arguments)
+        ```
+    """
+
+    def __init__(self, address: str | None = None, token: str | None = None) -> None:
+        """Create a client. It connects at the first call, and has nothing to close.
+
+        The connection is not encrypted, so use a Unix socket or a loopback address.
+
+        Args:
+            address: The sidecar's address, as `unix:PATH` or `HOST:PORT`. The default is `$ACP_SIDECAR`. Without that
+                variable, the client uses the cluster of `acp dev` for the working directory or its nearest parent, and
+                logs a warning.
+            token: The agent's token from `acp sidecar token`, if the sidecar's listener needs one. The default is
+                `$ACP_SIDECAR_TOKEN`.
+
+        Raises:
+            CallerError: The address or the token is malformed.
+        """
+        super().__init__(address, token)
+        self._transcripts = TranscriptBuilder()
+        self._sent_heads = Recent[bool](MAX_SENT_HEADS)
+        self._lock = ProcessLock()
+
+    def permit(
+        self,
+        agent: str,
+        tool: str,
+        arguments: Mapping[str, Any],
+        *,
+        wait: bool | float = True,
+        messages: Sequence[object] | None = None,
+        tools: Sequence[object] | None = None,
+        **options: Unpack[PermitOptions],
+    ) -> Permit:
+        """Request a permit for a tool call, and block until the call is allowed or denied.
+
+        A call that needs human approval is pending until approvers decide. Repeating it with the same agent, tool,
+        arguments and options resumes it, even after a restart. An approval is used once,
+        and the next repeat is a new call. Interrupting this method withdraws a pending call.
+
+        Args:
+            agent: The name of the agent that makes the call.
+            tool: The name of the tool.
+            arguments: The arguments of the call. Values that JSON lacks are sent in a tagged form.
+            wait: Whether to wait for human approval, or for how many seconds.
+            messages: The conversation so far, in the OpenAI chat format. Every voter can read it. Pass all messages
+                with each call: the client sends only what the voters lack. A retry may have more messages.
+            tools: The declarations of the agent's tools, in the OpenAI format. They require `messages`.
+            **options: Any of the following.
+
+                * `context`: A JSON object with information about the agent's run, for the voters' policies. A
+                  call with another context is another call, so omit values that change between retries.
+                * `conversation`: Your ID for the conversation. Do not use an ID that a model provider chooses.
+                * `idempotency_key`: Your ID for the call. Without a key or a conversation, every request is a new call.
+
+        Returns:
+            The permit. Call the tool with the arguments unchanged.
+
+        Raises:
+            PermitDeniedError: Voters or approvers denied the call, or a hold blocks the agent.
+            PermitPendingError: The call is still waiting for approvers. It stays pending.
+            PermitUnavailableError: No decision could be obtained.
+            InvalidToolCallError: A name, an argument or a message cannot be sent to the voters.
+            CallerError: The sidecar does not let this caller act as `agent`, or the sidecar's address is malformed.
+        """
+        call = self._with_transcript(_tool_call(agent, tool, arguments, options), messages, tools)
+        return self.admit(call, _seconds(wait))
+
+    async def apermit(
+        self,
+        agent: str,
+        tool: str,
+        arguments: Mapping[str, Any],
+        *,
+        wait: bool | float = True,
+        messages: Sequence[object] | None = None,
+        tools: Sequence[object] | None = None,
+        **options: Unpack[PermitOptions],
+    ) -> Permit:
+        """Request a permit for a tool call without blocking the event loop. Cancellation withdraws a pending call.
+
+        Args:
+            agent: The name of the agent that makes the call.
+            tool: The name of the tool.
+            arguments: The arguments of the call.
+            wait: Whether to wait for human approval, or for how many seconds.
+            messages: The conversation so far, in the OpenAI chat format, as for `permit`.
+            tools: The declarations of the agent's tools, in the OpenAI format. They require `messages`.
+            **options: `context`, `conversation` and `idempotency_key`, as for `permit`.
+
+        Returns:
+            The permit. Call the tool with the arguments unchanged.
+
+        Raises:
+            PermitError: The call must not run. `permit` lists the subclasses.
+            CallerError: The sidecar does not let this caller act as `agent`, or the sidecar's address is malformed.
+        """
+        call = self._with_transcript(_tool_call(agent, tool, arguments, options), messages, tools)
+        return await self.aadmit(call, _seconds(wait))
+
+    def withdraw(self, agent: str, tool: str, arguments: Mapping[str, Any], **options: Unpack[PermitOptions]) -> None:
+        """Withdraw a pending call, so that approvers no longer see it. Nothing happens if the call is not pending.
+
+        Args:
+            agent: The name of the agent that made the call.
+            tool: The name of the tool.
+            arguments: The arguments of the call.
+            **options: The `context`, `conversation` and `idempotency_key` of the permit request.
+
+        Raises:
+            PermitError: The withdrawal could not be recorded.
+        """
+        self.withdraw_call(_tool_call(agent, tool, arguments, options))
+
+    async def awithdraw(
+        self, agent: str, tool: str, arguments: Mapping[str, Any], **options: Unpack[PermitOptions]
+    ) -> None:
+        """Withdraw a pending call without blocking the event loop.
+
+        Args:
+            agent: The name of the agent that made the call.
+            tool: The name of the tool.
+            arguments: The arguments of the call.
+            **options: The `context`, `conversation` and `idempotency_key` of the permit request.
+
+        Raises:
+            PermitError: The withdrawal could not be recorded.
+        """
+        await self.awithdraw_call(_tool_call(agent, tool, arguments, options))
+
+    def admit(self, call: ToolCall, wait_seconds: float = 0) -> Permit:
+        """Request a permit for a call that is already encoded. This method is for integrations."""
+        return self._sidecar.run(self._follow(call, wait_seconds))
+
+    async def aadmit(self, call: ToolCall, wait_seconds: float = 0) -> Permit:
+        """Request a permit for a call that is already encoded, without blocking. This method is for integrations."""
+        return await self._sidecar.arun(self._follow(call, wait_seconds))
+
+    def withdraw_call(self, call: ToolCall) -> None:
+        """Withdraw a call that is already encoded. This method is for integrations."""
+        self._sidecar.run(_withdraw(call))
+
+    async def awithdraw_call(self, call: ToolCall) -> None:
+        """Withdraw a call that is already encoded, without blocking. This method is for integrations."""
+        await self._sidecar.arun(_withdraw(call))
+
+    def _with_transcript(
+        self, call: ToolCall, messages: Sequence[object] | None, tools: Sequence[object] | None
+    ) -> ToolCall:
+        if messages is None:
+            if tools:
+                raise permit_error(InvalidToolCallError, call.agent, call.tool, "tools requires messages. Pass both")
+            return call
+        try:
+            transcript = self._transcripts.from_messages((call.agent, call.conversation), messages, tools or ())
+        except MessageError as error:
+            raise permit_error(InvalidToolCallError, call.agent, call.tool, error) from error
+        return structs.replace(call, transcript=transcript)
+
+    def _follow(self, call: ToolCall, wait_seconds: float) -> Steps[Permit]:
+        """Follow a call to its end. Withdraw it if the caller is interrupted, or cannot resume it after an outage."""
+        has_own_key = call.is_resumable
+        if not has_own_key:
+            call = structs.replace(call, idempotency_key=secrets.token_hex(16))
+        try:
+            return (yield from self._wait(call, wait_seconds))
+        except PermitPendingError as pending:
+            pending.idempotency_key = call.idempotency_key
+            raise
+        except GeneratorExit:  # A coroutine that is garbage collected can no longer do I/O.
+            raise
+        except BaseException as error:
+            is_interrupted = not isinstance(error, PermitError)
+            if is_interrupted or (isinstance(error, PermitUnavailableError) and not has_own_key):
+                with suppress(PermitError, CallerError):
+                    yield from _withdraw(call)
+            raise
+
+    def _wait(self, call: ToolCall, wait_seconds: float) -> Steps[Permit]:
+        """Repeat a request while the call is pending, even during an outage. A new call fails at once instead."""
+        deadline = time.monotonic() + wait_seconds
+        step = min(wait_seconds, FIRST_WAIT_SECONDS)
+        delay = 0.0
+        is_pending = False
+        logged = None
+        while True:
+            try:
+                return (yield from self._request(call, step, delay))
+            except (PermitPendingError, CallStatusUnknownError, SidecarUnreachableError) as error:
+                is_down = isinstance(error, SidecarUnreachableError)
+                is_pending = is_pending or not is_down
+                seconds_left = deadline - time.monotonic()
+                if seconds_left <= 0 or not is_pending:
+                    raise
+                delay = min(RECONNECT_SECONDS, seconds_left) if is_down else 0.0
+                step = min(seconds_left - delay, WAIT_STEP_SECONDS)
+                if (error.reason, error.proposal_id) != logged:
+                    logged = error.reason, error.proposal_id
+                    logger.warning("%s", error)  # A warning is visible even if logging is not configured.
+
+    def _request(self, call: ToolCall, wait_seconds: float, delay_seconds: float) -> Steps[Permit]:
+        """Send a call with the transcript entries that the sidecar lacks, or with all if it has lost the others."""
+        body = PermitBody(**_fields_of(call), wait_seconds=wait_seconds)
+        if call.transcript is None:
+            return (yield from _permit(body, delay_seconds))
+        transcript = limited(call.transcript)
+        with self._lock:
+            base = transcript.longest_prefix(lambda head: bool(self._sent_heads.get(head)))
+            self._sent_heads.put(transcript.head, True, 1)
+        try:
+            return (yield from _permit(_with_increment(body, transcript, base), delay_seconds))
+        except UnknownTranscriptError:
+            return (yield from _permit(_with_increment(body, transcript, Transcript()), 0))
+
+
+def _with_increment(body: PermitBody, transcript: Transcript, base: Transcript) -> PermitBody:
+    return structs.replace(body, transcript=TranscriptIncrement(base=base.head, entries=transcript.since(len(base))))
+
+
+def _permit(body: PermitBody, delay_seconds: float) -> Steps[Permit]:
+    reply = yield Request("/v1/permit", _encode(body), REQUEST_SECONDS + TRANSIT_SECONDS, delay_seconds)
+    # Only a caller that sends an identity runs the permit's arguments in place of its own.
+    if reply.status == HTTPStatus.UNPROCESSABLE_ENTITY and body.identity:
+        text = _decode(reply.body, Replaced).permit
+    else:
+        allowed = _result(reply, Allowed)
+        text = allowed.permit
+        if allowed.warning:
+            logger.warning("%s", allowed.warning)
+    return Permit(bytes(_decode(text.encode(), _SignedPermit).request.arguments), text)
+
+
+def _withdraw(call: ToolCall) -> Steps[None]:
+    body = _encode(CallBody(**_fields_of(call)))
+    _result((yield Request("/v1/withdraw", body, WITHDRAW_SECONDS, is_cleanup=True)), dict)
+
+
+def _check(agent: str) -> Steps[GateResult]:
+    query = urlencode({"agent": agent}, errors="backslashreplace")
+    try:
+        return _result((yield Request(f"/v1/status?{query}", None, STATUS_SECONDS + TRANSIT_SECONDS)), GateResult)
+    except PermitError as error:
+        return GateResult(agent, AgentStatus.UNVERIFIABLE, f"the agent's status cannot be verified: {error}", (), ())
+
+
+def _fields_of(call: ToolCall) -> dict[str, Any]:
+    """Return a call as the fields of a `CallBody`. The sidecar, not the caller, sets `fixed_parts`."""
+    if not call.agent:  # The sidecar would substitute the caller's name.
+        raise InvalidToolCallError("the agent name must not be empty")
+    return {
+        "agent": call.agent,
+        "tool": call.tool,
+        "encoded_arguments": call.arguments.decode(),
+        "encoded_context": None if call.context == b"{}" else call.context.decode(),
+        "conversation": call.conversation,
+        "idempotency_key": call.idempotency_key,
+        "identity": call.identity,
+    }
+
+
+def _encode(body: CallBody) -> bytes:
+    try:
+        return msgspec.json.encode(body)
+    except (TypeError, UnicodeError):
+        raise InvalidToolCallError("the call's names and keys must be valid Unicode text") from None
+
+
+def _result(reply: Reply, kind: type[T]) -> T:
+    """Return the body of a successful response, or raise the error that the response reports."""
+    if reply.status == HTTPStatus.OK:
+        return _decode(reply.body, kind)
+    refusal = _decode(reply.body, Refusal)
+    if refusal.code == CallerError.reason:
+        raise CallerError(refusal.message)
+    error_class = _ERRORS_BY_CODE.get(refusal.code) or ERROR_CLASSES[refusal.outcome]
+    raise error_class(refusal.message, reasons=refusal.reasons, proposal_id=refusal.proposal_id)
+
+
+def _decode(raw: bytes, kind: type[T]) -> T:
+    try:
+        return msgspec.json.decode(raw, type=kind)
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+        raise PermitUnavailableError("the response is not from a sidecar. Check the sidecar's address") from error
+
+
+def _tool_call(agent: str, tool: str, arguments: Mapping[str, Any], options: PermitOptions) -> ToolCall:
+    if not (isinstance(agent, str) and isinstance(tool, str)):
+        raise permit_error(InvalidToolCallError, agent, tool, "the names of the agent and the tool must be strings")
+    if not isinstance(arguments, dict | Mapping):
+        problem = f"the arguments must be a mapping, not {type(arguments).__name__}. Parse JSON text with json.loads"
+        raise permit_error(InvalidToolCallError, agent, tool, problem)
+    if not options:
+        return ToolCall(agent=agent, tool=tool, arguments=encode_arguments(arguments))
+    names: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
+    try:
+        context = canonical_json(dict(names.pop("context", {})))
+    except CanonicalJSONError as error:
+        raise permit_error(InvalidToolCallError, agent, tool, "the context must consist of JSON values") from error
+    for name, value in names.items():
+        if name not in PermitOptions.__optional_keys__:
+            raise TypeError(f"unexpected keyword argument {name!r}")
+        if not isinstance(value, str):
+            raise permit_error(InvalidToolCallError, agent, tool, f"{name} must be a string")
+    return ToolCall(agent=agent, tool=tool, arguments=encode_arguments(arguments), context=context, **names)
+
+
+def _seconds(wait: bool | float) -> float:
+    if not wait >= 0:
+        raise CallerError(f"wait must be true, false or a number of seconds, not {wait!r}.")
+    return math.inf if wait is True else wait

@@ -1,0 +1,133 @@
+"""The messages of the sidecar's HTTP API, which clients in every language rely on.
+
+A release may add optional fields, and never removes or changes one. The docstrings of the messages are published in the
+sidecar's OpenAPI document.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Annotated, Any, Final, Literal
+
+from msgspec import Meta, Struct
+
+from agent_consensus.errors import (
+    InvalidToolCallError,
+    PermitDeniedError,
+    PermitError,
+    PermitPendingError,
+    PermitUnavailableError,
+)
+from agent_consensus.formats.transcripts import EMPTY_HEAD, TranscriptEntry
+
+ADDRESS_VARIABLE: Final = "ACP_SIDECAR"
+TOKEN_VARIABLE: Final = "ACP_SIDECAR_TOKEN"  # noqa: S105  # the name of a variable
+
+MAX_WAIT_SECONDS: Final = 50
+"""The longest time for which one request can wait for approvers. Many HTTP clients give up after 60 seconds."""
+
+REQUEST_SECONDS: Final = 55.0
+"""The time within which the sidecar responds to a request for a permit."""
+
+STATUS_SECONDS: Final = 10.0
+"""The time within which the sidecar responds to a request for an agent's status."""
+
+
+class Outcome(StrEnum):
+    """The reason why a tool must not run."""
+
+    DENIED = "denied"
+    PENDING = "pending"
+    UNAVAILABLE = "unavailable"
+    INVALID = "invalid"
+
+
+ERROR_CLASSES: Final[dict[Outcome, type[PermitError]]] = {
+    Outcome.DENIED: PermitDeniedError,
+    Outcome.PENDING: PermitPendingError,
+    Outcome.UNAVAILABLE: PermitUnavailableError,
+    Outcome.INVALID: InvalidToolCallError,
+}
+
+
+class CallBody(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """A tool call. Exactly one of `arguments` and `encoded_arguments` is required."""
+
+    tool: Annotated[str, Meta(min_length=1, description="The qualified name of the tool.")]
+    arguments: Annotated[dict[str, Any] | None, Meta(description="The values that the tool will receive.")] = None
+    encoded_arguments: Annotated[
+        str | None, Meta(description="The arguments as the text of a permit request, for values that JSON lacks.")
+    ] = None
+    agent: Annotated[str, Meta(description="The full name of the caller or a sub-agent. Default: the caller.")] = ""
+    context: Annotated[
+        dict[str, Any], Meta(description="Information for policies. It is part of the call's identity.")
+    ] = {}
+    encoded_context: Annotated[str | None, Meta(description="The context as the text of a permit request.")] = None
+    conversation: Annotated[str, Meta(description="An ID of the conversation, by which a retry finds the call.")] = ""
+    idempotency_key: Annotated[str, Meta(description="An ID of the call, by which a retry finds the call.")] = ""
+    identity: Annotated[
+        str, Meta(description="A digest that identifies the call instead of the arguments. See status 422.")
+    ] = ""
+    audience: Annotated[str | None, Meta(description="The enforcement point that will redeem the permit.")] = None
+
+
+class TranscriptIncrement(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A transcript, as the entries that follow an earlier transcript of the same caller."""
+
+    base: Annotated[
+        str,
+        Meta(
+            pattern=r"^[0-9a-f]{64}$",
+            description="The head of the earlier transcript, which is the `transcript` of its permit request. If the "
+            "sidecar lacks it, the status is 400 and the code is TRANSCRIPT_UNKNOWN. Default: the empty transcript.",
+        ),
+    ] = EMPTY_HEAD
+    entries: Annotated[list[TranscriptEntry], Meta(description="The new entries, oldest first.")]
+
+
+class PermitBody(CallBody, frozen=True, kw_only=True):
+    """A request for a permit. Exactly one of `arguments` and `encoded_arguments` is required."""
+
+    wait_seconds: Annotated[float, Meta(ge=0, le=MAX_WAIT_SECONDS, description="The time to wait for approvers.")] = 0
+    messages: Annotated[
+        list[dict[str, Any]] | None,
+        Meta(description="The conversation so far, in the OpenAI chat format. Every voter can read it."),
+    ] = None
+    tools: Annotated[
+        list[dict[str, Any]] | None, Meta(description="The tool declarations in the OpenAI format, with `messages`.")
+    ] = None
+    transcript: Annotated[
+        TranscriptIncrement | None, Meta(description="The conversation in increments, instead of `messages`.")
+    ] = None
+
+
+class RedeemBody(CallBody, frozen=True, kw_only=True):
+    """A tool call with its permit. Exactly one of `arguments` and `encoded_arguments` is required."""
+
+    permit: Annotated[str, Meta(description="A permit whose audience is this sidecar.")]
+
+
+class Allowed(Struct, frozen=True, omit_defaults=True):
+    """The tool may run once, now, with the arguments of the request."""
+
+    outcome: Literal["allowed"]
+    permit: Annotated[str, Meta(description="The signed permit. Keep the text unchanged.")]
+    warning: Annotated[str, Meta(description="Present if only shadow mode allowed the call. Log it.")] = ""
+
+
+class Replaced(Struct, frozen=True):
+    """The arguments of the request must not run. The permit is for those of an earlier request with this `identity`."""
+
+    outcome: Literal["replaced"]
+    permit: Annotated[str, Meta(description="The signed permit. The tool may run once, now, with its arguments.")]
+
+
+class Refusal(Struct, frozen=True):
+    """The tool must not run."""
+
+    outcome: Outcome
+    code: Annotated[str, Meta(description="The stable error code.")]
+    message: Annotated[str, Meta(description="An explanation for the model. It contains no argument values.")]
+    reasons: Annotated[dict[str, str], Meta(description="The reason of each voter or approver.")]
+    proposal_id: Annotated[str, Meta(description="The proposal on which approvers vote. It is empty while queued.")]
+    idempotency_key: Annotated[str, Meta(description="The key to send when retrying a pending call, if any.")]
