@@ -456,4 +456,4 @@ def _tool_call(agent: str, tool: str, arguments: Mapping[str, Any], options: Per
 def _seconds(wait: bool | float) -> float:
     if not wait >= 0:
         raise CallerError(f"wait must be true, false or a number of seconds, not {wait!r}.")
-    return math.inf if wait is True else wait
+    return math.inf if wait is True else float(wait)
