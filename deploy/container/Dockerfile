@@ -3,17 +3,19 @@ ARG PYTHON_IMAGE=python:3.13-slim
 
 FROM ${PYTHON_IMAGE} AS tools
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
-COPY deploy/requirements/build.lock /source/
+COPY requirements.lock /source/
+COPY deploy/packages.py /source/deploy/
 RUN python -m venv /opt/build \
+    && python /source/deploy/packages.py list build >/source/build.lock \
     && /opt/build/bin/pip install --require-hashes --only-binary :all: -r /source/build.lock \
     && python -m venv --without-pip /opt/acp
 
 # The dependencies and the project are separate layers, so a change to the source rebuilds only the small one.
 FROM tools AS dependencies
-# The lock file in deploy/requirements. `monitor` adds the packages of the `models` profile and of the LLM judge.
+# The package set in requirements.lock. `monitor` adds the packages of the `models` profile and of the LLM judge.
 ARG LOCK=runtime
-COPY deploy/requirements/${LOCK}.lock /source/
-RUN /opt/build/bin/pip --python /opt/acp/bin/python install --require-hashes --only-binary :all: -r /source/${LOCK}.lock
+RUN python /source/deploy/packages.py list ${LOCK} >/source/${LOCK}.lock \
+    && /opt/build/bin/pip --python /opt/acp/bin/python install --require-hashes --only-binary :all: -r /source/${LOCK}.lock
 
 FROM tools AS project
 WORKDIR /source

@@ -19,8 +19,8 @@ Usage: $0 [--lock runtime|monitor] [--no-restart]
 
 Install or upgrade Agent Consensus, and restart the services that run an older release.
 
-  --lock NAME    Lock file in deploy/requirements. "monitor" adds the packages of the monitor's models and of
-                 its LLM judge. Default: the lock file of the installed release, or "runtime".
+  --lock NAME    Package set in requirements.lock. "monitor" adds the packages of the monitor's models and of
+                 its LLM judge. Default: the package set of the installed release, or "runtime".
   --no-restart   Leave the running services on their current release.
 
 The packages in $EXTRA_REQUIREMENTS, such as a Python policy, are also installed if that file exists.
@@ -34,7 +34,7 @@ fail() { say "error: $*"; exit 1; }
 check_host() {
     [ "$(id -u)" = 0 ] || fail "The installation needs root. Run the script with sudo."
     [ -d /run/systemd/system ] || fail "This host does not run systemd. See deploy/docs/operate/compose.md for containers."
-    [ -f "$LOCK_FILE" ] || fail "$LOCK_FILE does not exist. Specify --lock runtime or --lock monitor."
+    case $LOCK in runtime | monitor) ;; *) fail "Unknown package set $LOCK. Specify --lock runtime or --lock monitor." ;; esac
     "$PYTHON" -I -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null ||
         fail "$PYTHON is not Python 3.11 or newer with venv. On Debian and Ubuntu, run: apt install python3-venv"
     # The services cannot read home directories, where tools such as uv and pyenv keep their interpreters.
@@ -53,6 +53,9 @@ check_host() {
     done
 }
 
+# Prints a package set of requirements.lock as a requirements file with hashes.
+locked() { "$PYTHON" -I "$SOURCE/deploy/packages.py" list "$1"; }
+
 # Prints the version, followed by a digest of everything that goes into the release.
 release_name() {
     version=$(sed -n 's/^version = "\(.*\)"$/\1/p' "$SOURCE/pyproject.toml")
@@ -62,7 +65,7 @@ release_name() {
             find pyproject.toml src/agent_consensus src/replication deploy/systemd \
                 -name __pycache__ -prune -o -type f -print0 |
                 LC_ALL=C sort -z | xargs -0 sha256sum
-            cat "$LOCK_FILE"
+            locked "$LOCK"
             [ ! -f "$EXTRA_REQUIREMENTS" ] || cat "$EXTRA_REQUIREMENTS"
             echo "$PYTHON"
         } | sha256sum | cut -c 1-12
@@ -82,15 +85,17 @@ build_release() {
     cp "$SOURCE/pyproject.toml" "$SOURCE/README.md" "$WORK/source"
     cp -R "$SOURCE/src/agent_consensus" "$SOURCE/src/replication" "$WORK/source/src"
     "$PYTHON" -I -m venv "$WORK/build"
-    pip install --require-hashes --only-binary :all: -r "$SOURCE/deploy/requirements/build.lock"
+    locked build >"$WORK/build.lock"
+    locked "$LOCK" >"$WORK/release.lock"
+    pip install --require-hashes --only-binary :all: -r "$WORK/build.lock"
     pip wheel --no-deps --no-build-isolation --no-index --wheel-dir "$WORK" "$WORK/source"
 
     "$PYTHON" -I -m venv --without-pip "$RELEASE"
-    pip --python "$RELEASE/bin/python" install --require-hashes --only-binary :all: -r "$LOCK_FILE"
+    pip --python "$RELEASE/bin/python" install --require-hashes --only-binary :all: -r "$WORK/release.lock"
     pip --python "$RELEASE/bin/python" install --no-deps --no-index "$WORK"/*.whl
     if [ -f "$EXTRA_REQUIREMENTS" ]; then
         # The extra packages cannot change the version of a locked package.
-        grep -o '^[A-Za-z0-9._-]*==[^ ;]*' "$LOCK_FILE" >"$WORK/constraints.txt"
+        grep -o '^[A-Za-z0-9._-]*==[^ ;]*' "$WORK/release.lock" >"$WORK/constraints.txt"
         pip --python "$RELEASE/bin/python" install -c "$WORK/constraints.txt" -r "$EXTRA_REQUIREMENTS"
     fi
     chmod -R u+rwX,go=rX "$RELEASE"
@@ -181,7 +186,6 @@ while [ $# -gt 0 ]; do
     shift
 done
 LOCK=${LOCK:-$(cat "$CURRENT/lock" 2>/dev/null || echo runtime)}
-LOCK_FILE=$SOURCE/deploy/requirements/$LOCK.lock
 
 check_host
 cd /

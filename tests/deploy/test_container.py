@@ -1,4 +1,4 @@
-"""Static checks of the deployment's lock files, the Dockerfile and the Compose file. tests/engines runs them."""
+"""Static checks of the Dockerfile and the Compose file. tests/engines runs them."""
 
 from __future__ import annotations
 
@@ -21,48 +21,13 @@ ROOT = Path(__file__).parents[2]
 DEPLOY = ROOT / "deploy"
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PROJECT = PYPROJECT["project"]
-EXTRAS = PROJECT["optional-dependencies"]
 DOCKERFILE = (DEPLOY / "container" / "Dockerfile").read_text()
 NODES = ["node-1", "node-2", "node-3", "node-4"]
-
-
-def read_lock(path: Path) -> dict[tuple[str, str], set[str]]:
-    """Return the hashes of each name and version in a lock file."""
-    lines = re.sub(r"\\\n", "", path.read_text()).splitlines()
-    entries = [line for line in lines if line.strip() and not line.lstrip().startswith("#")]
-    return {
-        (entry.partition("==")[0], entry.partition("==")[2].split()[0]): set(re.findall(r"--hash=(\S+)", entry))
-        for entry in entries
-    }
-
-
-def names_of(requirements: list[str]) -> set[str]:
-    return {re.split(r"[\[=<>]", requirement)[0] for requirement in requirements}
 
 
 @pytest.fixture(scope="module")
 def services() -> dict[str, dict[str, Any]]:
     return dict(yaml.safe_load((DEPLOY / "compose" / "compose.yaml").read_text())["services"])
-
-
-@pytest.mark.parametrize(
-    ("name", "requirements"),
-    [
-        ("runtime", PROJECT["dependencies"] + EXTRAS["notify"]),
-        ("monitor", PROJECT["dependencies"] + EXTRAS["notify"] + EXTRAS["models"] + EXTRAS["judge"]),
-        ("build", PYPROJECT["build-system"]["requires"]),
-    ],
-)
-def test_deployment_lock_pins_its_requirements_to_tested_versions(name: str, requirements: list[str]) -> None:
-    lock = read_lock(DEPLOY / "requirements" / f"{name}.lock")
-    tested = read_lock(ROOT / "requirements.lock")
-    if name == "monitor":
-        tested = read_lock(ROOT / "tests" / "frameworks" / "requirements.lock") | tested
-    assert all(lock.values())
-    assert [pin for pin, hashes in lock.items() if hashes != tested.get(pin)] == [], "run `make lock`"
-    locked_names = {package for package, _ in lock}
-    assert names_of(requirements) <= locked_names, "run `make lock`"
-    assert locked_names & names_of(EXTRAS["dev"]) <= {"griffelib", "markdown-it-py"}  # For Pydantic AI and rich.
 
 
 def test_dockerfile_installs_only_hashed_or_local_packages_and_runs_as_non_root() -> None:

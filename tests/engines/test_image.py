@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator
 
 import pytest
+from deploy import packages
 from tests.engines.lab import Host, wait_until
 from tests.engines.lab.commands import ROOT
 
@@ -50,7 +51,7 @@ def test_image_runs_the_given_command_and_has_labels(docker: Host) -> None:
 def test_image_has_only_locked_packages_with_bytecode_and_no_writable_code(docker: Host) -> None:
     contents = json.loads(docker.run(f"{RUN} python -", stdin=INSPECT).stdout)
     installed = {(re.sub("[_.]", "-", name.lower()), version) for name, version in contents["packages"].items()}
-    lock = (ROOT / "deploy" / "requirements" / "runtime.lock").read_text()
+    lock = packages.locked("runtime")
     assert installed - set(re.findall(r"^(\S+)==(\S+)", lock, re.MULTILINE)) == {("agent-consensus", __version__)}
     assert "apprise" in contents["packages"]
     assert (contents["uncompiled"], contents["writable"], contents["user"]) == ([], [], 10001)

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import NoReturn
 
 import pytest
+from deploy import packages
 
 ROOT = Path(__file__).resolve().parents[2]
 ALLOWED_AT_TOP = {
@@ -145,20 +146,6 @@ def configured_index_hosts() -> set[str]:
     return set(re.findall(r"https?://(?:[^@/\s']*@)?([A-Za-z0-9.-]+\.[A-Za-z0-9-]+)", settings))
 
 
-def test_lock_file_pins_every_dependency_with_hashes() -> None:
-    lock = (ROOT / "requirements.lock").read_text()
-    entries = re.findall(r"^([a-z0-9.-]+)==\S+(?: ;[^\\\n]+)?((?: \\\n    --hash=sha256:[0-9a-f]{64})*)$", lock, re.M)
-    pinned = {name for name, hashes in entries if hashes}
-    # A package appears twice if its version depends on the Python version.
-    assert sum(bool(hashes) for _, hashes in entries) == len(re.findall("^[a-z]", lock, re.M))
-    assert pinned >= {re.split("[=<>~ ;]", requirement)[0] for requirement in requirements()}
-
-
-def requirements() -> list[str]:
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    return [*project["dependencies"], *project["optional-dependencies"]["dev"]]
-
-
 def test_every_runtime_dependency_has_lower_bound() -> None:
     # `make floors` uses the same pattern to pin each dependency to its lower bound.
     runtime = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
@@ -167,7 +154,7 @@ def test_every_runtime_dependency_has_lower_bound() -> None:
 
 def test_generated_protobuf_version_matches_lower_bound() -> None:
     # Generated code cannot be imported by a protobuf runtime that is older than its generator.
-    floors = dict(re.findall(r"^([a-z-]+)>=([0-9.]+)", "\n".join(requirements()), re.M))
+    floors = dict(re.findall(r"^([a-z-]+)>=([0-9.]+)", "\n".join(packages.declared("runtime")), re.M))
     generated = "".join(path.read_text() for path in (ROOT / "src/replication/v1").glob("*_pb2*.py"))
 
     assert set(re.findall(r"^# Protobuf Python Version: (.*)", generated, re.M)) == {floors["protobuf"]}

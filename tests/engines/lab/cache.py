@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from deploy import packages
 from tests.engines.lab import machine
 from tests.engines.lab.commands import ROOT, locked, run
 
@@ -28,7 +29,7 @@ CONDA_PACKAGES: Final = (
     *(f"kubernetes-{part}=1.34.3" for part in ("client", "node", "server")),
     *("coredns=1.8.4", "kubernetes-helm=4.2.0", "pip", f"python={PYTHON_VERSION}"),
 )
-LOCKS: Final = tuple(ROOT / "deploy" / "requirements" / name for name in ("build.lock", "runtime.lock"))
+REQUIREMENTS: Final = packages.locked("build") + packages.locked("runtime")
 DOWNLOAD_SECONDS: Final = 1800
 
 PRIVATE_MOUNTS: Final = ("unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
@@ -69,7 +70,7 @@ class Cache:
             self._ensure(self.programs, [str(self.programs), *CONDA_PACKAGES], self._install_programs)
             self._ensure(self.base, base_inputs, self._install_base)
             self._ensure(self.host, [*base_inputs, *HOST_PACKAGES], self._install_host)
-            self._ensure(self.wheels, [lock.read_text(encoding="utf-8") for lock in LOCKS], self._download_wheels)
+            self._ensure(self.wheels, [REQUIREMENTS], self._download_wheels)
 
     def _ensure(self, part: Path, inputs: list[str], create: Callable[[], None]) -> None:
         """Create a part unless its stamp shows that it was completely created from the same inputs."""
@@ -111,7 +112,9 @@ class Cache:
         # pip evaluates the markers in a lock file for its own interpreter, so it needs the hosts' Python version.
         pip = [str(self.programs / "bin" / "python"), "-m", "pip", "download", "--no-cache-dir"]
         options = ["--only-binary=:all:", "--require-hashes", f"--dest={self.wheels}"]
-        _download("the locked wheels", *pip, *options, *(f"--requirement={lock}" for lock in LOCKS))
+        requirements = self.wheels.with_suffix(".txt")
+        requirements.write_text(REQUIREMENTS, encoding="utf-8")
+        _download("the locked wheels", *pip, *options, f"--requirement={requirements}")
 
 
 def _download(description: str, *command: str) -> None:

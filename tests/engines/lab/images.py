@@ -10,7 +10,7 @@ import subprocess
 import tomllib
 from typing import Final
 
-from tests.engines.lab.cache import LOCKS, PYTHON_VERSION, Cache
+from tests.engines.lab.cache import PYTHON_VERSION, REQUIREMENTS, Cache
 from tests.engines.lab.commands import ROOT, wait_until
 from tests.engines.lab.hosts import WHEELS_HOST, WHEELS_URL, Host
 
@@ -74,5 +74,5 @@ def _inputs_digest() -> str:
     """Return a digest of the image's inputs other than `src/`."""
     directories = [ROOT / "deploy" / "container", ROOT / "deploy" / "examples" / "executors"]
     files = [path for directory in directories for path in sorted(directory.iterdir()) if path.is_file()]
-    contents = [path.read_bytes() for path in (*files, *LOCKS, ROOT / ".dockerignore", ROOT / "pyproject.toml")]
-    return hashlib.sha256(b"\0".join(contents)).hexdigest()[:12]
+    contents = [path.read_bytes() for path in (*files, ROOT / ".dockerignore", ROOT / "pyproject.toml")]
+    return hashlib.sha256(b"\0".join([*contents, REQUIREMENTS.encode()])).hexdigest()[:12]
