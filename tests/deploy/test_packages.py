@@ -63,7 +63,11 @@ def publish(index: Path) -> str:
 @pytest.mark.parametrize("is_hash_correct", [True, False])
 @pytest.mark.parametrize("settings", ["index-url = file://{index}", "no-index = true\nfind-links = {index}/sample"])
 def test_install_uses_the_mirror_of_pip_and_enforces_hashes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, not_run: Callable[[str], None], settings: str, is_hash_correct: bool
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    not_run: Callable[[str], None],
+    settings: str,
+    is_hash_correct: bool,
 ) -> None:
     directory = Path(sys.prefix).parent / ".venv-uv"
     if not directory.exists():

@@ -9,7 +9,6 @@ from collections.abc import Iterator
 import pytest
 from deploy import packages
 from tests.engines.lab import Host, wait_until
-from tests.engines.lab.commands import ROOT
 
 from replication import __version__
 

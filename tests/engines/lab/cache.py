@@ -12,7 +12,7 @@ from typing import Final
 
 from deploy import packages
 from tests.engines.lab import machine
-from tests.engines.lab.commands import ROOT, locked, run
+from tests.engines.lab.commands import locked, run
 
 DEBIAN_RELEASE: Final = "trixie"
 PYTHON_VERSION: Final = "3.13"

@@ -106,14 +106,14 @@ class Host:
         return directory
 
     def refresh_source(self, environment: str) -> None:
-        """Replace the package in a virtual environment with the working tree's. Services need a restart afterwards."""
+        """Replace the packages in a virtual environment with the working tree's. Services need a restart afterwards."""
         script = """
             cd lib/python3*/site-packages
-            rm -rf replication
+            rm -rf agent_consensus replication
             tar -x --no-same-owner --strip-components=1
-            python3 -m compileall -q replication
+            python3 -m compileall -q agent_consensus replication
         """
-        self.run(script, cwd=environment, stdin=_archive("src/replication"))
+        self.run(script, cwd=environment, stdin=_archive("src/agent_consensus", "src/replication"))
 
     def power_on(self) -> None:
         """Start the host, and wait until it has booted."""
@@ -180,10 +180,10 @@ class Host:
         run("chmod", "-R", "u=rwX,go=rX", self._disk / "upper")
 
 
-def _archive(path: str) -> bytes:
-    """Return a tar archive of the tracked and the new files below a path of the working tree."""
+def _archive(*paths: str) -> bytes:
+    """Return a tar archive of the tracked and the new files below some paths of the working tree."""
     git = ["git", "-c", f"safe.directory={ROOT}", "-C", str(ROOT)]
-    listed = run(*git, "ls-files", "-z", "--cached", "--others", "--exclude-standard", path).stdout.split("\0")
+    listed = run(*git, "ls-files", "-z", "--cached", "--others", "--exclude-standard", *paths).stdout.split("\0")
     names = "\0".join(name for name in listed if name and (ROOT / name).exists())
     command = ["tar", "-c", "-C", str(ROOT), "--ignore-failed-read", "--null", "--files-from=-"]
     result = subprocess.run(command, input=names.encode(), capture_output=True, check=False)

@@ -27,15 +27,17 @@ REGISTRY_CONFIG: Final = {
     "http": {"addr": ":5000"},
 }
 
+SITE_PACKAGES: Final = f"/opt/acp/lib/python{PYTHON_VERSION}/site-packages"
 SOURCE_LAYER: Final = f"""
 FROM {{base}}
 USER 0
-RUN rm -r /opt/acp/lib/python{PYTHON_VERSION}/site-packages/replication
-COPY src/replication /opt/acp/lib/python{PYTHON_VERSION}/site-packages/replication
-RUN python -m compileall -q /opt/acp/lib/python{PYTHON_VERSION}/site-packages/replication
+RUN cd {SITE_PACKAGES} && rm -r agent_consensus replication
+COPY src/agent_consensus {SITE_PACKAGES}/agent_consensus
+COPY src/replication {SITE_PACKAGES}/replication
+RUN python -m compileall -q {SITE_PACKAGES}/agent_consensus {SITE_PACKAGES}/replication
 USER {{user}}
 """
-"""The Dockerfile that replaces only the project's package in an image."""
+"""The Dockerfile that replaces only the project's packages in an image."""
 
 
 def start_docker(workstation: Host, cache: Cache) -> None:
