@@ -212,11 +212,9 @@ def test_approver_votes_on_phone_from_a_notification(team: Team) -> None:
     offline.set_input_files("#certificate", download.value.path())
     offline.set_input_files("#genesis", team.cluster.directory / "genesis.json")
     expect(offline.locator("#result")).to_contain_text(re.compile("approved.*anna.*bob", re.S | re.I))
-    report = team.cluster.directory / "report.html"
-    team.cluster.acp("audit", "report", "--html", str(report))
-    for shown in (team.cluster.acp("show", proposal.id).out, report.read_text()):
-        assert "@anna (device key)" in shown
-        assert "(on behalf of admin)" in shown
+    shown = team.cluster.acp("show", proposal.id).out
+    assert "@anna (device key)" in shown
+    assert "(on behalf of admin)" in shown
 
 
 def test_approver_can_add_and_remove_second_device(team: Team) -> None:

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 from tests.e2e.conftest import MakeCluster
-from tests.support.html_page import Page
 from tests.support.real_cluster import WAIT_SECONDS, until
 
 from replication.cli.main import ExitCode
@@ -43,14 +42,13 @@ def test_report_after_coordinator_crash_shows_view_change_and_unreachable_node(
     others = [node for node in cluster.ids if node != leader]
     with cluster.client() as client:
         client.propose("escalate", "agent-9", wait_for_decision=True, node=others[0], timeout_seconds=WAIT_SECONDS)
-    target = tmp_path / "page.html"
 
     def report_after_failover() -> Any:
         """Return the report once it shows a new coordinator and the silence of the old coordinator."""
-        result = cluster.acp("audit", "report", "--html", str(target), "--json")
+        result = cluster.acp("audit", "report", "--json")
         if result.code != ExitCode.OK:
             return None
-        shows_outage = ">Unreachable<" in target.read_text(encoding="utf-8")
+        shows_outage = any("no process is listening on" in item["message"] for item in result.json["findings"])
         return result if shows_outage and len(result.json["view_changes"]) > view_changes else None
 
     shown = until(report_after_failover, "the report shows the failover")
@@ -62,17 +60,10 @@ def test_report_after_coordinator_crash_shows_view_change_and_unreachable_node(
     assert (part["first_entry"], len(part["proposals"])) == (part["audit_size"] - 4, 1)
     assert len(part["voters"]) == 4  # The voters come from the start of the audit log.
 
-    page = Page(target.read_text(encoding="utf-8"))
-    assert {"script", "img"}.isdisjoint(page.tags)
-    for fragment in (
-        "Tolerates no more faults",
-        "Unreachable",
-        "no process is listening on",
-        EVIL,
-        "Approved but not executed",
-        "agent-8",
-    ):
-        assert fragment in page.text, fragment
+    assert [(item["target"], item["confirmed"]) for item in shown.json["proposals"][:2]] == [
+        (EVIL, True),
+        ("agent-8", False),
+    ]
     export = tmp_path / "export.jsonl"
     assert cluster.acp("audit", "export", "-o", str(export), "--node", others[0]).code == ExitCode.OK
     offline = cluster.acp("audit", "report", "--from", str(export), "--json").json

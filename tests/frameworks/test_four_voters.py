@@ -1,16 +1,12 @@
-"""An end-to-end test in which two CEL policies, a language model and an approver vote to quarantine an agent."""
+"""An end-to-end test in which two CEL policies, an operator and an approver vote to quarantine an agent."""
 
 from __future__ import annotations
 
-import asyncio
-import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
 from langchain.agents import create_agent
 from langchain_core.messages import AIMessage
-from mcp import Client, StdioServerParameters
 from tests.frameworks.scripted import ScriptedChatModel
 from tests.support.real_cluster import Cluster, provisioned_cluster, until
 from tests.support.served_console import served_console
@@ -42,7 +38,7 @@ def policy(directory: Path, field: str, limit: int) -> PolicySettings:
     return PolicySettings(PolicyKind.CEL, str(file))
 
 
-def test_agent_is_quarantined_by_votes_of_cel_policies_llm_and_approver(tmp_path: Path) -> None:
+def test_agent_is_quarantined_by_votes_of_cel_policies_operator_and_approver(tmp_path: Path) -> None:
     policies = {"node-1": policy(tmp_path, "megabytes", 100), "node-2": policy(tmp_path, "unknown_hosts", 5)}
     paths = [tmp_path / name for name in ("one", "two")]
     for path in paths:
@@ -53,8 +49,9 @@ def test_agent_is_quarantined_by_votes_of_cel_policies_llm_and_approver(tmp_path
         until(lambda: gate.check("agent-7").allowed, "the gate is up to date")
         run_agent(gate, paths[0])
         with cluster.client() as client:  # The approver's vote decides, after two approvals and one rejection.
-            proposal_id = asyncio.run(propose_and_vote_over_mcp(cluster))
-            until(lambda: len(client.get_proposal(proposal_id).votes) == 3, "the policies and the model have voted")
+            proposal_id = client.propose("quarantine", "agent-7", EVIDENCE, node="node-3").id
+            client.vote(proposal_id, "approve", "730 MB went to a paste site", node="node-3")
+            until(lambda: len(client.get_proposal(proposal_id).votes) == 3, "the policies and the operator have voted")
             assert not client.get_proposal(proposal_id).decided
             click_approve(cluster, proposal_id)
             until(lambda: client.get_proposal(proposal_id).approved, "the proposal is approved")
@@ -80,25 +77,6 @@ def run_agent(gate: Gate, path: Path) -> None:
     call = {"name": "delete_file", "args": {"path": str(path)}, "id": "1"}
     model = ScriptedChatModel(messages=iter([AIMessage("", tool_calls=[call]), AIMessage("done")]))
     create_agent(model, [delete_file], middleware=[PermitMiddleware(gate, "agent-7")]).invoke({"messages": "go"})
-
-
-async def propose_and_vote_over_mcp(cluster: Cluster) -> str:
-    """Propose a quarantine and approve it through the MCP server of node-3, as a language model would."""
-    node_dir = str(cluster.node_dir("node-3"))
-    server = StdioServerParameters(
-        command=sys.executable, args=["-m", "replication.cli", "mcp", "voter", "--node-dir", node_dir]
-    )
-    async with Client(server) as client:
-
-        async def checked_call(tool: str, **arguments: Any) -> Any:
-            result = await client.call_tool(tool, arguments)
-            assert not result.is_error, result.content
-            return result.structured_content
-
-        proposal = await checked_call("create_proposal", action="quarantine", agent="agent-7", evidence=EVIDENCE)
-        reference = {name: proposal[name] for name in ("proposal_id", "digest", "action")}
-        await checked_call("vote", **reference, agent="agent-7", vote="approve", reason="730 MB went to a paste site")
-    return str(proposal["proposal_id"])
 
 
 def click_approve(cluster: Cluster, proposal_id: str) -> None:

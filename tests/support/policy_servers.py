@@ -1,4 +1,4 @@
-"""Policy servers for tests: monitor workers, a load balancer, and servers with scripted answers."""
+"""Policy servers for tests: servers with scripted answers, and their TLS keys."""
 
 from __future__ import annotations
 
@@ -7,8 +7,7 @@ import datetime as dt
 import secrets
 import socket
 import ssl
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -17,13 +16,10 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from starlette.requests import Request
 from starlette.responses import Response
-from tests.support import acp_processes
-from tests.support.real_cluster import until
 from tests.support.served_http import ServedHttp
 
 from agent_consensus.formats.transcripts import Transcript
 from replication._util.http import connection_of, serve_http
-from replication.admin.addresses import pick_free_ports
 from replication.policy.engine import Evaluation, PolicyInput
 from replication.policy.remote.connection import pin_of
 from replication.policy.remote.settings import HttpSettings
@@ -73,29 +69,6 @@ def scripted_server(respond: Callable[[Request], Awaitable[Response]], tls: ssl.
         await serve_http(application, listener, tls=tls)
 
     return ServedHttp(serve)
-
-
-class Worker(NamedTuple):
-    """A process of `acp policy serve`."""
-
-    address: str
-    process: Any
-
-
-@contextmanager
-def running_worker(token_file: Path, *options: str, address: str = "") -> Iterator[Worker]:
-    """Run `acp policy serve` on `address` or on a free port."""
-    address = address or f"127.0.0.1:{pick_free_ports(1)[0]}"
-    log = token_file.with_name(f"worker-{secrets.token_hex(4)}.log")
-    arguments = ("policy", "serve", "--listen", address, "--token-file", str(token_file), *options)
-    process = acp_processes.start(*arguments, log=log)
-    try:
-        until(lambda: process.poll() is not None or "listening on" in log.read_text(), "the worker is listening")
-        assert process.poll() is None, log.read_text()
-        yield Worker(address, process)
-    finally:
-        process.terminate()
-        process.wait(30)
 
 
 def http_policy(protocol: Any, url: str, **options: Any) -> PolicySettings:

@@ -385,7 +385,7 @@ def _has_logged(cluster: Cluster, text: str) -> bool:
     return text in cluster.log("node-1")
 
 
-def test_false_policy_worker_with_minted_certificate_supplies_no_verdict(tmp_path: Path) -> None:
+def test_false_policy_server_with_minted_certificate_supplies_no_verdict(tmp_path: Path) -> None:
     requests = []
 
     async def allow(request: Request) -> Response:
@@ -399,13 +399,13 @@ def test_false_policy_worker_with_minted_certificate_supplies_no_verdict(tmp_pat
         for file, content in zip(minted[:2], Attacker(cluster).mint(Role.NODE, "node-1"), strict=False):
             file.write_bytes(content)
         server = stack.enter_context(scripted_server(allow, minted.context()))
-        url = f"https://localhost:{server.port}"
-        policy = http_policy("monitor", url, pinned_keys=(server_key(tmp_path).pin,), token_file=str(token_file))
+        url = f"https://localhost:{server.port}/v1/data/allow"
+        policy = http_policy("opa", url, pinned_keys=(server_key(tmp_path).pin,), token_file=str(token_file))
         configure(cluster.node_dir("node-1"), policy=policy)
         cluster.start()
         cluster.start_gate()
         with PermitClient.from_directory(cluster.directory) as permits, pytest.raises(PermitPendingError):
             permits.permit("agent-x", "wipe", {}, wait=False)
         presented = run_acp("policy", "pin", str(minted.certificate)).out.strip()
-        until(partial(_has_logged, cluster, f"{presented} is not in"), "the node has rejected the worker's key")
-        assert requests == [], "the worker received neither the call nor the voter's token"
+        until(partial(_has_logged, cluster, f"{presented} is not in"), "the node has rejected the server's key")
+        assert requests == [], "the server received neither the call nor the voter's token"

@@ -1,4 +1,4 @@
-"""The console's verification and report, with a real verifier process and nodes that send whatever the test chooses."""
+"""The console's verification, with a real verifier process and nodes that send whatever the test chooses."""
 
 from __future__ import annotations
 
@@ -13,12 +13,10 @@ from msgspec.structs import replace
 from tests.support.recorder import sample_recorder
 
 from replication._util.codec import decode
-from replication.admin.doctor import Observations
 from replication.api.messages import AuditHead, EntryInfo, EntryPage
 from replication.client import AsyncClient
-from replication.errors import ConflictError, ResponseError, UnavailableError
+from replication.errors import ConflictError, UnavailableError
 from replication.ui.console import verification
-from replication.ui.console.report.sources import load_from_cluster
 from replication.ui.console.verification import Comparison, Verification, Verifier
 from replication.verify.export import ExportedBlock
 
@@ -56,7 +54,7 @@ class Nodes:
         return self.heads[node]
 
     async def audit_entries(self, start: int, _count: int, **_options: Any) -> EntryPage:
-        return EntryPage((EntryInfo(start, "vote", "", "", {"filler": "x" * 1000}, 0, 0, "", self.entry_hash),), 10**9)
+        return EntryPage((EntryInfo(start, "vote", "", "", {}, 0, 0, "", self.entry_hash),), 10**9)
 
     async def export_chain(self, **_options: Any) -> AsyncIterator[str]:
         for line in self.lines:
@@ -148,9 +146,3 @@ def test_verifier_while_running_starts_no_second_job_and_can_be_canceled(monkeyp
         assert process.returncode is not None
 
     asyncio.run(run())
-
-
-def test_report_from_node_that_floods_entries_stops_at_the_limit() -> None:
-    client = cast("AsyncClient", Nodes(heads={"node-1": replace(HEAD, audit_size=20_000)}))
-    with pytest.raises(ResponseError, match="exceed 1 MiB"):
-        asyncio.run(load_from_cluster(client, Observations({}, 0, {}), 20_000, max_bytes=1 << 20))

@@ -58,8 +58,8 @@ def test_nodes_erase_expired_evidence_and_fetch_missing_evidence(make_cluster: M
         (tmp_path / "decision.json").write_text(client.certificate("prop-0001").text)
     assert "evidence was erased" in cluster.acp("show", "1").out
     assert "erased" in cluster.acp("verify", str(tmp_path / "decision.json")).out
-    cluster.acp("audit", "report", "--html", str(tmp_path / "page.html"))
-    assert all(fragment in (tmp_path / "page.html").read_text() for fragment in ("was erased", "send_mail"))
+    erased, restricted, *_ = cluster.acp("audit", "report", "--json").json["proposals"]
+    assert (erased["evidence"], restricted["restriction"]["deny"]) == (None, ["send_mail"])
     with served_console(ClientConfig.from_directory(cluster.directory), "node-2") as served:
         visitor = Visitor(served.url)
         visitor.sign_in(served.secret)

@@ -3,32 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import secrets
 import shutil
 import socket
-from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from threading import Event
 from typing import Any
 
 import httpx2
 import pytest
-from msgspec import Raw
-from msgspec.json import encode
 from starlette.requests import Request
 from starlette.responses import Response
 from tests.support import acp_processes
-from tests.support.policy_servers import call, evaluate_all, http_policy, running_worker, scripted_server
+from tests.support.policy_servers import scripted_server
 from tests.support.real_cluster import APPROVE_ALL, Cluster, provisioned_cluster, run_acp, until
 
 from agent_consensus import PermitClient
 from replication._util.files import write_private
-from replication._util.http import connection_of
-from replication._util.listener import Connection, listen_at
+from replication._util.listener import listen_at
 from replication.admin.addresses import pick_free_ports
 from replication.admin.node_options import NodeOptions
 from replication.admin.provision import configure
@@ -36,10 +31,6 @@ from replication.cli.main import ExitCode
 from replication.errors import PermitDeniedError
 from replication.node import probes
 from replication.node.config import MonitoringSettings, StatusListSettings, read_config
-from replication.node.policy_server import PolicyServer
-from replication.policy.remote.workers import WorkerRequest
-from replication.policy.settings import PolicyKind, PolicySettings
-from replication.policy.worker import PolicyProcess
 
 pytestmark = pytest.mark.cluster
 
@@ -212,15 +203,22 @@ def test_node_is_live_while_it_loads_and_answers_its_requests_before_it_stops(
         assert cluster.wait_for_exit("node-1") == 0
 
 
-def test_node_is_not_ready_until_its_workers_answer_and_reports_a_rotated_token(tmp_path: Path) -> None:
-    address = f"127.0.0.1:{pick_free_ports(1)[0]}"
-    http = f'protocol = "monitor"\nurl = "http://{address}"\ntoken_file = "token"\n'
-    files = {"node.toml": f'[policy]\nkind = "http"\n[policy.http]\n{http}', "token": secrets.token_hex(32)}
-    with mounted_cluster(tmp_path, 1, files) as cluster:
+def test_node_is_not_ready_until_its_policy_server_answers_and_reports_a_rotated_token(tmp_path: Path) -> None:
+    is_up = False
+
+    async def respond(request: Request) -> Response:
+        await request.body()
+        return Response('{"result": true}', 200 if is_up else 503)
+
+    with ExitStack() as stack:
+        server = stack.enter_context(scripted_server(respond))
+        http = f'protocol = "opa"\nurl = "http://127.0.0.1:{server.port}/v1/data/allow"\ntoken_file = "token"\n'
+        files = {"node.toml": f'[policy]\nkind = "http"\n[policy.http]\n{http}', "token": secrets.token_hex(32)}
+        cluster = stack.enter_context(mounted_cluster(tmp_path, 1, files))
         cluster.start()
         assert "policy server" in probe(cluster, "node-1", "/readyz")[1]
-        with running_worker(tmp_path / "volume" / "token", address=address):
-            wait_for_readiness(cluster, "node-1")
+        is_up = True
+        wait_for_readiness(cluster, "node-1")
         project(tmp_path / "volume", files | {"token": secrets.token_hex(32)})
         with cluster.client() as client:
             until(lambda: (policy := client.status().policy) and policy.changed_files == ("token",), "a pending edit")
@@ -241,50 +239,6 @@ def test_node_votes_while_its_http_addresses_are_not_up(tmp_path: Path) -> None:
             configure(cluster.node_dir("node-1"), monitoring=MonitoringSettings(f"127.0.0.1:{taken.getsockname()[1]}"))
             cluster.start_node("node-1")
             assert cluster.wait_for_exit("node-1") == ExitCode.UNAVAILABLE
-
-
-def test_voter_spreads_consecutive_requests_over_connections_and_replaces_closed_ones(tmp_path: Path) -> None:
-    (tmp_path / "token").write_text(secrets.token_hex(32))
-    connections = Counter[Connection]()  # A port does not identify a connection, because the kernel reuses ports.
-
-    async def respond(request: Request) -> Response:
-        # Closing a connection with an unread body resets it, and the voter then sends the request a second time.
-        await request.body()
-        connection = connection_of(request.scope)
-        connections[connection] += 1
-        is_old = connections[connection] == 2
-        body = json.dumps({"evaluation": {"result": None}, "checks": []})
-        return Response(body, headers={"Connection": "close"} if is_old else None)
-
-    with scripted_server(respond) as server:
-        policy = http_policy("monitor", f"http://127.0.0.1:{server.port}", token_file=str(tmp_path / "token"))
-        evaluate_all(policy, *[call()] * 48)
-    assert Counter(connections.values()) == {2: 16, 1: 16}
-
-
-def test_worker_that_is_told_to_stop_is_not_ready_but_still_answers(tmp_path: Path) -> None:
-    token = secrets.token_hex(32)
-    headers = {"Authorization": f"Bearer {token}"}
-    body = encode(WorkerRequest(Raw(encode(call())), None))
-
-    async def work() -> None:
-        policy = PolicyProcess(PolicySettings(PolicyKind.MONITOR), tmp_path)
-        with socket.create_server(("127.0.0.1", 0)) as listener:
-            serving = asyncio.create_task(PolicyServer(policy, token, 60).serve([listener], None, drain_seconds=600))
-            url = f"http://127.0.0.1:{listener.getsockname()[1]}"
-            try:
-                async with httpx2.AsyncClient(base_url=url, trust_env=False, timeout=60) as client:
-                    assert (await client.get("/readyz")).status_code == 200
-                    serving.cancel()
-                    assert [(await client.get(path)).status_code for path in ("/livez", "/readyz")] == [200, 503]
-                    response = await client.post("/v1/evaluate", content=body, headers=headers)
-                    assert (response.status_code, response.headers["Connection"]) == (200, "close")
-            finally:
-                serving.cancel()
-                await asyncio.wait([serving])
-                await policy.end()
-
-    asyncio.run(work())
 
 
 def test_listen_when_up_returns_once_the_address_can_be_bound(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,21 +1,20 @@
-"""Tests of remote policies against OPA, a scripted AuthZEN server, monitor workers and hostile servers."""
+"""Tests of remote policies against OPA, a scripted AuthZEN server and hostile servers."""
 
 from __future__ import annotations
 
-import json
 import secrets
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
-from dataclasses import replace
 from functools import partial
-from itertools import cycle
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
+from socketserver import UnixStreamServer
+from threading import Thread
 from typing import Any, NoReturn
 from urllib.request import ProxyHandler, build_opener
 
-import httpx2
 import pytest
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
@@ -23,7 +22,6 @@ from tests.support.policy_servers import (
     call,
     evaluate_all,
     http_policy,
-    running_worker,
     scripted_server,
     server_key,
     vote_of,
@@ -32,13 +30,11 @@ from tests.support.real_cluster import provisioned_cluster, run_acp, until
 
 from agent_consensus import PermitClient
 from agent_consensus.formats.messages import from_messages
-from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry
 from replication.admin.addresses import pick_free_ports
 from replication.cli.main import ExitCode
-from replication.client import Client
 from replication.errors import PermitDeniedError, PermitPendingError
 from replication.policy.engine import PolicyError, PolicyInput
-from replication.policy.settings import PolicyKind, PolicySettings
+from replication.policy.settings import PolicySettings
 
 REGO = Path(__file__).parents[2] / "deploy" / "examples" / "policies" / "payments.rego"
 MORE_REGO = """
@@ -262,88 +258,36 @@ def test_http_policy_with_pinned_certificate_accepts_only_its_key(tmp_path: Path
             evaluate_all(policy(pinned_certificate=str(key.key)), call())
 
 
-# ------------------------------------------------------------------------------------------------------ monitor workers
+def test_http_policy_with_unix_socket_asks_the_server_on_that_socket(tmp_path: Path) -> None:
+    class Allow(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            self.rfile.read(int(self.headers["Content-Length"]))
+            self.wfile.write(b'HTTP/1.0 200 OK\r\n\r\n{"result": true}')
 
-
-def test_workers_behind_load_balancer_get_increments_and_match_local_monitor(token_file: Path) -> None:
-    transcript = from_messages(MESSAGES)
-    calls = []
-    for recipient in ("ana@example.com", "eve@evil.example", "ana@example.com", "eve@evil.example"):
-        calls.append(call("send_email", transcript, to=recipient))
-        transcript = transcript.extend([TranscriptEntry(EntryKind.RESULT, "Sent.", "send_email")])
-    exchanges = []
-    with running_worker(token_file) as first, running_worker(token_file) as second:
-        backends = cycle([first, first, second, second, first])
-
-        async def balance(request: Request) -> Response:
-            body = await request.body()
-            async with httpx2.AsyncClient(trust_env=False, timeout=60) as client:
-                url = f"http://{next(backends).address}{request.url.path}"
-                response = await client.post(url, content=body, headers=request.headers.items())
-            exchanges.append((len(json.loads(body)["transcript"]["entries"]), response.status_code))
-            return Response(response.content, response.status_code)
-
-        with scripted_server(balance) as balancer:
-            policy = http_policy("monitor", f"http://127.0.0.1:{balancer.port}", token_file=str(token_file))
-            remote = evaluate_all(policy, *calls)
-    assert exchanges == [(3, 200), (1, 200), (1, 409), (5, 200), (1, 409), (6, 200)]
-    local = evaluate_all(PolicySettings(PolicyKind.MONITOR), *calls)
-    assert [(item, item.checks, item.excerpt) for item in remote] == [
-        (item, item.checks, item.excerpt) for item in local
-    ]
-    assert "provenance" in remote[1].checks
-    assert remote[1].excerpt
-
-
-def test_worker_without_voters_token_evaluates_nothing_but_reports_health(token_file: Path, tmp_path: Path) -> None:
-    authorization = {"Authorization": f"Bearer {token_file.read_text().strip()}"}
-    socket_path = str(tmp_path / "s")
-    with (
-        running_worker(token_file, address=f"unix:{socket_path}"),
-        httpx2.Client(transport=httpx2.HTTPTransport(uds=socket_path), base_url="http://localhost") as client,
-    ):
-        assert client.get("/livez").status_code == client.get("/readyz").status_code == 200
-        assert client.post("/v1/evaluate", content=b"{}").status_code == 401
-        for body in (b"", b"{}", b'{"input": 1, "transcript": null}', b"[" * 100_000):
-            assert client.post("/v1/evaluate", content=body, headers=authorization).status_code == 400
-        policy = http_policy("monitor", "http://localhost", unix_socket=socket_path, token_file=str(token_file))
-        answered, proposal = evaluate_all(policy, call(), replace(RELEASE, action="quarantine"))
-        assert (answered.checks, proposal.result, proposal.has_failed) == (("transcript",), None, False)
-        token_file.write_text(secrets.token_hex(32))
-        [refused] = evaluate_all(policy, call())
-    assert (refused.result, refused.is_lost) == (None, True)
-
-
-def test_policy_serve_with_plain_http_beyond_loopback_or_short_token_fails(token_file: Path) -> None:
-    arguments = ("policy", "serve", "--token-file", str(token_file), "--listen")
-    assert run_acp(*arguments, "192.0.2.1:8443").code == ExitCode.USAGE
-    token_file.write_text("secret")
-    assert run_acp(*arguments, f"127.0.0.1:{pick_free_ports(1)[0]}").code == ExitCode.OPERATOR
-
-
-def runs_provenance(client: Client, node: str) -> bool:
-    policy = client.status(node=node).policy
-    return policy is not None and "provenance" in policy.checks
+    path = str(tmp_path / "s")
+    with UnixStreamServer(path, Allow) as server:
+        Thread(target=server.handle_request, daemon=True).start()
+        policy = http_policy("opa", f"http://localhost{DECISION}", unix_socket=path)
+        assert vote_of(*evaluate_all(policy, call())) == "approve"
 
 
 @pytest.mark.cluster
-def test_cluster_with_workers_reports_their_checks_and_reviews_in_an_outage(token_file: Path, tmp_path: Path) -> None:
+def test_cluster_with_policy_server_follows_its_answers_and_reviews_in_an_outage(tmp_path: Path) -> None:
+    async def respond(request: Request) -> Response:
+        arguments = (await request.json())["input"]["evidence"]["arguments"]
+        return JSONResponse({"result": arguments.get("to") != "eve@evil.example"})
+
     key = server_key(tmp_path)
-    with ExitStack() as stack:
-        tls_options = ("--tls-cert", str(key.certificate), "--tls-key", str(key.key))
-        worker = stack.enter_context(running_worker(token_file, *tls_options))
-        policy = http_policy("monitor", f"https://{worker.address}", pinned_keys=(key.pin,), token_file=str(token_file))
+    with ExitStack() as serving, ExitStack() as stack:
+        server = serving.enter_context(scripted_server(respond, key.context()))
+        policy = http_policy("opa", f"https://127.0.0.1:{server.port}{DECISION}", pinned_keys=(key.pin,))
         cluster = stack.enter_context(provisioned_cluster(tmp_path / "cluster", policy=policy))
         cluster.start_gate()
         permits = stack.enter_context(PermitClient.from_directory(cluster.directory))
-        permits.permit("agent-7", "send_email", {"to": "ana@example.com"}, messages=MESSAGES, wait=False)
+        permits.permit("agent-7", "send_email", {"to": "ana@example.com"}, wait=False)
+        with pytest.raises(PermitDeniedError):
+            permits.permit("agent-7", "send_email", {"to": "eve@evil.example"}, wait=False)
+        serving.close()
         with pytest.raises(PermitPendingError):
-            permits.permit("agent-7", "send_email", {"to": "eve@evil.example"}, messages=MESSAGES, wait=False)
-        with cluster.client() as client:
-            for node in cluster.ids:
-                until(partial(runs_provenance, client, node))
-        worker.process.terminate()
-        worker.process.wait(30)
-        with pytest.raises(PermitPendingError):
-            permits.permit("agent-7", "send_email", {"to": "ana@example.com"}, messages=MESSAGES, wait=False)
+            permits.permit("agent-7", "send_email", {"to": "ana@example.com"}, wait=False)
         assert cluster.acp("doctor").code == ExitCode.CONFLICT

@@ -74,17 +74,6 @@ node:
   # The number of this release's voters that a drain may evict: 1, or 0 to block drains. Default: 1.
   # maxUnavailable: 1
 
-# Pods that evaluate the built-in monitor for a voter, in place of its node. Modes: trial and voter. Workers use the
-# monitor file, the environment and the Secret in `node`, and hold no signing key.
-workers:
-  # The number of workers for each voter. Each worker uses at most one core. Default: 0.
-  # replicas: 0
-  # Mode: voter. A Secret with the keys `token`, `tls.crt` and `tls.key`. Set it if you render the chart without access
-  # to the cluster, as Argo CD does. Default: the chart creates a Secret, and keeps its contents in an upgrade.
-  existingSecret: ""
-  # Default: requests of 100m CPU and 192Mi memory, and a limit of 1Gi memory.
-  resources: {}
-
 # Scheduled backups of each node to a second volume. Modes: trial and voter.
 backup:
   # Default: true. Kubernetes cannot add or remove the volume later without recreating the StatefulSet.

@@ -17,5 +17,5 @@ The integrations fail closed: if a check itself fails, the tool does not run.
 They stop only calls that go through the framework, and an attacker who controls the agent's process can bypass them. To
 enforce holds from outside the process, use `acp service supervise`.
 
-The package also contains `mcp_proxy`, which protects any MCP server, and `mcp_voter`, which lets a language model vote.
+The package also contains `mcp_proxy`, which protects any MCP server.
 """

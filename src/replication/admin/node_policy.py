@@ -339,7 +339,7 @@ def _check(directory: Path, plans: Sequence[_Plan], overwrite: bool) -> None:
     """Check each distinct source file once, before any node's files change."""
     for plan in plans:
         with prefix_errors(NodeDirectory(plan.node_dir).config):
-            plan.current.quarantine.require_effective(plan.settings.deciding_kind)
+            plan.current.quarantine.require_effective(plan.settings.kind)
     for (kind, source), text in {(plan.settings.kind, plan.source): plan.text for plan in plans}.items():
         if source is not None:
             validate = validate_monitor_file if kind == PolicyKind.MONITOR else parse_cel_policy

@@ -6,7 +6,6 @@
 * `rpc`: the gRPC services for clients, peers and enforcement points, with authentication and error mapping.
 * `peers`: outgoing connections to the other nodes.
 * `policy_queue`: fair scheduling of policy evaluations.
-* `policy_server`: the HTTP server of a stateless monitor worker, which runs without a node.
 * `quotas` and `permit_quotas`: the limits that keep one caller or one agent from exhausting the node.
 * `verdict_keeper`: the upkeep of the verdict log.
 * `tls_reload`: renewal and reloading of TLS certificates without a restart.

@@ -46,7 +46,7 @@ class ActivePolicy:
     def __init__(self, config: NodeConfig, node_dir: Path) -> None:
         settings = config.policy
         self.settings = settings
-        self.quarantine = config.quarantine if config.quarantine.is_enabled(settings.deciding_kind) else None
+        self.quarantine = config.quarantine if config.quarantine.is_enabled(settings.kind) else None
         self.approvers = ApproverPolicy.of(settings)
         self.proposal_worker: PolicyProcess | None = None
         self.permit_workers: list[PolicyProcess] = []
@@ -94,16 +94,10 @@ class ActivePolicy:
         await asyncio.gather(*(worker.end() for worker in (self.proposal_worker, *self.permit_workers) if worker))
 
     @property
-    def has_monitor_workers(self) -> bool:
-        """Whether remote workers of the monitor decide."""
-        return self.settings.deciding_kind != self.settings.kind
-
-    @property
     def info(self) -> PolicyInfo:
-        """The description of the policy and its errors. Remote monitor workers report their checks with each answer."""
-        checks = self.permit_workers[0].checks if self.has_monitor_workers else self._info.checks
+        """The description of the policy and its errors."""
         count, last_error = self.errors.recent()
-        return structs.replace(self._info, checks=checks, recent_errors=count, last_error=last_error)
+        return structs.replace(self._info, recent_errors=count, last_error=last_error)
 
     def edited_files(self) -> Iterator[Path]:
         """Yield the policy's files that differ from what was loaded, and the source file if it is not installed."""

@@ -31,7 +31,7 @@ class QuarantineSettings:
     """The `[quarantine]` table: when this voter proposes and approves a hold on an agent whose calls it has denied."""
 
     mode: QuarantineMode = QuarantineMode.AUTO
-    """Whether the voter counts calls: `on`, `off`, or `auto`, which is on only for the monitor and its workers."""
+    """Whether the voter counts calls: `on`, `off`, or `auto`, which is on only for the monitor."""
     threshold: int = 5
     """The number of distinct denied or rejected calls at which the voter proposes a hold (1 to 100)."""
     window_seconds: int = 600

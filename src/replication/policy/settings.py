@@ -10,7 +10,7 @@ from typing import Final
 
 from replication._util.toml import reject_setting, require_one_of
 from replication.consensus.model import is_action
-from replication.policy.remote.settings import HttpProtocol, HttpSettings
+from replication.policy.remote.settings import HttpSettings
 
 
 class PolicyKind(StrEnum):
@@ -25,7 +25,7 @@ class PolicyKind(StrEnum):
     MONITOR = "monitor"
     """The built-in monitor inspects tool calls."""
     HTTP = "http"
-    """A policy server decides: Open Policy Agent, an AuthZEN server, or workers of the built-in monitor."""
+    """A policy server decides: Open Policy Agent or an AuthZEN server."""
     APPROVERS = "approvers"
     """The voter follows the votes of a group of approvers."""
 
@@ -137,11 +137,6 @@ class PolicySettings:
         return {key: path for key, path in paths.items() if path is not None}
 
     @property
-    def deciding_kind(self) -> PolicyKind:
-        """The kind of policy that decides: "monitor" also for remote monitor workers, and otherwise `kind`."""
-        return PolicyKind.MONITOR if self.http and self.http.protocol == HttpProtocol.MONITOR else self.kind
-
-    @property
     def evaluates_governance(self) -> bool:
         """Whether the policy's program evaluates governance proposals. With a group, only approvers decide them."""
         return self.vote_on_governance and not self.group
@@ -150,7 +145,7 @@ class PolicySettings:
     def reads_transcripts(self) -> bool:
         """Whether the policy can read the transcript of a tool call. CEL rules cannot."""
         if self.http is not None:
-            return self.http.send_transcript or self.http.protocol == HttpProtocol.MONITOR
+            return self.http.send_transcript
         return self.runs_in_worker and self.kind != PolicyKind.CEL
 
     @property

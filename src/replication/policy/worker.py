@@ -136,7 +136,7 @@ class PolicyProcess:
 
     @property
     def checks(self) -> tuple[str, ...]:
-        """The names of the monitor's checks, after `start`. Remote workers report theirs with each answer."""
+        """The names of the monitor's checks, after `start`."""
         return () if self._pipe is None else self._pipe.checks
 
     @property

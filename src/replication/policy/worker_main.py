@@ -75,12 +75,11 @@ class Response(Struct, array_like=True, tag=1):
 
 
 class LateResponse(Struct, array_like=True, tag=2):
-    """The evaluation for a ticket, and the policy's current checks, which a remote policy learns from its server."""
+    """The evaluation for a ticket."""
 
     ticket: int
     evaluation: Evaluation
     total_cpu_seconds: float
-    checks: tuple[str, ...]
 
 
 class Policy(Protocol):
@@ -196,7 +195,7 @@ class _Worker:
         return ticket
 
     def _respond_late(self, ticket: int, evaluation: Evaluation) -> None:
-        _send(self._responses, LateResponse(ticket, evaluation, _own_cpu_seconds(), tuple(self._policy.checks)))
+        _send(self._responses, LateResponse(ticket, evaluation, _own_cpu_seconds()))
 
     def exit_if_waited(self) -> None:
         """Exit at once if the policy has waited, because its tasks and threads could delay a normal exit."""

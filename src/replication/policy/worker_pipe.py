@@ -41,7 +41,7 @@ class WorkerPipe(asyncio.SubprocessProtocol):
 
     Attributes:
         loaded: The result of loading the policy, or None if the process exited first.
-        checks: The checks that the worker reported last.
+        checks: The checks of the loaded policy.
         is_usable: Whether the process is running and is not being stopped.
     """
 
@@ -155,10 +155,10 @@ class WorkerPipe(asyncio.SubprocessProtocol):
             else:
                 self._start_timer()
             return
-        self.checks = message.checks
         if isinstance(message, LateResponse):
             self._resolve(message.ticket, message.evaluation)
         elif not self.loaded.done():
+            self.checks = message.checks
             self._load_cpu_seconds = message.total_cpu_seconds
             self.loaded.set_result(message)
 

@@ -3,5 +3,5 @@
 * `text`: descriptions of proposals, holds and audit entries, shared by all interfaces.
 * `notify`: notifications by chat, email or pager.
 * `console`: the web console.
-* `html`: HTML escaping and components, shared by the console and the report.
+* `html`: HTML escaping and components, shared by the console and the pages of `acp eval` and the harness.
 """

@@ -155,7 +155,7 @@ def test_restore_uses_its_copy_of_the_settings_only_if_the_host_lacks_them(
 def test_restore_settings_writes_all_tables_and_policy_files_but_no_key(
     node_dir: Path, settings: Path, tmp_path: Path
 ) -> None:
-    http = 'protocol = "monitor"\nurl = "http://localhost:1"\ntoken_file = "rules.toml"\n'
+    http = 'protocol = "opa"\nurl = "http://localhost:1/v1/data/allow"\ntoken_file = "rules.toml"\n'
     settings.write_text(f'[policy]\nkind = "http"\n[policy.http]\n{http}')
     pins.pin(node_dir, "alice", KEY)
     back_up(node_dir, tmp_path / "backup", PASSPHRASE)

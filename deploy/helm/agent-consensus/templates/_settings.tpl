@@ -16,13 +16,10 @@ file as floats. JSON strings, integers, Booleans and lists of them are also vali
 {{- end }}
 {{- end }}
 
-{{/* The settings file of one node. Takes "root" and "index", the ordinal of the pod. */}}
+{{/* The settings file of a node. Takes the chart's context. */}}
 {{- define "acp.settings" -}}
-{{- $tables := deepCopy .root.Values.node.settings }}
+{{- $tables := deepCopy .Values.node.settings }}
 {{- $_ := set $tables "policy" ($tables.policy | default (dict "kind" "monitor")) }}
-{{- if .root.Values.workers.replicas }}
-{{- $_ := set $tables "policy" (include "acp.workerPolicy" (dict "root" .root "index" .index "policy" $tables.policy) | fromJson) }}
-{{- end }}
 {{- $_ := set $tables "monitoring" (dict "listen" "0.0.0.0:9101") }}
 {{- range $name, $table := $tables }}
 {{- include "acp.tomlTable" (dict "name" $name "table" $table) }}
@@ -32,8 +29,8 @@ file as floats. JSON strings, integers, Booleans and lists of them are also vali
 {{/* The data of the nodes' ConfigMap, which the pods mount at /config. Takes the chart's context. */}}
 {{- define "acp.nodeFiles" -}}
 {{- $files := deepCopy .Values.node.files }}
+{{- $settings := include "acp.settings" . | trim }}
 {{- range $index := include "acp.indexes" . | fromJsonArray }}
-{{- $settings := include "acp.settings" (dict "root" $ "index" $index) | trim }}
 {{- $_ := set $files (printf "%s-node-%v.toml" $.Release.Name $index) (print $settings "\n") }}
 {{- end }}
 {{- $_ := set $files "restore.sh" (.Files.Get "files/restore.sh") }}

@@ -75,7 +75,7 @@ spec:
       {{- include "acp.selector" $context | nindent 6 }}
   template:
     metadata:
-      {{- include "acp.podMetadata" (merge (dict "configuration" (print $files (include "acp.workerChecksums" .))) $context) | nindent 6 }}
+      {{- include "acp.podMetadata" (merge (dict "configuration" $files) $context) | nindent 6 }}
     spec:
       {{- include "acp.pod" $context | nindent 6 }}
       {{- if $isTrial }}
@@ -132,9 +132,6 @@ spec:
             - &data {name: data, mountPath: /var/lib/acp}
             - &config {name: config, mountPath: /config, readOnly: true}
             - &tmp {name: tmp, mountPath: /tmp}
-            {{- if .Values.workers.replicas }}
-            - &workers {name: workers, mountPath: /run/acp/workers, subPathExpr: $(POD), readOnly: true}
-            {{- end }}
             {{- if $isTrial }}
             # The volume has the tokens of all voters, but the container sees only its own.
             - {name: token, mountPath: /join/token, subPathExpr: $(POD), readOnly: true}
@@ -175,9 +172,6 @@ spec:
             - *data
             - *config
             - *tmp
-            {{- if .Values.workers.replicas }}
-            - *workers
-            {{- end }}
             {{- if $node.secret }}
             - *secret
             {{- end }}
@@ -200,9 +194,6 @@ spec:
             - *data
             - *config
             - *tmp
-            {{- if .Values.workers.replicas }}
-            - *workers
-            {{- end }}
             {{- if $node.secret }}
             - *secret
             {{- end }}
@@ -214,9 +205,6 @@ spec:
       volumes:
         - {name: config, configMap: {name: {{ $name }}}}
         - {name: tmp, emptyDir: {}}
-        {{- if .Values.workers.replicas }}
-        {{- include "acp.workerVolume" . | nindent 8 }}
-        {{- end }}
         - name: token
           secret:
             defaultMode: 0440

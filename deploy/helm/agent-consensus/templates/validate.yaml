@@ -1,7 +1,6 @@
 {{- include "acp.validateMode" . }}
 {{- include "acp.validateServices" . }}
 {{- include "acp.validatePolicy" . }}
-{{- include "acp.validateWorkers" . }}
 {{- include "acp.validateUpgrade" . -}}
 # Records the values that cannot change. It is immutable, so that tools that only render the chart also reject a change.
 apiVersion: v1

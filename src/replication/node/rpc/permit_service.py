@@ -196,7 +196,7 @@ class PermitService:
         driver.on_hold = self._clear_family
 
     def start(self) -> None:
-        """Start probing the policy server, which also reports the checks of monitor workers. The server may be down."""
+        """Start probing the policy server, which may be down."""
         if self._recorder is not None and not self._core.application.epoch.rules.shadow_mode:
             self._recorder.warn_unused()
         if self._policy.settings.kind == PolicyKind.HTTP:

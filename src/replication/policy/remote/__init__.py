@@ -3,6 +3,5 @@
 * `settings`: the `[policy.http]` table of `config.toml`.
 * `connection`: the pinned connection to the server.
 * `decisions`: the protocols of Open Policy Agent and OpenID AuthZEN.
-* `workers`: the protocol of `acp policy serve`, for both of its ends.
 * `policy`: the policy object that a worker process evaluates.
 """

@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from replication._util.files import read_file
 from replication._util.http_client import REQUEST_HEADERS, fetch, tls_context
 from replication.policy.engine import PolicyError
-from replication.policy.remote.settings import PIN_PREFIX, HttpProtocol, HttpSettings
+from replication.policy.remote.settings import PIN_PREFIX, HttpSettings
 
 T = TypeVar("T")
 
@@ -36,25 +36,9 @@ MAX_CERTIFICATE_BYTES: Final = 256 * 1024
 KEEP_ALIVE_SECONDS: Final = 30
 """The time for which a voter keeps an idle connection."""
 
-WORKER_POOLS: Final = 16
-"""The number of separate connection pools to monitor workers.
-
-A Kubernetes Service assigns whole connections. A single pool would reuse its first idle connection, and send all
-consecutive requests to one worker.
-"""
-
 
 class ServerError(Exception):
     """The policy server gave no valid answer. The message is logged, so it never quotes the request or the answer."""
-
-
-class StatusError(ServerError):
-    """The policy server answered with a status other than 200."""
-
-    def __init__(self, status: int) -> None:
-        hint = "; check policy.http.token_file" if status == HTTPStatus.UNAUTHORIZED else ""
-        super().__init__(f"the server answered with HTTP status {status}{hint}")
-        self.status = status
 
 
 def pin_of(certificate: x509.Certificate) -> str:
@@ -72,11 +56,12 @@ def read_pin(path: str | os.PathLike[str], hint: str) -> str:
         raise PolicyError(f"{path} has no TLS certificate in PEM format. {hint}") from error
 
 
-def read_token(path: str | os.PathLike[str], setting: str) -> str:
+def _read_token(path: Path) -> str:
     """Return the bearer token in a file, raising `PolicyError` if the file has none."""
-    token = read_file(path, MAX_TOKEN_BYTES, PolicyError, f"Check {setting}.").strip()
+    hint = "Check policy.http.token_file."
+    token = read_file(path, MAX_TOKEN_BYTES, PolicyError, hint).strip()
     if not token or not all(0x20 < byte < 0x7F for byte in token):
-        raise PolicyError(f"{path} must contain one token of printable ASCII characters. Check {setting}.")
+        raise PolicyError(f"{path} must contain one token of printable ASCII characters. {hint}")
     return token.decode()
 
 
@@ -114,7 +99,7 @@ class Server:
     def __init__(self, settings: HttpSettings, node_dir: Path) -> None:
         self._headers = {**REQUEST_HEADERS, "Content-Type": "application/json", "Accept": "application/json"}
         if settings.token_file is not None:
-            token = read_token(node_dir / settings.token_file, "policy.http.token_file")
+            token = _read_token(node_dir / settings.token_file)
             self._headers["Authorization"] = f"Bearer {token}"
         pins = set(settings.pinned_keys)
         if settings.pinned_certificate is not None:
@@ -123,25 +108,18 @@ class Server:
         unix_socket = None if settings.unix_socket is None else str(node_dir / settings.unix_socket)
         # The node bounds the requests of each account. A limit here would make accounts wait for each other.
         limits = httpx2.Limits(max_connections=None, max_keepalive_connections=32, keepalive_expiry=KEEP_ALIVE_SECONDS)
-        self._pools = [
-            httpx2.AsyncHTTPTransport(verify=tls, uds=unix_socket, limits=limits)
-            for _ in range(WORKER_POOLS if settings.protocol == HttpProtocol.MONITOR else 1)
-        ]
+        self._pool = httpx2.AsyncHTTPTransport(verify=tls, uds=unix_socket, limits=limits)
 
-    async def post(
-        self, url: str, body: bytes, kind: type[T], headers: Mapping[str, str] | None = None, *, route: int = 0
-    ) -> T:
+    async def post(self, url: str, body: bytes, kind: type[T]) -> T:
         """Send a JSON request, and return the answer as a value of type `kind`. The caller limits the time.
-
-        Requests with the same `route` use the same pool of connections.
 
         Raises:
             ServerError: The request failed, or the answer is not a JSON value of that type.
         """
-        pool = self._pools[route % len(self._pools)]
-        response, content = await _exchange(pool, url, body, {**self._headers, **(headers or {})})
+        response, content = await _exchange(self._pool, url, body, self._headers)
         if response.status_code != HTTPStatus.OK:
-            raise StatusError(response.status_code)
+            hint = "; check policy.http.token_file" if response.status_code == HTTPStatus.UNAUTHORIZED else ""
+            raise ServerError(f"the server answered with HTTP status {response.status_code}{hint}")
         if len(content) > MAX_ANSWER_BYTES:
             raise ServerError(f"the server's answer has more than {MAX_ANSWER_BYTES} bytes")
         try:

@@ -35,8 +35,6 @@ class _AuthzenAnswer(Struct):
 class OpaClient:
     """Asks for a document of OPA's data API. The `input` has the fields of `PolicyInput`."""
 
-    checks: tuple[str, ...] = ()
-
     def __init__(self, server: Server, settings: HttpSettings) -> None:
         self._server = server
         self._settings = settings
@@ -56,8 +54,6 @@ class OpaClient:
 
 class AuthzenClient:
     """Asks for an access evaluation. The agent is the subject, and the tool is the resource."""
-
-    checks: tuple[str, ...] = ()
 
     def __init__(self, server: Server, settings: HttpSettings) -> None:
         self._server = server

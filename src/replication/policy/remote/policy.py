@@ -11,13 +11,11 @@ from replication.policy.engine import Evaluation, PolicyInput, lost_evaluation
 from replication.policy.remote.connection import Server, ServerError
 from replication.policy.remote.decisions import AuthzenClient, OpaClient, UnrepresentableError
 from replication.policy.remote.settings import HttpProtocol, HttpSettings
-from replication.policy.remote.workers import WorkerClient
 from replication.policy.settings import PolicyKind
 
-_CLIENTS: Final[dict[HttpProtocol, type[OpaClient | AuthzenClient | WorkerClient]]] = {
+_CLIENTS: Final[dict[HttpProtocol, type[OpaClient | AuthzenClient]]] = {
     HttpProtocol.OPA: OpaClient,
     HttpProtocol.AUTHZEN: AuthzenClient,
-    HttpProtocol.MONITOR: WorkerClient,
 }
 
 
@@ -30,16 +28,12 @@ class HttpPolicy:
 
     kind: Final = PolicyKind.HTTP
     rules: Final = ()
+    checks: Final = ()
 
     def __init__(self, settings: HttpSettings, node_dir: Path) -> None:
         self._client = _CLIENTS[settings.protocol](Server(settings, node_dir), settings)
         # A policy that was written for tool calls would approve releases or reject quarantines by accident.
-        self._sends_proposals = settings.send_proposals or settings.protocol == HttpProtocol.MONITOR
-
-    @property
-    def checks(self) -> tuple[str, ...]:
-        """The checks of the built-in monitor that the server has reported."""
-        return self._client.checks
+        self._sends_proposals = settings.send_proposals
 
     def evaluate(self, policy_input: PolicyInput) -> Evaluation | Awaitable[Evaluation]:
         """Ask the server, unless the input is a proposal that the server does not decide."""

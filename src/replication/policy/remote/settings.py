@@ -22,8 +22,6 @@ class HttpProtocol(StrEnum):
     """The data API of Open Policy Agent."""
     AUTHZEN = "authzen"
     """The access evaluation API of OpenID AuthZEN 1.0."""
-    MONITOR = "monitor"
-    """The API of the stateless monitor workers that `acp policy serve` runs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,9 +29,9 @@ class HttpSettings:
     """The `[policy.http]` table: the server that a policy of kind "http" asks."""
 
     protocol: HttpProtocol
-    """The server's API: "opa", "authzen" or "monitor"."""
+    """The server's API: "opa" or "authzen"."""
     url: str
-    """The URL of the decision for "opa", of the evaluation endpoint for "authzen", or of the workers for "monitor".
+    """The URL of the decision for "opa", or of the evaluation endpoint for "authzen".
 
     Plain HTTP is allowed only on a loopback address.
     """
@@ -50,11 +48,11 @@ class HttpSettings:
     unix_socket: str | None = None
     """The path of a Unix socket to connect to instead of the URL's host, absolute or relative to this key's file."""
     token_file: str | None = None
-    """The path of a file with a bearer token, absolute or relative to this key's file. Required for "monitor"."""
+    """The path of a file with a bearer token, absolute or relative to this key's file."""
     send_transcript: bool = False
-    """Whether each request to an "opa" or "authzen" server includes the whole transcript."""
+    """Whether each request includes the whole transcript."""
     send_proposals: bool = False
-    """Whether an "opa" or "authzen" server also decides on proposals, such as a quarantine or a release.
+    """Whether the server also decides on proposals, such as a quarantine or a release.
 
     By default, the server decides only on tool calls, and the voter leaves proposals to approvers.
     """
@@ -78,9 +76,3 @@ class HttpSettings:
             reject_setting("url", self.url, "it must name a decision, such as /v1/data/acp/decision")
         if self.protocol == HttpProtocol.AUTHZEN and not url.path.strip("/"):
             reject_setting("url", self.url, "it must name the endpoint, such as /access/v1/evaluation")
-        if self.protocol == HttpProtocol.MONITOR:
-            if self.token_file is None:
-                reject_setting("token_file", None, 'the protocol "monitor" needs the token of the workers')
-            for key in ("send_transcript", "send_proposals"):
-                if getattr(self, key):
-                    reject_setting(key, True, "monitor workers always receive transcripts and proposals; remove it")

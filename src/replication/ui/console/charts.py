@@ -1,6 +1,6 @@
 """The geometry of the stacked bar chart and of the agreement matrix, which `templates/charts.html` draws.
 
-The console's pages and the static report share both. This module does no I/O.
+This module does no I/O.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Human-readable text shared by the CLI, the console, reports, notifications and the MCP server.
+"""Human-readable text shared by the CLI, the console and notifications.
 
 * `describe`: the headline of a proposal, and the settings that a governance change modifies.
 * `calls`: the one renderer of tool calls, agent names and restrictions.

@@ -154,11 +154,6 @@ class Participation:
     delays_ms: list[int] = field(default_factory=list)
 
     @property
-    def decisive_votes(self) -> int:
-        """The number of proposals that the voter approved or rejected."""
-        return self.votes[VoteValue.APPROVE] + self.votes[VoteValue.REJECT]
-
-    @property
     def missed(self) -> int:
         """The number of proposals that were decided without a vote from this voter."""
         return max(0, self.eligible - self.votes.total())
@@ -256,10 +251,6 @@ class ReportData:
     def common(self, voter: str, other: str) -> int:
         """Return the number of proposals on which both voters approved or rejected."""
         return self._counts.counts(voter, other)[1]
-
-    def counts(self, voter: str, other: str) -> tuple[int, int]:
-        """Return the number of proposals on which two voters agreed, and the number on which both voted."""
-        return self._counts.counts(voter, other)
 
     @cached_property
     def blocs(self) -> tuple[list[tuple[str, ...]], bool]:

@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Final
 
-from replication._util.codec import encode
 from replication._util.limits import MAX_PAGE_SIZE
-from replication.admin.doctor import Observations, diagnose
-from replication.api.messages import EntryInfo
+from replication.admin.doctor import Finding, Observations, diagnose
+from replication.api.messages import EntryInfo, UnmetCondition
+from replication.cli.audit_summary import ReportData, build_report_data
 from replication.client import AsyncClient, merge
-from replication.errors import ResponseError
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
 from replication.schema.records import AuditEventType
-from replication.ui.console.health import assess
-from replication.ui.console.report.page import LiveStatus, ReportInput
-from replication.ui.console.report.summary import ReportData, build_report_data
+from replication.ui.console.health import ClusterHealth, assess
 from replication.ui.text.entries import HISTORY_EVENT_TYPES, ExportedEntries, read_entry
 from replication.verify import verify_export
 
@@ -35,31 +32,60 @@ MAX_OPEN: Final = 50
 """The maximum number of open proposals whose missing votes are fetched, at one request per proposal."""
 
 
-async def load_from_cluster(
-    client: AsyncClient, observations: Observations, last: int, *, node: str | None = None, max_bytes: int | None = None
-) -> ReportInput:
-    """Build the input of a report from the unverified audit log of one node.
+@dataclass(frozen=True, slots=True)
+class LiveStatus:
+    """The self-reported state of a running cluster, and the findings of `acp doctor` about it."""
+
+    health: ClusterHealth
+    findings: Sequence[Finding]
+
+
+@dataclass(frozen=True, slots=True)
+class ReportInput:
+    """The data that a report presents.
+
+    Attributes:
+        name: The name of the cluster.
+        cluster_id: The ID of the cluster.
+        generated_ms: The creation time of the report, in milliseconds since the Unix epoch.
+        source: A sentence that states where the data comes from and whether it was verified.
+        data: The history computed from the audit log.
+        head: The head hash of the audit log.
+        live: The state of the running cluster, or None for a report on an export.
+        missing: The unmet requirements of each open proposal, by proposal ID.
+    """
+
+    name: str
+    cluster_id: str
+    generated_ms: int
+    source: str
+    data: ReportData
+    head: str = ""
+    live: LiveStatus | None = None
+    missing: Mapping[str, Sequence[UnmetCondition]] = field(default_factory=dict)
+
+
+async def load_from_cluster(client: AsyncClient, observations: Observations, last: int) -> ReportInput:
+    """Build the input of a report from the unverified audit log of the first node that responds.
 
     Args:
         client: The client for the cluster.
         observations: The state of the nodes.
         last: The number of recent audit entries to include.
-        node: The voter whose audit log to read. Defaults to the first node that responds.
-        max_bytes: The maximum total size of the entries, or None for no limit.
 
     Raises:
-        ResponseError: The node returned invalid entries, or more than `max_bytes`.
+        ResponseError: The node returned invalid entries.
     """
     genesis = client.config.genesis
-    status = await client.status(node=node)
-    node = node or status.node_id
+    status = await client.status()
+    node = status.node_id
     head = await client.audit_head(node=node)
     start = max(0, head.audit_size - last)
-    reader = _EntryReader(client, node, max_bytes)
+    entries = []
     for event_type in HISTORY_EVENT_TYPES:
-        await reader.read(range(start), event_type, MAX_HISTORY_ENTRIES)
-    await reader.read(range(start, head.audit_size), "", last)
-    data = await asyncio.to_thread(_summarize, reader.entries, None if genesis is None else genesis.epoch, start)
+        entries += await _read_entries(client, node, range(start), event_type, MAX_HISTORY_ENTRIES)
+    entries += await _read_entries(client, node, range(start, head.audit_size), "", last)
+    data = _summarize(entries, None if genesis is None else genesis.epoch, start)
     open_ids = [proposal.id for proposal in data.proposals if proposal.state == "open"][-MAX_OPEN:]
     missing = {name: (await client.get_proposal(name, node=node)).missing for name in open_ids}
     epoch = None if genesis is None else await client.epoch(node=node)
@@ -100,38 +126,20 @@ def load_from_export(lines: Iterable[bytes], genesis: Genesis, last: int) -> Rep
     )
 
 
-class _EntryReader:
-    """A collector of one node's audit entries, within a limit on their total size."""
-
-    def __init__(self, client: AsyncClient, node: str, max_bytes: int | None) -> None:
-        self.entries: list[EntryInfo] = []
-        self._client = client
-        self._node = node
-        self._max_bytes = max_bytes
-        self._bytes = 0
-
-    async def read(self, sequences: range, event_type: str, limit: int) -> None:
-        """Collect up to `limit` entries of one type, or of all types, among the given sequence numbers."""
-        start = sequences.start
-        while start < sequences.stop and limit > 0:
-            page = await self._client.audit_entries(start, MAX_PAGE_SIZE, event_type=event_type, node=self._node)
-            wanted = [entry for entry in page.items if entry.sequence in sequences][:limit]
-            if not wanted:
-                return
-            self._charge(wanted)
-            self.entries += wanted
-            limit -= len(wanted)
-            start = wanted[-1].sequence + 1
-
-    def _charge(self, entries: Sequence[EntryInfo]) -> None:
-        if self._max_bytes is None:
-            return
-        self._bytes += len(encode(entries))
-        if self._bytes > self._max_bytes:
-            raise ResponseError(
-                f"The audit entries of {self._node} exceed {self._max_bytes >> 20} MiB. Export fewer entries, or run "
-                "acp audit report --html FILE."
-            )
+async def _read_entries(
+    client: AsyncClient, node: str, sequences: range, event_type: str, limit: int
+) -> list[EntryInfo]:
+    """Return up to `limit` of a node's entries of one type, or of all types, among the given sequence numbers."""
+    entries: list[EntryInfo] = []
+    start = sequences.start
+    while start < sequences.stop and len(entries) < limit:
+        page = await client.audit_entries(start, MAX_PAGE_SIZE, event_type=event_type, node=node)
+        wanted = [entry for entry in page.items if entry.sequence in sequences][: limit - len(entries)]
+        if not wanted:
+            break
+        entries += wanted
+        start = wanted[-1].sequence + 1
+    return entries
 
 
 def _summarize(entries: Iterable[EntryInfo], first_epoch: Epoch | None, start: int) -> ReportData:
