@@ -260,7 +260,6 @@ class Connection:
     holder: str = ANONYMOUS
     since: float = field(default_factory=time.monotonic)
     transport: asyncio.Transport | None = None
-    """The monotonic time at which the connection was accepted, in seconds."""
 
     def mark_used(self, holder: str) -> None:
         """Record that the client named `holder` has just used this connection."""

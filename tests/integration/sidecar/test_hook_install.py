@@ -143,6 +143,14 @@ def test_invalid_address_is_refused(address: str) -> None:
     assert hook("codex", address=address) == ExitCode.USAGE
 
 
+@pytest.mark.parametrize("options", [(), ("--install",)])
+def test_hook_command_warns_that_a_hook_is_no_boundary(
+    options: tuple[str, ...], capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert hook("claude-code", *options) == 0
+    assert "no security boundary" in capsys.readouterr().err
+
+
 def test_install_without_listener_warns(capsys: pytest.CaptureFixture[str]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         assert hook("claude-code", "--install", address=f"127.0.0.1:{listener.getsockname()[1]}") == 0
