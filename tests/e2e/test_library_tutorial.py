@@ -37,7 +37,7 @@ def run(program: str, open_session: Callable[..., ConsensusProtocol | ClusterSes
         patch("replication.connect", lambda _: nullcontext(open_session(VOTERS))),
         redirect_stdout(StringIO()) as output,
     ):
-        exec(program, variables)  # noqa: S102  # The project's own tutorial.
+        exec(program, variables)
     session = variables["protocol"]
     proposals = [
         (

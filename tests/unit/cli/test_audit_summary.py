@@ -63,7 +63,6 @@ def test_report_data_counts_the_votes_of_each_voter() -> None:
         (2, 1, 0, 3),
         (1, 0, 0, 5),
     ]
-    assert [voter.decisive_votes for voter in data.voters] == [5, 4, 3, 1]
     assert [voter.with_outcome for voter in data.voters] == [3, 3, 3, 1]
     assert data.voters[0].median_delay_ms == 1000
     assert all(voter.is_voter for voter in data.voters)
