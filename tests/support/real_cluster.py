@@ -210,10 +210,10 @@ class Cluster:
 
     def approve_command(self, *arguments: str) -> None:
         """Run an `acp admin` command that creates a governance proposal, and approve the proposal."""
-        result = self.acp("admin", *arguments, "--node", "node-1", "--json")
+        result = self.acp("admin", *arguments, "--node", "node-1")
         assert result.code == 0, result
         with self.client() as client:
-            self.approve(client.get_proposal(result.json["id"], node="node-1"))
+            self.approve(client.get_proposal(result.out.strip(), node="node-1"))
 
     def report_execution(
         self, proposal: ProposalInfo, outcome: str = "succeeded", detail: str = "by hand"
