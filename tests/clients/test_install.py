@@ -1,44 +1,97 @@
-"""Tests that the documented installation works beside frameworks that need another version of protobuf."""
+"""The documented installations, with real pip and the current releases of agent frameworks."""
 
 from __future__ import annotations
 
-import re
+import json
+import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable
 from pathlib import Path
+from typing import NoReturn
 
 import pytest
-from tests.support.permits import bank_cluster, running_sidecar
-from tests.support.real_cluster import Cluster
+from tests.support.dev_cluster import WAIT_SECONDS, DevCluster, until, user_environment
+from tests.support.nginx import running
 
 ROOT = Path(__file__).parents[2]
 
-pytestmark = pytest.mark.cluster
+FRAMEWORKS = (
+    "agent-framework-core",
+    "autogen-agentchat",
+    "browser-use",
+    "crewai",
+    "google-adk",
+    "llama-index",
+    "semantic-kernel",
+    "smolagents",
+    "strands-agents",
+)
+
+pytestmark = pytest.mark.timeout(1200)
+
+
+def run(*command: str | Path, stdin: str = "") -> str:
+    environment = {name: value for name, value in user_environment().items() if name != "PYTHONPATH"}
+    result = subprocess.run(command, input=stdin, env=environment, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
+
+
+def new_environment(directory: Path, source: Path) -> Path:
+    """Install a project in a new virtual environment, and return the directory of its programs."""
+    run(sys.executable, "-m", "venv", directory)
+    run(directory / "bin/pip", "install", source)
+    return directory / "bin"
 
 
 @pytest.fixture(scope="module")
-def bank(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with bank_cluster(tmp_path_factory.mktemp("bank")) as cluster:
-        yield cluster
+def clone(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return a copy of the sources, because pip builds in place."""
+    copy = tmp_path_factory.mktemp("clone")
+    shutil.copytree(ROOT / "src", copy / "src", ignore=shutil.ignore_patterns("node_modules", "*.egg-info", "build"))
+    for name in ("pyproject.toml", "README.md"):
+        shutil.copy(ROOT / name, copy)
+    return copy
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(1200)
-@pytest.mark.parametrize(("package", "module"), [("autogen-agentchat", "autogen_agentchat"), ("crewai", "crewai")])
-def test_permit_client_works_beside_frameworks_with_conflicting_protobuf(
-    bank: Cluster, tmp_path: Path, package: str, module: str
+@pytest.mark.cluster
+def test_client_wheel_alone_protects_langgraph_agent_through_cluster_of_another_environment(
+    clone: Path, tmp_path: Path
 ) -> None:
-    guide = (ROOT / "deploy/docs/get-started/install.md").read_text(encoding="utf-8")
-    [commands] = re.findall(r"```bash\n(pip install msgspec .*?)\n```", guide, re.S)
-    address = f"unix:{bank.directory}/permits.sock"
-    install = commands.replace("\n", "; ")
-    program = f"""import {module}, sys
-from agent_consensus import PermitClient
-print(PermitClient.from_sidecar(sys.argv[1]).permit("agent-7", "pay", dict(amount=900)).arguments)"""
-    script = f"""set -e; unset PYTHONPATH; export PIP_NO_COMPILE=0 OTEL_SDK_DISABLED=true CREWAI_DISABLE_TELEMETRY=true
-{sys.executable} -m venv venv; . venv/bin/activate; cp -r {ROOT}/{{src,pyproject.toml,README.md}} .
-pip install {package}; {install}; python -c '{program}' {address}; rm -r venv"""
-    with running_sidecar(bank, "--agent", "agent-7", address=address):
-        result = subprocess.run(["bash", "-c", script], cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert result.stdout.endswith("{'amount': 900}\n"), result.stderr
+    cluster_programs = new_environment(tmp_path / "cluster", clone)
+    run(cluster_programs / "python", "-I", "-c", "from agent_consensus import PermitClient")
+    agent_programs = new_environment(tmp_path / "agent", clone / "src/agent_consensus")
+    installed = {package["name"] for package in json.loads(run(agent_programs / "pip", "list", "--format=json"))}
+    assert installed - {"pip", "setuptools"} == {"agent-consensus-client", "h11", "msgspec", "rfc8785"}
+    run(agent_programs / "pip", "install", "langchain")
+
+    project = tmp_path / "project"
+    project.mkdir()
+    environment = {name: value for name, value in user_environment().items() if name != "PYTHONPATH"}
+
+    def start(*command: str | Path) -> subprocess.Popen[str]:
+        pipe = subprocess.PIPE
+        return subprocess.Popen(command, cwd=project, env=environment, stdin=pipe, stdout=pipe, text=True)
+
+    with running(start(cluster_programs / "acp", "dev", "--json")) as process:
+        dev = DevCluster(project, process)
+        example = ROOT / "deploy/examples/agents/invoice_agent.py"
+        with running(start(agent_programs / "python", example)) as agent, dev.client() as client:
+            (pending,) = until(lambda: list(client.list_proposals("open")))
+            assert agent.poll() is None
+            assert dev.decide(pending.id).approved
+            assert "Transferred 4200 to ACME Ltd" in agent.communicate(timeout=WAIT_SECONDS)[0]
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_client_wheel_downgrades_no_framework(clone: Path, framework: str, not_run: Callable[[str], NoReturn]) -> None:
+    uv = shutil.which("uv") or not_run("uv not found")
+
+    def resolve(*requirements: str) -> list[str]:
+        options = ("--quiet", "--no-config", "--python-version=3.12", "--no-annotate", "--no-header")
+        pins = run(uv, "pip", "compile", *options, "-", stdin="\n".join(requirements)).split()
+        return [pin for pin in pins if pin.startswith(f"{framework}==")]
+
+    client = f"agent-consensus-client @ {(clone / 'src/agent_consensus').as_uri()}"
+    assert resolve(framework, client) == resolve(framework) != []

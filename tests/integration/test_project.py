@@ -16,11 +16,14 @@ from typing import NoReturn
 import pytest
 from deploy import packages
 
+import agent_consensus
+import replication
+
 ROOT = Path(__file__).resolve().parents[2]
 ALLOWED_AT_TOP = {
     "Makefile", "README.md", "deploy", "proto", "pyproject.toml", "requirements.lock", "src", "tests",
 }  # fmt: skip
-PURE_PACKAGES = ("consensus", "ordering", "schema", "ledger", "verify", "node/core")
+PURE_PACKAGES = ("consensus", "ordering", "schema", "ledger", "verify", "node/core", "../agent_consensus/formats")
 IMPURE = (
     "asyncio", "logging", "os", "pathlib", "random", "secrets", "socket", "sqlite3", "threading", "time",
     "uuid",
@@ -150,6 +153,19 @@ def test_every_runtime_dependency_has_lower_bound() -> None:
     # `make floors` uses the same pattern to pin each dependency to its lower bound.
     runtime = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
     assert [name for name in runtime if not re.match(r"[a-z0-9-]+>=[0-9.]+(,|$)", name)] == []
+
+
+def test_every_package_and_wheel_has_the_same_version() -> None:
+    projects = [ROOT / "pyproject.toml", *ROOT.glob("src/*/pyproject.toml")]
+    versions = [tomllib.loads(path.read_text())["project"]["version"] for path in projects]
+    assert {*versions, agent_consensus.__version__} == {replication.__version__}
+
+
+def test_client_wheel_has_at_most_three_dependencies_which_the_product_also_has() -> None:
+    client = tomllib.loads((ROOT / "src/agent_consensus/pyproject.toml").read_text())["project"]["dependencies"]
+    product = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    assert len(client) <= 3
+    assert {name.partition(">=")[0] for name in client} <= {name.partition(">=")[0] for name in product}
 
 
 def test_generated_protobuf_version_matches_lower_bound() -> None:

@@ -18,13 +18,14 @@ def render() -> Iterator[str]:
     yield (
         "The names on this page and those of [`replication.consensus`](consensus-api.md) are the public API. Every "
         "other module is internal and can change in any release. The values that `Client` returns have the same fields "
-        "as the [gRPC messages](grpc-api.md#messages) of the same name."
+        "as the [gRPC messages](grpc-api.md#messages) of the same name. `replication` also exports `AgentStatus`, and "
+        "`replication.errors` also exports the client's exceptions."
     )
     integrations = [
         module.path for module in definition("agent_consensus.integrations").modules.values() if module.exports
     ]
-    modules = ["replication", "replication.policy", "replication.verify", *sorted(integrations), "replication.errors"]
-    for path in modules:
+    cluster = ["replication", "replication.policy", "replication.verify", "replication.errors"]
+    for path in ["agent_consensus", *sorted(integrations), "agent_consensus.errors", *cluster]:
         yield f"## `{path}`"
         yield from _members(path)
 
@@ -45,10 +46,14 @@ def _members(module: str) -> Iterator[str]:
         if name.startswith("_"):
             continue
         member = definition(f"{module}.{name}")
+        if member.package.name != module.partition(".")[0]:
+            continue  # The name is documented with the client, which defines it.
+        if module == "replication" and name in definition("agent_consensus").exports:
+            name = f"{module}.{name}"  # The client has another class of this name.
         yield f"### `{name}`"
         if member.is_function:
             yield _signature(name, member)
-        elif module == "replication.errors":
+        elif module.endswith(".errors"):
             yield f"Derives from {', '.join(f'`{base}`' for base in member.bases)}."
         yield from _docstring(member)
         if member.is_class:
