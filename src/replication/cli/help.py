@@ -2,13 +2,14 @@
 
 A help text consists of a summary sentence, optional paragraphs, and a final `Examples:` section with one indented
 command line per example. The CLI reference is generated from the same texts.
+
+The help is plain text, because importing typer's Rich renderer takes longer than everything else that `--help` does.
 """
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections import defaultdict
 from typing import Any, Final, NamedTuple
 
 from typer.core import TyperCommand, TyperGroup
@@ -40,50 +41,63 @@ def parse_help(text: str) -> HelpText:
 
 
 def _hide_python_type(parameter: Any) -> None:
-    """Make the help show a parameter's choices or metavar instead of its Python type.
-
-    Newer typer releases would otherwise show `<bool>` or `<list[str]>`.
-    """
-    if not hasattr(parameter, "display_type_rich"):
-        return
-    label: str | None
+    """Make the help show a parameter's choices or metavar instead of its Python type, such as `<list[str]>`."""
     if parameter.type_descriptor.is_choice:
-        label = " | ".join(parameter.type_descriptor.choices)
+        label = "|".join(parameter.type_descriptor.choices)
+    elif parameter.param_type_name == "option":
+        label = parameter.metavar or parameter.name.upper()
     else:
-        label = parameter.metavar if parameter.param_type_name == "option" else None
+        label = ""
     parameter.display_type_rich = lambda ctx: label
 
 
-@contextmanager
-def _examples_last(command: TyperCommand | TyperGroup, ctx: Any) -> Iterator[None]:
-    """Hide the examples from typer while it renders the help, and print them afterwards.
-
-    Rich would wrap long examples, which could then no longer be copied into a shell.
-    """
+def _sections(command: Any, ctx: Any) -> dict[str, list[tuple[str, str]]]:
+    """Return the name and description of each parameter and subcommand, by heading."""
+    sections = defaultdict[str, list[tuple[str, str]]](list, Arguments=[], Options=[])
     for parameter in command.get_params(ctx):
         _hide_python_type(parameter)
-    original = command.help
-    text = parse_help(original or "")
-    command.help = "\n\n".join([text.summary, *text.paragraphs])
-    try:
-        yield
-    finally:
-        command.help = original
+        if row := parameter.get_help_record(ctx):
+            default_heading = "Arguments" if parameter.param_type_name == "argument" else "Options"
+            sections[parameter.rich_help_panel or default_heading].append(row)
+    for name, subcommand in getattr(command, "commands", {}).items():
+        sections[subcommand.rich_help_panel or "Commands"].append((name, subcommand.short_help))
+    return {heading: rows for heading, rows in sections.items() if rows}
+
+
+def _write_help(command: TyperCommand | TyperGroup, ctx: Any, formatter: Any) -> None:
+    """Write the help. Examples and indented paragraphs are not wrapped, so that they can be copied into a shell."""
+    text = parse_help(command.help or "")
+    command.format_usage(ctx, formatter)
+    for paragraph in (text.summary, *text.paragraphs):
+        formatter.write_paragraph()
+        if "\n" in paragraph or paragraph.startswith(" "):
+            formatter.write(f"{paragraph}\n")
+        else:
+            formatter.write_text(paragraph)
+    for heading, rows in _sections(command, ctx).items():
+        with formatter.section(heading):
+            formatter.write_dl(rows)
     if text.examples:
-        show(f" {EXAMPLES_HEADING}", *(f"   {example}" for example in text.examples))
+        formatter.write(f"\n{EXAMPLES_HEADING}\n")
+        formatter.write("".join(f"  {example}\n" for example in text.examples))
 
 
 class CommandWithExamples(TyperCommand):
     """A typer command whose help ends with its examples."""
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
-        with _examples_last(self, ctx):
-            super().format_help(ctx, formatter)
+        _write_help(self, ctx, formatter)
 
 
 class GroupWithExamples(TyperGroup):
     """A typer command group whose help ends with its examples."""
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
-        with _examples_last(self, ctx):
-            super().format_help(ctx, formatter)
+        _write_help(self, ctx, formatter)
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Show the help for an empty command line, and exit with the code of a usage error."""
+        if not args and self.no_args_is_help and not ctx.resilient_parsing:
+            show(*ctx.get_help().split("\n"))
+            ctx.exit(2)
+        return super().parse_args(ctx, args)
