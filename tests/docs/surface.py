@@ -1,0 +1,113 @@
+"""Count what users must learn and contributors must maintain. `make surface` runs this program.
+
+The interfaces are counted in the generated references, which a test keeps up to date. The harness and generated code
+are not counted. To measure another checkout, run this file with the Python of that checkout's development environment,
+and pass the checkout's directory.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+import sys
+import tomllib
+from collections.abc import Iterable
+from importlib.metadata import requires
+from pathlib import Path
+
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+BASELINE_COMMIT = "67ee6631"
+BASELINE = {
+    "Statements": 42125,
+    "Modules": 459,
+    "Commands": 78,
+    "Options": 0,
+    "Configuration keys": 0,
+    "RPCs": 0,
+    "Error codes": 143,
+    "Metrics": 0,
+    "Runtime packages": 51,
+    "Runtime packages of the client": 51,
+}
+"""The output of this program for `BASELINE_COMMIT`, in which an agent had to install the whole product."""
+
+
+def count_statements(source: str) -> int:
+    """Count the statements other than imports and docstrings. The result does not depend on formatting."""
+    return sum(
+        isinstance(node, ast.stmt) and not isinstance(node, ast.Import | ast.ImportFrom) and not _is_docstring(node)
+        for node in ast.walk(ast.parse(source))
+    )
+
+
+def _is_docstring(node: ast.AST) -> bool:
+    return isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and isinstance(node.value.value, str)
+
+
+def count_packages(project: Path) -> int:
+    """Count the packages that installing a project brings on this platform, including the project itself."""
+    found: set[tuple[str, str]] = set()
+
+    def visit(lines: Iterable[str], extra: str) -> None:
+        for requirement in map(Requirement, lines):
+            if requirement.marker and not requirement.marker.evaluate({"extra": extra}):
+                continue
+            name = canonicalize_name(requirement.name)
+            for wanted in ("", *requirement.extras):
+                if (name, wanted) not in found:
+                    found.add((name, wanted))
+                    visit(requires(name) or (), wanted)
+
+    visit(tomllib.loads((project / "pyproject.toml").read_text(encoding="utf-8"))["project"]["dependencies"], "")
+    return len({name for name, _ in found}) + 1
+
+
+def _first_cells(page: str, heading: str) -> list[str]:
+    """Return the first cell of each row in the tables whose first column has the given heading."""
+    tables = re.findall(rf"^\| {heading} \|.*\n\|-.*\n((?:\|.*\n)+)", page, re.M)
+    return [row.split(" | ")[0].removeprefix("| ") for table in tables for row in table.splitlines()]
+
+
+def measure(root: Path) -> dict[str, int]:
+    """Return the figures of the checkout in `root`. An option counts once for each command that has it."""
+
+    def reference(name: str) -> str:
+        return (root / "deploy/docs/reference" / name).read_text(encoding="utf-8")
+
+    modules = [
+        path
+        for package in ("agent_consensus", "replication")
+        for path in (root / "src" / package).rglob("*.py")
+        if "_pb2" not in path.name and "build" not in path.relative_to(root).parts
+    ]
+    cli = reference("cli.md").partition("\n## acp-harness\n")[0]
+    # A group that only lists its subcommands is not a command.
+    commands = [text for text in cli.split("\n### ")[1:] if "| Command |" not in text or "| Argument or" in text]
+    client = root / "src/agent_consensus"
+    return {
+        "Statements": sum(count_statements(path.read_text(encoding="utf-8")) for path in modules),
+        "Modules": len(modules),
+        "Commands": len(commands),
+        "Options": sum(cell.startswith("`-") for cell in _first_cells(cli, "Argument or option")),
+        "Configuration keys": len(_first_cells(reference("configuration.md"), "Key")),
+        "RPCs": len(_first_cells(reference("grpc-api.md"), "Method")),
+        "Error codes": len(re.findall(r"^### `", reference("errors.md"), re.M)),
+        "Metrics": len(set(_first_cells(reference("metrics.md"), "Metric"))),
+        "Runtime packages": count_packages(root),
+        "Runtime packages of the client": count_packages(client if client.exists() else root),
+    }
+
+
+def main() -> None:
+    """Print the figures beside the baseline, as a Markdown table."""
+    root = Path(sys.argv[1]) if len(sys.argv) > 1 else Path(__file__).parents[2]
+    print(f"| {'':30} | {BASELINE_COMMIT} | {'Now':>8} | {'Change':>8} |")
+    print(f"|{'-' * 32}|{'---------:|' * 3}")
+    for name, count in measure(root).items():
+        print(f"| {name:30} | {BASELINE[name]:8,} | {count:8,} | {count - BASELINE[name]:+8,} |")
+
+
+if __name__ == "__main__":
+    main()

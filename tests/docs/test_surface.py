@@ -1,0 +1,21 @@
+"""The figures of `make surface`."""
+
+from __future__ import annotations
+
+from tests.docs.pages import ROOT
+from tests.docs.surface import BASELINE, count_statements, measure
+
+from replication.cli.main import COMMANDS
+from replication.v1 import api_pb2
+
+
+def test_surface_counts_in_references_match_the_code() -> None:
+    figures = measure(ROOT)
+    assert figures.keys() == BASELINE.keys()
+    assert all(figures.values())
+    assert figures["Commands"] == sum(bool(function) for rows in COMMANDS.values() for function, _ in rows.values())
+    assert figures["RPCs"] == sum(len(service.methods) for service in api_pb2.DESCRIPTOR.services_by_name.values())
+
+
+def test_statement_count_ignores_imports_docstrings_and_formatting() -> None:
+    assert count_statements('"""Text."""\nimport os\ndef f():\n    """Text."""\n    a = (\n1); return a') == 3
