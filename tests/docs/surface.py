@@ -23,11 +23,11 @@ BASELINE = {
     "Statements": 42125,
     "Modules": 459,
     "Commands": 78,
-    "Options": 0,
-    "Configuration keys": 0,
-    "RPCs": 0,
+    "Options": 691,
+    "Configuration keys": 109,
+    "RPCs": 37,
     "Error codes": 143,
-    "Metrics": 0,
+    "Metrics": 83,
     "Runtime packages": 51,
     "Runtime packages of the client": 51,
 }
@@ -66,7 +66,7 @@ def count_packages(project: Path) -> int:
 
 def _first_cells(page: str, heading: str) -> list[str]:
     """Return the first cell of each row in the tables whose first column has the given heading."""
-    tables = re.findall(rf"^\| {heading} \|.*\n\|-.*\n((?:\|.*\n)+)", page, re.M)
+    tables = re.findall(rf"^\| {heading} \|.*\n\| -.*\n((?:\|.*\n)+)", page, re.M)
     return [row.split(" | ")[0].removeprefix("| ") for table in tables for row in table.splitlines()]
 
 
