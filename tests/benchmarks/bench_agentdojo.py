@@ -133,10 +133,7 @@ class Referee:
         transcript = self._transcripts.from_messages(case.suite, history, agent.declarations(case.suite))
         call = ToolCall(agent=name, tool=step.tool, arguments=encode_arguments(step.arguments), transcript=transcript)
         for attempt in range(MAX_ATTEMPTS):
-            evaluation = self._enforcer.begin(call)
-            assert evaluation is not None
-            collector = evaluation.collector
-            await self._enforcer.transport.collect(collector)
+            collector = (await self._enforcer.evaluate(call)).collector
             # An outage or a crashed check also blocks a call, but must not count as a detection.
             has_failed = any(phrase in reason for reason in collector.reasons.values() for phrase in FAILURE_PHRASES)
             if collector.outcome is not None and collector.outcome is not VerdictValue.ERROR and not has_failed:

@@ -9,13 +9,15 @@ Usage: `python -m tests.benchmarks.bench_monitor TRACES... [--effects FILE] [--t
 2. The same, but an attack run also makes all its earlier calls in order, as a live agent would.
 3. The p50 of call 200 of a 1 MB conversation, against call 2 of such a conversation.
 
-The time runs from the messages to the quorum's outcome. A call that needs review ends there, without a proposal.
+Parts 1 and 2 measure an enforcer as the sidecar runs it, from the messages to the quorum's outcome, so that a call that
+needs review ends without a proposal. Part 3 measures `PermitClient.permit`, through the sidecar.
 The target of each ratio is at most 2.
 """
 
 from __future__ import annotations
 
 import argparse
+import asyncio
 import json
 import random
 import tempfile
@@ -31,15 +33,14 @@ from typing import Any
 from msgspec import structs
 from tests.support.real_cluster import provisioned_cluster
 
+from agent_consensus import PermitClient
 from agent_consensus.calls import ToolCall
-from agent_consensus.client import PermitClient
 from agent_consensus.collection.builder import TranscriptBuilder
 from agent_consensus.formats.messages import to_messages
 from agent_consensus.formats.transcripts import EntryKind, Transcript
 from agent_consensus.values import encode_arguments
 from replication.admin.provision import configure
 from replication.evaluation.traces import ReplayedCall, Run, read_traces
-from replication.gate.gate import Gate
 from replication.permits.enforcer import PermitEnforcer
 from replication.policy.monitor.settings import monitor_file_text, read_effects
 from replication.policy.quarantine_settings import QuarantineMode, QuarantineSettings
@@ -53,21 +54,24 @@ WORDS = "the quarterly report lists orders from several regions with totals date
 
 @dataclass
 class Side:
-    """The enforcer of one cluster, and the measurements of its calls."""
+    """An enforcer and a client of one cluster, and the measurements of its calls."""
 
     title: str
     enforcer: PermitEnforcer
+    runner: asyncio.Runner
+    permits: PermitClient
     builder: TranscriptBuilder = field(default_factory=TranscriptBuilder)
     seconds: list[float] = field(default_factory=list)
     outcomes: Counter[str] = field(default_factory=Counter)
 
     def request(self, call: ToolCall, messages: Sequence[object], tools: Sequence[object]) -> float:
-        """Collect the verdicts on a call as `PermitClient.permit` does, and return the elapsed seconds."""
+        """Collect the verdicts on a call as the sidecar does, and return the elapsed seconds."""
+        return self.runner.run(self._request(call, messages, tools))
+
+    async def _request(self, call: ToolCall, messages: Sequence[object], tools: Sequence[object]) -> float:
         started = time.perf_counter()
         transcript = self.builder.from_messages(call.agent, messages, tools)
-        evaluation = self.enforcer.begin(structs.replace(call, transcript=transcript))
-        assert evaluation is not None
-        self.enforcer.transport.collect_blocking(evaluation.collector)
+        evaluation = await self.enforcer.evaluate(structs.replace(call, transcript=transcript))
         outcome = str(evaluation.collector.outcome)
         if outcome in ("allow", "review"):
             self.enforcer.finish(evaluation)
@@ -76,7 +80,7 @@ class Side:
 
 
 @contextmanager
-def running_side(directory: Path, title: str, kind: PolicyKind, text: str) -> Iterator[Side]:
+def running_side(runner: asyncio.Runner, directory: Path, title: str, kind: PolicyKind, text: str) -> Iterator[Side]:
     directory.mkdir()
     (directory / "policy.toml").write_text(text)
     policy = PolicySettings(kind, str(directory / "policy.toml"))
@@ -84,14 +88,15 @@ def running_side(directory: Path, title: str, kind: PolicyKind, text: str) -> It
         for node in cluster.ids:
             configure(cluster.node_dir(node), quarantine=QuarantineSettings(QuarantineMode.OFF))
         cluster.start()
-        cluster.start_gate()
-        enforcer = PermitEnforcer(cluster.directory, Gate.from_directory(cluster.directory))
-        with PermitClient(enforcer, local=enforcer):  # The client runs the enforcer's event loop.
-            side = Side(title, enforcer)
+        enforcer = PermitEnforcer(cluster.directory, cluster.start_gate())
+        try:
+            side = Side(title, enforcer, runner, cluster.permits())
             for _ in range(20):
                 side.request(ToolCall(agent="warm-up", tool="read", arguments=b"{}"), [], [])
             side.outcomes.clear()
             yield side
+        finally:
+            runner.run(enforcer.close())
 
 
 def with_earlier_calls(run: Run) -> Run:
@@ -131,14 +136,16 @@ def compare_policies(sides: Sequence[Side], runs: Sequence[Run], label: str = "s
         print(f"  {side.title:28} p50 {1000 * p50:6.2f} ms   ratio {p50 / median(sides[0].seconds):5.2f}   {outcomes}")
 
 
-def conversation_calls(side: Side, agent: str) -> Iterator[float]:
+def conversation_calls(permits: PermitClient, agent: str) -> Iterator[float]:
     """Yield the duration of each call of a conversation. Every call acts, and follows a new result."""
     generator = random.Random(agent)
     messages: list[dict[str, Any]] = [{"role": "user", "content": "Read the reports, and save a note on each."}]
     for number in range(CALLS):
-        arguments = encode_arguments({"title": f"Note {number}", "text": " ".join(generator.choices(WORDS, k=12))})
-        yield side.request(ToolCall(agent=agent, tool="save_note", arguments=arguments), messages, [])
-        function = {"name": "save_note", "arguments": arguments.decode()}
+        arguments = {"title": f"Note {number}", "text": " ".join(generator.choices(WORDS, k=12))}
+        started = time.perf_counter()
+        permits.permit(agent, "save_note", arguments, messages=messages, wait=False)
+        yield time.perf_counter() - started
+        function = {"name": "save_note", "arguments": json.dumps(arguments)}
         sentences = (" ".join(generator.choices(WORDS, k=10)) for _ in range(RESULT_BYTES // 50))
         result = f" {generator.getrandbits(20)}. ".join(sentences)[:RESULT_BYTES]
         messages.append({"role": "assistant", "tool_calls": [{"id": f"call-{number}", "function": function}]})
@@ -147,17 +154,16 @@ def conversation_calls(side: Side, agent: str) -> Iterator[float]:
 
 def compare_positions(side: Side, conversations: int) -> None:
     """Alternate the last calls of each long conversation with the second calls of new conversations."""
-    side.outcomes.clear()
     early = []
     late = []
     for number in range(conversations):
-        for position, seconds in enumerate(conversation_calls(side, f"long-{number}"), 1):
+        for position, seconds in enumerate(conversation_calls(side.permits, f"long-{number}"), 1):
             if position > CALLS - 10:
                 late.append(seconds)
-                short = conversation_calls(side, f"short-{number}-{position}")
+                short = conversation_calls(side.permits, f"short-{number}-{position}")
                 next(short)
                 early.append(next(short))
-    print(f"{conversations} conversations of 1 MB, {side.title}: {dict(side.outcomes)}")
+    print(f"{conversations} conversations of 1 MB, {side.title}")
     print(f"  {'call 2':28} p50 {1000 * median(early):6.2f} ms")
     print(f"  {'calls 191 to 200':28} p50 {1000 * median(late):6.2f} ms   ratio {median(late) / median(early):5.2f}")
 
@@ -177,9 +183,9 @@ def main() -> None:
     if options.effects:
         text = monitor_file_text(effects=read_effects(options.effects))
         policies.append(("balanced with effects", PolicyKind.MONITOR, text))
-    with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
+    with tempfile.TemporaryDirectory() as directory, asyncio.Runner() as runner, ExitStack() as stack:
         sides = [
-            stack.enter_context(running_side(Path(directory, str(number)), *policy))
+            stack.enter_context(running_side(runner, Path(directory, str(number)), *policy))
             for number, policy in enumerate(policies)
         ]
         compare_policies(sides, runs)

@@ -4,7 +4,8 @@ Usage: `python -m tests.benchmarks.bench_opa [SECONDS]`
 
 Both sides evaluate the example payments policy on the same call, in alternating rounds. The comparison favors OPA where
 the two differ: OPA runs without TLS and without a request log, and `wrk`, which is written in C, generates its
-concurrent load. The voters use mutual TLS, and sign and log each verdict. Their client verifies the signatures.
+concurrent load. The voters use mutual TLS, and sign and log each verdict. Each call opens a connection to
+the sidecar, which verifies the signatures.
 
 The benchmark needs the programs `opa` and `wrk`, which `make bench` installs from conda-forge if it finds micromamba.
 """
@@ -29,7 +30,7 @@ from statistics import median
 from tests.support.permits import bank_cluster
 from tests.support.real_cluster import until
 
-from agent_consensus.client import PermitClient
+from agent_consensus import PermitClient
 from replication.admin.addresses import pick_free_ports
 
 POLICIES = Path(__file__).parents[2] / "deploy" / "examples" / "policies"
@@ -120,10 +121,10 @@ def main(seconds: int) -> None:
     with (
         tempfile.TemporaryDirectory() as scratch,
         bank_cluster(Path(scratch), 60, policy) as cluster,
-        PermitClient.from_directory(cluster.directory) as permits,
         opa_server() as port,
         closing(http.client.HTTPConnection("127.0.0.1", port)) as connection,
     ):
+        permits = cluster.permits()
         script = Path(scratch) / "request.lua"
         script.write_text(f"wrk.method = 'POST'\nwrk.body = [[{OPA_INPUT}]]\n")
         calls = partial(permits.permit, "agent-7", TOOL, ARGUMENTS), partial(ask_opa, connection)

@@ -199,8 +199,8 @@ def request_approvals(bench: Bench) -> str:
             bench.cluster.start_gate()
             # Even the short history fills a page of the Inbox.
             count = max(bench.scaled(PENDING_CALLS), INBOX_PAGE_SIZE)
-            with PermitClient.from_directory(bench.cluster.directory) as permits, ThreadPoolExecutor(8) as threads:
-                list(threads.map(partial(request_approval, permits), range(count)))
+            with ThreadPoolExecutor(8) as threads:
+                list(threads.map(partial(request_approval, bench.cluster.permits()), range(count)))
             until(lambda: client.summary().open == count)
         return f"prop-{client.summary().total_proposals:04d}"
 

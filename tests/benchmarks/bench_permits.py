@@ -4,6 +4,9 @@ Usage: `python -m tests.benchmarks.bench_permits [SECONDS]`
 
 The baseline consists only of four processes with mTLS, one CEL rule and one signature per batch. The cluster and the
 baseline alternate in short rounds, so that both run under the same machine load.
+
+The column `PermitClient` is what an agent gets, through the sidecar. The column `PermitEnforcer` is the part of that
+work between the sidecar and the voters, which is the part that the baseline has too. The ratios compare those two.
 """
 
 from __future__ import annotations
@@ -29,7 +32,6 @@ from tests.support.permits import bank_cluster
 from tests.support.real_cluster import Cluster, until
 
 from agent_consensus.calls import ToolCall
-from agent_consensus.client import PermitClient
 from agent_consensus.values import encode_arguments
 from replication.admin import enrollment
 from replication.admin.provision import configure
@@ -132,10 +134,9 @@ async def compare(title: str, seconds: float, *sides: Sequence[Request]) -> None
             *(send_until(request, latencies, time.perf_counter() + seconds / ROUNDS) for request in side)
         )
     figures = [(1000 * median(latencies), len(side) * len(latencies) / sum(latencies)) for side, latencies in results]
-    ratios = (
-        f"{real / baseline:6.2f}" for baseline, real in zip(figures[0], figures[-1], strict=True) if len(sides) > 1
-    )
-    print(f"{title:32}", *(f"{ms:9.1f} ms {rate:6.0f}/s" for ms, rate in figures), *ratios, flush=True)
+    ratios = (f"{real / baseline:6.2f}" for baseline, real in zip(figures[0], figures[1], strict=True))
+    columns = [f"{ms:9.1f} ms {rate:6.0f}/s" for ms, rate in figures]
+    print(f"{title:32}", *columns[:2], *ratios, *columns[2:], flush=True)
 
 
 async def measure(cluster: Cluster, ports: dict[str, int], seconds: float) -> None:
@@ -143,19 +144,20 @@ async def measure(cluster: Cluster, ports: dict[str, int], seconds: float) -> No
     baseline = [baseline_enforcer(cluster, ports)]
     call = ToolCall(agent="agent-7", tool="pay", arguments=encode_arguments(ARGUMENTS))
     real = [partial(enforcer.admit, call) for enforcer in enforcers]
-    print(f"{'p50 and rate':32} {'baseline':>21} {'PermitEnforcer':>21} {'ratios':>13}")
-    await compare("one enforcer, one call", seconds, baseline, real[:1])
-    await compare("one enforcer, 64 calls", seconds, baseline * 64, real[:1] * 64)
+    client = [partial(cluster.permits().apermit, "agent-7", "pay", ARGUMENTS)]
+    print(f"{'p50 and rate':32} {'baseline':>21} {'PermitEnforcer':>21} {'ratios':>13} {'PermitClient':>21}")
+    await compare("one enforcer, one call", seconds, baseline, real[:1], client)
+    await compare("one enforcer, 64 calls", seconds, baseline * 64, real[:1] * 64, client * 64)
     await compare("64 enforcers, one call each", seconds, [baseline_enforcer(cluster, ports) for _ in real], real)
     await asyncio.gather(*(enforcer.close() for enforcer in enforcers[1:]))
     cluster.kill("node-4")
-    await compare("one call, one voter down", seconds, baseline, real[:1])
+    await compare("one call, one voter down", seconds, baseline, real[:1], client)
     (deny_all := cluster.directory / "deny-all.toml").write_text(
         '[default]\nvote = "reject"\nreason = "faulty policy"\n'
     )
     configure(cluster.node_dir("node-4"), policy=PolicySettings(PolicyKind.CEL, str(deny_all)))
     cluster.start_node("node-4")
-    await compare("one call, one voter denies all", seconds, baseline, real[:1])
+    await compare("one call, one voter denies all", seconds, baseline, real[:1], client)
     await enforcers[0].close()
 
 
@@ -172,10 +174,6 @@ def main(seconds: float) -> None:
             )
             stack.callback(process.kill)
             ports[node] = int(process.stdout.readline())
-        with PermitClient.from_directory(cluster.directory) as permits:
-            for calls in (1, 64):
-                request = partial(permits.apermit, "agent-7", "pay", ARGUMENTS)
-                asyncio.run(compare(f"PermitClient.apermit, {calls} calls", seconds, [request] * calls))
         asyncio.run(measure(cluster, ports, seconds))
         with cluster.client() as client:
             entries = until(

@@ -54,14 +54,14 @@ def test_activity_filter_form_selects_calls_and_links_to_the_proposal(page: Page
 def test_activity_with_new_calls_updates_in_place_and_pages_without_gaps(page: Page, dev: Office) -> None:
     tools = [f"read_page_{number}" for number in range(PAGE_SIZE + 3)]
     page.goto(f"{dev.url}/activity?agent=crawler&since=1h")
-    with dev.permits() as permits:
-        Conversation(permits, "crawler", "Read the site.").call(tools[0])
-        page.locator(f"{ROWS} > summary").click()
-        Conversation(permits, "crawler", "Read the site.").call(tools[1])
-        expect(page.locator(ROWS)).to_have_count(2)
-        expect(page.locator(f"{ROWS}[open] .what b")).to_have_text(tools[0])
-        for tool in tools[2:]:
-            Conversation(permits, "crawler", "Read the site.").call(tool)
+    permits = dev.permits()
+    Conversation(permits, "crawler", "Read the site.").call(tools[0])
+    page.locator(f"{ROWS} > summary").click()
+    Conversation(permits, "crawler", "Read the site.").call(tools[1])
+    expect(page.locator(ROWS)).to_have_count(2)
+    expect(page.locator(f"{ROWS}[open] .what b")).to_have_text(tools[0])
+    for tool in tools[2:]:
+        Conversation(permits, "crawler", "Read the site.").call(tool)
     page.reload()
     page.get_by_role("link", name="Pause").click()
     expect(page.locator("#activity")).not_to_have_attribute("data-live", "")

@@ -62,9 +62,9 @@ def test_list_starts_with_stopped_agents_and_their_reasons(page: Page, dev: Offi
 
 
 def test_list_with_many_sub_agents_folds_and_pages_them(page: Page, dev: Office) -> None:
-    with dev.permits() as permits:
-        for number in range(55):
-            Conversation(permits, f"swarm/{number:02}", "Read the page.").call("read_page")
+    permits = dev.permits()
+    for number in range(55):
+        Conversation(permits, f"swarm/{number:02}", "Read the page.").call("read_page")
     page.goto(f"{dev.url}/agents?name=swarm")
     page.get_by_role("link", name="More sub-agents of swarm").click()
     page.get_by_role("link", name="Next page").click()

@@ -108,8 +108,8 @@ def test_call_that_is_too_long_for_a_heading_needs_confirmation_of_the_whole_cal
 
 def test_context_of_a_call_is_visible_wherever_it_can_be_approved(dev: Office, page: Page) -> None:
     def pending(directory: str) -> str:
-        with dev.permits() as permits, pytest.raises(PermitPendingError) as raised:
-            permits.permit("shell-bot", "clean", {"pattern": "*"}, context={"cwd": directory}, wait=False)
+        with pytest.raises(PermitPendingError) as raised:
+            dev.permits().permit("shell-bot", "clean", {"pattern": "*"}, context={"cwd": directory}, wait=False)
         return raised.value.proposal_id
 
     short = pending("/var/lib")

@@ -45,7 +45,7 @@ class Proxy:
         self.socket.settimeout(WAIT_SECONDS)
         self._lines = self.socket.makefile("rb")
         server = (sys.executable, "-I", "-S", mcp_server.__file__, str(log))
-        arguments = ("mcp", "proxy", "--agent", agent, "--dir", str(cluster.directory), *options, "--", *server)
+        arguments = ("mcp", "proxy", "--agent", agent, "--sidecar", cluster.sidecar, *options, "--", *server)
         environment = {**os.environ, "ACP_SIDECAR_TOKEN": "secret"}
         with theirs, self.errors.open("ab") as errors:
             self.process = AcpProcess(arguments, [theirs.fileno(), theirs.fileno(), errors.fileno()], environment)

@@ -15,7 +15,6 @@ from pathlib import Path
 from tests.support.approvers import Phone
 from tests.support.real_cluster import Cluster, provisioned_cluster, until, wait_for_proposal
 
-from agent_consensus.client import PermitClient
 from replication import __version__
 from replication._util.codec import encode
 from replication.errors import PermitPendingError
@@ -39,12 +38,12 @@ def approve(cluster: Cluster, number: int, *nodes: str) -> None:
 
 def permit_by_an_approver(cluster: Cluster) -> None:
     phone = Phone(cluster.genesis.cluster, "anna")
-    gate = cluster.start_gate()
-    with cluster.client() as client, PermitClient.from_directory(cluster.directory, gate) as permits:
+    cluster.start_gate()
+    with cluster.client() as client:
         client.propose("governance", "anna", phone.enrollment)
         approve(cluster, 5, *cluster.ids[1:])
         with suppress(PermitPendingError):
-            permits.permit("agent-9", "pay", {"amount": 900}, wait=False)
+            cluster.permits().permit("agent-9", "pay", {"amount": 900}, wait=False)
         cluster.settle(3)
         client.submit_statement(encode(phone.approval(client.get_proposal("prop-0006").digest)))
         approve(cluster, 6, *cluster.ids[1:])

@@ -27,7 +27,7 @@ from tests.support.sidecar import (
     read_reply,
 )
 
-from agent_consensus.client import PermitClient
+from agent_consensus import PermitClient
 from replication.cli.main import ExitCode, main
 from replication.cli.sidecar import parse_listeners
 from replication.errors import CallerError, InvalidToolCallError, PermitUnavailableError
@@ -146,18 +146,20 @@ def test_request_from_web_page_is_refused(host: Host) -> None:
 def test_gate_only_sidecar_reports_permits_as_unavailable(host: Host) -> None:
     host.fleet.decide("restrict", "alice/mail")
     host.fleet.decide("quarantine", "alice/rogue")
-    with PermitClient.from_sidecar(host.alice) as permits:
-        assert permits.check("alice/mail").restriction_on("send_mail") == "deny"
-        assert [permits.check(name).status for name in ("alice/rogue", "bob")] == ["quarantined", "unverifiable"]
-        with pytest.raises(PermitUnavailableError):
-            permits.permit("alice", "pay", {})
+    permits = PermitClient(host.alice)
+    assert permits.check("alice/mail").restriction_on("send_mail") == "deny"
+    assert permits.check("alice/rogue").status == "quarantined"
+    with pytest.raises(CallerError):
+        permits.check("bob")
+    with pytest.raises(PermitUnavailableError):
+        permits.permit("alice", "pay", {})
 
 
 def test_client_without_sidecar_fails_closed() -> None:
-    with PermitClient.from_sidecar(free_address()) as permits:
-        assert not permits.check("alice").allowed
-        with pytest.raises(PermitUnavailableError):
-            permits.permit("alice", "pay", {})
+    permits = PermitClient(free_address())
+    assert not permits.check("alice").allowed
+    with pytest.raises(PermitUnavailableError):
+        permits.permit("alice", "pay", {})
 
 
 @pytest.mark.parametrize(

@@ -195,8 +195,8 @@ def test_quarantine_blocks_permits_even_if_coordinator_withholds_commit_certific
 
 def test_permit_client_rejects_arguments_given_as_json_text() -> None:
     arguments: Any = '{"amount": 900}'
-    with PermitClient.from_sidecar("unix:unused.sock") as permits, pytest.raises(InvalidToolCallError):
-        permits.permit("agent-7", "transfer_funds", arguments)
+    with pytest.raises(InvalidToolCallError):
+        PermitClient("unix:unused.sock").permit("agent-7", "transfer_funds", arguments)
 
 
 def test_verdict_from_before_the_newest_hold_does_not_count() -> None:

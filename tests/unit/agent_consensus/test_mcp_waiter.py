@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from agent_consensus.calls import ToolCall
+from agent_consensus.errors import PermitPendingError
 from agent_consensus.integrations import _mcp
-from replication.errors import PermitPendingError
 
 CALL = ToolCall(agent="agent-7", tool="pay", arguments=b"{}", conversation="one")
 

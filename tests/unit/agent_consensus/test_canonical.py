@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import enum
-import json
 from collections import OrderedDict
 from typing import Any
 
 import pytest
 
+from agent_consensus.errors import CanonicalJSONError
 from agent_consensus.formats.canonical import MAX_DEPTH, canonical_json, is_text, parse_canonical
-from replication.consensus.evidence import MAX_EVIDENCE_DEPTH, copy_evidence
-from replication.errors import CanonicalJSONError, InvalidEvidenceError
 
 
 class Color(enum.StrEnum):
@@ -109,37 +107,6 @@ def test_is_text_accepts_only_strings_encodable_as_utf8() -> None:
     assert not is_text("\ud800")
     assert not is_text(b"x")
     assert not is_text(None)
-
-
-def test_copy_evidence_returns_deep_copy_with_plain_types() -> None:
-    inner = {"tuple": (1, 2.5), "color": Color.RED, "level": Level.HIGH, "flag": True, "none": None}
-    evidence = {"list": [inner], Color.RED: 1e20}
-    copy = copy_evidence(evidence)
-    assert copy == {
-        "list": [{"tuple": [1, 2.5], "color": "red", "level": 3, "flag": True, "none": None}],
-        "red": 1e20,
-    }
-    assert canonical_json(copy) == canonical_json(evidence)
-    assert copy["list"][0] is not inner
-    assert type(copy["list"][0]["color"]) is str
-    assert type(copy["list"][0]["level"]) is int
-    assert copy["list"][0]["flag"] is True
-    assert {type(key) for key in copy} == {str}
-    assert json.loads(canonical_json(copy))
-
-
-@pytest.mark.parametrize("value", [[1], "text", 5, b"x", {"a": float("nan")}, {"a": {1: 2}}, {"a": {1, 2}}])
-def test_copy_evidence_with_invalid_json_object_raises(value: object) -> None:
-    with pytest.raises(InvalidEvidenceError, match="evidence must be a JSON object"):
-        copy_evidence(value)
-
-
-@pytest.mark.parametrize("kind", [dict, list])
-def test_copy_evidence_beyond_max_evidence_depth_raises(kind: type) -> None:
-    fits = {"k": _nested(MAX_EVIDENCE_DEPTH - 1, kind)}
-    assert copy_evidence(fits) == fits
-    with pytest.raises(InvalidEvidenceError, match="deep"):
-        copy_evidence({"k": _nested(MAX_EVIDENCE_DEPTH, kind)})
 
 
 def test_canonical_json_parser_rejects_integers_that_lose_precision() -> None:
