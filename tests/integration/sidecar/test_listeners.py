@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import NamedTuple, NoReturn
 
 import pytest
-from replication.consensus.families import is_agent
 from tests.support.fleet import Fleet
 from tests.support.nginx import NGINX, nginx
 from tests.support.permits import RunningSidecar, running_sidecar
@@ -28,6 +27,7 @@ from tests.support.sidecar import (
 )
 
 from agent_consensus import PermitClient
+from agent_consensus.formats.names import is_agent
 from replication.cli.main import ExitCode, main
 from replication.cli.sidecar import parse_listeners
 from replication.errors import CallerError, InvalidToolCallError, PermitUnavailableError
