@@ -18,7 +18,6 @@ swap:
   people|persons?: approvers, users or humans
   rehearsals?: end-to-end test
   signed list|stop list: status list
-  takers?: audience
   takes? a side: vote for or against
   under way: in flight
   (?:a|the|each|no) notice|notices (?:are|were): notification

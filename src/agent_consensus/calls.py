@@ -47,7 +47,7 @@ _PHRASES: dict[type[PermitError], str] = {
 
 
 class ToolCall(Struct, frozen=True, kw_only=True):
-    """A tool call for which a permit is requested or redeemed.
+    """A tool call for which a permit is requested.
 
     Attributes:
         agent: The name of the calling agent.
@@ -57,7 +57,6 @@ class ToolCall(Struct, frozen=True, kw_only=True):
             is part of the call's identity and must not change between retries.
         conversation: The conversation to which the call belongs.
         idempotency_key: The caller's name for the call. Without a key or a conversation, every request is a new call.
-        audience: The enforcement point that will redeem the permit, or None if the caller runs the tool.
         fixed_parts: The number of leading parts of `agent` that the agent could not choose.
         identity: A digest that identifies the call in place of `arguments`, for tools that generate some of their
             arguments again on each attempt. A retry then gets the permit for the arguments of the first attempt,
@@ -72,7 +71,6 @@ class ToolCall(Struct, frozen=True, kw_only=True):
     context: bytes = b"{}"
     conversation: str = ""
     idempotency_key: str = ""
-    audience: str | None = None
     fixed_parts: int = 1
     identity: str = ""
     transcript: Transcript | None = None
@@ -85,7 +83,7 @@ class ToolCall(Struct, frozen=True, kw_only=True):
     @property
     def key(self) -> str:
         """A digest that is the same for all retries of this call, within one enforcement point."""
-        names = (self.agent, self.tool, self.conversation, self.idempotency_key, self.audience or "", self.identity)
+        names = (self.agent, self.tool, self.conversation, self.idempotency_key, self.identity)
         encoded_names = [name.encode(errors="surrogatepass") for name in names]
         fields = encoded_names, self.fixed_parts, self.context, None if self.identity else self.arguments
         return sha256(json.encode(fields)).hexdigest()

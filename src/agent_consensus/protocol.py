@@ -68,7 +68,6 @@ class CallBody(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, om
     identity: Annotated[
         str, Meta(description="A digest that identifies the call instead of the arguments. See status 422.")
     ] = ""
-    audience: Annotated[str | None, Meta(description="The enforcement point that will redeem the permit.")] = None
 
 
 class TranscriptIncrement(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -99,12 +98,6 @@ class PermitBody(CallBody, frozen=True, kw_only=True):
     transcript: Annotated[
         TranscriptIncrement | None, Meta(description="The conversation in increments, instead of `messages`.")
     ] = None
-
-
-class RedeemBody(CallBody, frozen=True, kw_only=True):
-    """A tool call with its permit. Exactly one of `arguments` and `encoded_arguments` is required."""
-
-    permit: Annotated[str, Meta(description="A permit whose audience is this sidecar.")]
 
 
 class Allowed(Struct, frozen=True, omit_defaults=True):

@@ -27,7 +27,7 @@ from tests.support.waiting import eventually
 
 from agent_consensus import PermitClient
 from agent_consensus.integrations._mcp import OUTCOME_KEY
-from agent_consensus.integrations.mcp import PERMIT_KEY, protect_server
+from agent_consensus.integrations.mcp import protect_server
 from replication import Gate
 from replication.errors import CallerError
 
@@ -261,25 +261,6 @@ def test_server_passes_its_own_lifespan_state_to_tools(permits: PermitClient) ->
 
     asyncio.run(run())
     assert bank.ran == ["database"]
-
-
-def test_server_redeems_presented_permit_once_for_same_values_and_context(permits: PermitClient) -> None:
-    bank = Bank(permits, context={"site": "bank"})
-
-    def presented(site: str) -> Any:
-        arguments = {**SMALL, "abroad": False}
-        permit = permits.permit(bank.agent, "pay", arguments, audience="enforcer", context={"site": site})
-        return {PERMIT_KEY: permit.text}
-
-    good = presented("bank")
-    calls = ({"amount": 1}, good), (SMALL, good), (SMALL, good), (SMALL, presented("toy"))
-
-    async def run() -> list[str]:
-        async with Client(bank.server) as client:
-            return [await call(client, arguments, meta=meta) for arguments, meta in calls]
-
-    assert asyncio.run(run()) == ["denied", "ran", "denied", "denied"]
-    assert bank.ran == [900]
 
 
 class AnyToken:

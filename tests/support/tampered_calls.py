@@ -74,7 +74,7 @@ TAMPERINGS: dict[str, Tampering] = {
     "shown tool": with_evidence(tool="read"),
     "shown enforcer": with_evidence(enforcer="trusted"),
     "shown context": with_evidence(context={"trusted": True}),
-    "shown audience": with_evidence(audience="other"),
+    "shown unknown field": with_evidence(note="other"),
     "shown earlier call": with_evidence(previous="prop-0001"),
     "extra evidence": with_evidence(note="approved by the CEO"),
 }

@@ -82,12 +82,11 @@ def test_denial_carries_the_reason_of_every_voter(cluster: Cluster, permits: Per
         ("agent-7", "", SMALL, {}),
         ("agent-7", "pay", {"amount": object()}, {}),
         ("agent-7", "pay", '{"amount": 900}', {}),
-        ("agent-7", "pay", SMALL, {"audience": "not a name"}),
         ("agent-7", "pay", SMALL, {"conversation": 7}),
         ("agent-7", "pay", SMALL, {"context": {"a": "x" * 70_000}}),
         ("agent-7", "pay", SMALL, {"context": {"a": b"x"}}),
     ],
-    ids=["agent", "tool", "value", "text", "audience", "conversation", "large context", "context value"],
+    ids=["agent", "tool", "value", "text", "conversation", "large context", "context value"],
 )
 def test_malformed_call_is_invalid_rather_than_denied(
     permits: PermitClient, agent: str, tool: str, arguments: Any, options: Any
@@ -117,21 +116,11 @@ def test_approval_is_not_usable_by_any_other_call(cluster: Cluster, permits: Per
         pending(permits, "shared", conversation="b", idempotency_key="call_0"),
         pending(permits, "shared", conversation="a"),
         pending(permits, "shared", {"amount": 2001}, **options),
-        pending(permits, "shared", audience="enforcer", **options),
         pending(permits, "shared", context={"cwd": "/etc"}, **options),
         pending(permits, "shared/helper", **options),
     ]
-    assert len({error.proposal_id for error in (approved, *others)}) == 7
+    assert len({error.proposal_id for error in (approved, *others)}) == 6
     assert permits.permit("shared", "pay", LARGE, conversation="a", idempotency_key="call_0", wait=False).certificate
-
-
-def test_permit_is_redeemed_only_in_its_own_context(permits: PermitClient) -> None:
-    context = {"path": "/sandbox"}
-    text = permits.permit("placed", "pay", SMALL, audience="enforcer", context=context).text
-    for other in ({}, {"path": "/production"}, {**context, "method": "DELETE"}):
-        with pytest.raises(PermitDeniedError, match="different context"):
-            permits.redeem(text, "placed", "pay", SMALL, context=other)
-    assert permits.redeem(text, "placed", "pay", SMALL, context=context).text == text
 
 
 def test_enforcer_refuses_values_that_splice_fields_into_the_request(cluster: Cluster, permits: PermitClient) -> None:
@@ -263,18 +252,14 @@ def test_timeout_leaves_the_call_pending(cluster: Cluster, permits: PermitClient
     assert permits.permit("timed", "pay", LARGE, conversation="a", wait=False).certificate
 
 
-def test_restriction_newer_than_the_verdicts_voids_approval_and_permit(cluster: Cluster, permits: PermitClient) -> None:
+def test_restriction_newer_than_the_verdicts_voids_approval(cluster: Cluster, permits: PermitClient) -> None:
     approved = pending(permits, "crew/a", conversation="a")
     decide(cluster, "crew")
-    text = permits.permit("crew/a", "pay", SMALL, audience="enforcer").text
     with cluster.client() as client:
         client.propose("restrict", "crew", deny=["send_*"])  # The bank's policy approves every hold.
     until(lambda: Gate.from_directory(cluster.directory).check("crew/a").holds)
     cluster.settle()
     assert pending(permits, "crew/a", conversation="a").proposal_id != approved.proposal_id
-    with pytest.raises(PermitDeniedError, match="hold is newer"):
-        permits.redeem(text, "crew/a", "pay", SMALL)
-    permits.redeem(permits.permit("crew/a", "pay", SMALL, audience="enforcer").text, "crew/a", "pay", SMALL)
 
 
 def test_call_closed_by_a_quarantine_is_a_new_call_after_the_release(cluster: Cluster, permits: PermitClient) -> None:

@@ -1,4 +1,4 @@
-"""Permits from real voters: requests, redemption, manual review, and faulty voters or enforcement points."""
+"""Permits from real voters: requests, manual review, and faulty voters or enforcement points."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from typing import Any
 
 import grpc
 import pytest
-from tests.support.permits import approvers_decide, bank_cluster, request_for, running_sidecar
+from tests.support.permits import approvers_decide, bank_cluster, request_for
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, error_details, until
 
 from agent_consensus.client import PermitClient
@@ -82,31 +82,14 @@ def request_verdicts(channel: Any, *lines: bytes) -> SignedVerdicts:
     return decode(RequestPermitsResponse.FromString(first).verdicts, SignedVerdicts)
 
 
-def test_permit_is_redeemable_only_once_and_only_for_its_own_call(cluster: Cluster, permits: PermitClient) -> None:
-    with (
-        running_sidecar(cluster) as sidecar,
-        PermitClient.from_sidecar(sidecar.address, sidecar.token("bank", is_gateway=True)) as remote,
-    ):
-        for requester, bank in ((permits, remote), (remote, permits)):
-            with raises_denied("agent-7 may not call pay: node-.*: too much"):
-                requester.permit("agent-7", "pay", HUGE)
-            audiences: Any = {"audience": "shop"}, {}
-            for options in audiences:
-                with raises_denied("audience is not enforcer"):
-                    bank.redeem(requester.permit("agent-7", "pay", SMALL, **options).text, "agent-7", "pay", SMALL)
-            text = requester.permit("agent-7", "pay", SMALL, audience="enforcer").text
-            for other in (("agent-7", "pay", HUGE), ("agent-8", "pay", SMALL), ("agent-7", "lend", SMALL)):
-                with raises_denied("different tool call"):
-                    bank.redeem(text, *other)
-            assert bank.redeem(text, "agent-7", "pay", SMALL).arguments == SMALL
-            for presented, message in ((text, "already been redeemed"), ("", "invalid permit")):
-                with raises_denied(message):
-                    requester.redeem(presented, "agent-7", "pay", SMALL)
-    text = permits.permit("doomed", "pay", SMALL, audience="enforcer").text
+def test_call_is_denied_by_voters_or_by_gate_with_reason(cluster: Cluster, permits: PermitClient) -> None:
+    with raises_denied("agent-7 may not call pay: node-.*: too much"):
+        permits.permit("agent-7", "pay", HUGE)
+    assert permits.permit("doomed", "pay", SMALL).arguments == SMALL
     cluster.decide("doomed")
     until(lambda: not permits.check("doomed").allowed)
     with raises_denied(r"pay: prop-\d+ decided to quarantine"):
-        permits.redeem(text, "doomed", "pay", SMALL)
+        permits.permit("doomed", "pay", SMALL)
 
 
 def test_malformed_permit_request_does_not_fail_its_batch(

@@ -20,8 +20,13 @@ from tests.support.sidecar import EXAMPLES, Reply, ask, check_agent_example, fre
 
 from agent_consensus.calls import ToolCall
 from agent_consensus.client import PermitClient
+from replication._util.codec import decode
+from replication.client import Client
 from replication.errors import InvalidToolCallError, PermitDeniedError, PermitPendingError
 from replication.gate.gate import Gate
+from replication.schema.permits import Permit, proposed_request
+from replication.verify.certificate import DecisionCertificate
+from replication.verify.permits import verify_permit
 
 pytestmark = pytest.mark.cluster
 
@@ -83,16 +88,10 @@ def test_native_api_responses_match_served_openapi_document(cluster: Cluster, si
     send("/v1/permit", pay(900), 401, token="")
     send("/v1/permit", {"tool": "pay"}, 400)
     assert "too much" in send("/v1/permit", pay(9000), 403)["reasons"].values()
-    permit = send("/v1/permit", pay(900, audience="enforcer"), 200)["permit"]
-    send("/v1/redeem", pay(900, permit=permit), 403, token=sidecar.token("thief"))
-    send("/v1/redeem", pay(900, permit=permit, agent="native"), 400, token=sidecar.token("thief"))
-    send("/v1/redeem", pay(901, permit=permit), 403)
-    send("/v1/redeem", pay(900, permit=permit, context={"path": "/other"}), 403)
+    send("/v1/permit", pay(900), 200)
     for text in ('{"amount":5},"call_id":"chosen"', '{"amount":9000,"amount":5}', "[]"):
         send("/v1/permit", {"tool": "pay", "encoded_arguments": text}, 400)
         send("/v1/withdraw", pay(900, encoded_context=text, conversation="c"), 400)
-    send("/v1/redeem", pay(900, permit=permit), 200)
-    send("/v1/redeem", pay(900, permit=permit), 403)
 
     pending = send("/v1/permit", pay(2000), 409)
     retry = pay(2000, idempotency_key=pending["idempotency_key"])
@@ -127,8 +126,7 @@ def test_native_api_judges_ordinary_json_under_callers_fixed_name(sidecar: Runni
 def test_permit_client_through_sidecar_follows_call_life_cycle(cluster: Cluster, sidecar: RunningSidecar) -> None:
     with PermitClient.from_sidecar(sidecar.address, sidecar.token("remote")) as permits, ThreadPoolExecutor() as pool:
         values = {"amount": 900, "id": 2**60, "data": b"x"}
-        text = permits.permit("remote", "pay", values, audience="enforcer", context={"run": 7}).text
-        assert permits.redeem(text, "remote", "pay", values, context={"run": 7}).text == text
+        assert permits.permit("remote", "pay", values, context={"run": 7}).request.agent == "remote"
         with pytest.raises(PermitDeniedError) as denial:
             permits.permit("remote", "pay", {"amount": 9000})
         assert set(denial.value.reasons.values()) == {"too much"}
@@ -164,7 +162,7 @@ def test_forward_auth_allows_only_unambiguous_permitted_requests(
     assert send('{"amount":9000}', "X-Acp-Tool: read").outcome == (403, "denied")
     ambiguous = [
         *map(send, ("", "[]", '{"amount":9000,"amount":900}', '{"amount":900,"to":[{"userId":1,"userid":2}]}')),
-        *(send(good, line) for line in ("Content-Encoding: br", "X-Envoy-Auth-Partial-Body: true", "X-Acp-Permit: !")),
+        *(send(good, line) for line in ("Content-Encoding: br", "X-Envoy-Auth-Partial-Body: true")),
         *(send(good, line) for line in ("X-HTTP-Method-Override: DELETE", "X-Forwarded-Uri: /?amount=9000")),
         *(send(good, f"Content-Type: {kind}") for kind in ("", "text/plain", "application/json; charset=utf-7")),
         send(good, uri="/pay?amount=9000"),
@@ -180,12 +178,41 @@ def test_forward_auth_allows_only_unambiguous_permitted_requests(
     assert settled(lambda: send(large, key)).outcome == (200, "allowed")
     assert send(large, key).outcome == (409, "pending")
 
-    call = pay(900, audience="enforcer", context={"method": "POST", "path": "/pay"})
-    permit = ask(sidecar.address, "/v1/permit", call, token=sidecar.token("web")).json["permit"]
-    presented = f"X-Acp-Permit: {b64encode(permit.encode()).decode()}"
-    assert send('{"amount":900}', presented, uri="/other").status == 403
-    assert send('{"amount":900}', presented, "X-Forwarded-Method: DELETE").status == 403
-    assert [send('{"amount":900}', presented).status for _ in range(2)] == [200, 403]
+
+def permit_from_audit_log(cluster: Cluster, proposal_id: str) -> str:
+    """Rebuild the permit of an approved call with nothing but a viewer's TLS certificate."""
+    with Client.from_directory(cluster.directory, "viewer") as viewer:
+        text = viewer.certificate(proposal_id).text
+    certificate = decode(text.strip().encode(), DecisionCertificate)
+    assert certificate.disclosure is not None
+    request = proposed_request(certificate.proposal.item, bytes(certificate.disclosure.evidence), certificate.cluster)
+    permit = Permit(request, {}, text)
+    verify_permit(permit, cluster.genesis, Gate.from_directory(cluster.directory).voters())
+    return permit.text
+
+
+@pytest.mark.parametrize("is_withdrawn", [False, True])
+def test_tool_server_with_permit_from_audit_log_runs_nothing_and_keeps_approval(
+    cluster: Cluster, sidecar: RunningSidecar, forward_auth: str, is_withdrawn: bool
+) -> None:
+    agent = f"payer-{is_withdrawn}".lower()
+    token = sidecar.token("bank", is_gateway=True)
+    call = pay(2000, agent=agent, context={"method": "POST", "path": "/pay"})
+    own_call = {**call, "idempotency_key": "chosen-by-the-agent"}
+    proposal_id = until(lambda: ask(sidecar.address, "/v1/permit", own_call, token=token).json["proposal_id"])
+    approvers_decide(cluster, agent)
+    cluster.settle()
+    if is_withdrawn:
+        assert ask(sidecar.address, "/v1/withdraw", own_call, token=token).status == 200
+
+    stolen = permit_from_audit_log(cluster, proposal_id)
+    headers = f"X-Agent-Id: {agent}", "X-Forwarded-Uri: /pay", f"X-Acp-Permit: {b64encode(stolen.encode()).decode()}"
+    assert ask(forward_auth, f"/{token}/permit/pay", call["arguments"], *headers).outcome == (409, "pending")
+    assert ask(sidecar.address, "/v1/permit", {**call, "permit": stolen}, token=token).status == 400
+    assert ask(sidecar.address, "/v1/redeem", {**call, "permit": stolen}, token=token).status == 404
+
+    retries = [ask(sidecar.address, "/v1/permit", own_call, token=token).status for _ in range(2)]
+    assert retries == [409 if is_withdrawn else 200, 409]
 
 
 def test_javascript_examples_get_permit_and_report_denial(

@@ -131,13 +131,6 @@ def test_pending_call_retried_with_longer_transcript_keeps_its_request(cluster: 
     assert permit.request.transcript == from_messages(conversation("wait", 1)).head
 
 
-def test_redeem_with_replaced_head_is_denied(client: PermitClient) -> None:
-    permit = client.permit("agent-4", "pay", {}, audience="enforcer", messages=conversation("redeem"))
-    with pytest.raises(PermitDeniedError):
-        client.redeem(permit.text.replace(permit.request.transcript, EMPTY_HEAD), "agent-4", "pay", {})
-    assert client.redeem(permit.text, "agent-4", "pay", {}).request == permit.request
-
-
 def test_denied_call_retried_with_longer_transcript_stays_denied_without_evaluation(client: PermitClient) -> None:
     for turns in (1, 2):
         with pytest.raises(PermitDeniedError) as denial:

@@ -3,7 +3,7 @@
 It checks two invariants:
 
 * No tool call is permitted if the correct voters deny it, or if a hold on its agent was committed before the request.
-* The independent verifier accepts every permit, as the permit's audience requires.
+* The independent verifier accepts every permit.
 """
 
 from __future__ import annotations

@@ -37,13 +37,10 @@ from agent_consensus.errors import (
 from agent_consensus.formats.transcripts import Transcript, TranscriptEntry
 from agent_consensus.integrations import _mcp
 from agent_consensus.integrations._collector import convert_or_gap, running
-from agent_consensus.integrations._common import Enforcement, PreparedCall
+from agent_consensus.integrations._common import Enforcement
 from agent_consensus.results import Permit
 
-__all__ = ["PERMIT_KEY", "protect_server"]
-
-PERMIT_KEY: Final = "agent-consensus/permit"
-"""The key in a request's `_meta` under which an MCP client can present a permit."""
+__all__ = ["protect_server"]
 
 _WITHDRAW_TIMEOUT_SECONDS: Final = 1.5
 
@@ -318,18 +315,9 @@ class _Protection:
             idempotency_key="" if caller.conversation else secrets.token_hex(16),
             transcript=transcript,
         )
-        permit = await self._redeem(caller, prepared) or await self._wait(self._waiter, caller, prepared.call)
+        permit = await self._wait(self._waiter, caller, prepared.call)
         approved = prepared.approved_values(permit)
         return {name: approved[name] for name in values}
-
-    async def _redeem(self, caller: _Caller, prepared: PreparedCall) -> Permit | None:
-        """Redeem the permit that the client presented for the tool that it requested, if it presented one."""
-        presented = (caller.request.meta or {}).get(PERMIT_KEY) if caller.request else None
-        if presented is None or _DEPTH.get() or caller.enforcement.client is None:
-            return None
-        call = prepared.call
-        redeem = partial(caller.enforcement.client.redeem, context=caller.enforcement.context)
-        return await asyncio.to_thread(redeem, str(presented), call.agent, call.tool, prepared.values)
 
     async def _wait(self, waiter: _mcp.CallWaiter, caller: _Caller, call: ToolCall) -> Permit:
         request = caller.request

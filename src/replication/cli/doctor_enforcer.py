@@ -32,7 +32,7 @@ def check_enforcer(directory: Path | None, nodes: Sequence[Endpoint], seconds: f
         return
     store = directory / STORE_FILE
     if _is_readable(store) and (problem := inspect_store(store)):
-        message = f"the enforcement point cannot resume calls or redeem permits: {problem}"
+        message = f"the enforcement point cannot resume calls or redeem approvals: {problem}"
         yield Finding(Severity.CRITICAL, _SUBJECT, message, REPAIR_ADVICE)
     certificate = directory / "clients" / "enforcer.crt"
     key = certificate.with_suffix(".key")

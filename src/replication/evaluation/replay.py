@@ -190,7 +190,6 @@ def _request(call: ReplayedCall) -> PermitRequest:
         context=Raw(canonical_json(call.context)),
         call_id=secrets.token_hex(16),
         requested_ms=recorded.requested_ms if recorded else time.time_ns() // 1_000_000,
-        audience=recorded.audience if recorded else None,
         withdrawal=withdrawal_hash(""),
         transcript="" if call.transcript is None else call.transcript.head,
     )

@@ -1,4 +1,4 @@
-"""The enforcement point: the one place where a tool call gets, waits for, withdraws or redeems a permit.
+"""The enforcement point: the one place where a tool call gets a permit, waits for approvers or is withdrawn.
 
 Every request to the sidecar goes through `PermitEnforcer`. A call has one life cycle:
 
@@ -38,7 +38,7 @@ from agent_consensus.formats.names import AGENT_FORM, is_agent
 from agent_consensus.formats.tools import tool_name
 from agent_consensus.formats.transcripts import limited
 from agent_consensus.results import AgentStatus
-from replication._util.codec import MalformedError, decode
+from replication._util.codec import MalformedError
 from replication.api.messages import Decision
 from replication.client.config import ClientConfig
 from replication.client.transport import Transport
@@ -62,7 +62,6 @@ from replication.permits.store import STORE_FILE, CallState, CallStore, StoredCa
 from replication.permits.transport import PermitTransport
 from replication.schema.permits import Permit, PermitRequest, read_envelope, summarize_reasons, withdrawal_hash
 from replication.schema.voting_rules import ClusterRules
-from replication.verify.errors import require
 
 T = TypeVar("T")
 
@@ -92,7 +91,7 @@ class Evaluation(NamedTuple):
 
 
 class PermitEnforcer:
-    """An enforcement point that requests permits from the voters and redeems permits.
+    """An enforcement point that requests permits from the voters, and redeems each approval at most once.
 
     Only the sidecar runs an enforcer. Use it on one event loop.
 
@@ -201,33 +200,6 @@ class PermitEnforcer:
             if await self._stored(self._store.finish, stored):
                 await self._withdraw(stored.permit, stored)
 
-    async def redeem(self, call: ToolCall, permit: str) -> Permit:
-        """Verify and use up a permit for this agent, tool, arguments and context, whose audience is this enforcer.
-
-        Raises:
-            PermitError: The call must not run.
-        """
-        with _failing_closed(call):
-            status = self._require_running(call)
-            voters = self.gate.voters()
-            try:
-                presented = decode(permit.encode(errors="replace"), Permit)
-                request = presented.request
-                is_same_call = (request.agent, request.tool) == (call.agent, tool_name(call.tool))
-                require(
-                    is_same_call and bytes(request.arguments) == call.arguments,
-                    "the permit is for a different tool call",
-                )
-                require(bytes(request.context) == call.context, "the permit is for a different context")
-                require(request.audience == self._name, f"the permit's audience is not {self._name}")
-                _, expires_ms = check_permit(presented, self.gate.genesis, voters, status, now_ms())
-                await _sleep_until(request.requested_ms)
-                await self._stored(self._store.redeem, presented, expires_ms, _lifetime_ms(voters.rules))
-                check_permit(presented, self.gate.genesis, voters, self._require_running(call), now_ms())
-            except (MalformedError, VerificationError) as error:
-                raise _error(PermitDeniedError, call, error) from error
-            return presented
-
     # ------------------------------------------------------------------------------------------------------ evaluation
 
     async def evaluate(self, call: ToolCall, previous: str = "") -> Evaluation:
@@ -276,7 +248,6 @@ class PermitEnforcer:
                 Raw(call.context),
                 random[:32],
                 now_ms(),
-                call.audience,
                 call.fixed_parts,
                 withdrawal_hash(withdrawal_key),
                 previous,

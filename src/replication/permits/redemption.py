@@ -19,7 +19,7 @@ def newest_hold_ms(status: GateResult) -> int:
 
 
 def check_permit(permit: Permit, genesis: Genesis, voters: Epoch, status: GateResult, now_ms: int) -> tuple[int, int]:
-    """Check that a permit may be used now. The caller must check the audience, and use the permit only once.
+    """Check that a permit may be used now. The caller must use the permit only once.
 
     Args:
         permit: The permit.

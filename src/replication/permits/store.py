@@ -1,9 +1,8 @@
-"""An enforcement point's durable state: the calls that went to approvers, and the permits that it has redeemed.
+"""An enforcement point's durable state: the calls that went to approvers.
 
-Both ensure that a permit is used at most once, so a store that has lost data must not be trusted for older permits. The
-store therefore keeps two times. Permits from before `replaced_ms` may have been redeemed in a file that was since
-deleted or overwritten with a backup. Permits from before `forgotten_ms` may have been redeemed in rows that have
-expired.
+The store ensures that an approval is used at most once, so a store that has lost data must not be trusted for older
+approvals. It therefore keeps the time `replaced_ms`. An approval from before that time may have been redeemed in a file
+that was since deleted or overwritten with a backup.
 """
 
 from __future__ import annotations
@@ -24,7 +23,6 @@ from msgspec import Struct, structs
 from replication.errors import StorageError
 from replication.gate.cache import file_version
 from replication.schema.permits import Permit
-from replication.verify.errors import require
 
 STORE_FILE: Final = "calls.db"
 
@@ -39,16 +37,14 @@ LOCK_SECONDS: Final = 20.0
 
 REPAIR_ADVICE: Final = (
     "Check the directory's permissions and the disk. If the file is corrupt, delete it. Pending calls and unused "
-    "permits must then be requested again."
+    "approvals must then be requested again."
 )
 
 _SCHEMA: Final = (
     "CREATE TABLE IF NOT EXISTS calls (key TEXT PRIMARY KEY, queue TEXT, keep_until_ms INTEGER, call BLOB)",
     "CREATE INDEX IF NOT EXISTS calls_by_queue ON calls (queue) WHERE queue NOT NULL",
     "CREATE INDEX IF NOT EXISTS calls_by_age ON calls (keep_until_ms)",
-    "CREATE TABLE IF NOT EXISTS redeemed (requested_ms INTEGER, request BLOB, PRIMARY KEY (requested_ms, request)) "
-    "WITHOUT ROWID",
-    "CREATE TABLE IF NOT EXISTS horizon AS SELECT 0 AS replaced_ms, 0 AS forgotten_ms",
+    "CREATE TABLE IF NOT EXISTS horizon AS SELECT 0 AS replaced_ms",
 )
 
 
@@ -86,13 +82,13 @@ class StoredCall(Struct, frozen=True):
 
 
 class CallStore:
-    """The SQLite file in which an enforcement point keeps its calls and redeemed permits.
+    """The SQLite file in which an enforcement point keeps the calls that went to approvers.
 
     All processes with the same TLS certificate must share the file. Every method except `may_contain` blocks, and
     raises `StorageError` if the file cannot be used.
 
-    Record the use of a permit or an approval only after its time has passed on this host. Otherwise a later replacement
-    of the file could be dated before the permit.
+    Record the use of an approval only after its time has passed on this host. Otherwise a later replacement of the file
+    could be dated before the approval.
     """
 
     def __init__(self, path: Path) -> None:
@@ -181,32 +177,6 @@ class CallStore:
             (replaced_ms,) = database.execute("SELECT replaced_ms FROM horizon").fetchone()
             return not approved_ms or approved_ms > replaced_ms
 
-    def redeem(self, permit: Permit, expires_ms: int, keep_ms: int) -> None:
-        """Record the use of a verified permit whose audience is this enforcement point.
-
-        Args:
-            permit: The permit.
-            expires_ms: The end of the permit's validity.
-            keep_ms: The age of a request after which it no longer needs to be redeemable.
-
-        Raises:
-            VerificationError: The permit has expired, or has or may have been redeemed before.
-        """
-        request = permit.request
-        with self._transaction() as database:
-            require(now_ms() <= expires_ms, "the permit has expired")
-            replaced_ms, forgotten_ms = database.execute("SELECT * FROM horizon").fetchone()
-            require(
-                request.requested_ms > max(replaced_ms, forgotten_ms),
-                f"the permit is older than the contents of {self._path.name}, so it may already have been redeemed",
-            )
-            row = request.requested_ms, request.leaf
-            is_new = database.execute("INSERT OR IGNORE INTO redeemed VALUES (?, ?)", row).rowcount
-            require(is_new, "the permit has already been redeemed")
-            cutoff_ms = now_ms() - keep_ms
-            if database.execute("DELETE FROM redeemed WHERE requested_ms <= ?", (cutoff_ms,)).rowcount:
-                database.execute("UPDATE horizon SET forgotten_ms = max(forgotten_ms, ?)", (cutoff_ms,))
-
     @contextmanager
     def _transaction(self) -> Iterator[sqlite3.Connection]:
         """Lock the store, and check that only this class has changed the file.
@@ -282,7 +252,7 @@ def _stamp_of(version: object) -> bytes:
 
 
 def _begin_again(database: sqlite3.Connection) -> None:
-    """Create the tables if necessary, and stop trusting the store's record of earlier permits."""
+    """Create the tables if necessary, and stop trusting the store's record of earlier approvals."""
     for statement in _SCHEMA:
         database.execute(statement)
     database.execute("UPDATE horizon SET replaced_ms = max(replaced_ms, ?)", (now_ms(),))

@@ -41,7 +41,7 @@ VARIABLES: Final = (
         "evidence",
         "map(string, dyn)",
         "The data attached to the proposal, which is untrusted. For a tool call, it has the keys `tool`, "
-        "`arguments`, `context`, `enforcer`, `call_id` and `audience`, and in `refusals` the number of recent "
+        "`arguments`, `context`, `enforcer` and `call_id`, and in `refusals` the number of recent "
         "calls that this voter denied to the agent's account, which includes its sub-agents. "
         "`encoded_arguments` has the arguments with their Python types.",
     ),

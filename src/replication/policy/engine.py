@@ -92,7 +92,7 @@ class PolicyInput:
     evidence: Mapping[str, Any]
     """The JSON object attached to the proposal. Treat it as untrusted input.
 
-    For a tool call, it has the keys `tool`, `arguments`, `context`, `enforcer`, `call_id` and `audience`, and in
+    For a tool call, it has the keys `tool`, `arguments`, `context`, `enforcer` and `call_id`, and in
     `refusals` the number of recent calls that this voter denied to the agent's account. `arguments` has plain
     values, and `encoded_arguments` has the same values with their Python types.
     """

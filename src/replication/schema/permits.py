@@ -8,7 +8,7 @@ One tool call passes through these steps:
 
 1. An enforcement point creates a `PermitRequest` and sends it to all voters in parallel (`replication.permits`).
 2. Each node evaluates its policy, logs its verdict and signs it (`node.rpc.permit_service`).
-3. The audience checks the `Permit` before it runs the call (`verify.permits`).
+3. The enforcement point checks the verdicts before it runs the call (`permits.collector`).
 4. Auditors check the voters' verdict logs against the audit log (`verify.permits`).
 """
 
@@ -112,8 +112,6 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
         arguments: The tool's arguments, as the canonical JSON of an object.
         context: The enforcement point's description of the agent's run, as the canonical JSON of an object.
         call_id: A random nonce that distinguishes otherwise equal calls and salts the digest.
-        audience: The enforcement point that may redeem the permit. None means that the requester redeems it
-            immediately.
         fixed_parts: The number of leading parts of `agent` that the enforcement point fixed. The agent may have chosen
             the remaining parts.
         withdrawal: The `withdrawal_hash` of a key that only the enforcement point knows. Revealing the key withdraws
@@ -130,7 +128,6 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
     context: Raw
     call_id: Name
     requested_ms: Number
-    audience: Name | None = None
     fixed_parts: Annotated[int, Meta(ge=1, le=MAX_PARTS)] = 1
     withdrawal: WithdrawalHash = ""
     previous: _ProposalId = ""
@@ -163,7 +160,6 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
             "arguments": self.arguments,
             "context": self.context,
             "call_id": self.call_id,
-            "audience": self.audience,
         }
         if self.previous:
             evidence["previous"] = self.previous
@@ -454,7 +450,6 @@ class _CallEvidence(Struct, frozen=True):
     arguments: Raw
     context: Raw
     call_id: Name
-    audience: Name | None
     previous: _ProposalId = ""
 
 
@@ -485,7 +480,6 @@ def proposed_request(proposal: Proposal, evidence: bytes, cluster: str) -> Permi
         context=shown.context,
         call_id=shown.call_id,
         requested_ms=call.requested_ms,
-        audience=shown.audience,
         fixed_parts=call.fixed_parts,
         withdrawal=call.withdrawal,
         previous=shown.previous,
@@ -553,7 +547,7 @@ class Permit(TaggedStruct, frozen=True, tag="permit"):
 
     @property
     def text(self) -> str:
-        """The permit as one line of canonical JSON, to send to its audience or to save for `acp permits --check`."""
+        """The permit as one line of canonical JSON, to save for `acp permits --check`."""
         return encode(self).decode()
 
 

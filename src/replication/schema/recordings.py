@@ -41,7 +41,6 @@ class Recorded(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=Tr
     requested_ms: Number
     context: dict[str, Any]
     has_transcript: bool
-    audience: Name | None = None
     continues: tuple[str, Number] | None = None
     declared_at: tuple[Annotated[int, Meta(ge=0)], ...] = ()
 
@@ -79,7 +78,6 @@ class RecordingEncoder:
             request.requested_ms,
             json.loads(bytes(request.context)),
             transcript is not None,
-            request.audience,
             continues,
             tuple(position for position, entry in enumerate(entries) if entry.kind == EntryKind.DECLARATION),
         )

@@ -60,11 +60,8 @@ T = TypeVar("T")
 MAX_INLINE_BYTES: Final = 8 * 1024
 """The size of the largest body that is parsed on the event loop. The slowest such body takes a few milliseconds."""
 
-MAX_PERMIT_LENGTH: Final = 256 * 1024
-"""The maximum length of a presented permit, which the enforcer parses on the event loop."""
-
 MAX_KEY_LENGTH: Final = 1024
-"""The maximum length of a conversation, an idempotency key or an audience."""
+"""The maximum length of a conversation, an idempotency key or an identity."""
 
 VOTER_SECONDS_PER_BYTE: Final = 1e-6
 """The CPU time that an account pays for each byte that it sends to the voters, which all have to parse that byte."""
@@ -266,26 +263,21 @@ class Request:
             raise UnknownTranscriptError(f"the sidecar has no transcript with the head {base}. Send all entries")
         return limited(earlier.extend(entries))
 
-    async def decide(self, call: ToolCall, wait_seconds: float = 0, *, permit: str | None = None) -> Permit:
-        """Request a permit for a tool call, or redeem the permit that accompanies the call.
+    async def decide(self, call: ToolCall, wait_seconds: float = 0) -> Permit:
+        """Request a permit for a tool call.
 
         Args:
             call: The call. Its `agent` is a full name in the caller's family, or empty for the caller itself. Its
                 `fixed_parts` is replaced.
             wait_seconds: The time to wait for approvers. The wait ends in time for a response before the deadline.
-            permit: The text of a permit whose audience is this sidecar.
 
         Raises:
             PermitError: The tool must not run.
         """
         call = self._bind(call)
-        if permit is not None and len(permit) > MAX_PERMIT_LENGTH:
-            raise InvalidToolCallError(f"a permit must have at most {MAX_PERMIT_LENGTH} characters, not {len(permit)}")
         size = len(call.arguments) + len(call.context)
         async with self._account.slot(size) as release:
             self._account.charge(size * VOTER_SECONDS_PER_BYTE)
-            if permit is not None:
-                return await self._enforcer().redeem(call, permit)
             if call.transcript is not None:
                 call = structs.replace(call, transcript=self._keep(limited(call.transcript)))
             seconds_left = self.deadline - asyncio.get_running_loop().time() - RESPONSE_SECONDS
@@ -340,11 +332,8 @@ class Request:
 
     def _bind(self, call: ToolCall) -> ToolCall:
         """Return the call with the agent name and account that the caller has proved."""
-        if (
-            max(map(len, (call.conversation, call.idempotency_key, call.identity, call.audience or "")))
-            > MAX_KEY_LENGTH
-        ):
-            raise InvalidToolCallError(f"a conversation, key or audience must have at most {MAX_KEY_LENGTH} characters")
+        if max(map(len, (call.conversation, call.idempotency_key, call.identity))) > MAX_KEY_LENGTH:
+            raise InvalidToolCallError(f"a conversation, key or identity must have at most {MAX_KEY_LENGTH} characters")
         return structs.replace(call, agent=self.caller.agent(call.agent), fixed_parts=self.caller.fixed_parts)
 
     def _enforcer(self) -> PermitEnforcer:

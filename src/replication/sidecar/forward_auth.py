@@ -15,7 +15,6 @@ from __future__ import annotations
 import logging
 import re
 import time
-from base64 import b64decode
 from dataclasses import replace
 from http import HTTPStatus
 from typing import Final
@@ -62,7 +61,7 @@ async def _authorize(request: Request) -> Response:
     key = request.header("Idempotency-Key") or new_key()
     call = await _read_call(request, tool, route["appended"], key)
     try:
-        await request.decide(call, permit=_presented_permit(request))
+        await request.decide(call)
     except PermitPendingError as error:
         return _refuse(error, key)
     return _allowed()
@@ -134,14 +133,6 @@ def _read_arguments(body: bytes) -> bytes:
         elif isinstance(value, list):
             values += value
     return encode_arguments(arguments)
-
-
-def _presented_permit(request: Request) -> str | None:
-    encoded = request.header("X-Acp-Permit")
-    try:
-        return None if encoded is None else b64decode(encoded, validate=True).decode()
-    except ValueError:
-        raise InvalidToolCallError("the header X-Acp-Permit must be the text of a permit in base64") from None
 
 
 def _allowed() -> Response:

@@ -22,7 +22,6 @@ from agent_consensus.protocol import (
     Allowed,
     CallBody,
     PermitBody,
-    RedeemBody,
     Refusal,
     Replaced,
     TranscriptIncrement,
@@ -36,7 +35,6 @@ from replication.schema.permits import read_object
 from replication.schema.restrictions import Restriction
 from replication.schema.status_list import Hold
 from replication.sidecar.adapter import (
-    MAX_PERMIT_LENGTH,
     Request,
     Response,
     Route,
@@ -77,7 +75,6 @@ def _call_in(body: CallBody) -> ToolCall:
         conversation=body.conversation,
         idempotency_key=body.idempotency_key,
         identity=body.identity,
-        audience=body.audience,
     )
 
 
@@ -104,11 +101,6 @@ def _read_permit_body(raw: bytes) -> tuple[ToolCall, TranscriptIncrement | None,
     return call, body.transcript, body.wait_seconds
 
 
-def _read_redeem_body(raw: bytes) -> tuple[ToolCall, str]:
-    body = read_body(raw, RedeemBody)
-    return _call_in(body), body.permit[: MAX_PERMIT_LENGTH + 1]
-
-
 def _read_call_body(raw: bytes) -> ToolCall:
     return _call_in(read_body(raw, CallBody))
 
@@ -125,13 +117,6 @@ async def _permit(request: Request) -> Response:
     if bytes(permit.request.arguments) != call.arguments:
         return json_response(Replaced("replaced", permit.text), HTTPStatus.UNPROCESSABLE_ENTITY)
     return json_response(Allowed("allowed", permit.text, request.shadow_warning(permit)))
-
-
-async def _redeem(request: Request) -> Response:
-    """Verify and use up a permit whose audience is this sidecar."""
-    call, text = await request.parse(_read_redeem_body)
-    permit = await request.decide(call, permit=text)
-    return json_response(Allowed("allowed", permit.text))
 
 
 async def _withdraw(request: Request) -> Response:
@@ -170,7 +155,6 @@ async def _openapi(_request: Request) -> Response:
 _OPERATIONS: Final[dict[Route, tuple[str, type | None, type]]] = {
     Route("POST", "/v1/permit", _permit, timeout_seconds=REQUEST_SECONDS): ("permit", PermitBody, Allowed),
     Route("POST", "/v1/withdraw", _withdraw, timeout_seconds=REQUEST_SECONDS): ("withdraw", CallBody, Done),
-    Route("POST", "/v1/redeem", _redeem, timeout_seconds=REQUEST_SECONDS): ("redeem", RedeemBody, Allowed),
     Route("GET", "/v1/status", _status, timeout_seconds=STATUS_SECONDS): ("status", None, Status),
     Route("GET", "/healthz", _health, timeout_seconds=STATUS_SECONDS, is_public=True): ("health", None, Done),
 }
@@ -190,7 +174,7 @@ _REFUSALS: Final = {
 @cache
 def _openapi_text() -> bytes:
     """Return the OpenAPI document. Its schemas are generated from the types that the handlers use."""
-    kinds = (PermitBody, CallBody, RedeemBody, Allowed, Replaced, Refusal, Status, Done)
+    kinds = (PermitBody, CallBody, Allowed, Replaced, Refusal, Status, Done)
     _, schemas = msgspec.json.schema_components(kinds, ref_template="#/components/schemas/{name}")
     paths = {route.path: {route.method.lower(): _operation(route, *details)} for route, details in _OPERATIONS.items()}
     paths["/v1/status"]["get"]["parameters"] = [

@@ -98,7 +98,6 @@ def test_caller_naming_agent_outside_its_family_is_refused(host: Host, name: str
             ask(address, "/v1/status", None, f"X-Agent-Id: {name}", token=token),
             ask(address, "/v1/permit", named, token=token),
             ask(address, "/v1/withdraw", named, token=token),
-            ask(address, "/v1/redeem", {**named, "permit": "{}"}, token=token),
         ]
         code = CallerError.reason if is_agent(name) else InvalidToolCallError.reason
         assert {(*reply.outcome, reply.json["code"]) for reply in replies} == {(400, "invalid", code)}

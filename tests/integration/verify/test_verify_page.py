@@ -131,7 +131,7 @@ def test_verify_page_matches_python_verifier_on_random_tallies(page: Page) -> No
 
 def test_verify_page_matches_python_verifier_on_pending_calls(page: Page) -> None:
     builder = LedgerBuilder(key=real_key)
-    builder.approved_permit(builder.request("a/b", fixed_parts=2, audience="bank", previous="prop-0009"))
+    builder.approved_permit(builder.request("a/b", fixed_parts=2, previous="prop-0009"))
     builder.block(builder.batch(builder.pending_call(builder.request(), withdrawal_key="secret")))
     builder.block(builder.batch(builder.pending_call(builder.request(withdrawal=""))))
     builder.decide("quarantine")

@@ -1,12 +1,10 @@
-"""Redeeming permits: a permit is valid once, for one tool call and one audience, and for a short time."""
+"""Using permits: a permit is valid for one tool call and for a short time, and an approval is redeemed once."""
 
 from __future__ import annotations
 
 import os
 import shutil
-import sqlite3
 from collections.abc import Callable
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +28,7 @@ KEEP_MS = 4 * 3_600_000
 
 
 class Bank(LedgerBuilder):
-    """A cluster with an enforcement point that shares its clock and restarts before each redemption."""
+    """A cluster with an enforcement point that shares its clock."""
 
     directory: Path
 
@@ -39,7 +37,7 @@ class Bank(LedgerBuilder):
 
     def new_request(self, **other: Any) -> PermitRequest:
         self.now_ms += 1
-        return self.request(other.pop("agent", "agent-7"), audience="bank", **other)
+        return self.request(other.pop("agent", "agent-7"), **other)
 
     def permit(self, granted_by: str, **other: Any) -> Permit:
         request = self.new_request(**other)
@@ -47,15 +45,14 @@ class Bank(LedgerBuilder):
             return self.reviewed(request, **dict.fromkeys(self.epoch.ids, VerdictValue.ALLOW))
         return self.approved_permit(request)
 
-    def redeem(self, permit: Permit, keep_ms: int = KEEP_MS) -> None:
+    def check(self, permit: Permit) -> None:
         write_status_list(build_status_list_files(self), self.directory / "gate")
         gate = Gate(self.genesis, self.directory / "gate")
-        _, expires_ms = check_permit(permit, self.genesis, gate.voters(), gate.check("agent-7"), self.now_ms)
-        self.store_after_restart().redeem(permit, expires_ms, keep_ms)
+        check_permit(permit, self.genesis, gate.voters(), gate.check("agent-7"), self.now_ms)
 
     def assert_rejects(self, permit: Permit, message: str) -> None:
         with pytest.raises((VerificationError, OperatorError), match=message):
-            self.redeem(permit)
+            self.check(permit)
 
     def pending(self, key: str = "key", agent: str = "agent-7") -> StoredCall:
         request = self.new_request(agent=agent)
@@ -89,49 +86,17 @@ both_permit_kinds = pytest.mark.parametrize("granted_by", ["policies", "approver
 
 
 @both_permit_kinds
-def test_permit_is_redeemed_only_once_despite_restart_or_lost_store(bank: Bank, granted_by: str) -> None:
-    permit = bank.permit(granted_by)
-    bank.redeem(permit)
-    bank.assert_rejects(permit, "has already been redeemed")
-    bank.assert_rejects(
-        replace(permit, request=replace(permit.request, requested_ms=1)), "does not show this tool call|0 voters"
-    )
-    (bank.directory / STORE_FILE).unlink()
-    bank.assert_rejects(permit, "may already have been redeemed")
-
-
-@both_permit_kinds
-def test_restored_store_does_not_accept_a_used_permit(bank: Bank, granted_by: str) -> None:
-    permit = bank.permit(granted_by)
-    restore = back_up(bank.directory)
-    bank.redeem(permit)
-    restore()
-    for _ in range(2):
-        bank.assert_rejects(permit, "may already have been redeemed")
-    bank.redeem(bank.permit(granted_by))
-
-
-def test_redeemed_permit_that_a_voter_later_proposes_is_not_accepted_again(bank: Bank) -> None:
-    permit = bank.permit("policies")
-    bank.redeem(permit)
-    approved = bank.approved_permit(permit.request)
-    bank.assert_rejects(approved, "has already been redeemed")
-    bank.now_ms += 10
-    bank.redeem(bank.permit("policies"), keep_ms=5)
-    with closing(sqlite3.connect(bank.directory / STORE_FILE)) as database:
-        assert database.execute("SELECT count(*) FROM redeemed").fetchone() == (1,)
-    bank.assert_rejects(approved, "may already have been redeemed")
-
-
-@both_permit_kinds
-def test_redeem_rejects_permit_whose_request_was_changed(bank: Bank, granted_by: str) -> None:
+def test_check_permit_rejects_permit_whose_request_was_changed(bank: Bank, granted_by: str) -> None:
     permit = bank.permit(granted_by)
     changes: Any = (
         {"arguments": Raw(b'{"amount":9000}')},
         {"agent": "b"},
         {"tool": "t"},
         {"call_id": "again"},
-        {"audience": "shop"},
+        {"enforcer": "shop"},
+        {"context": Raw(b'{"cwd":"/"}')},
+        {"requested_ms": 1},
+        {"transcript": "ab" * 32},
     )
     for other in changes:
         bank.assert_rejects(
@@ -140,36 +105,34 @@ def test_redeem_rejects_permit_whose_request_was_changed(bank: Bank, granted_by:
 
 
 @pytest.mark.parametrize(("granted_by", "life_ms"), [("policies", 30_000), ("approvers", 3_600_000)])
-def test_redeem_rejects_expired_or_future_permit(bank: Bank, granted_by: str, life_ms: int) -> None:
+def test_check_permit_rejects_expired_or_future_permit(bank: Bank, granted_by: str, life_ms: int) -> None:
     permit = bank.permit(granted_by)
     given_ms = bank.now_ms
     for bank.now_ms, message in ((given_ms - 5001, "future"), (given_ms + life_ms + 1, "expired")):
         bank.assert_rejects(permit, message)
     with pytest.raises(VerificationError, match="expired"):
         check_permit(permit, bank.genesis, bank.epoch, GateResult("agent-7", AgentStatus.ACTIVE, ""), bank.now_ms)
-    with pytest.raises(VerificationError, match="expired"):  # The store may have waited for its lock.
-        bank.store_after_restart().redeem(permit, given_ms + life_ms, KEEP_MS)
     bank.now_ms -= 1
-    bank.redeem(permit)
+    bank.check(permit)
 
 
 @both_permit_kinds
-def test_redeem_rejects_permit_with_verdicts_older_than_a_hold(bank: Bank, granted_by: str) -> None:
+def test_check_permit_rejects_permit_with_verdicts_older_than_a_hold(bank: Bank, granted_by: str) -> None:
     permit = bank.permit(granted_by)
     bank.decide("restrict")
     bank.assert_rejects(permit, "hold is newer")
-    bank.redeem(bank.permit(granted_by))
+    bank.check(bank.permit(granted_by))
 
 
 @both_permit_kinds
-def test_redeem_ignores_signatures_of_replaced_voters(bank: Bank, granted_by: str) -> None:
+def test_check_permit_ignores_signatures_of_replaced_voters(bank: Bank, granted_by: str) -> None:
     permit = bank.permit(granted_by)
     for old, new in (("m2", "x1"), ("m3", "x2")):
         bank.change(Replace(old, bank.voter(new)))
     bank.assert_rejects(permit, "2 voters|still voters")
 
 
-def test_redeem_rejects_permit_that_the_cluster_did_not_approve(bank: Bank) -> None:
+def test_check_permit_rejects_permit_that_the_cluster_did_not_approve(bank: Bank) -> None:
     for values in ("allow allow", "allow allow review review", "allow allow deny", "allow allow error"):
         bank.assert_rejects(permit_for(bank, bank.new_request(), values), "2 voters")
     permit = bank.permit("policies")
@@ -203,6 +166,9 @@ def test_restored_store_does_not_revive_an_approved_call(bank: Bank) -> None:
     assert store.finish(call, approved_ms=bank.now_ms)
     restore()
     assert not store.finish(call, approved_ms=bank.now_ms)
+    later = replace(bank.pending(), proposal_id="prop-0002")
+    store.add(later)
+    assert store.finish(later, approved_ms=bank.now_ms)
 
 
 def test_store_erases_arguments_of_finished_call_and_forgets_it_later(bank: Bank) -> None:

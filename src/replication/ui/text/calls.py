@@ -215,7 +215,7 @@ class Call:
     @property
     def fields(self) -> dict[str, Escaped]:
         """The labeled facts about the call that an approver sees beside it."""
-        labels = {"context": "context", "enforcer": "enforcement point", "audience": "audience"}
+        labels = {"context": "context", "enforcer": "enforcement point"}
         return {label: render_value(self.details[key]) for key, label in labels.items() if self.details.get(key)}
 
 
