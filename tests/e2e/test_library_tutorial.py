@@ -12,8 +12,8 @@ from unittest.mock import patch
 import pytest
 from tests.docs.pages import DOCS, code_blocks
 from tests.e2e.conftest import MakeCluster
-from tests.support.real_cluster import DEFAULT_RULES
 
+from replication.admin.provision import DEFAULT_RULES
 from replication.client import ClusterSession, connect
 from replication.consensus import ConsensusConfig, ConsensusProtocol
 
