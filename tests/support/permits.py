@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -15,13 +15,16 @@ from tests.support import acp_processes
 from tests.support.ledger_builder import LedgerBuilder
 from tests.support.real_cluster import Cluster, provisioned_cluster, until
 
+from agent_consensus import results
 from agent_consensus.formats.names import covers
-from replication._util.codec import encode
+from replication._util.codec import decode, encode
 from replication.admin.addresses import pick_free_ports
 from replication.admin.provision import configure
 from replication.api.messages import ProposalInfo
 from replication.errors import PermitDeniedError, PermitPendingError
+from replication.gate.gate import Gate
 from replication.node.config import PermitSettings
+from replication.permits.enforcer import PermitEnforcer
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.permits import Permit, PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue
 from replication.sidecar.tokens import TokenStore
@@ -74,6 +77,21 @@ def permit_for(builder: LedgerBuilder, request: PermitRequest, values: str = "al
     """Return a permit with one verdict from `values` for each of the first voters."""
     verdicts = zip(builder.epoch.ids, values.split(), strict=False)
     return Permit(request, {voter: signed(builder, voter, request, value).proof(0) for voter, value in verdicts})
+
+
+def signed_form(permit: results.Permit) -> Permit:
+    """Return the request, the verdicts and the decision certificate of a permit that a client received."""
+    return decode(permit.text.encode(), Permit)
+
+
+@asynccontextmanager
+async def local_enforcer(cluster: Cluster) -> AsyncIterator[PermitEnforcer]:
+    """Run the sidecar's enforcer in this process, so that a test can patch or observe it."""
+    enforcer = PermitEnforcer(cluster.directory, Gate.from_directory(cluster.directory))
+    try:
+        yield enforcer
+    finally:
+        await enforcer.close()
 
 
 @contextmanager

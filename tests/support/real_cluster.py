@@ -97,6 +97,11 @@ class Cluster:
         until(lambda: is_listening(self.sidecar), "the sidecar is listening")
         return Gate.from_directory(self.directory)
 
+    def restart_sidecar(self) -> None:
+        """Replace the sidecar of `start_gate` with a process that has new connections and remembers only its files."""
+        self.stop("gate")
+        self.start_gate()
+
     @property
     def sidecar(self) -> str:
         """The address at which the sidecar of `start_gate` accepts any agent name."""

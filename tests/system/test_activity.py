@@ -15,7 +15,6 @@ from tests.support import acp_processes
 from tests.support.permits import approvers_decide, bank_cluster
 from tests.support.real_cluster import Cluster, until
 
-from agent_consensus.client import PermitClient
 from replication.activity.calls import CallCounts, count_calls
 from replication.cli.main import ExitCode
 from replication.client import AsyncClient
@@ -35,10 +34,10 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 def call(cluster: Cluster, agent: str, **amounts: int) -> None:
     """Call each named tool with its amount."""
-    with PermitClient.from_directory(cluster.directory) as permits:
-        for tool, amount in amounts.items():
-            with suppress(PermitDeniedError, PermitPendingError):
-                permits.permit(agent, tool, {"amount": amount}, wait=False)
+    permits = cluster.permits()
+    for tool, amount in amounts.items():
+        with suppress(PermitDeniedError, PermitPendingError):
+            permits.permit(agent, tool, {"amount": amount}, wait=False)
 
 
 def calls(cluster: Cluster, *options: str) -> list[Any]:
@@ -86,13 +85,13 @@ def test_permits_last_with_node_that_missed_calls_shows_all_voters_of_each_call(
     def voters() -> list[tuple[str, int]]:
         return [(item["tool"], len(item["verdicts"])) for item in calls(cluster, "--agent", "steady", "--last", "3")]
 
-    with PermitClient.from_directory(cluster.directory) as permits:
+    permits = cluster.permits()
 
-        def reaches_all_voters() -> bool:  # A permit does not wait for the connection to the last voter.
-            permits.permit("steady", "seen", {"amount": ALLOWED})
-            return voters()[-1] == ("seen", 4)
+    def reaches_all_voters() -> bool:  # A permit does not wait for the connection to the last voter.
+        permits.permit("steady", "seen", {"amount": ALLOWED})
+        return voters()[-1] == ("seen", 4)
 
-        until(reaches_all_voters, "all voters log a call")
+    until(reaches_all_voters, "all voters log a call")
     cluster.stop("node-1")
     call(cluster, "steady", first=ALLOWED, second=ALLOWED)
     assert "node-1" in cluster.acp("permits", "--json").json["problems"]

@@ -12,7 +12,6 @@ from tests.support.permits import bank_cluster
 from tests.support.real_cluster import Cluster, until
 from tests.support.served_console import served_console
 
-from agent_consensus import PermitClient
 from replication.cli.main import ExitCode
 from replication.client import ClientConfig
 from replication.errors import PermitDeniedError, PermitPendingError
@@ -24,13 +23,13 @@ REASON = "It paid \x1b[2Jtwice."
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with bank_cluster(tmp_path_factory.mktemp("agents")) as running:
-        with PermitClient.from_directory(running.directory) as permits:
-            for agent in ("bank", "bank/clerk", "crew/a", "crew/b"):
-                permits.permit(agent, "pay", {"amount": 1})
-            with pytest.raises(PermitDeniedError):
-                permits.permit("bank", "pay", {"amount": 9000})
-            with pytest.raises(PermitPendingError):
-                permits.permit("bank/clerk", "pay", {"amount": 2000}, wait=False)
+        permits = running.permits()
+        for agent in ("bank", "bank/clerk", "crew/a", "crew/b"):
+            permits.permit(agent, "pay", {"amount": 1})
+        with pytest.raises(PermitDeniedError):
+            permits.permit("bank", "pay", {"amount": 9000})
+        with pytest.raises(PermitPendingError):
+            permits.permit("bank/clerk", "pay", {"amount": 2000}, wait=False)
         with running.client() as client:
             client.propose("quarantine", "crew", {"reason": REASON}, wait_for_decision=True)
         running.settle()

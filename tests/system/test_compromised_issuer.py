@@ -36,7 +36,6 @@ from tests.support.real_cluster import (
     wait_for_proposal,
 )
 
-from agent_consensus.client import PermitClient
 from replication._util.codec import decode, encode
 from replication._util.files import write_private
 from replication.admin.provision import configure
@@ -361,8 +360,9 @@ def test_quorum_of_false_nodes_supplies_no_verdict_and_misleads_no_peer_operator
         cluster.kill(*(voter.id for voter in voters))
         for voter, node in zip(voters, nodes, strict=True):
             stack.enter_context(node.serving(voter.address))
-        with PermitClient.from_directory(cluster.directory) as permits, pytest.raises(PermitUnavailableError):
-            permits.permit("agent-x", "wipe", {})
+        cluster.restart_sidecar()  # A new sidecar connects to the false nodes without a backoff.
+        with pytest.raises(PermitUnavailableError):
+            cluster.permits().permit("agent-x", "wipe", {})
         assert all(node.verdicts for node in nodes)
 
         viewer = ClientConfig.from_directory(cluster.directory, "viewer")
@@ -404,7 +404,8 @@ def test_false_policy_server_with_minted_certificate_supplies_no_verdict(tmp_pat
         configure(cluster.node_dir("node-1"), policy=policy)
         cluster.start()
         cluster.start_gate()
-        with PermitClient.from_directory(cluster.directory) as permits, pytest.raises(PermitPendingError):
+        permits = cluster.permits()
+        with pytest.raises(PermitPendingError):
             permits.permit("agent-x", "wipe", {}, wait=False)
         presented = run_acp("policy", "pin", str(minted.certificate)).out.strip()
         until(partial(_has_logged, cluster, f"{presented} is not in"), "the node has rejected the server's key")

@@ -18,7 +18,6 @@ import pytest
 from tests.support.permits import bank_cluster
 from tests.support.traces import EXAMPLE_TRACES, run, step, write_traces
 
-from agent_consensus import PermitClient
 from replication.cli.main import ExitCode, main
 from replication.errors import InvalidToolCallError, PermitDeniedError, PermitPendingError
 from replication.evaluation.tables import MAX_GROUPS
@@ -237,7 +236,8 @@ def test_eval_with_cluster_directory_decides_like_the_real_cluster(run_eval: Run
     }
     decisions = {}
     errors = {PermitPendingError: "review", PermitDeniedError: "deny", InvalidToolCallError: "error"}
-    with bank_cluster(tmp_path) as cluster, PermitClient.from_directory(cluster.directory) as permits:
+    with bank_cluster(tmp_path) as cluster:
+        permits = cluster.permits()
         for name, (arguments, context) in calls.items():
             try:
                 permits.permit("agent", "pay", arguments, context=context, wait=False)

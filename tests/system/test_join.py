@@ -37,8 +37,8 @@ def require_permit(cluster: IssuedCluster, name: str) -> None:
     address = free_address()
     cluster.start(name, "sidecar", "--dir", directory, "--listen", address, "--agent", "crew")
     wait_for(lambda: "is up to date" in cluster.log(name), "the status list")
-    with PermitClient.from_sidecar(address) as client:
-        client.permit("crew", "read_file", {"path": "a"})
+    client = PermitClient(address)
+    client.permit("crew", "read_file", {"path": "a"})
     cluster.stop(name)
 
 

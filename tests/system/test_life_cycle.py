@@ -9,26 +9,25 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.permits import approvers_decide, bank_cluster, running_sidecar
+from tests.support.permits import approvers_decide, bank_cluster, local_enforcer, running_sidecar, signed_form
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
 
 from agent_consensus import PermitClient
 from agent_consensus.calls import ToolCall
 from agent_consensus.values import encode_arguments
-from replication import AgentStatus, Gate, GateResult
+from replication import Gate
 from replication.api.messages import ProposalInfo
 from replication.errors import (
-    CallerError,
     InvalidToolCallError,
     PermitDeniedError,
     PermitPendingError,
     PermitUnavailableError,
 )
-from replication.permits.enforcer import PermitEnforcer
+from replication.permits.enforcer import Evaluation
 from replication.schema.voting_rules import ClusterRules
 
 SMALL, LARGE, HUGE = ({"amount": amount} for amount in (900, 2000, 9000))
@@ -45,15 +44,19 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def permits(cluster: Cluster) -> Iterator[PermitClient]:
-    with PermitClient.from_directory(cluster.directory) as permit_client:
-        yield permit_client
+def permits(cluster: Cluster) -> PermitClient:
+    return cluster.permits()
 
 
 def pending(permits: PermitClient, agent: str, arguments: Any = LARGE, **options: Any) -> PermitPendingError:
     with pytest.raises(PermitPendingError) as caught:
         permits.permit(agent, "pay", arguments, wait=False, **options)
     return caught.value
+
+
+async def admit_in_this_process(cluster: Cluster, call: ToolCall) -> None:
+    async with local_enforcer(cluster) as enforcer:
+        await enforcer.admit(call)
 
 
 def open_calls(cluster: Cluster, agent: str) -> list[ProposalInfo]:
@@ -96,11 +99,11 @@ def test_malformed_call_is_invalid_rather_than_denied(
 
 
 def test_pending_call_resumes_after_restart_and_runs_once(cluster: Cluster, permits: PermitClient) -> None:
-    with PermitClient.from_directory(cluster.directory) as before:
-        first = pending(before, "patient", conversation="a")
+    first = pending(cluster.permits(), "patient", conversation="a")
+    cluster.restart_sidecar()
     assert pending(permits, "patient", conversation="a").proposal_id == first.proposal_id
     decide(cluster, "patient")
-    assert permits.permit("patient", "pay", LARGE, conversation="a", wait=False).certificate
+    assert signed_form(permits.permit("patient", "pay", LARGE, conversation="a", wait=False)).certificate
     repeat = pending(permits, "patient", conversation="a")
     cluster.settle()
     [proposal] = open_calls(cluster, "patient")
@@ -120,14 +123,19 @@ def test_approval_is_not_usable_by_any_other_call(cluster: Cluster, permits: Per
         pending(permits, "shared/helper", **options),
     ]
     assert len({error.proposal_id for error in (approved, *others)}) == 6
-    assert permits.permit("shared", "pay", LARGE, conversation="a", idempotency_key="call_0", wait=False).certificate
+    assert signed_form(
+        permits.permit("shared", "pay", LARGE, conversation="a", idempotency_key="call_0", wait=False)
+    ).certificate
 
 
 def test_enforcer_refuses_values_that_splice_fields_into_the_request(cluster: Cluster, permits: PermitClient) -> None:
     cluster_id = Gate.from_directory(cluster.directory).genesis.cluster.encode()
     arguments = b'{"amount":5},"call_id":"chosen","cluster":"%b","context":{"a":1' % cluster_id
+    call = ToolCall(agent="splicer", tool="pay", arguments=arguments, context=b"1}")
+    with pytest.raises(InvalidToolCallError, match="canonical JSON"):
+        permits.admit(call)
     with pytest.raises(InvalidToolCallError, match="one JSON object"):
-        permits.admit(ToolCall(agent="splicer", tool="pay", arguments=arguments, context=b"1}"))
+        asyncio.run(admit_in_this_process(cluster, call))
 
 
 def test_call_without_conversation_is_new_unless_it_repeats_the_returned_key(permits: PermitClient) -> None:
@@ -154,11 +162,8 @@ def test_identical_parallel_calls_share_one_approval_that_only_one_uses(cluster:
         except PermitPendingError:
             return False
 
-    with (
-        PermitClient.from_directory(cluster.directory) as first,
-        PermitClient.from_directory(cluster.directory) as second,
-        ThreadPoolExecutor(8) as pool,
-    ):
+    with running_sidecar(cluster, "--agent", "twins") as other_sidecar, ThreadPoolExecutor(8) as pool:
+        first, second = cluster.permits(), PermitClient(other_sidecar.address)
         assert not any(pool.map(attempt, [first, second] * 4))
         cluster.settle()
         assert len(open_calls(cluster, "twins")) == 1
@@ -179,11 +184,12 @@ def test_full_queue_keeps_calls_pending_and_submits_them_when_a_slot_frees(
 
 
 def test_call_beyond_the_local_queue_limit_is_unavailable_rather_than_denied(
-    permits: PermitClient, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    call = ToolCall(agent="crowded", tool="pay", arguments=encode_arguments(LARGE))
     monkeypatch.setattr("replication.permits.store.MAX_QUEUED_CALLS", 0)
     with pytest.raises(PermitUnavailableError, match="too many calls"):
-        permits.permit("crowded", "pay", LARGE, conversation="a", wait=False)
+        asyncio.run(admit_in_this_process(cluster, call))
 
 
 def test_waiting_client_logs_its_proposal_and_cancellation_withdraws_it(
@@ -198,7 +204,7 @@ def test_waiting_client_logs_its_proposal_and_cancellation_withdraws_it(
             await task
         return str(proposal.id)
 
-    with caplog.at_level(logging.WARNING, "replication.permits"):
+    with caplog.at_level(logging.WARNING, "agent_consensus"):
         proposal_id = asyncio.run(cancel_while_waiting())
     cluster.settle()
     assert not open_calls(cluster, "canceled")
@@ -219,11 +225,11 @@ def test_cancellation_at_any_moment_leaves_no_call_pending(cluster: Cluster, per
 
 def test_ctrl_c_withdraws_the_call_before_the_process_exits(cluster: Cluster) -> None:
     program = (
-        "import signal, sys; from replication import PermitClient;"
+        "import signal, sys; from agent_consensus import PermitClient;"
         "signal.signal(signal.SIGINT, signal.default_int_handler);"
-        "PermitClient.from_directory(sys.argv[1]).permit('interrupted', 'pay', {'amount': 2000})"
+        "PermitClient(sys.argv[1]).permit('interrupted', 'pay', {'amount': 2000})"
     )
-    with subprocess.Popen([sys.executable, "-c", program, cluster.directory], stderr=subprocess.PIPE) as process:
+    with subprocess.Popen([sys.executable, "-c", program, cluster.sidecar], stderr=subprocess.PIPE) as process:
         assert process.stderr is not None
         assert b"pending as prop-" in process.stderr.readline()
         process.send_signal(signal.SIGINT)
@@ -232,24 +238,26 @@ def test_ctrl_c_withdraws_the_call_before_the_process_exits(cluster: Cluster) ->
     assert not open_calls(cluster, "interrupted")
 
 
-def test_outage_withdraws_a_waiting_call_that_cannot_be_resumed(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    gate = Gate.from_directory(cluster.directory)
-    with PermitClient.from_directory(cluster.directory, gate) as client, ThreadPoolExecutor(1) as pool:
-        waiting = pool.submit(client.permit, "orphan", "pay", LARGE)
+def test_outage_withdraws_a_waiting_call_that_cannot_be_resumed(cluster: Cluster, tmp_path: Path) -> None:
+    """This sidecar reads the status list through a link, and cannot download another when the link is gone."""
+    link = tmp_path / "gate"
+    link.symlink_to(cluster.directory / "gate")
+    options = "--agent", "orphan", "--gate-dir", str(link), "--follow", "http://127.0.0.1:1"
+    with running_sidecar(cluster, *options) as sidecar, ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(PermitClient(sidecar.address).permit, "orphan", "pay", LARGE)
         until(lambda: open_calls(cluster, "orphan"))
-        monkeypatch.setattr(gate, "check", lambda agent: GateResult(agent, AgentStatus.UNVERIFIABLE, "stale"))
-        with pytest.raises(PermitUnavailableError):
+        link.unlink()
+        with pytest.raises(PermitUnavailableError, match="cannot be verified"):
             waiting.result(WAIT_SECONDS)
-    until(lambda: not open_calls(cluster, "orphan"))
+        link.symlink_to(cluster.directory / "gate")  # The sidecar needs the list of voters to deliver the withdrawal.
+        until(lambda: not open_calls(cluster, "orphan"))
 
 
 def test_timeout_leaves_the_call_pending(cluster: Cluster, permits: PermitClient) -> None:
     with pytest.raises(PermitPendingError):
         permits.permit("timed", "pay", LARGE, conversation="a", wait=0.2)
     decide(cluster, "timed")
-    assert permits.permit("timed", "pay", LARGE, conversation="a", wait=False).certificate
+    assert signed_form(permits.permit("timed", "pay", LARGE, conversation="a", wait=False)).certificate
 
 
 def test_restriction_newer_than_the_verdicts_voids_approval(cluster: Cluster, permits: PermitClient) -> None:
@@ -280,68 +288,52 @@ def test_call_closed_by_a_quarantine_is_a_new_call_after_the_release(cluster: Cl
 def test_enforcer_discards_verdicts_after_expiry_or_a_hold_during_evaluation(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scenario(enforcer: PermitEnforcer) -> None:
+    async def scenario() -> None:
         call = ToolCall(agent="unlucky", tool="pay", arguments=encode_arguments(SMALL))
-        evaluation = enforcer.begin(call)
-        assert evaluation is not None
-        await enforcer.transport.collect(evaluation.collector)
-        assert enforcer.finish(evaluation) is not None
-        with monkeypatch.context() as patch, pytest.raises(PermitUnavailableError, match="expired"):  # noqa: PT012
-            patch.setattr("replication.permits.enforcer.now_ms", lambda: 2**50)
-            enforcer.finish(evaluation)
-        with cluster.client() as client:
-            client.propose("restrict", "unlucky", deny=["pay"])
-        until(lambda: enforcer.gate.check("unlucky").holds)
-        assert enforcer.finish(evaluation) is None
-        with pytest.raises(PermitDeniedError):
-            await enforcer.admit(call, 0, evaluation)
-        await enforcer.close()
+        async with local_enforcer(cluster) as enforcer:
+            evaluation = await enforcer.evaluate(call)
+            assert enforcer.finish(evaluation) is not None
+            with monkeypatch.context() as patch, pytest.raises(PermitUnavailableError, match="expired"):  # noqa: PT012
+                patch.setattr("replication.permits.enforcer.now_ms", lambda: 2**50)
+                enforcer.finish(evaluation)
+            with cluster.client() as client:
+                client.propose("restrict", "unlucky", deny=["pay"])
+            until(lambda: enforcer.gate.check("unlucky").holds)
+            assert enforcer.finish(evaluation) is None
 
-    asyncio.run(scenario(PermitEnforcer(cluster.directory, Gate.from_directory(cluster.directory))))
+            # `admit` first gets the verdicts from before the hold.
+            stale, evaluate = [evaluation], enforcer.evaluate
 
+            async def stale_then_fresh(call: ToolCall, previous: str) -> Evaluation:
+                return stale.pop() if stale else await evaluate(call, previous)
 
-@pytest.mark.parametrize("steps", range(4))
-def test_closing_the_client_ends_a_request_in_flight(cluster: Cluster, steps: int) -> None:
-    async def scenario(client: PermitClient) -> None:
-        task = asyncio.create_task(client.apermit("closing", "pay", LARGE))
-        for _ in range(steps):
-            await asyncio.sleep(0)
-        client.close()
-        with pytest.raises((PermitUnavailableError, CallerError)):
-            await asyncio.wait_for(task, WAIT_SECONDS)
+            monkeypatch.setattr(enforcer, "evaluate", stale_then_fresh)
+            with pytest.raises(PermitDeniedError):
+                await enforcer.admit(call)
 
-    asyncio.run(scenario(PermitClient.from_directory(cluster.directory)))
+    asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("route", ["direct", "sidecar"])
 def test_outage_is_reported_differently_from_a_denial(
-    cluster: Cluster, route: str, caplog: pytest.LogCaptureFixture
+    cluster: Cluster, permits: PermitClient, caplog: pytest.LogCaptureFixture
 ) -> None:
-    stranded = f"{route}/stranded"
-    abandoned = f"{route}/abandoned"
-    with ExitStack() as stack:
-        pool = stack.enter_context(ThreadPoolExecutor(1))
-        if route == "direct":
-            permits = stack.enter_context(PermitClient.from_directory(cluster.directory))
-        else:
-            sidecar = stack.enter_context(running_sidecar(cluster, "--agent", route))
-            permits = stack.enter_context(PermitClient.from_sidecar(sidecar.address))
-        first = pending(permits, stranded, conversation="a")
-        pending(permits, abandoned, conversation="a")
+    with ThreadPoolExecutor(1) as pool:
+        first = pending(permits, "stranded", conversation="a")
+        pending(permits, "abandoned", conversation="a")
         cluster.kill("node-2", "node-3", "node-4")
         try:
             with pytest.raises(PermitUnavailableError) as caught:
-                permits.permit(stranded, "pay", SMALL)
+                permits.permit("stranded", "pay", SMALL)
             assert {"node-2", "node-3", "node-4"} <= caught.value.reasons.keys()
             with pytest.raises(PermitUnavailableError) as caught:
-                permits.permit(stranded, "pay", LARGE, conversation="a", wait=0.01)
+                permits.permit("stranded", "pay", LARGE, conversation="a", wait=0.01)
             assert caught.value.proposal_id == first.proposal_id
-            permits.withdraw(abandoned, "pay", LARGE, conversation="a")
+            permits.withdraw("abandoned", "pay", LARGE, conversation="a")
             caplog.clear()
-            waiting = pool.submit(permits.permit, stranded, "pay", LARGE, conversation="a")
+            waiting = pool.submit(permits.permit, "stranded", "pay", LARGE, conversation="a")
             until(lambda: "is unknown" in caplog.text, "the waiting call has noticed the outage")
         finally:
             cluster.start()
-        until(lambda: not open_calls(cluster, abandoned), "the withdrawal is delivered after the outage")
-        decide(cluster, stranded)
-        assert waiting.result(WAIT_SECONDS).certificate
+        until(lambda: not open_calls(cluster, "abandoned"), "the withdrawal is delivered after the outage")
+        decide(cluster, "stranded")
+        assert signed_form(waiting.result(WAIT_SECONDS)).certificate

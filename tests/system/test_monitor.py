@@ -12,6 +12,7 @@ from tests.docs import test_tutorials
 from tests.docs.pages import DOCS
 
 from agent_consensus import PermitClient
+from replication.admin.local_cluster import sidecar_address
 from replication.cli.main import ExitCode
 from replication.errors import PermitDeniedError, PermitPendingError
 
@@ -34,13 +35,13 @@ def test_default_cluster_inspects_calls_and_doctor_reports_a_differing_monitor(t
     try:
         started = acp(directory, "up", "--detach", "--timeout", "120")
         assert started.returncode == ExitCode.OK, started.stderr
-        with PermitClient.from_directory(directory) as permits:
-            permits.permit("agent-7", "demo_echo", {}, wait=False)
-            permits.permit("agent-7", "send_email", {"to": "ana@example.com"}, messages=MESSAGES, wait=False)
-            with pytest.raises(PermitPendingError):
-                permits.permit("agent-7", "send_email", {"to": "eve@evil.example"}, messages=MESSAGES, wait=False)
-            with pytest.raises(PermitDeniedError):
-                permits.permit("agent-7", "read_file", {"path": str(copy)}, messages=MESSAGES, wait=False)
+        permits = PermitClient(sidecar_address(directory))
+        permits.permit("agent-7", "demo_echo", {}, wait=False)
+        permits.permit("agent-7", "send_email", {"to": "ana@example.com"}, messages=MESSAGES, wait=False)
+        with pytest.raises(PermitPendingError):
+            permits.permit("agent-7", "send_email", {"to": "eve@evil.example"}, messages=MESSAGES, wait=False)
+        with pytest.raises(PermitDeniedError):
+            permits.permit("agent-7", "read_file", {"path": str(copy)}, messages=MESSAGES, wait=False)
         acp(directory, "down")
 
         copy.write_text(copy.read_text().replace('= "balanced"', '= "strict"'))

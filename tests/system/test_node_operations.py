@@ -21,7 +21,6 @@ from tests.support import acp_processes
 from tests.support.policy_servers import scripted_server
 from tests.support.real_cluster import APPROVE_ALL, Cluster, provisioned_cluster, run_acp, until
 
-from agent_consensus import PermitClient
 from replication._util.files import write_private
 from replication._util.listener import listen_at
 from replication.admin.addresses import pick_free_ports
@@ -103,16 +102,16 @@ def test_volume_update_is_reported_and_takes_effect_on_reload(cluster: Cluster) 
         with cluster.client() as client:
             return [client.status(node=node).policy for node in cluster.ids]
 
-    with PermitClient.from_directory(cluster.directory) as permits:
+    permits = cluster.permits()
+    permits.permit("agent-7", "shell", {})
+    settings = f"{CEL}[permits]\nworkers = 2\n"
+    project(cluster.directory.parent / "volume", {"node.toml": settings, "rules.toml": DENY_SHELL})
+    until(lambda: all(policy.changed_files == ("rules.toml",) for policy in policies()), "the edit is reported")
+    assert cluster.acp("doctor").code == ExitCode.CONFLICT
+    for node in cluster.ids:
+        assert run_acp("policy", "reload", "--node-dir", str(cluster.node_dir(node))).code == 0
+    with pytest.raises(PermitDeniedError):
         permits.permit("agent-7", "shell", {})
-        settings = f"{CEL}[permits]\nworkers = 2\n"
-        project(cluster.directory.parent / "volume", {"node.toml": settings, "rules.toml": DENY_SHELL})
-        until(lambda: all(policy.changed_files == ("rules.toml",) for policy in policies()), "the edit is reported")
-        assert cluster.acp("doctor").code == ExitCode.CONFLICT
-        for node in cluster.ids:
-            assert run_acp("policy", "reload", "--node-dir", str(cluster.node_dir(node))).code == 0
-        with pytest.raises(PermitDeniedError):
-            permits.permit("agent-7", "shell", {})
     assert {(policy.pending_change, policy.restart_keys) for policy in policies()} == {(False, ("permits.workers",))}
 
 
@@ -120,9 +119,9 @@ def test_rolling_restart_that_waits_for_readiness_refuses_no_permit(cluster: Clu
     finished = Event()
 
     def request_permits() -> None:
-        with PermitClient.from_directory(cluster.directory) as permits:
-            while not finished.wait(0.02):
-                permits.permit("agent-7", "read_file", {})
+        permits = cluster.permits()
+        while not finished.wait(0.02):
+            permits.permit("agent-7", "read_file", {})
 
     with ThreadPoolExecutor(1) as threads:
         requesting = threads.submit(request_permits)
@@ -193,7 +192,8 @@ def test_node_is_live_while_it_loads_and_answers_its_requests_before_it_stops(
         cluster.local.start()
         wait_for_readiness(cluster, "node-1")
         cluster.start_gate()
-        with PermitClient.from_directory(cluster.directory) as permits, ThreadPoolExecutor(1) as threads:
+        permits = cluster.permits()
+        with ThreadPoolExecutor(1) as threads:
             permit = threads.submit(permits.permit, "agent-7", "read_file", {})
             until((tmp_path / "awaits-verdict").exists, "the policy has the request")
             cluster.local.children[cluster.node_dir("node-1")].terminate()

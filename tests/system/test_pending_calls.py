@@ -13,6 +13,7 @@ import pytest
 from tests.support.approvers import Phone
 from tests.support.ledger_builder import LedgerBuilder
 from tests.support.pending_calls import new_agent
+from tests.support.permits import signed_form
 from tests.support.real_cluster import Cluster, error_details, run_acp, running_cluster, until
 
 from agent_consensus import PermitClient
@@ -117,9 +118,10 @@ def submitted(cluster: Cluster, permit: Permit, node: str = "node-1") -> str:
 
 def test_nodes_with_a_policy_follow_approvers_on_calls_and_proposals_left_undecided(cluster: Cluster) -> None:
     approved, rejected = new_agent(), new_agent()
-    with PermitClient.from_directory(cluster.directory) as permits, cluster.client() as client:
+    permits = cluster.permits()
+    with cluster.client() as client:
         assert approvers_vote(cluster, pending(cluster, permits, approved)).approved
-        assert permits.permit(approved, "pay", {}, conversation="c").certificate
+        assert signed_form(permits.permit(approved, "pay", {}, conversation="c")).certificate
         approvers_vote(cluster, pending(cluster, permits, rejected), "reject")
         with pytest.raises(PermitDeniedError):
             permits.permit(rejected, "pay", {}, conversation="c")
@@ -129,7 +131,8 @@ def test_nodes_with_a_policy_follow_approvers_on_calls_and_proposals_left_undeci
 
 def test_approver_sees_why_a_call_needs_review_and_vetoes_it_with_a_reason(cluster: Cluster) -> None:
     agent = new_agent()
-    with PermitClient.from_directory(cluster.directory) as permits, cluster.client() as client:
+    permits = cluster.permits()
+    with cluster.client() as client:
         call = pending(cluster, permits, agent)
         shown = " ".join(cluster.acp("show", call.id).out.split())
         assert shown.count("review no rule matched") >= 3
@@ -144,8 +147,8 @@ def test_approver_sees_why_a_call_needs_review_and_vetoes_it_with_a_reason(clust
 
 
 def test_node_that_denied_a_call_votes_reject_although_approvers_approve(cluster: Cluster) -> None:
-    with PermitClient.from_directory(cluster.directory) as permits:
-        call = pending(cluster, permits, new_agent(), "export")
+    permits = cluster.permits()
+    call = pending(cluster, permits, new_agent(), "export")
     until(lambda: get(cluster, call.id).vote_of("node-4"))
     votes = {vote.voter_id: vote.value for vote in approvers_vote(cluster, call).votes}
     assert votes == {"node-1": "approve", "node-2": "approve", "node-3": "approve", "node-4": "reject"}

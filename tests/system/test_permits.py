@@ -16,10 +16,19 @@ from typing import Any
 
 import grpc
 import pytest
-from tests.support.permits import approvers_decide, bank_cluster, request_for
+from tests.support.permits import (
+    approvers_decide,
+    bank_cluster,
+    local_enforcer,
+    request_for,
+    running_sidecar,
+    signed_form,
+)
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, error_details, until
 
-from agent_consensus.client import PermitClient
+from agent_consensus import PermitClient
+from agent_consensus.calls import ToolCall
+from agent_consensus.values import encode_arguments
 from replication._util.codec import decode, encode
 from replication.admin import enrollment
 from replication.api import messages as api_messages
@@ -35,7 +44,6 @@ from replication.errors import (
     PermitUnavailableError,
     RemoteError,
 )
-from replication.gate.gate import Gate
 from replication.node.directory import NodeDirectory
 from replication.schema.permits import Permit, PermitRequest, PermitVerdict, SignedVerdicts, read_request
 from replication.schema.voting_rules import ClusterRules
@@ -54,9 +62,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def permits(cluster: Cluster) -> Iterator[PermitClient]:
-    with PermitClient.from_directory(cluster.directory) as permit_client:
-        yield permit_client
+def permits(cluster: Cluster) -> PermitClient:
+    return cluster.permits()
 
 
 def raises_denied(message: str) -> Any:
@@ -102,7 +109,7 @@ def test_malformed_permit_request_does_not_fail_its_batch(
     bad, *given = asyncio.run(many())
     assert isinstance(bad, InvalidToolCallError)
     assert [permit.arguments["amount"] for permit in given] == list(range(1, 300))
-    assert max(proof.size for permit in given for proof in permit.verdicts.values()) > 1
+    assert max(proof.size for permit in given for proof in signed_form(permit).verdicts.values()) > 1
 
 
 def test_permit_audit_shows_and_proves_the_decisions_on_reviewed_calls(
@@ -114,7 +121,7 @@ def test_permit_audit_shows_and_proves_the_decisions_on_reviewed_calls(
     cluster.settle()
     assert ") once for patient" in cluster.acp("proposal", "inbox").out
     approvers_decide(cluster, "patient")
-    assert permits.permit("patient", "pay", LARGE, idempotency_key="a").certificate
+    assert signed_form(permits.permit("patient", "pay", LARGE, idempotency_key="a")).certificate
     cluster.settle()
     approvers_decide(cluster, "patient", "reject")
     with raises_denied("was rejected, I looked at it"):
@@ -141,7 +148,7 @@ def test_call_allowed_by_two_voters_needs_only_one_manual_approval(cluster: Clus
     with cluster.client() as client:
         until(lambda: approvals() == 2, "the two voters that allowed the call have approved it")
         client.vote(waiting.value.proposal_id, "approve", node="node-1")
-    assert permits.permit("trusted", "pay", LARGE, **options).certificate
+    assert signed_form(permits.permit("trusted", "pay", LARGE, **options)).certificate
 
 
 def test_tls_certificate_limits_enforcement_point_to_listed_agents(cluster: Cluster, tmp_path: Path) -> None:
@@ -162,10 +169,12 @@ def test_tls_certificate_limits_enforcement_point_to_listed_agents(cluster: Clus
     assert "--agent" in cluster.acp(*sign_command).err
     enrollment.install(node_dir, Path(cluster.acp(*sign_command, "--agent", "crew 7").json["bundle"]))
     enrollment.renew_locally(ca_dir, node_dir)
-    with PermitClient.from_directory(node_dir, Gate.from_directory(ca_dir)) as host:
+    with running_sidecar(node_dir, "--agent", "*", address=f"unix:{tmp_path / 'host.sock'}") as sidecar:
+        host = PermitClient(sidecar.address)
+        until(lambda: host.check("crew 7").allowed, "the sidecar has the status list")
         with raises_denied("does not name this agent"):
             host.permit("crew 70", "pay", SMALL)
-        permit = host.permit("crew 7/helper", "pay", SMALL)
+        permit = signed_form(host.permit("crew 7/helper", "pay", SMALL))
     assert permit.request.enforcer == "host-1"
     with (
         as_enforcer(cluster) as channel,
@@ -227,7 +236,9 @@ def test_permit_audit_survives_loss_of_one_verdict_log(cluster: Cluster, permits
     cluster.verify()
 
 
-def test_byzantine_voter_can_neither_grant_nor_block_permit(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_byzantine_voter_can_neither_grant_nor_block_permit(
+    cluster: Cluster, permits: PermitClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The test impersonates node-1 with its keys and address. It returns verdicts immediately and fakes reviews."""
     node_dir = NodeDirectory(cluster.node_dir("node-1"))
     forger = SigningKey.generate()
@@ -255,6 +266,20 @@ def test_byzantine_voter_can_neither_grant_nor_block_permit(cluster: Cluster, mo
             proposal_id="prop-9999", decision=api_pb2.Decision.Value(f"DECISION_{decision.upper()}")
         ).SerializeToString()
 
+    async def request_reviews_while_node_1_is_silent() -> None:
+        async def admit(agent: str) -> None:
+            call = ToolCall(agent=agent, tool="pay", arguments=encode_arguments(LARGE))
+            await asyncio.wait_for(enforcer.admit(call), WAIT_SECONDS)
+
+        async with local_enforcer(cluster) as enforcer:
+            while decision not in exercised:  # The enforcer tries node-1 first only if its verdict arrived early.
+                with pytest.raises(PermitPendingError, match="prop-"):
+                    await admit(f"agent-{secrets.token_hex(4)}")
+            for _ in range(4):
+                with pytest.raises(PermitPendingError) as waiting:
+                    await admit("eager")
+            assert not waiting.value.proposal_id, "the last call is queued"
+
     cluster.stop("node-1")
     calls: Any = {
         "RequestPermits": grpc.stream_stream_rpc_method_handler(verdict),
@@ -268,34 +293,26 @@ def test_byzantine_voter_can_neither_grant_nor_block_permit(cluster: Cluster, mo
     try:
         cluster.decide("warm-up", node="node-2")  # Wait until the other nodes have a coordinator.
         for behavior in ("allow", "deny", "both", "thrice", "forged", "rubbish", "review"):
-            with PermitClient.from_directory(cluster.directory) as permits:
-                while behavior not in exercised:
-                    assert behavior != "forged" or "node-1" not in permits.permit("agent-7", "pay", SMALL).verdicts
-                    permits.permit("agent-7", "pay", SMALL, wait=False)
-                with raises_denied("may not call"):
-                    permits.permit("agent-7", "pay", HUGE)
-        with PermitClient.from_directory(cluster.directory) as permits, cluster.client() as client:
+            cluster.restart_sidecar()  # The sidecar drops the stream of a voter that misbehaves.
+            while behavior not in exercised:
+                permit = signed_form(permits.permit("agent-7", "pay", SMALL, wait=False))
+                assert behavior != "forged" or "node-1" not in permit.verdicts
+            with raises_denied("may not call"):
+                permits.permit("agent-7", "pay", HUGE)
+        with cluster.client() as client:
             for decision in ("pending", "no_quorum", "approved"):
                 with pytest.raises(PermitPendingError) as waiting:
                     permits.permit(decision, "pay", LARGE, wait=False)
                 cluster.settle(3)
                 assert client.get_proposal(waiting.value.proposal_id, node="node-2").target == decision
-            monkeypatch.setattr(
-                "replication.permits.approvals.APPROVAL_REQUEST_SECONDS", 3600
-            )  # The client must not wait for this timeout.
-            decision = "silent"
-            while decision not in exercised:  # The client tries node-1 first only if its verdict arrived early.
-                pending = permits.apermit(f"agent-{secrets.token_hex(4)}", "pay", LARGE, wait=False)
-                with pytest.raises(PermitPendingError, match="prop-"):
-                    asyncio.run(asyncio.wait_for(pending, WAIT_SECONDS))
-            for _ in range(4):
-                with pytest.raises(PermitPendingError) as waiting:
-                    asyncio.run(asyncio.wait_for(permits.apermit("eager", "pay", LARGE, wait=False), WAIT_SECONDS))
-            assert not waiting.value.proposal_id, "the last call is queued"
-            cluster.kill("node-4")
-            behavior = "forged"
-            with pytest.raises(PermitUnavailableError, match="signature of the verdict batch is invalid"):
-                permits.permit("agent-7", "pay", SMALL)
+        # The enforcer must not wait for this timeout.
+        monkeypatch.setattr("replication.permits.approvals.APPROVAL_REQUEST_SECONDS", 3600)
+        decision = "silent"
+        asyncio.run(request_reviews_while_node_1_is_silent())
+        cluster.kill("node-4")
+        behavior = "forged"
+        with pytest.raises(PermitUnavailableError, match="signature of the verdict batch is invalid"):
+            permits.permit("agent-7", "pay", SMALL)
     finally:
         is_over.set()
         byzantine.stop(None).wait()

@@ -17,7 +17,7 @@ from tests.support.approvers import Phone
 from tests.support.policy_servers import scripted_server
 from tests.support.real_cluster import APPROVE_ALL, WAIT_SECONDS, Cluster, provisioned_cluster, run_acp, until
 
-from agent_consensus.client import PermitClient
+from agent_consensus import PermitClient
 from replication._util.codec import encode
 from replication._util.files import write_private
 from replication.admin import pins
@@ -103,9 +103,8 @@ def cluster(shared: Cluster) -> Cluster:
 
 
 @pytest.fixture
-def permits(cluster: Cluster) -> Iterator[PermitClient]:
-    with PermitClient.from_directory(cluster.directory) as client:
-        yield client
+def permits(cluster: Cluster) -> PermitClient:
+    return cluster.permits()
 
 
 def rules(cluster: Cluster) -> Path:

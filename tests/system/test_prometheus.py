@@ -17,7 +17,6 @@ import pytest
 import yaml
 from tests.support.real_cluster import Cluster, provisioned_cluster, until
 
-from agent_consensus import PermitClient
 from replication.admin.addresses import pick_free_ports
 from replication.admin.provision import configure
 from replication.errors import PermitDeniedError, PermitPendingError
@@ -74,10 +73,10 @@ class Prometheus(NamedTuple):
 def call_tools(cluster: Cluster) -> None:
     """Cause five allowed calls, two denied calls, one pending call and three holds."""
     cluster.start_gate()
-    with PermitClient.from_directory(cluster.directory) as permits:
-        for number, tool in enumerate(["look"] * 5 + ["drop"] * 2 + ["wire"]):
-            with suppress(PermitDeniedError, PermitPendingError):
-                permits.permit(f"agent-{number}", tool, {}, messages=[{"role": "user", "content": "Go."}], wait=False)
+    permits = cluster.permits()
+    for number, tool in enumerate(["look"] * 5 + ["drop"] * 2 + ["wire"]):
+        with suppress(PermitDeniedError, PermitPendingError):
+            permits.permit(f"agent-{number}", tool, {}, messages=[{"role": "user", "content": "Go."}], wait=False)
     for target, action in ("a", "quarantine"), ("a", "restrict"), ("b", "restrict"):
         cluster.decide(target, action)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from contextlib import closing
 from itertools import count
 from urllib.request import urlopen
 
@@ -57,9 +56,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def permits(cluster: Cluster) -> Iterator[PermitClient]:
-    with closing(PermitClient.from_directory(cluster.directory)) as client:
-        yield client
+def permits(cluster: Cluster) -> PermitClient:
+    return cluster.permits()
 
 
 def metric(cluster: Cluster, node: str, name: str) -> float:
@@ -133,8 +131,8 @@ def test_count_after_a_node_is_killed_is_kept(cluster: Cluster, permits: PermitC
     cluster.settle()
     cluster.kill("node-3")
     cluster.start()
-    with closing(PermitClient.from_directory(cluster.directory)) as reconnected:
-        deny(cluster, reconnected, "patient")
+    cluster.restart_sidecar()  # A new sidecar connects to node-3 without a backoff.
+    deny(cluster, permits, "patient")
     wait_for_status(cluster, "patient", AgentStatus.QUARANTINED)
 
 

@@ -28,7 +28,6 @@ from tests.support.policy_servers import (
 )
 from tests.support.real_cluster import provisioned_cluster, run_acp, until
 
-from agent_consensus import PermitClient
 from agent_consensus.formats.messages import from_messages
 from replication.admin.addresses import pick_free_ports
 from replication.cli.main import ExitCode
@@ -118,12 +117,12 @@ def test_opa_policy_receives_proposals_and_transcripts_only_if_configured(opa: C
 def test_cluster_with_opa_policy_allows_denies_and_reviews(opa: Callable[..., PolicySettings], tmp_path: Path) -> None:
     with provisioned_cluster(tmp_path / "cluster", policy=opa(DECISION)) as cluster:
         cluster.start_gate()
-        with PermitClient.from_directory(cluster.directory) as permits:
-            permits.permit("agent-7", "transfer_funds", {"amount": 900})
-            with pytest.raises(PermitDeniedError):
-                permits.permit("agent-7", "transfer_funds", {"amount": 9000})
-            with pytest.raises(PermitPendingError):
-                permits.permit("agent-7", "transfer_funds", {"amount": 4200}, wait=False)
+        permits = cluster.permits()
+        permits.permit("agent-7", "transfer_funds", {"amount": 900})
+        with pytest.raises(PermitDeniedError):
+            permits.permit("agent-7", "transfer_funds", {"amount": 9000})
+        with pytest.raises(PermitPendingError):
+            permits.permit("agent-7", "transfer_funds", {"amount": 4200}, wait=False)
 
 
 # -------------------------------------------------------------------------------------------------------------- AuthZEN

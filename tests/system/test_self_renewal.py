@@ -1,4 +1,4 @@
-"""TLS certificates that renew themselves through a real issuer, while a client requests permits."""
+"""TLS certificates that renew themselves through a real issuer, while a sidecar requests permits."""
 
 from __future__ import annotations
 
@@ -14,13 +14,14 @@ from urllib.request import urlopen
 import pytest
 from tests.support.issuer import IssuedCluster, free_address, issued_cluster, wait_for
 
-from agent_consensus.client import PermitClient
+from agent_consensus import PermitClient
 from replication._util.files import write_private
 from replication.admin import ca
+from replication.admin.local_cluster import sidecar_address
 from replication.client import Client, ClientConfig
 from replication.crypto import pki
 from replication.crypto.roles import Identity, Role
-from replication.errors import ReplicationError, UnauthenticatedError, UnavailableError
+from replication.errors import PermitError, UnauthenticatedError, UnavailableError
 from replication.issuer.directory import IssuerDirectory
 
 pytestmark = pytest.mark.cluster
@@ -34,7 +35,8 @@ SHORT_LIFETIME = "27s"
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[IssuedCluster]:
     with issued_cluster(tmp_path_factory.mktemp("renewal"), executors=["fence"]) as cluster:
-        cluster.start("sidecar", "sidecar", "--dir", cluster.client("enforcer", "crew", ["crew"]))
+        directory = cluster.client("enforcer", "crew", ["crew"])
+        cluster.start("sidecar", "sidecar", "--dir", directory, "--agent", f"crew={sidecar_address(directory)}")
         cluster.client("operator", "alice")
         cluster.client("viewer", "publisher")
         yield cluster
@@ -65,7 +67,7 @@ def wait_until_loaded(cluster: IssuedCluster, message: str, step: Callable[[str]
 def is_granted(permits: PermitClient) -> bool:
     try:
         permits.permit("crew", "read_file", {})
-    except ReplicationError:
+    except PermitError:
         return False
     return True
 
@@ -83,7 +85,8 @@ def permit_load(directory: Path) -> Iterator[None]:
         permits.permit("crew", "read_file", {})
         return count
 
-    with PermitClient.from_directory(directory) as permits, ThreadPoolExecutor(3) as threads:
+    permits = PermitClient(sidecar_address(directory))
+    with ThreadPoolExecutor(3) as threads:
         wait_for(lambda: is_granted(permits), "the first permit")
         workers = [threads.submit(request) for _ in range(3)]
         try:
@@ -105,10 +108,8 @@ def test_revoking_the_intermediate_rejects_the_attacker_and_renews_every_host(cl
     forged, key = stolen.issue(Identity(pki.identity_from_certificate(config.certificate).cluster, Role.ADMIN, "eve"))
     old_chain = cluster.root / "old-chain.crt"
     old_chain.write_bytes(config.certificate)
-    with (
-        Client(replace(config, certificate=forged, private_key=key)) as attacker,
-        PermitClient.from_directory(cluster.root / "crew") as permits,
-    ):
+    permits = PermitClient(sidecar_address(cluster.root / "crew"))
+    with Client(replace(config, certificate=forged, private_key=key)) as attacker:
         assert attacker.status()
         wait_for(lambda: is_granted(permits), "a permit")
         rotate_issuer(cluster)

@@ -14,15 +14,16 @@ from typing import Any, NoReturn
 import pytest
 from jsonschema import Draft202012Validator  # type: ignore[import-untyped]
 from msgspec.structs import replace
-from tests.support.permits import RunningSidecar, approvers_decide, bank_cluster, running_sidecar
+from tests.support.permits import RunningSidecar, approvers_decide, bank_cluster, running_sidecar, signed_form
 from tests.support.real_cluster import Cluster, until
 from tests.support.sidecar import EXAMPLES, Reply, ask, check_agent_example, free_address
 
+from agent_consensus import PermitClient
 from agent_consensus.calls import ToolCall
-from agent_consensus.client import PermitClient
+from agent_consensus.values import encode_arguments
 from replication._util.codec import decode
 from replication.client import Client
-from replication.errors import InvalidToolCallError, PermitDeniedError, PermitPendingError
+from replication.errors import CallerError, InvalidToolCallError, PermitDeniedError, PermitPendingError
 from replication.gate.gate import Gate
 from replication.schema.permits import Permit, proposed_request
 from replication.verify.certificate import DecisionCertificate
@@ -124,13 +125,15 @@ def test_native_api_judges_ordinary_json_under_callers_fixed_name(sidecar: Runni
 
 
 def test_permit_client_through_sidecar_follows_call_life_cycle(cluster: Cluster, sidecar: RunningSidecar) -> None:
-    with PermitClient.from_sidecar(sidecar.address, sidecar.token("remote")) as permits, ThreadPoolExecutor() as pool:
+    permits = PermitClient(sidecar.address, sidecar.token("remote"))
+    with ThreadPoolExecutor() as pool:
         values = {"amount": 900, "id": 2**60, "data": b"x"}
-        assert permits.permit("remote", "pay", values, context={"run": 7}).request.agent == "remote"
+        request = signed_form(permits.permit("remote", "pay", values, context={"run": 7})).request
+        assert (bytes(request.arguments), bytes(request.context)) == (encode_arguments(values), b'{"run":7}')
         with pytest.raises(PermitDeniedError) as denial:
             permits.permit("remote", "pay", {"amount": 9000})
         assert set(denial.value.reasons.values()) == {"too much"}
-        with pytest.raises(PermitDeniedError):
+        with pytest.raises(CallerError):
             permits.permit("other", "pay", values)
         with pytest.raises(InvalidToolCallError):
             permits.permit("remote//", "pay", values)
@@ -139,7 +142,7 @@ def test_permit_client_through_sidecar_follows_call_life_cycle(cluster: Cluster,
         key = pending.value.idempotency_key
         waiting = pool.submit(permits.permit, "remote", "pay", {"amount": 2000}, idempotency_key=key)
         approvers_decide(cluster, "remote")
-        assert waiting.result().certificate
+        assert signed_form(waiting.result()).certificate
         first = ToolCall(agent="remote", tool="pay", arguments=b'{"amount":2001}', conversation="c", identity="x")
         with pytest.raises(PermitPendingError):
             permits.admit(first)

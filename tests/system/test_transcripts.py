@@ -6,6 +6,7 @@ every permit needs the verdicts of all three.
 
 from __future__ import annotations
 
+import asyncio
 import json
 import time
 from collections.abc import Iterator
@@ -17,13 +18,21 @@ from typing import Any
 import pytest
 from msgspec import json as msgspec_json
 from tests.support.describing_policy import describe
-from tests.support.permits import RunningSidecar, approvers_decide, request_for, running_sidecar
+from tests.support.permits import (
+    RunningSidecar,
+    approvers_decide,
+    local_enforcer,
+    request_for,
+    running_sidecar,
+    signed_form,
+)
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until
 
-from agent_consensus import PermitClient
+from agent_consensus import PermitClient, results
+from agent_consensus._http import Reply, Request, Sidecar
+from agent_consensus.calls import ToolCall
 from agent_consensus.formats.messages import from_messages
 from agent_consensus.formats.transcripts import EMPTY_HEAD, MAX_TRANSCRIPT_BYTES, Transcript
-from agent_consensus.protocol import SidecarEnforcer
 from replication._util.codec import decode
 from replication.admin import enrollment
 from replication.admin.provision import configure
@@ -48,8 +57,9 @@ def conversation(topic: str, turns: int = 1, result_bytes: int = 10) -> list[dic
     return messages
 
 
-def seen_in(permit: Permit) -> set[str]:
-    return {proof.verdict.reason for voter, proof in permit.verdicts.items() if voter != "node-4"}
+def seen_in(permit: Permit | results.Permit) -> set[str]:
+    verdicts = decode(permit.text.encode(), Permit).verdicts
+    return {proof.verdict.reason for voter, proof in verdicts.items() if voter != "node-4"}
 
 
 @pytest.fixture(scope="module")
@@ -65,9 +75,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def client(cluster: Cluster) -> Iterator[PermitClient]:
-    with PermitClient.from_directory(cluster.directory) as permits:
-        yield permits
+def client(cluster: Cluster) -> PermitClient:
+    return cluster.permits()
 
 
 @pytest.fixture(scope="module")
@@ -92,13 +101,22 @@ def uploaded(monkeypatch: pytest.MonkeyPatch) -> dict[Uploads, int]:
 
 
 def test_permit_with_growing_conversation_sends_each_entry_once_to_voters_that_read_it(
-    client: PermitClient, uploaded: dict[Uploads, int]
+    cluster: Cluster, client: PermitClient, uploaded: dict[Uploads, int]
 ) -> None:
-    for turns in range(1, 5):
-        messages = conversation("grow", turns, 300_000)
-        expected = from_messages(messages, TOOLS)
-        permit = client.permit("agent-1", "pay", {}, messages=messages, tools=TOOLS)
+    async def admit_in_this_process(transcripts: list[Transcript]) -> None:
+        async with local_enforcer(cluster) as enforcer:
+            for transcript in transcripts:
+                permit = await enforcer.admit(
+                    ToolCall(agent="agent-4", tool="pay", arguments=b"{}", transcript=transcript)
+                )
+                assert seen_in(permit) == {describe(transcript)}
+
+    conversations = [conversation("grow", turns, 300_000) for turns in range(1, 5)]
+    transcripts = [from_messages(messages, TOOLS) for messages in conversations]
+    for messages, expected in zip(conversations, transcripts, strict=True):
+        permit = signed_form(client.permit("agent-1", "pay", {}, messages=messages, tools=TOOLS))
         assert (permit.request.transcript, seen_in(permit)) == (expected.head, {describe(expected)})
+    asyncio.run(admit_in_this_process(transcripts))
     assert list(uploaded.values()) == [expected.size + len(expected)] * 3
 
 
@@ -125,10 +143,10 @@ def test_pending_call_retried_with_longer_transcript_keeps_its_request(cluster: 
             client.permit("agent-3", "review", {}, wait=False, conversation="c", messages=conversation("wait", turns))
         proposals.add(pending.value.proposal_id)
     approvers_decide(cluster, "agent-3")
-    with PermitClient.from_directory(cluster.directory) as restarted:
-        permit = restarted.permit("agent-3", "review", {}, conversation="c", messages=conversation("wait", 3))
+    cluster.restart_sidecar()
+    permit = cluster.permits().permit("agent-3", "review", {}, conversation="c", messages=conversation("wait", 3))
     assert len(proposals) == 1
-    assert permit.request.transcript == from_messages(conversation("wait", 1)).head
+    assert signed_form(permit).request.transcript == from_messages(conversation("wait", 1)).head
 
 
 def test_denied_call_retried_with_longer_transcript_stays_denied_without_evaluation(client: PermitClient) -> None:
@@ -171,18 +189,18 @@ def test_sidecar_client_sends_increments_and_recovers_from_a_restart(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent = []
-    exchange = SidecarEnforcer._exchange
+    send = Sidecar._send
 
-    async def counting(self: SidecarEnforcer, target: str, body: Any, seconds: float) -> tuple[int, bytes]:
-        sent.append(len(body.transcript.entries))
-        return await exchange(self, target, body, seconds)
+    def counting(self: Sidecar, request: Request) -> Reply:
+        sent.append(len(json.loads(request.body or b"")["transcript"]["entries"]))
+        return send(self, request)
 
-    monkeypatch.setattr(SidecarEnforcer, "_exchange", counting)
+    monkeypatch.setattr(Sidecar, "_send", counting)
     with running_sidecar(cluster, "--agent", "agent-9") as first:
-        client = PermitClient.from_sidecar(first.address)
+        client = PermitClient(first.address)
         for turns in (1, 2):
             client.permit("agent-9", "pay", {}, messages=conversation("restart", turns))
-    with client, running_sidecar(cluster, "--agent", "agent-9", address=first.address):
+    with running_sidecar(cluster, "--agent", "agent-9", address=first.address):
         permit = client.permit("agent-9", "pay", {}, messages=conversation("restart", 3))
     assert sent == [3, 2, 2, 7]
     assert seen_in(permit) == {describe(from_messages(conversation("restart", 3)))}
@@ -267,7 +285,7 @@ def test_node_without_upload_answers_other_requests_and_then_gives_the_policy_no
 
 
 def test_node_after_restart_asks_for_the_transcript_again(cluster: Cluster, client: PermitClient) -> None:
-    def attempt() -> Permit | None:
+    def attempt() -> results.Permit | None:
         with suppress(PermitError):
             return client.permit("agent-10", "pay", {}, wait=False, messages=messages)
         return None
