@@ -17,7 +17,7 @@ import pytest
 from tests.support import mcp_server
 from tests.support.acp_processes import AcpProcess
 from tests.support.pending_calls import new_agent, pending_evidence, pending_ids, quarantine, restrict
-from tests.support.permits import approvers_decide, bank_cluster
+from tests.support.permits import RunningSidecar, approvers_decide, bank_cluster, running_sidecar
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
 
 from agent_consensus.integrations._mcp import OUTCOME_KEY
@@ -35,7 +35,7 @@ HUGE = {"amount": 9000}
 class Proxy:
     """A running proxy, seen from its client."""
 
-    def __init__(self, cluster: Cluster, log: Path, agent: str, options: tuple[str, ...]) -> None:
+    def __init__(self, sidecar: RunningSidecar, token: str, log: Path, agent: str, options: tuple[str, ...]) -> None:
         self.agent = agent
         self.log = log
         self.errors = log.with_suffix(".err")
@@ -45,8 +45,8 @@ class Proxy:
         self.socket.settimeout(WAIT_SECONDS)
         self._lines = self.socket.makefile("rb")
         server = (sys.executable, "-I", "-S", mcp_server.__file__, str(log))
-        arguments = ("mcp", "proxy", "--agent", agent, "--sidecar", cluster.sidecar, *options, "--", *server)
-        environment = {**os.environ, "ACP_SIDECAR_TOKEN": "secret"}
+        arguments = ("mcp", "proxy", "--agent", agent, "--sidecar", sidecar.address, *options, "--", *server)
+        environment = {**os.environ, "ACP_SIDECAR_TOKEN": token}
         with theirs, self.errors.open("ab") as errors:
             self.process = AcpProcess(arguments, [theirs.fileno(), theirs.fileno(), errors.fileno()], environment)
 
@@ -116,21 +116,29 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
+@pytest.fixture(scope="module")
+def sidecar(cluster: Cluster) -> Iterator[RunningSidecar]:
+    with running_sidecar(cluster) as running:
+        yield running
+
+
 @pytest.fixture
-def start_proxy(cluster: Cluster, tmp_path: Path) -> Iterator[StartProxy]:
+def start_proxy(sidecar: RunningSidecar, tmp_path: Path) -> Iterator[StartProxy]:
     agent = new_agent()
+    token = sidecar.token(agent)
     with ExitStack() as stack:
 
         def start(*options: str, log: str = "server") -> Proxy:
-            return stack.enter_context(closing(Proxy(cluster, tmp_path / log, agent, options)))
+            return stack.enter_context(closing(Proxy(sidecar, token, tmp_path / log, agent, options)))
 
         yield start
 
 
 @pytest.fixture(scope="module")
-def shared(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Proxy]:
+def shared(sidecar: RunningSidecar, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Proxy]:
     log = tmp_path_factory.mktemp("shared") / "server"
-    with closing(Proxy(cluster, log, new_agent(), ("--wait", "0"))) as running:
+    agent = new_agent()
+    with closing(Proxy(sidecar, sidecar.token(agent), log, agent, ("--wait", "0"))) as running:
         yield running
 
 
