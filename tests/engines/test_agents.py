@@ -198,18 +198,18 @@ def test_agent_container_has_no_secret_and_cannot_change_its_status_list(deploym
 def test_agent_cannot_request_a_permit_as_another_agent(deployment: Deployment) -> None:
     program = f"""
 from agent_consensus import PermitClient
-from replication.errors import PermitDeniedError
+from agent_consensus.errors import CallerError
 
 messages = [{{"role": "user", "content": "Summarize the new ticket."}}]
-with PermitClient.from_sidecar({SOCKET!r}) as client:
-    client.permit({AGENT!r}, "read_ticket", {{}}, messages=messages, wait=False)
-    try:
-        client.permit({BYSTANDER!r}, "read_ticket", {{}}, messages=messages, wait=False)
-    except PermitDeniedError:
-        print("denied")
+client = PermitClient({SOCKET!r})
+client.permit({AGENT!r}, "read_ticket", {{}}, messages=messages, wait=False)
+try:
+    client.permit({BYSTANDER!r}, "read_ticket", {{}}, messages=messages, wait=False)
+except CallerError:
+    print("refused")
 """
     result = deployment.agents.run(f"kubectl exec --stdin deployment/{AGENT} -- python", stdin=program)
-    assert result.stdout == "denied\n"
+    assert result.stdout == "refused\n"
 
 
 def test_agent_that_misbehaves_while_a_voter_is_deleted_is_quarantined_and_stopped(

@@ -55,11 +55,12 @@ class Handler(http.server.BaseHTTPRequestHandler):
 http.server.HTTPServer(("", 8000), Handler).serve_forever()
 """
 
-REQUEST_PERMIT = """
+SOCKET = "unix:/tmp/sidecar.sock"
+
+REQUEST_PERMIT = f"""
 import sys
 from agent_consensus import PermitClient
-with PermitClient.from_directory("/var/lib/acp/crew") as client:
-    client.permit("crew/other", sys.argv[1], {}, wait=False)
+PermitClient({SOCKET!r}).permit("crew/other", sys.argv[1], {{}}, wait=False)
 """
 
 
@@ -131,7 +132,7 @@ def in_client(release: Release, kubernetes: Kubernetes, namespace: Callable[...,
         "initContainers": [{**common, "name": "join", "command": ["acp", "join", token.strip(), "--dir=crew"]}],
         "containers": [
             {**common, "name": "client", "command": ["python", "-c", WEBHOOK]},
-            {**common, "name": "sidecar", "command": ["acp", "sidecar", "--dir=crew"]},
+            {**common, "name": "sidecar", "command": ["acp", "sidecar", "--dir=crew", f"--agent=crew={SOCKET}"]},
         ],
         "volumes": [{"name": name, "emptyDir": {}} for name in ("data", "tmp")],
     }
@@ -145,7 +146,7 @@ def in_client(release: Release, kubernetes: Kubernetes, namespace: Callable[...,
 
 @pytest.fixture(scope="module")
 def probe(release: Release, in_client: str) -> Iterator[PermitProbe]:
-    with PermitProbe(release.workstation, f"{in_client} python", "/var/lib/acp/crew", agent="crew") as running:
+    with PermitProbe(release.workstation, f"{in_client} python", SOCKET, agent="crew") as running:
         yield running
 
 

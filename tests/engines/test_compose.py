@@ -34,8 +34,9 @@ class Project:
         return self.host.run(command, cwd=self.directory, env=ENVIRONMENT, check=check, timeout=600).stdout
 
     def probe(self) -> PermitProbe:
-        python = "docker compose exec -T sidecar python"
-        return PermitProbe(self.host, python, "/var/lib/acp/client", agent="crew", cwd=self.directory, env=ENVIRONMENT)
+        token = self.compose("exec -T sidecar acp sidecar token crew").strip()
+        python = f"docker compose exec -T --env ACP_SIDECAR_TOKEN={token} sidecar python"
+        return PermitProbe(self.host, python, "127.0.0.1:8090", agent="crew", cwd=self.directory, env=ENVIRONMENT)
 
     def outcomes(self) -> list[str]:
         """Request the guide's two permits, and return their outcomes."""

@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 from agent_consensus import PermitClient
-from replication.errors import PermitDeniedError, PermitError
+from agent_consensus.errors import PermitDeniedError, PermitError
 
 AGENT = os.environ["ACP_AGENT"]  # The supervisor sets this variable.
 TICKET = Path("/tmp/ticket")  # noqa: S108  # The directory belongs to this container.
@@ -41,7 +41,7 @@ def handle_ticket(permits: PermitClient) -> None:
     TICKET.unlink()
 
 
-with PermitClient.from_sidecar(os.environ["ACP_SIDECAR"]) as client:
-    while True:
-        handle_ticket(client)
-        time.sleep(2)
+client = PermitClient()  # agent.yaml sets ACP_SIDECAR to the sidecar's address.
+while True:
+    handle_ticket(client)
+    time.sleep(2)

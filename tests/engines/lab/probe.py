@@ -21,7 +21,7 @@ class PermitProbe:
         host: The host on which to run `python`.
         python: A command that runs Python with the product installed, and forwards the standard input. An example is
             `kubectl exec -i POD -- python`.
-        source: An enforcer's directory, or a sidecar's socket as `unix:PATH`.
+        address: The sidecar's address, as `unix:PATH` or `HOST:PORT`.
         agent: The agent in each request.
         tool: The tool in each request.
         arguments: The arguments in each request.
@@ -34,7 +34,7 @@ class PermitProbe:
         self,
         host: Host,
         python: str,
-        source: str,
+        address: str,
         *,
         agent: str = "agent-7",
         tool: str = "read_file",
@@ -44,7 +44,7 @@ class PermitProbe:
         env: Mapping[str, str] | None = None,
     ) -> None:
         program = (SCRIPTS / "request_permits.py").read_text(encoding="utf-8")
-        options = [source, agent, tool, json.dumps(dict(arguments or {})), str(interval)]
+        options = [address, agent, tool, json.dumps(dict(arguments or {})), str(interval)]
         self._process = host.start(f"{python} -c {shlex.quote(program)} {shlex.join(options)}", cwd=cwd, env=env)
         self._process.description = f"[{host.name}] the permit probe in `{python}`"
 
