@@ -63,6 +63,7 @@ def matches(expected: str, output: str) -> bool:
 
 
 @pytest.mark.parametrize("page", TUTORIALS, ids=page_id)
+@pytest.mark.slow
 def test_tutorial_runs_and_prints_documented_output(page: Path, tmp_path: Path) -> None:
     (tmp_path / "deploy").symlink_to(ROOT / "deploy")
     environment = {name: value for name, value in os.environ.items() if not name.startswith("ACP_")}

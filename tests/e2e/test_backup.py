@@ -20,7 +20,7 @@ from replication.node.config import read_config, write_config
 from replication.node.directory import NodeDirectory
 from replication.schema.records import QuorumCertificate
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 def with_forged_signature(blocks: bytes) -> bytes:

@@ -28,7 +28,7 @@ from replication.crypto.pki import key_digest
 from replication.crypto.roles import Role
 from replication.errors import RemoteError
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 DEADLINE_SECONDS = 10.0
 

@@ -20,7 +20,7 @@ from replication.cli.main import ExitCode
 from replication.client import Client
 from replication.gate.gate import Gate
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,7 @@ from tests.support.real_cluster import Cluster, CommandResult, until
 from replication.cli.main import ExitCode
 from replication.client import merge
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 def test_doctor_reports_stopped_nodes_lost_quorum_and_readable_keys(make_cluster: MakeCluster) -> None:

@@ -168,6 +168,7 @@ def test_killed_coordinator_is_replaced_in_time_and_returns_as_follower(cluster:
     cluster.verify()
 
 
+@pytest.mark.slow
 def test_paused_coordinator_is_replaced_and_resumes_without_equivocating(cluster: Cluster) -> None:
     (leader,) = fail_over(
         cluster,
@@ -179,6 +180,7 @@ def test_paused_coordinator_is_replaced_and_resumes_without_equivocating(cluster
     assert not entries(cluster, "equivocation")
 
 
+@pytest.mark.slow
 def test_seven_nodes_with_two_failed_coordinators_fail_over_in_time(tmp_path_factory: pytest.TempPathFactory) -> None:
     """The coordinator is killed and its successor is paused.
 
@@ -202,6 +204,7 @@ def test_seven_nodes_with_two_failed_coordinators_fail_over_in_time(tmp_path_fac
         cluster.verify()
 
 
+@pytest.mark.slow
 def test_cluster_without_quorum_reports_error_and_recovers_when_node_returns(cluster: Cluster) -> None:
     first = cluster.decide("agent-before")
     cluster.settle()
@@ -261,6 +264,7 @@ def assert_rejoins(cluster: Cluster, victim: str, disturb: Callable[[], object])
     cluster.verify()
 
 
+@pytest.mark.slow
 def test_node_with_lost_disk_rejoins_cluster(cluster: Cluster) -> None:
     decided = cluster.decide("agent-early")
     victim = cluster.coordinator()
@@ -270,6 +274,7 @@ def test_node_with_lost_disk_rejoins_cluster(cluster: Cluster) -> None:
     cluster.require({decided.id: decided.decision}, victim)
 
 
+@pytest.mark.slow
 def test_node_with_rolled_back_disk_rejoins_without_equivocating(cluster: Cluster) -> None:
     cluster.settle()
     # These nodes rejoined too recently to rejoin again.

@@ -17,7 +17,7 @@ from replication.errors import InvalidArgumentError, RemoteError
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.restrictions import Restriction
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 POLICY = """
 [[rule]]

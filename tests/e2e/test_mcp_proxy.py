@@ -25,7 +25,7 @@ from agent_consensus.integrations.mcp_proxy.messages import MAX_CLIENT_LINE_BYTE
 from agent_consensus.integrations.mcp_proxy.proxy import GATE_ONLY_METHODS
 from replication.cli.main import ExitCode
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 SMALL = {"amount": 900}
 RISKY = {"amount": 2000}

@@ -18,7 +18,7 @@ from replication.admin.provision import DEFAULT_RULES
 from replication.errors import ReplicationError, UsageError
 from replication.node.config import read_config
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 def get(port: int, path: str) -> tuple[int, str]:

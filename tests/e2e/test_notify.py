@@ -16,7 +16,7 @@ from tests.support.webhooks import webhook
 
 from replication._util.files import write_private
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 @contextmanager

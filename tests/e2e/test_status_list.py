@@ -30,7 +30,7 @@ from replication.node.config import StatusListSettings, read_config
 from replication.schema.restrictions import Restriction
 from replication.verify.status_list import read_head
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 

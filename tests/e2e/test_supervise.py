@@ -13,7 +13,7 @@ from tests.e2e.conftest import MakeCluster
 from tests.support import acp_processes
 from tests.support.real_cluster import WAIT_SECONDS, until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 CONFIRM = Path(__file__).parents[2] / "deploy" / "examples" / "executors" / "supervised.py"
 ACP = (sys.executable, "-m", "replication.cli")

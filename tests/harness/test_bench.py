@@ -21,7 +21,7 @@ from replication.cli.main import ExitCode
 from replication.cli.output import print_results
 from replication.client import ClientConfig
 
-pytestmark = pytest.mark.filterwarnings("error")
+pytestmark = [pytest.mark.filterwarnings("error"), pytest.mark.slow]
 
 CLIENTS = 4
 WARM_UP = WARM_UP_PROPOSALS * CLIENTS

@@ -25,6 +25,8 @@ from replication.errors import PeerError
 from replication.node.config import parse_config
 from replication.policy.engine import PolicyError, parse_cel_policy
 
+pytestmark = pytest.mark.slow
+
 DIGEST = """
 from hashlib import sha256
 from acp_harness.fuzzing.targets import TARGETS, generate_input

@@ -19,6 +19,8 @@ from acp_harness.faults.namespaces import Namespaces
 from acp_harness.faults.proxy import Links
 from acp_harness.faults.scenario import FaultLog
 
+pytestmark = pytest.mark.slow
+
 VOTERS = ("node-1", "node-2", "node-3", "node-4")
 GENESIS: Any = SimpleNamespace(epoch=SimpleNamespace(ids=VOTERS))
 NODES: Any = {voter: SimpleNamespace(voter=voter, exits=[]) for voter in VOTERS}

@@ -26,6 +26,8 @@ from acp_harness.faults.node_faults import (
     SlowDisk,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def test_control_channel_delivers_faults_and_reports_their_effects(tmp_path: Path) -> None:
     directory = ControlDirectory(tmp_path / "node-1")

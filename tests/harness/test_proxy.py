@@ -11,6 +11,8 @@ import pytest
 
 from acp_harness.faults.proxy import Impairment, LinkProxy, combine
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_SECONDS = 20.0
 QUIET_SECONDS = 0.15
 """The time to wait when asserting that no data arrives. A short wait can cause a false pass, but not a false failure.

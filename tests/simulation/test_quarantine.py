@@ -8,7 +8,6 @@ from acp_harness.simulation.families import FAMILIES
 from acp_harness.simulation.world import run
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_byzantine_voters_neither_cause_nor_prevent_a_quarantine(seed: int) -> None:
     result = run(FAMILIES["offenders"](seed))

@@ -17,7 +17,6 @@ FIND_BUGS = [matching(bug.family.removeprefix(STRATEGIES))[0] for bug in BUGS if
 SAMPLE = list(dict.fromkeys([*FIND_BUGS, *list(strategies())[::STRIDE]]))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", SAMPLE)
 def test_persistent_byzantine_strategy_violates_no_invariant(name: str) -> None:
     result = run_strategy(name)
@@ -25,7 +24,6 @@ def test_persistent_byzantine_strategy_violates_no_invariant(name: str) -> None:
     assert result.slowest_approval_ms > 0, "no request was made"
 
 
-@pytest.mark.slow
 def test_liveness_invariants_hold_after_random_faults() -> None:
     results = {seed: run(FAMILIES["liveness"](seed)) for seed in range(8)}
     assert {seed: result.violations[0] for seed, result in results.items() if result.failed} == {}

@@ -21,6 +21,8 @@ from tests.support.real_cluster import until
 
 from replication.issuer.tokens import parse_token
 
+pytestmark = pytest.mark.slow
+
 
 class CrashError(Exception):
     """The container was killed."""

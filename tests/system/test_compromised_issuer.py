@@ -64,7 +64,7 @@ from replication.schema.records import Receipt, Signed, Suspect
 from replication.v1 import api_pb2, peer_pb2
 from replication.verify.genesis_file import EPOCHS_FILE
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 Pair = tuple[bytes, bytes]
 TARGETS = (f"agent-{number}" for number in count())

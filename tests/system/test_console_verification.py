@@ -20,6 +20,8 @@ from replication.ui.console import verification
 from replication.ui.console.verification import Comparison, Verification, Verifier
 from replication.verify.export import ExportedBlock
 
+pytestmark = pytest.mark.slow
+
 VOTERS = ("node-1", "node-2", "node-3", "node-4")
 RECORDER = sample_recorder()
 LINES = [line.decode().rstrip("\n") for line in RECORDER.builder.export()]

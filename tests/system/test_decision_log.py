@@ -25,6 +25,8 @@ from replication.api import messages
 from replication.cli.main import ExitCode
 from replication.errors import UnavailableError
 
+pytestmark = pytest.mark.slow
+
 POLICY = """\
 [[rule]]
 when = 'action != "permit"'

@@ -20,7 +20,7 @@ from replication.node.directory import check_node_dir
 from replication.schema.restrictions import Restriction
 from replication.storage.database import Store, Write
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 def test_nodes_erase_expired_evidence_and_fetch_missing_evidence(make_cluster: MakeCluster, tmp_path: Path) -> None:

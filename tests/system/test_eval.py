@@ -25,6 +25,8 @@ from replication.evaluation.voters import Voter, policy_voters
 from replication.policy import PolicyInput
 from replication.policy.settings import PolicyKind
 
+pytestmark = pytest.mark.slow
+
 ALLOW_ALL = '[default]\nvote = "approve"\nreason = "test"\n'
 HOSTILE = "\x1b]0;title\x07\x1b[2J\u202e[bold]"
 

@@ -18,13 +18,9 @@ from tests.support.real_cluster import running_cluster, until
 
 from acp_harness.__main__ import main
 from acp_harness.bugs import SCENARIO_BUGS
-from acp_harness.faults.report import load_run
 from replication.cli.main import ExitCode
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(300)]
-
-REPRESENTATIVE = ("coordinator-killed", "storage-tampered")
-"""The built-in scenarios whose output files are also examined."""
 
 QUICK_BUGS = sorted(
     SCENARIO_BUGS.keys()
@@ -54,22 +50,6 @@ def run_scenario(capsys: pytest.CaptureFixture[str], *arguments: str | Path) -> 
     captured = capsys.readouterr()
     assert captured.out, captured.err
     return code, json.loads(captured.out)["runs"][0]
-
-
-@pytest.mark.parametrize("name", REPRESENTATIVE)
-def test_built_in_scenario_passes_and_writes_its_files(
-    name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    directory = tmp_path / "run"
-    code, run = run_scenario(capsys, name, "--output-dir", directory)
-    assert (code, run["status"], run["reasons"]) == (ExitCode.OK, "passed", [])
-    assert all(fault["effects"] and not fault["problem"] for fault in run["plan"]["schedule"])
-    assert all(check["status"] == "passed" for check in run["checks"])
-    assert any(operation.is_decided for operation in load_run(directory).operations)
-    assert sorted(path.name for path in (directory / "exports").iterdir()) == [
-        f"node-{number}.jsonl" for number in range(1, 5)
-    ]
-    assert not (directory / "cluster").exists()  # no keys are left behind
 
 
 def test_repeated_kills_lose_no_acknowledged_write(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

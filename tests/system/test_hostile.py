@@ -31,7 +31,7 @@ from replication.node import quotas
 from replication.node.directory import check_node_dir
 from replication.node.server import MAX_STREAMS_PER_CONNECTION
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 MAX_GROWTH_BYTES = 64 * 1024 * 1024
 DECISIONS = 3

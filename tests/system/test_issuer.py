@@ -57,6 +57,8 @@ from replication.policy.settings import PolicySettings
 from replication.schema.genesis import Genesis, build_genesis, parse_genesis
 from replication.verify import EpochChain
 
+pytestmark = pytest.mark.slow
+
 MANUAL = NodeOptions(PolicySettings())
 
 

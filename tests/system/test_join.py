@@ -16,6 +16,8 @@ from replication.crypto import pki
 from replication.issuer.tokens import parse_token
 from replication.node.config import read_config
 
+pytestmark = pytest.mark.slow
+
 FOUNDERS = ("node-1", "node-2", "node-3", "node-4")
 
 

@@ -26,7 +26,7 @@ from replication.errors import RemoteError
 from replication.node.config import read_config
 from replication.verify import verify_certificate, verify_export
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 class GrowingCluster:

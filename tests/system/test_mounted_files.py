@@ -12,6 +12,8 @@ from typing import NoReturn
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 CHECK = """
 import os, pathlib, sys
 from replication._util.files import KeyFileError, read_private, require_protected

@@ -31,7 +31,7 @@ from replication.errors import PermitDeniedError
 from replication.node import probes
 from replication.node.config import MonitoringSettings, StatusListSettings, read_config
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 CEL = '[policy]\nkind = "cel"\nfile = "rules.toml"\n'
 DENY_SHELL = f'[[rule]]\nwhen = \'evidence.tool == "shell"\'\nvote = "reject"\nreason = "no"\n{APPROVE_ALL}'

@@ -32,7 +32,7 @@ from replication.node.directory import NodeDirectory
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.ui.text.policies import RESTART_WARNING
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 DENY_SECRET = """\
 [[rule]]

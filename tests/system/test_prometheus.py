@@ -23,6 +23,8 @@ from replication.errors import PermitDeniedError, PermitPendingError
 from replication.node.config import MonitoringSettings
 from replication.policy.settings import PolicyKind, PolicySettings
 
+pytestmark = pytest.mark.slow
+
 MONITORING = Path(__file__).parents[2] / "deploy" / "monitoring"
 PANELS = json.loads((MONITORING / "dashboard.json").read_text())["panels"]
 VARIABLES = {"$cluster": "test", "$__rate_interval": "5m", "$__range": "5m"}

@@ -35,6 +35,8 @@ from replication.errors import PermitDeniedError, PermitPendingError
 from replication.policy.engine import PolicyError, PolicyInput
 from replication.policy.settings import PolicySettings
 
+pytestmark = pytest.mark.slow
+
 REGO = Path(__file__).parents[2] / "deploy" / "examples" / "policies" / "payments.rego"
 MORE_REGO = """
 package more

@@ -24,7 +24,7 @@ from replication.crypto.roles import Role
 from replication.errors import UnauthenticatedError, UnavailableError
 from replication.node.directory import NodeDirectory
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 OLD_SECONDS = 25.0
 """The minimum lifetime of the expiring TLS certificates. The test extends the lifetime on a slow machine.

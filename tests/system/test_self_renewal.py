@@ -24,7 +24,7 @@ from replication.crypto.roles import Identity, Role
 from replication.errors import PermitError, UnauthenticatedError, UnavailableError
 from replication.issuer.directory import IssuerDirectory
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 VOTERS = ("node-1", "node-2", "node-3", "node-4")
 CLIENTS = ("crew", "alice", "publisher", "fence")

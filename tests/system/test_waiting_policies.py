@@ -14,6 +14,8 @@ from replication.policy.engine import Evaluation
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.worker import PolicyProcess
 
+pytestmark = pytest.mark.slow
+
 CODE = """
 import asyncio, os, re, time
 

@@ -8,12 +8,15 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import grpc
+import pytest
 from tests.support.auth_server import CLUSTER, AuthServer
 from tests.support.certificates import issue
 
 from acp_harness.faults.proxy import Impairment, LinkProxy
 from replication.api.channels import KEEPALIVE_MS, KEEPALIVE_TIMEOUT_MS, SERVER_KEEPALIVE, channel_options
 from replication.crypto.roles import Role
+
+pytestmark = pytest.mark.slow
 
 METHOD = "/replication.v1.VotingService/GetSummary"
 RESPONSE = bytes(500_000)

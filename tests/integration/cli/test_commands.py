@@ -405,6 +405,7 @@ def test_show_with_malformed_response_is_an_internal_error(acp: Run, fake: FakeC
 
 
 @pytest.mark.parametrize("encoding", ["ascii", "latin-1", "utf-8"])
+@pytest.mark.slow
 def test_show_prints_non_ascii_evidence_in_any_encoding(fake: FakeCluster, encoding: str) -> None:
     evidence = {"seen": "caf\N{LATIN SMALL LETTER E WITH ACUTE} \N{ROBOT FACE}"}
     with Client.from_directory(fake.directory) as client:

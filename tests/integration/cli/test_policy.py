@@ -18,6 +18,8 @@ from replication.policy.monitor.settings import monitor_file_text
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.voting_rules import ClusterRules
 
+pytestmark = pytest.mark.slow
+
 EXAMPLES = Path(__file__).parents[3] / "src" / "replication" / "examples"
 PYTHON_POLICY = Path(__file__).parents[3] / "deploy" / "examples" / "policies"
 EXAMPLE_POLICIES = Path(__file__).parents[2] / "support" / "example_policies"

@@ -18,6 +18,8 @@ from tests.support.real_cluster import until
 
 from replication.gate.cgroup import Cgroup, CgroupUnavailableError
 
+pytestmark = pytest.mark.slow
+
 STUBBORN = """
 import os, signal, sys, time
 signal.signal(signal.SIGTERM, signal.SIG_IGN)

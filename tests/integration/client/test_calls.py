@@ -102,6 +102,7 @@ def test_client_read_methods_return_typed_responses(client: Client) -> None:
     assert sorted(client.survey()) == ["node-1", "node-2", "node-3", "node-4"]
 
 
+@pytest.mark.slow
 def test_hanging_node_does_not_distort_measured_clock_skew_of_other_nodes(fake: FakeCluster, client: Client) -> None:
     """A hanging node prolongs the survey, but must not distort the skew of the other nodes."""
     fake.state.hanging.add("node-4")

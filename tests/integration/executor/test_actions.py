@@ -20,6 +20,8 @@ from replication.errors import UsageError
 from replication.executor.actions import run_command, send_webhook
 from replication.executor.executor import MAX_CONCURRENT_ACTIONS, ActionHandler, ActionRequest, ActionResult
 
+pytestmark = pytest.mark.slow
+
 REQUEST = ActionRequest("ab" * 32, "prop-0007", "quarantine", "agent-7", {"score": 1}, 9, 5, "{}")
 SUCCEEDED = ExecutionOutcome.SUCCEEDED
 FAILED = ExecutionOutcome.FAILED

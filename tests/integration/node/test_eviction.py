@@ -25,6 +25,8 @@ from replication.node.peers import EXCHANGE_PATH
 from replication.node.rpc import eviction
 from replication.node.rpc.eviction import ConnectionEvictor
 
+pytestmark = pytest.mark.slow
+
 MAX_CONNECTIONS = 40
 WATCH = "/replication.v1.VotingService/Watch"
 

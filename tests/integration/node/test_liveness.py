@@ -32,7 +32,7 @@ from replication.schema.records import (
     VerdictRoot,
 )
 
-pytestmark = pytest.mark.usefixtures("fast_signatures")
+pytestmark = [pytest.mark.usefixtures("fast_signatures"), pytest.mark.slow]
 
 
 def new_world(*faulty: int, voters: int = 4, **scenario: Any) -> Any:

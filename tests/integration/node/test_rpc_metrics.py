@@ -28,6 +28,8 @@ from replication.node.counters import RpcMetrics, grpc_status_name
 from replication.node.quotas import LOG_LINE_BURST
 from replication.node.rpc.status import RequestRejectedError
 
+pytestmark = pytest.mark.slow
+
 SERVICE = "replication.v1.VotingService"
 
 

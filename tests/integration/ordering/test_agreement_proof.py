@@ -28,6 +28,8 @@ from z3 import And, Implies, Not, Or
 
 from replication.ordering.messages import Floor
 
+pytestmark = pytest.mark.slow
+
 Rule: TypeAlias = Callable[..., Any]
 """A universally quantified property. The first letter of each parameter selects its sort.
 

@@ -21,6 +21,8 @@ from replication.policy.worker import PolicyProcess, policy_evaluator
 from replication.policy.worker_main import RULES_CPU_SECONDS
 from replication.policy.worker_pipe import Outcome, WorkerPipe
 
+pytestmark = pytest.mark.slow
+
 CODE = """
 import os, sys, time
 print("noise on stdout")

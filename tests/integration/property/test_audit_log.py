@@ -51,7 +51,7 @@ from replication.storage.database import Store
 from replication.storage.scrubber import scrub
 from replication.verify import verify_certificate, verify_export
 
-FEW = settings(max_examples=40)
+FEW = settings(max_examples=min(40, settings().max_examples))
 VALUES = ("approve", "approve", "reject", "abstain")
 KINDS = (
     *("propose", "propose", "vote", "vote", "vote", "decide", "decide", "close", "receipt", "again"),

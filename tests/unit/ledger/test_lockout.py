@@ -84,6 +84,7 @@ def try_update_rules(builder: LedgerBuilder, rules: object) -> bool:
     return builder.epoch.number > epoch
 
 
+@pytest.mark.slow
 def test_accepted_voting_rules_can_always_be_changed_again() -> None:
     builder = LedgerBuilder()
     accepted = 0

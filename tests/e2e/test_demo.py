@@ -41,6 +41,7 @@ def test_demo_on_a_real_cluster_passes_and_fits_a_terminal(tmp_path: Path, capsy
         assert b"ghp_" not in file.read_bytes()
 
 
+@pytest.mark.slow
 def test_demo_with_voters_that_allow_the_leak_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -52,6 +53,7 @@ def test_demo_with_voters_that_allow_the_leak_fails(
     assert re.match("email the token +ran ", failure)
 
 
+@pytest.mark.slow
 def test_demo_with_a_damaged_audit_log_fails(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

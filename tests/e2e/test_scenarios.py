@@ -1,0 +1,33 @@
+"""Two built-in fault scenarios on real clusters, with their output files. tests/system runs more scenarios."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from acp_harness.__main__ import main
+from acp_harness.faults.report import load_run
+from replication.cli.main import ExitCode
+
+pytestmark = pytest.mark.cluster
+
+
+@pytest.mark.parametrize("name", ["storage-tampered", pytest.param("coordinator-killed", marks=pytest.mark.slow)])
+def test_built_in_scenario_passes_and_writes_its_files(
+    name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    directory = tmp_path / "run"
+    code = main(["run", name, "--output-dir", str(directory), "--json"])
+    captured = capsys.readouterr()
+    assert captured.out, captured.err
+    run = json.loads(captured.out)["runs"][0]
+    assert (code, run["status"], run["reasons"]) == (ExitCode.OK, "passed", [])
+    assert all(fault["effects"] and not fault["problem"] for fault in run["plan"]["schedule"])
+    assert all(check["status"] == "passed" for check in run["checks"])
+    assert any(operation.is_decided for operation in load_run(directory).operations)
+    assert sorted(path.name for path in (directory / "exports").iterdir()) == [
+        f"node-{number}.jsonl" for number in range(1, 5)
+    ]
+    assert not (directory / "cluster").exists()  # no keys are left behind

@@ -1,0 +1,63 @@
+"""Every test belongs to a target that CI, `make extended`, `make engines` or `make soak` runs."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+
+
+class Selection(NamedTuple):
+    """The paths and the marker expression of one pytest command."""
+
+    paths: list[Path]
+    expression: str
+    has_few_examples: bool
+
+    def includes(self, file: Path, *, slow: bool, hypothesis: bool) -> bool:
+        """Return whether the command runs, in full, a test in `file` that has the given markers."""
+        is_marked = eval(self.expression, {"slow": slow, "hypothesis": hypothesis})
+        return is_marked and any(map(file.is_relative_to, self.paths)) and not (hypothesis and self.has_few_examples)
+
+
+def selections(target: str, flags: str = "") -> list[Selection]:
+    """Return the pytest commands of a target. A command that leaves out tests by name or by path does not count."""
+    command = ["make", "--dry-run", target, f"PYTEST_FLAGS={flags}", f"PYTHON={sys.executable}", "OTHER_PYTHONS="]
+    recipe = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    found = []
+    for before, arguments in re.findall(r"^(.*) -m pytest (.*)$", recipe, re.M):
+        words = shlex.split(arguments)
+        if not any(word.startswith(("-k", "--ignore", "--deselect")) for word in words):
+            expressions = [words[index + 1] for index, word in enumerate(words) if word == "-m"]
+            paths = [Path(word) for word in words if word.startswith("tests")]
+            found.append(Selection(paths, ["True", *expressions][-1], "HYPOTHESIS_PROFILE=quick" in before))
+    return found
+
+
+@pytest.fixture(scope="module")
+def commands() -> list[Selection]:
+    """Return the pytest commands of all tiers."""
+    suites = re.findall(r'^ *(?:PYTEST_FLAGS="(.*)" )?suite ([a-z]+)', (ROOT / ".ci/run").read_text(), re.M)
+    suites += [("", target) for target in ("extended", "engines", "soak")]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delenv("MAKEFLAGS", raising=False)  # The flags of a make that runs this test.
+        return [selection for flags, target in suites for selection in selections(target, flags)]
+
+
+@pytest.mark.parametrize("hypothesis", [False, True])
+@pytest.mark.parametrize("slow", [False, True])
+def test_every_test_file_belongs_to_a_tier(commands: list[Selection], slow: bool, hypothesis: bool) -> None:
+    files = [path.relative_to(ROOT) for path in (ROOT / "tests").rglob("test_*.py")]
+    unlisted = Path("tests/unlisted/test_example.py")
+    assert [
+        file
+        for file in (*files, unlisted)
+        if not any(command.includes(file, slow=slow, hypothesis=hypothesis) for command in commands)
+    ] == [unlisted]
