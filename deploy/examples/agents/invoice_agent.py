@@ -3,7 +3,6 @@
 The model is scripted, so the example needs no API key. Start `acp dev`, and run this file in the same directory.
 """
 
-import sys
 from typing import Any
 
 from langchain.agents import create_agent
@@ -46,21 +45,20 @@ SCRIPT = [
 ]
 
 
-def main(directory: str = ".acp") -> None:
+def main() -> None:
     """Let billing-bot pay the invoice, and print each call and its result."""
-    with PermitClient.from_directory(directory) as permits:
-        agent = create_agent(
-            ScriptedModel(messages=iter(SCRIPT)),
-            [read_invoice, transfer_funds],
-            middleware=[PermitMiddleware(permits, "billing-bot")],
-        )
-        for state in agent.stream({"messages": "Pay invoice 17 for the office chairs."}, stream_mode="values"):
-            message = state["messages"][-1]
-            for call in getattr(message, "tool_calls", []):
-                print("Calling", call["name"], call["args"], flush=True)
-            if message.type == "tool":
-                print("Result:", message.content, flush=True)
+    agent = create_agent(
+        ScriptedModel(messages=iter(SCRIPT)),
+        [read_invoice, transfer_funds],
+        middleware=[PermitMiddleware(PermitClient(), "billing-bot")],
+    )
+    for state in agent.stream({"messages": "Pay invoice 17 for the office chairs."}, stream_mode="values"):
+        message = state["messages"][-1]
+        for call in getattr(message, "tool_calls", []):
+            print("Calling", call["name"], call["args"], flush=True)
+        if message.type == "tool":
+            print("Result:", message.content, flush=True)
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main()

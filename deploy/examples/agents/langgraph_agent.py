@@ -1,12 +1,12 @@
 """A LangChain agent whose tool calls need permits. The model is scripted, so no API key is needed.
 
     acp up --dir demo --detach --policy cel:deploy/examples/policies/payments.toml
+    export ACP_SIDECAR=unix:demo/agent.sock
     python deploy/examples/agents/langgraph_agent.py
 
 The third transfer interrupts the run until you approve it with `acp vote`.
 """
 
-import sys
 import time
 from typing import Any
 
@@ -32,21 +32,20 @@ def transfer_funds(amount: int) -> str:
     return f"Transferred {amount}"
 
 
-def main(directory: str = "demo") -> None:
+def main() -> None:
     """Let agent-7 make three transfers."""
     calls = [{"name": "transfer_funds", "args": {"amount": amount}, "id": str(amount)} for amount in (900, 9000, 4200)]
     model = ScriptedModel(messages=iter([AIMessage("", tool_calls=calls), AIMessage("Done.")]))
     config = {"configurable": {"thread_id": "conversation-1"}}
 
-    with PermitClient.from_directory(directory) as permits:
-        middleware = PermitMiddleware(permits, "agent-7")
-        agent = create_agent(model, [transfer_funds], middleware=[middleware], checkpointer=InMemorySaver())
-        state = agent.invoke({"messages": "Pay the three invoices."}, config)
-        for pause in state.get("__interrupt__", []):
-            print("Waiting for approval of", pause.value["proposal_id"], flush=True)
-        while "__interrupt__" in state:
-            time.sleep(1)
-            state = agent.invoke(None, config)
+    middleware = PermitMiddleware(PermitClient(), "agent-7")
+    agent = create_agent(model, [transfer_funds], middleware=[middleware], checkpointer=InMemorySaver())
+    state = agent.invoke({"messages": "Pay the three invoices."}, config)
+    for pause in state.get("__interrupt__", []):
+        print("Waiting for approval of", pause.value["proposal_id"], flush=True)
+    while "__interrupt__" in state:
+        time.sleep(1)
+        state = agent.invoke(None, config)
 
     for message in state["messages"]:
         if message.type == "tool":
@@ -54,4 +53,4 @@ def main(directory: str = "demo") -> None:
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main()

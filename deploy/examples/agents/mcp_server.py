@@ -1,14 +1,14 @@
 """An MCP server whose tool needs a permit, and a client that calls the tool in the same process.
 
     acp up --dir demo --detach --policy cel:deploy/examples/policies/payments.toml
-    python deploy/examples/agents/mcp_server.py demo
+    export ACP_SIDECAR=unix:demo/agent.sock
+    python deploy/examples/agents/mcp_server.py
 
 The third transfer needs human approval. Approve it in another terminal with `acp vote` or `acp console`.
-To serve a real client over stdio, replace the last line with `make_server(permits).run()`.
+To serve a real client over stdio, replace the last line with `make_server(PermitClient()).run()`.
 """
 
 import asyncio
-import sys
 
 from mcp import Client
 from mcp.server.mcpserver import MCPServer
@@ -46,5 +46,4 @@ async def main(server: MCPServer) -> None:
 
 
 if __name__ == "__main__":
-    with PermitClient.from_directory(sys.argv[1]) as permits:
-        asyncio.run(main(make_server(permits)))
+    asyncio.run(main(make_server(PermitClient())))

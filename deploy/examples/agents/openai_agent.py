@@ -1,13 +1,14 @@
 """An OpenAI Agents SDK agent whose transfers need permits. The model is scripted, so no API key is needed.
 
-Usage: python openai_agent.py CLUSTER_DIRECTORY
+    acp up --dir demo --detach --policy cel:deploy/examples/policies/payments.toml
+    export ACP_SIDECAR=unix:demo/agent.sock
+    python deploy/examples/agents/openai_agent.py
 
-The cluster must use `policies/payments.toml`. The last transfer waits until you approve it with `acp vote`.
+The last transfer waits until you approve it with `acp vote`.
 """
 
 import asyncio
 import os
-import sys
 
 from agents import Agent, Runner, RunState, ToolCallOutputItem, function_tool, set_tracing_disabled
 from agents.testing import ScriptedModel, assistant_message, function_call
@@ -34,25 +35,24 @@ def scripted_model() -> ScriptedModel:
     return ScriptedModel([*turns, [assistant_message("Finished")]])
 
 
-async def main(directory: str) -> None:
+async def main() -> None:
     set_tracing_disabled(True)
-    with PermitClient.from_directory(directory) as permits:
-        agent = Agent(name="clerk", model=scripted_model(), tools=[transfer_funds])
-        hooks = OpenAIPermitHooks(permits, AGENT)
-        hooks.protect(agent)
-        result = await Runner.run(agent, "Pay Anna's invoices.")
-        for item in result.interruptions:
-            print("Waiting for approval of", item.name, item.arguments, flush=True)
-        while result.interruptions:
-            await asyncio.sleep(0.5)
-            saved = result.to_state().to_string()  # Another process can resume the run from this text.
-            state = await RunState.from_string(agent, saved)
-            result = await Runner.run(agent, await hooks.resolve(state))
-        for item in result.new_items:
-            if isinstance(item, ToolCallOutputItem):
-                print("The model read:", item.output)
-        print(result.final_output)
+    agent = Agent(name="clerk", model=scripted_model(), tools=[transfer_funds])
+    hooks = OpenAIPermitHooks(PermitClient(), AGENT)
+    hooks.protect(agent)
+    result = await Runner.run(agent, "Pay Anna's invoices.")
+    for item in result.interruptions:
+        print("Waiting for approval of", item.name, item.arguments, flush=True)
+    while result.interruptions:
+        await asyncio.sleep(0.5)
+        saved = result.to_state().to_string()  # Another process can resume the run from this text.
+        state = await RunState.from_string(agent, saved)
+        result = await Runner.run(agent, await hooks.resolve(state))
+    for item in result.new_items:
+        if isinstance(item, ToolCallOutputItem):
+            print("The model read:", item.output)
+    print(result.final_output)
 
 
 if __name__ == "__main__":
-    asyncio.run(main(sys.argv[1]))
+    asyncio.run(main())

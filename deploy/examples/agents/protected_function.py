@@ -1,32 +1,34 @@
 """A plain function that runs only with a permit.
 
     acp up --dir demo --detach --policy cel:deploy/examples/policies/payments.toml
+    export ACP_SIDECAR=unix:demo/agent.sock
     python deploy/examples/agents/protected_function.py
 
 The third transfer waits until you approve it with `acp vote`.
 """
 
-import sys
 from decimal import Decimal
 
 from agent_consensus import PermitClient, protect
-from replication.errors import PermitDeniedError
+from agent_consensus.errors import PermitDeniedError
+
+permits = PermitClient()
 
 
-def main(directory: str = "demo") -> None:
+@protect(permits, "agent-7")
+def transfer_funds(amount: Decimal, currency: str = "EUR") -> str:
+    """Transfer money."""
+    return f"Transferred {amount} {currency}"
+
+
+def main() -> None:
     """Make three transfers as agent-7."""
-    with PermitClient.from_directory(directory) as permits:
-
-        @protect(permits, "agent-7")
-        def transfer_funds(amount: Decimal, currency: str = "EUR") -> str:
-            return f"Transferred {amount} {currency}"
-
-        for amount in ("899.50", "9000", "4200"):
-            try:
-                print(transfer_funds(Decimal(amount)), flush=True)
-            except PermitDeniedError as error:
-                print(f"Denied: {error}", flush=True)
+    for amount in ("899.50", "9000", "4200"):
+        try:
+            print(transfer_funds(Decimal(amount)), flush=True)
+        except PermitDeniedError as error:
+            print(f"Denied: {error}", flush=True)
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main()

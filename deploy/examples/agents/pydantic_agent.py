@@ -1,13 +1,14 @@
 """A Pydantic AI agent whose transfers need permits. The model is scripted, so no API key is needed.
 
-Usage: python pydantic_agent.py CLUSTER_DIRECTORY
+    acp up --dir demo --detach --policy cel:deploy/examples/policies/payments.toml
+    export ACP_SIDECAR=unix:demo/agent.sock
+    python deploy/examples/agents/pydantic_agent.py
 
-The cluster must use `policies/payments.toml`. The last transfer waits until you approve it with `acp vote`.
+The last transfer waits until you approve it with `acp vote`.
 """
 
 import asyncio
 import os
-import sys
 
 from pydantic_ai import Agent, DeferredToolRequests, ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
@@ -34,25 +35,24 @@ def scripted_model(messages, _info):
     return ModelResponse([ToolCallPart("transfer_funds", {"amount": AMOUNTS.pop(0), "to": "anna"})])
 
 
-async def main(directory: str) -> None:
-    with PermitClient.from_directory(directory) as permits:
-        agent = Agent(
-            FunctionModel(scripted_model),
-            tools=[transfer_funds],
-            output_type=[str, DeferredToolRequests],
-            capabilities=[PermitCapability(permits, AGENT)],
-        )
-        result = await agent.run("Pay Anna's invoices.")
-        if isinstance(result.output, DeferredToolRequests):
-            for metadata in result.output.metadata.values():
-                print("Waiting for approval of", metadata["proposal_id"], flush=True)
-        while isinstance(result.output, DeferredToolRequests):
-            await asyncio.sleep(0.5)
-            # The messages can be saved and resumed in another process. Resuming grants no permit.
-            resume = result.output.build_results(approve_all=True)
-            result = await agent.run(message_history=result.all_messages(), deferred_tool_results=resume)
-        print(result.output)
+async def main() -> None:
+    agent = Agent(
+        FunctionModel(scripted_model),
+        tools=[transfer_funds],
+        output_type=[str, DeferredToolRequests],
+        capabilities=[PermitCapability(PermitClient(), AGENT)],
+    )
+    result = await agent.run("Pay Anna's invoices.")
+    if isinstance(result.output, DeferredToolRequests):
+        for metadata in result.output.metadata.values():
+            print("Waiting for approval of", metadata["proposal_id"], flush=True)
+    while isinstance(result.output, DeferredToolRequests):
+        await asyncio.sleep(0.5)
+        # The messages can be saved and resumed in another process. Resuming grants no permit.
+        resume = result.output.build_results(approve_all=True)
+        result = await agent.run(message_history=result.all_messages(), deferred_tool_results=resume)
+    print(result.output)
 
 
 if __name__ == "__main__":
-    asyncio.run(main(sys.argv[1]))
+    asyncio.run(main())
