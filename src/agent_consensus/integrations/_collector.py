@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
-from dataclasses import dataclass
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -16,6 +13,7 @@ from agent_consensus.collection.builder import TranscriptBuilder
 from agent_consensus.collection.content import call_entry, gap
 from agent_consensus.collection.history import UNSEEN_CONVERSATION, UNSEEN_START, History, Recent
 from agent_consensus.formats.transcripts import Transcript, TranscriptEntry, record
+from agent_consensus.integrations._nesting import running_tool
 
 logger = logging.getLogger(__name__)
 
@@ -28,26 +26,6 @@ MIN_HISTORY_BYTES: Final = 16 * 2**10
 """The least that a history counts against `MAX_HISTORY_BYTES`."""
 
 FAILED: Final = gap("content that the integration could not read")
-
-
-@dataclass(frozen=True, eq=False)
-class RunningTool:
-    """A tool call in progress, with the transcript that led to it. An agent that the tool starts is a sub-agent."""
-
-    transcript: Transcript | None
-
-
-running_tool: Final[ContextVar[RunningTool | None]] = ContextVar("running_tool", default=None)
-
-
-@contextmanager
-def running(transcript: Transcript | None) -> Iterator[None]:
-    """Run a tool, whose sub-agents inherit `transcript` in any framework."""
-    token = running_tool.set(RunningTool(transcript))
-    try:
-        yield
-    finally:
-        running_tool.reset(token)
 
 
 def new_history(lineage: object = None) -> History:

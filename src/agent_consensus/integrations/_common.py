@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Collection, Iterable, Mapping
-from copy import deepcopy
+from copy import copy, deepcopy
 from fnmatch import fnmatchcase
 from hashlib import sha256
 from typing import Any, Final, NamedTuple, TypedDict, Unpack
@@ -29,6 +29,7 @@ from agent_consensus.formats.escape import printable
 from agent_consensus.formats.names import AGENT_FORM, is_agent
 from agent_consensus.formats.transcripts import Transcript
 from agent_consensus.integrations._collector import Collector
+from agent_consensus.integrations._nesting import RunningTool, unrelated_callers
 from agent_consensus.results import AgentStatus, GateResult, Permit
 from agent_consensus.values import encode_arguments, restore_arguments
 
@@ -128,6 +129,7 @@ class Enforcement:
     Attributes:
         client: The client that requests permits, or None if only holds are enforced.
         collector: The histories of the agent's conversations. It collects nothing if only holds are enforced.
+        inherited_from: The running tool of the integration from which this object is inherited, or None.
 
     Raises:
         CallerError: An argument is invalid or would have no effect.
@@ -163,27 +165,45 @@ class Enforcement:
         self.context = deepcopy(dict(context or {}))
         self.wait = wait
         self.collector = Collector(transcript and self.client is not None)
+        self.inherited_from: RunningTool | None = None
         self._encoded_context = _encode_context(self.context, CallerError)
+
+    @staticmethod
+    def inherit(caller: RunningTool, agent: str) -> Enforcement:
+        """Return the enforcement for the nested calls of `agent`, which has no integration of its own.
+
+        The calls have the settings of the running tool, and belong to its conversation.
+        """
+        inherited = copy(caller.enforcement)
+        inherited.agent = agent
+        inherited.inherited_from = caller.enforcement.inherited_from or caller
+        return inherited
 
     def check_exemptions(self, tools: Iterable[str]) -> None:
         """Raise `CallerError` if a pattern in `exempt` matches none of the qualified tool names."""
+        if self.inherited_from is not None:
+            return  # The patterns were written for the tools of another agent.
         names = tuple(tools)
         for pattern in self.exempt:
             if not any(_matches(name, pattern) for name in names):
                 raise CallerError(f"The exempt pattern {pattern!r:.80} matches no tool; {did_you_mean(pattern, names)}")
 
     def require(self, agent: str | None = None) -> GateResult:
-        """Check that an agent may run.
+        """Check that an agent may run, and so may the agents whose tools have started it.
 
         Raises:
             AgentBlockedError: The agent is quarantined or terminated, or a `Gate` cannot verify its status.
             PermitUnavailableError: A `PermitClient` cannot verify the agent's status.
         """
-        return self._allowed(self._permits.check(self.agent if agent is None else agent))
+        agent = self.agent if agent is None else agent
+        self._require_callers(agent)
+        return self._allowed(self._permits.check(agent))
 
     async def arequire(self, agent: str | None = None) -> GateResult:
         """Like `require`, without blocking the event loop."""
-        return self._allowed(await self._permits.acheck(self.agent if agent is None else agent))
+        agent = self.agent if agent is None else agent
+        await self._arequire_callers(agent)
+        return self._allowed(await self._permits.acheck(agent))
 
     def needs_permit(self, tool: str, status: GateResult) -> bool:
         """Return whether a call of `tool` needs a permit, given the result of `require`.
@@ -238,7 +258,7 @@ class Enforcement:
             context=_encode_context({**self.context, **context}, InvalidToolCallError)
             if context
             else self._encoded_context,
-            conversation=options.get("conversation", ""),
+            conversation=self.inherited_from.conversation if self.inherited_from else options.get("conversation", ""),
             idempotency_key=options.get("idempotency_key", ""),
             identity="" if raw is None else sha256(encode_arguments({"arguments": raw})).hexdigest(),
             transcript=options.get("transcript") if self.collector.is_enabled else None,
@@ -275,6 +295,7 @@ class Enforcement:
                 raise
             self.client.withdraw_call(replace(prepared.call, idempotency_key=pending.idempotency_key))
             raise _undecided(prepared.call, pending) from None
+        self._require_callers(prepared.call.agent)  # The permit says nothing about their holds.
         return prepared.approved_values(permit)
 
     async def aadmit(
@@ -295,12 +316,23 @@ class Enforcement:
                 raise
             await self.client.awithdraw_call(replace(prepared.call, idempotency_key=pending.idempotency_key))
             raise _undecided(prepared.call, pending) from None
+        await self._arequire_callers(prepared.call.agent)
         return prepared.approved_values(permit)
 
     def wait_seconds(self, wait: bool | float | None = None) -> float:
         """Return the time for which a call waits for approvers, from `wait` or else the constructor's `wait`."""
         chosen = self.wait if wait is None else wait
         return math.inf if chosen is None or chosen is True else float(chosen)
+
+    @staticmethod
+    def _require_callers(agent: str) -> None:
+        for caller in unrelated_callers(agent):
+            caller.enforcement._allowed(caller.enforcement._permits.check(caller.agent))
+
+    @staticmethod
+    async def _arequire_callers(agent: str) -> None:
+        for caller in unrelated_callers(agent):
+            caller.enforcement._allowed(await caller.enforcement._permits.acheck(caller.agent))
 
     def _allowed(self, status: GateResult) -> GateResult:
         if status.allowed:

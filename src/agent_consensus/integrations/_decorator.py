@@ -12,6 +12,7 @@ from agent_consensus.errors import CallerError
 from agent_consensus.integrations._binding import BoundCall
 from agent_consensus.integrations._common import CallOptions, Enforcement
 from agent_consensus.integrations._function_transcripts import AdmittedCall, FunctionTranscripts, Messages
+from agent_consensus.integrations._nesting import RunningTool, running
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -136,6 +137,8 @@ class _ProtectedFunction:
         """Return a function of the same kind and signature that requests a permit first."""
         if inspect.isasyncgenfunction(self._function):
             return wraps(self._function)(self._async_generator())
+        if inspect.isgeneratorfunction(self._function):
+            return wraps(self._function)(self._generator())
 
         def call(*args: Any, **kwargs: Any) -> Any:
             admitted = self._admit(args, kwargs)
@@ -147,27 +150,48 @@ class _ProtectedFunction:
             with admitted.running():
                 return admitted.record(await admitted.start())
 
-        def generate(*args: Any, **kwargs: Any) -> Generator[Any, Any, Any]:
-            return (yield from self._admit(args, kwargs).start())
+        return wraps(self._function)(acall if inspect.iscoroutinefunction(self._function) else call)
 
-        if inspect.iscoroutinefunction(self._function):
-            return wraps(self._function)(acall)
-        return wraps(self._function)(generate if inspect.isgeneratorfunction(self._function) else call)
+    def _generator(self) -> Callable[..., Generator[Any, Any, Any]]:
+        def generate(*args: Any, **kwargs: Any) -> Generator[Any, Any, Any]:
+            # With `yield from`, the consumer's own calls between two items would count as nested calls.
+            admitted = self._admit(args, kwargs)
+            generator = admitted.start()
+            step = partial(generator.send, None)
+            while True:
+                try:
+                    with running(admitted.tool):
+                        item = step()
+                except StopIteration as stop:
+                    return stop.value
+                try:
+                    step = partial(generator.send, (yield item))
+                except GeneratorExit:
+                    with running(admitted.tool):
+                        generator.close()
+                    raise
+                except BaseException as error:
+                    step = partial(generator.throw, error)
+
+        return generate
 
     def _async_generator(self) -> Callable[..., AsyncGenerator[Any, Any]]:
         async def generate(*args: Any, **kwargs: Any) -> AsyncGenerator[Any, Any]:
             # An asynchronous generator has no `yield from`, so sent values and exceptions are forwarded by hand.
-            generator = (await self._aadmit(args, kwargs)).start()
+            admitted = await self._aadmit(args, kwargs)
+            generator = admitted.start()
             step = generator.asend(None)
             while True:
                 try:
-                    item = await step
+                    with running(admitted.tool):
+                        item = await step
                 except StopAsyncIteration:
                     return
                 try:
                     step = generator.asend((yield item))
                 except GeneratorExit:
-                    await generator.aclose()
+                    with running(admitted.tool):
+                        await generator.aclose()
                     raise
                 except BaseException as error:
                     step = generator.athrow(error)
@@ -191,7 +215,9 @@ class _ProtectedFunction:
     def _admitted(self, bound: BoundCall, approved: dict[str, Any], options: CallOptions) -> AdmittedCall:
         positional, keywords = bound.arguments(approved)
         record = self._transcripts.recorder(options["conversation"], approved)
-        return AdmittedCall(partial(self._function, *positional, **keywords), options["transcript"], record)
+        enforcement = self._enforcement
+        tool = RunningTool(enforcement, enforcement.agent, self._name, options["conversation"], options["transcript"])
+        return AdmittedCall(partial(self._function, *positional, **keywords), tool, record)
 
     def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> BoundCall:
         self._signature.bind(*args, **kwargs)  # An incomplete call must not use up an approval.

@@ -11,8 +11,9 @@ from typing import Any, Final, NamedTuple
 from agent_consensus.collection.content import as_text, chat_entries, chat_items, declaration
 from agent_consensus.collection.history import History
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
-from agent_consensus.integrations._collector import Collector, change_or_gap, new_history, running, running_tool
+from agent_consensus.integrations._collector import Collector, change_or_gap, new_history
 from agent_consensus.integrations._common import Enforcement
+from agent_consensus.integrations._nesting import RunningTool, running, running_tool
 from agent_consensus.values import encode_arguments
 
 Messages = Sequence[Any] | Callable[[], Sequence[Any]]
@@ -26,19 +27,19 @@ class AdmittedCall(NamedTuple):
 
     Attributes:
         start: The function with the approved values.
-        transcript: The transcript on which the voters decided.
+        tool: The call, as the calls that the function starts see it.
         record: A function that adds a result to the transcripts of later calls, and returns the result.
     """
 
     start: Callable[[], Any]
-    transcript: Transcript | None
+    tool: RunningTool
     record: Callable[[Any], Any]
 
     @contextmanager
     def running(self) -> Iterator[None]:
         """Run the function. An agent loop usually gives the text of an exception to the model, so that is a result."""
         try:
-            with running(self.transcript):
+            with running(self.tool):
                 yield
         except Exception as error:
             self.record(error)

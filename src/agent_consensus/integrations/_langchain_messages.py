@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Hashable, Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
@@ -27,6 +28,9 @@ from agent_consensus.formats.transcripts import EntryKind, Transcript, Transcrip
 from agent_consensus.integrations._collector import Collector, change_or_gap, convert_or_gap, new_history
 
 MAX_DECLARATIONS: Final = 4096
+
+_DIRECT_CALLS: Final = "direct calls"
+"""The key of the history of the tools that a running tool calls from its own code."""
 
 _KINDS: Final = {"human": EntryKind.USER, "system": EntryKind.SYSTEM}
 _MODEL_BLOCKS: Final = frozenset({"text", "reasoning", "tool_call", "tool_call_chunk", "invalid_tool_call"})
@@ -92,6 +96,21 @@ class LangChainCollector:
         history = change_or_gap(history, lambda earlier: self._observe(earlier, messages, request.runtime.tools, name))
         self._store(Observation(key, history), messages, thread)
         return history.transcript
+
+    def before_direct_call(self) -> Transcript | None:
+        """Return the transcript for a call that a tool's code makes: the tool's own, and its earlier direct calls."""
+        return self._collector.update(_DIRECT_CALLS, lambda history: history)
+
+    def after_direct_call(self, tool: BaseTool, result: Any) -> None:
+        """Add the result of a direct call, which can supply the arguments of the next one."""
+
+        def change(history: History) -> History:
+            call_id = secrets.token_hex(8)
+            content = result.content if isinstance(result, BaseMessage) else as_text(result)
+            results = content_entries(EntryKind.RESULT, content, tool.name, call_id)
+            return history.append([*self._declaration(tool), call_entry(tool.name, {}, call_id), *results])
+
+        self._collector.update(_DIRECT_CALLS, change)
 
     def _find(self, messages: list[Any], thread: Hashable) -> Observation:
         for key in _keys(messages, thread):

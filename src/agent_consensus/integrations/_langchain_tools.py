@@ -1,26 +1,25 @@
-"""Copies of LangChain tools that request a permit after validation, and the check that no other tool runs."""
+"""Copies of LangChain tools that request a permit after validation, and the hooks through which all others pass."""
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import fields
 from functools import partial, wraps
 from typing import Any, Final, Protocol, get_args, get_type_hints
 
-from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.runnables import RunnableConfig
 from langchain_core.tools import BaseTool, InjectedToolCallId, StructuredTool, Tool
 from langchain_core.tools.base import get_all_basemodel_annotations
-from langchain_core.tracers.context import register_configure_hook
-from langgraph.prebuilt import InjectedState, ToolRuntime
+from langgraph.prebuilt import InjectedState, ToolNode, ToolRuntime
 from langgraph.prebuilt.tool_node import ToolCallRequest
 from langgraph.store.base import BaseStore
 
 from agent_consensus.errors import CallerError
 from agent_consensus.integrations._binding import BoundCall, forwarded_keywords
+from agent_consensus.integrations._nesting import RunningTool, assigned, running_tool
 
 _ENTRY_POINTS: Final = ("invoke", "ainvoke", "run", "arun")
 """The methods between the tool node and `_run`. A tool that overrides one could act before it has a permit."""
@@ -46,40 +45,116 @@ class Boundary(Protocol):
         """Like `call`, for a `run` that returns an awaitable."""
 
 
-class _Backstop(BaseCallbackHandler):
-    """A callback that refuses a tool which reaches LangChain without passing through `ProtectedRequest`."""
+class NestedCalls(Protocol):
+    """The enforcement for the calls inside one running tool that have no middleware of their own."""
 
-    raise_error = True
-    run_inline = True
+    def wrap_tool_call(self, request: Any, handler: Callable[[Any], Any]) -> Any:
+        """Enforce a call that a tool node makes."""
 
-    def __init__(self, boundary: Boundary) -> None:
-        super().__init__()
-        self._boundary = boundary
+    def awrap_tool_call(self, request: Any, handler: Callable[[Any], Awaitable[Any]]) -> Awaitable[Any]:
+        """Like `wrap_tool_call`, for an asynchronous `handler`."""
 
-    def on_tool_start(self, serialized: dict[str, Any], *_: Any, **__: Any) -> None:
-        """Raise `CallerError` if the tool needs a permit."""
-        if _backstop.get() is self and self._boundary.needs_permit(serialized["name"]):
-            raise CallerError(
-                f"Middleware ran the tool {serialized['name']!r:.80} without a permit. Replace a tool with "
-                "handler(request.override(tool=...)), or put PermitMiddleware after that middleware."
-            )
+    def run(self, tool: BaseTool, start: Callable[[Boundary], Any]) -> Any:
+        """Enforce a call that code makes directly. `start` runs the tool inside a boundary."""
+
+    def arun(self, tool: BaseTool, start: Callable[[Boundary], Awaitable[Any]]) -> Awaitable[Any]:
+        """Like `run`, for an asynchronous `start`."""
 
 
-_backstop: ContextVar[_Backstop | None] = ContextVar("permit_backstop", default=None)
-register_configure_hook(_backstop, inheritable=False)
+_dispatching: Final[ContextVar[Boundary | None]] = ContextVar("permit_dispatching", default=None)
+"""The boundary of the call that is passing through later middleware, until the tool starts."""
+
+_admitted: Final[ContextVar[BaseTool | None]] = ContextVar("permit_admitted", default=None)
+"""The tool that is about to start on behalf of a protected copy, until its body runs."""
 
 _tool_input: Final[ContextVar[Any]] = ContextVar("permit_tool_input")
 """The input that the running tool received, after all middleware and before validation."""
 
 
+def only_protected_tools(boundary: Boundary) -> AbstractContextManager[None]:
+    """Refuse the tools that middleware runs without passing through `boundary`, inside a `with` statement."""
+    return assigned(_dispatching, boundary)
+
+
+def intercept_nested_calls(inherit: Callable[[RunningTool], NestedCalls]) -> None:
+    """Wrap the methods through which every tool call passes. Outside a running tool, the wrappers change nothing.
+
+    LangChain's callbacks cannot serve here, because they see a call before validation and cannot replace its values.
+    """
+    _intercept_tool_nodes(inherit)
+    _intercept_tools(inherit)
+
+
+def _intercept_tool_nodes(inherit: Callable[[RunningTool], NestedCalls]) -> None:
+    execute = ToolNode._execute_tool_sync
+    aexecute = ToolNode._execute_tool_async
+
+    @wraps(execute)
+    def execute_nested(node: ToolNode, request: ToolCallRequest, *args: Any) -> Any:
+        caller = running_tool.get()
+        if caller is None or _dispatching.get() is not None:
+            return execute(node, request, *args)
+        return inherit(caller).wrap_tool_call(request, lambda protected: execute(node, protected, *args))
+
+    @wraps(aexecute)
+    async def aexecute_nested(node: ToolNode, request: ToolCallRequest, *args: Any) -> Any:
+        caller = running_tool.get()
+        if caller is None or _dispatching.get() is not None:
+            return await aexecute(node, request, *args)
+        return await inherit(caller).awrap_tool_call(request, lambda protected: aexecute(node, protected, *args))
+
+    ToolNode._execute_tool_sync = execute_nested
+    ToolNode._execute_tool_async = aexecute_nested
+
+
+def _intercept_tools(inherit: Callable[[RunningTool], NestedCalls]) -> None:
+    run = BaseTool.run
+    arun = BaseTool.arun
+
+    @wraps(run)
+    def run_nested(tool: BaseTool, *args: Any, **kwargs: Any) -> Any:
+        def start(boundary: Boundary | None) -> Any:
+            if boundary is not None and boundary.needs_permit(tool.name):
+                return _protect(tool, boundary).run(*args, **kwargs)
+            with _admitting(None):
+                return run(tool, *args, **kwargs)
+
+        caller = _direct_caller(tool)
+        return start(None) if caller is None else inherit(caller).run(tool, start)
+
+    @wraps(arun)
+    async def arun_nested(tool: BaseTool, *args: Any, **kwargs: Any) -> Any:
+        async def start(boundary: Boundary | None) -> Any:
+            if boundary is not None and boundary.needs_permit(tool.name):
+                return await _protect(tool, boundary).arun(*args, **kwargs)
+            with _admitting(None):
+                return await arun(tool, *args, **kwargs)
+
+        caller = _direct_caller(tool)
+        return await (start(None) if caller is None else inherit(caller).arun(tool, start))
+
+    BaseTool.run = run_nested
+    BaseTool.arun = arun_nested
+
+
+def _direct_caller(tool: BaseTool) -> RunningTool | None:
+    """Return the running tool whose body is starting `tool`, or None if `tool` can start as it is."""
+    if _admitted.get() is tool:
+        return None
+    boundary = _dispatching.get()
+    if boundary is not None and boundary.needs_permit(tool.name):
+        raise CallerError(
+            f"Middleware ran the tool {tool.name!r:.80} without a permit. Replace a tool with "
+            "handler(request.override(tool=...)), or put PermitMiddleware after that middleware."
+        )
+    return running_tool.get()
+
+
 @contextmanager
-def only_protected_tools(boundary: Boundary | None) -> Iterator[None]:
-    """Refuse tools that bypass `boundary` for the duration of a `with` statement. None suspends the check."""
-    token = _backstop.set(None if boundary is None else _Backstop(boundary))
-    try:
+def _admitting(tool: BaseTool | None) -> Iterator[None]:
+    """Let `tool` start as it is. Every other call inside the `with` statement is a nested call."""
+    with assigned(_dispatching, None), assigned(_admitted, tool):
         yield
-    finally:
-        _backstop.reset(token)
 
 
 class ProtectedRequest(ToolCallRequest):
@@ -113,7 +188,7 @@ def _protect(tool: BaseTool, boundary: Boundary) -> BaseTool:
     methods = vars(copy)
     methods.update(_permit_owner=(boundary, tool), _permit_copy=id(copy))
     if not boundary.needs_permit(tool.name):
-        methods.update(_without_backstop(tool))
+        methods.update(_exempt_entry_points(tool))
         return copy
     if owner is None or owner is boundary:
         _require_known_shape(tool)
@@ -129,43 +204,36 @@ def _protect(tool: BaseTool, boundary: Boundary) -> BaseTool:
     # `BaseTool.ainvoke` awaits the permit even for a synchronous function, so that cancellation withdraws the call.
     methods.update(_run=run, _arun=arun, invoke=partial(BaseTool.invoke, copy), ainvoke=partial(BaseTool.ainvoke, copy))
     methods.update(run=partial(_run_with_input, copy), arun=partial(_arun_with_input, copy))
-    methods.update(_without_backstop(copy))
     return copy
 
 
 def _run_with_input(tool: BaseTool, tool_input: Any, *args: Any, **kwargs: Any) -> Any:
-    with _receiving(tool_input):
+    with _receiving(tool_input), _admitting(tool):
         return BaseTool.run(tool, tool_input, *args, **kwargs)
 
 
 async def _arun_with_input(tool: BaseTool, tool_input: Any, *args: Any, **kwargs: Any) -> Any:
-    with _receiving(tool_input):
+    with _receiving(tool_input), _admitting(tool):
         return await BaseTool.arun(tool, tool_input, *args, **kwargs)
 
 
-@contextmanager
-def _receiving(tool_input: Any) -> Iterator[None]:
-    token = _tool_input.set(dict(tool_input) if isinstance(tool_input, dict) else tool_input)  # Validation adds keys.
-    try:
-        yield
-    finally:
-        _tool_input.reset(token)
+def _receiving(tool_input: Any) -> AbstractContextManager[None]:
+    snapshot = dict(tool_input) if isinstance(tool_input, dict) else tool_input  # Validation adds keys.
+    return assigned(_tool_input, snapshot)
 
 
-def _without_backstop(tool: BaseTool) -> dict[str, Any]:
-    """Return the entry points of an admitted tool. Tools that it calls itself are part of its implementation."""
-    invoke = tool.invoke
-    ainvoke = tool.ainvoke
+def _exempt_entry_points(tool: BaseTool) -> dict[str, Any]:
+    """Return the entry points of a tool that needs no permit. The calls that it starts are still nested calls."""
 
-    def admitted(*args: Any, **kwargs: Any) -> Any:
-        with only_protected_tools(None):
-            return invoke(*args, **kwargs)
+    def invoke(*args: Any, **kwargs: Any) -> Any:
+        with _admitting(tool):
+            return tool.invoke(*args, **kwargs)
 
-    async def aadmitted(*args: Any, **kwargs: Any) -> Any:
-        with only_protected_tools(None):
-            return await ainvoke(*args, **kwargs)
+    async def ainvoke(*args: Any, **kwargs: Any) -> Any:
+        with _admitting(tool):
+            return await tool.ainvoke(*args, **kwargs)
 
-    return {"invoke": admitted, "ainvoke": aadmitted}
+    return {"invoke": invoke, "ainvoke": ainvoke}
 
 
 def _require_known_shape(tool: BaseTool) -> None:

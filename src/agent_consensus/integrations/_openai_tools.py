@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 import json
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
 from typing import Any, Final, cast
 
 from agents import FunctionTool, Handoff, ItemHelpers, RunState, ToolApprovalItem, handoff
@@ -149,6 +150,11 @@ def context_of(state: RunState[Any]) -> Any:
     return state._context
 
 
+def agent_of(state: RunState[Any]) -> Any:
+    """Return the agent with which a saved run continues, whichever agent is passed to the runner."""
+    return state._current_agent
+
+
 def runner_variables() -> dict[str, Any]:
     """Return the state of the run that is awaiting the caller. The SDK passes that state to no hook.
 
@@ -179,9 +185,9 @@ def is_answered(state: RunState[Any], item: ToolApprovalItem) -> bool:
 
 
 def intercept_handoff_input(
-    item: Handoff[Any, Any], admit: Callable[[Any, Any], Awaitable[Any]]
+    item: Handoff[Any, Any], admitted: Callable[[Any, dict[str, Any]], AbstractAsyncContextManager[dict[str, Any]]]
 ) -> Callable[[Any, str], Awaitable[Any]] | None:
-    """Return an `on_invoke_handoff` that passes the context and the validated input to `admit`.
+    """Return an `on_invoke_handoff` whose callback runs inside `admitted(context, {"input": VALIDATED_INPUT})`.
 
     The result is None if the SDK validates no input for this handoff.
     """
@@ -194,9 +200,10 @@ def intercept_handoff_input(
         return None
 
     async def on_handoff(context: Any, value: Any) -> None:
-        result = callback(context, await admit(context, value))
-        if inspect.isawaitable(result):
-            await result
+        async with admitted(context, {"input": value}) as approved:
+            result = callback(context, approved["input"])
+            if inspect.isawaitable(result):
+                await result
 
     rebuilt = handoff(target, tool_name_override=item.tool_name, on_handoff=on_handoff, input_type=input_type)
     return cast("Callable[[Any, str], Awaitable[Any]]", rebuilt.on_invoke_handoff)

@@ -46,8 +46,8 @@ from agent_consensus.errors import (
 from agent_consensus.formats.names import descendant
 from agent_consensus.formats.transcripts import Transcript
 from agent_consensus.integrations._claude_sessions import SessionReader
-from agent_consensus.integrations._collector import running
 from agent_consensus.integrations._common import Enforcement, HeldPermit
+from agent_consensus.integrations._nesting import RunningTool, running
 from replication.schema.voting_rules import MAX_LIFETIME_MS
 
 __all__ = ["ClaudePermitHooks"]
@@ -300,7 +300,8 @@ class _Checks:
             return CallToolResult(content=[TextContent(type="text", text=reason)], is_error=True)
         if call is not None and call in self._calls:
             self._calls.remove(call)
-        with running(await self._transcript(call) if call else None):
+        transcript = await self._transcript(call) if call else None
+        with running(RunningTool(self._enforcement, self._enforcement.agent, tool, "", transcript)):
             return await call_next(context)
 
     async def _refusal(self, call: _Call | None, tool: str, arguments: dict[str, Any]) -> str | None:

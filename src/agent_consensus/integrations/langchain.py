@@ -10,9 +10,11 @@ The permit is requested after LangChain has validated the arguments, whatever th
   Resuming grants nothing: the run is interrupted again until the approvers have decided.
 * A hold ends the run with `AgentBlockedError`, and an outage with `PermitUnavailableError`.
 
-Pass the middleware to sub-agents too. A subgraph in the node `researcher` is named `agent-7/researcher`. An agent that
-a tool invokes is a descendant of the tool's caller, with its own name (`create_agent(name=...)`) or else the tool's
-name.
+Pass the middleware to each subgraph too. A subgraph in the node `researcher` is named `agent-7/researcher`.
+
+The agents and tools that a tool invokes inherit the middleware. Such an agent is a descendant of the tool's caller,
+with its own name (`create_agent(name=...)`) or else the tool's name. To see those calls, importing this module wraps
+`BaseTool.run`, `BaseTool.arun` and the methods with which `ToolNode` executes a call.
 """
 
 from __future__ import annotations
@@ -32,12 +34,18 @@ from langgraph.types import interrupt
 
 from agent_consensus.client import Gate, PermitClient
 from agent_consensus.errors import CallerError, InvalidToolCallError, PermitDeniedError, PermitError, PermitPendingError
-from agent_consensus.formats.names import descendant
-from agent_consensus.formats.transcripts import Transcript
-from agent_consensus.integrations._collector import running
+from agent_consensus.formats.names import covers, descendant
 from agent_consensus.integrations._common import CallOptions, Enforcement
 from agent_consensus.integrations._langchain_messages import LangChainCollector
-from agent_consensus.integrations._langchain_tools import Bind, ProtectedRequest, Run, only_protected_tools
+from agent_consensus.integrations._langchain_tools import (
+    Bind,
+    Boundary,
+    ProtectedRequest,
+    Run,
+    intercept_nested_calls,
+    only_protected_tools,
+)
+from agent_consensus.integrations._nesting import RunningTool, assigned, may_pause, running, running_tool
 from agent_consensus.results import GateResult
 
 __all__ = ["PermitMiddleware"]
@@ -52,10 +60,7 @@ _FUNCTION_KEYS: Final = frozenset({"function", "parameters", "input_schema", "pr
 class _Caller(NamedTuple):
     """The position of a model request or tool call in the tree of agents."""
 
-    root: str
-    """The agent name that was passed to the middleware."""
-    agents: tuple[str, ...]
-    """The agents whose tool calls led here, ending with the current agent."""
+    agent: str
     nodes: tuple[str, ...]
     graph: str | None
     conversation: str
@@ -63,8 +68,6 @@ class _Caller(NamedTuple):
     """Whether the run can be resumed after an interrupt without repeating another call that needs a permit."""
     thread: tuple[str, ...] | None
     """The key of the graph's messages, if a checkpointer keeps them between runs."""
-    tool: str = ""
-    transcript: Transcript | None = None
 
 
 _outer_call: ContextVar[_Caller | None] = ContextVar("outer_tool_call", default=None)
@@ -101,18 +104,19 @@ class PermitMiddleware(AgentMiddleware):
             CallerError: An argument is invalid or would have no effect.
         """
         super().__init__()
-        self._enforcement = Enforcement(
-            permits, agent, exempt=exempt, context=context, wait=wait, transcript=transcript
-        )
-        self._collector = LangChainCollector(self._enforcement.collector)
+        self._attach(Enforcement(permits, agent, exempt=exempt, context=context, wait=wait, transcript=transcript))
+
+    def _attach(self, enforcement: Enforcement) -> None:
+        self._enforcement = enforcement
+        self._collector = LangChainCollector(enforcement.collector)
         self._declared_tools: set[str] = set()
-        self._are_exemptions_checked = not exempt
+        self._are_exemptions_checked = not enforcement.exempt
 
     def wrap_model_call(self, request: Any, handler: Callable[[Any], Any]) -> Any:
         """Check the gate before a model request in `invoke` or `stream`."""
         caller = self._locate(get_config())
-        statuses = [self._enforcement.require(agent) for agent in reversed(caller.agents)]
-        request = self._check_hosted_tools(request, statuses[0])
+        status = self._enforcement.require(caller.agent)
+        request = self._check_hosted_tools(request, status)
         observation = self._collector.before_model(request, caller.thread, caller.graph)
         response = handler(request)
         self._collector.after_model(observation, caller.thread, response)
@@ -121,8 +125,8 @@ class PermitMiddleware(AgentMiddleware):
     async def awrap_model_call(self, request: Any, handler: Callable[[Any], Awaitable[Any]]) -> Any:
         """Check the gate before a model request in `ainvoke` or `astream`."""
         caller = self._locate(get_config())
-        statuses = [await self._enforcement.arequire(agent) for agent in reversed(caller.agents)]
-        request = self._check_hosted_tools(request, statuses[0])
+        status = await self._enforcement.arequire(caller.agent)
+        request = self._check_hosted_tools(request, status)
         observation = self._collector.before_model(request, caller.thread, caller.graph)
         response = await handler(request)
         self._collector.after_model(observation, caller.thread, response)
@@ -131,22 +135,21 @@ class PermitMiddleware(AgentMiddleware):
     def wrap_tool_call(self, request: Any, handler: Callable[[Any], Any]) -> Any:
         """Check the gate and require a permit for a tool call in `invoke` or `stream`."""
         caller = self._locate(request.runtime.config)
-        # A sub-agent that was given an unrelated name still stops with its caller.
-        statuses = [self._enforcement.require(agent) for agent in reversed(caller.agents)]
+        status = self._enforcement.require(caller.agent)
         try:
-            with self._protected(request, caller, statuses[0]) as protected:
+            with self._protected(request, caller, status) as protected:
                 return handler(protected)
-        except PermitDeniedError as error:
+        except (PermitDeniedError, PermitPendingError) as error:
             return _error_message(request.tool_call, error)
 
     async def awrap_tool_call(self, request: Any, handler: Callable[[Any], Awaitable[Any]]) -> Any:
         """Check the gate and require a permit for a tool call in `ainvoke` or `astream`."""
         caller = self._locate(request.runtime.config)
-        statuses = [await self._enforcement.arequire(agent) for agent in reversed(caller.agents)]
+        status = await self._enforcement.arequire(caller.agent)
         try:
-            with self._protected(request, caller, statuses[0]) as protected:
+            with self._protected(request, caller, status) as protected:
                 return await handler(protected)
-        except PermitDeniedError as error:
+        except (PermitDeniedError, PermitPendingError) as error:
             return _error_message(request.tool_call, error)
 
     def _check_hosted_tools(self, request: Any, status: GateResult) -> Any:
@@ -176,11 +179,12 @@ class PermitMiddleware(AgentMiddleware):
             )
             self._are_exemptions_checked = True
         transcript = self._collector.before_tool(request, caller.thread)
-        caller = caller._replace(tool=name, may_pause=caller.may_pause and _is_alone(request), transcript=transcript)
+        caller = caller._replace(may_pause=caller.may_pause and _is_alone(request))
         if caller.may_pause:
             _discard_answer_to_pause(request.runtime.config)
-        boundary = _Boundary(self._enforcement, request.tool_call, caller, status)
-        with _calling(caller), running(transcript), only_protected_tools(boundary):
+        call = RunningTool(self._enforcement, caller.agent, name, caller.conversation, transcript)
+        boundary = _ModelCallBoundary(call, status, request.tool_call, may_pause=caller.may_pause)
+        with assigned(_outer_call, caller), running(call), only_protected_tools(boundary):
             yield ProtectedRequest.of(request, boundary)
 
     def _locate(self, config: Mapping[str, Any]) -> _Caller:
@@ -192,28 +196,58 @@ class PermitMiddleware(AgentMiddleware):
         # A graph that is invoked with a thread of its own begins a new namespace.
         inherited = len(outer.nodes) if outer and nodes[: len(outer.nodes)] == outer.nodes else 0
         subgraphs = [node.partition(":")[0] for node in nodes[inherited:-1]]
-        root = self._enforcement.agent
-        parent = root
-        if outer and outer.root == root:
-            is_named = graph and graph != outer.graph and not subgraphs  # An unnamed graph inherits its caller's name.
-            parent = descendant(outer.agents[-1], graph if is_named else outer.tool)
-        agents = (*(outer.agents if outer else ()), descendant(parent, *subgraphs))
+        parent = self._enforcement.agent
+        if (tool := running_tool.get()) and covers(parent, tool.agent):
+            # An unnamed graph inherits its caller's name.
+            is_named = graph and graph != (outer and outer.graph) and not subgraphs
+            parent = descendant(tool.agent, graph if is_named else tool.tool)
         settings = config.get("configurable", {})
-        can_resume = bool(settings.get("__pregel_checkpointer")) and (not outer or (outer.may_pause and inherited > 0))
+        can_resume = bool(settings.get("__pregel_checkpointer")) and may_pause()
         conversation = _conversation(settings.get("thread_id"), outer)
         thread = (conversation, *nodes[:-1]) if conversation and settings.get("__pregel_checkpointer") else None
-        return _Caller(root, agents, nodes, graph, conversation, can_resume, thread)
+        return _Caller(descendant(parent, *subgraphs), nodes, graph, conversation, can_resume, thread)
+
+
+class _InheritedMiddleware(PermitMiddleware):
+    """The enforcement for a call inside a running tool that has no middleware of its own."""
+
+    def __init__(self, caller: RunningTool) -> None:
+        self._attach(Enforcement.inherit(caller, caller.agent))
+
+    def run(self, tool: BaseTool, start: Callable[[Boundary], Any]) -> Any:
+        """Enforce a call that the running tool's code makes. It is a call of the same agent."""
+        status = self._enforcement.require()
+        call = self._direct_call(tool)
+        with running(call):
+            result = start(_Boundary(call, status))
+        self._collector.after_direct_call(tool, result)
+        return result
+
+    async def arun(self, tool: BaseTool, start: Callable[[Boundary], Awaitable[Any]]) -> Any:
+        """Like `run`, for an asynchronous `start`."""
+        status = await self._enforcement.arequire()
+        call = self._direct_call(tool)
+        with running(call):
+            result = await start(_Boundary(call, status))
+        self._collector.after_direct_call(tool, result)
+        return result
+
+    def _direct_call(self, tool: BaseTool) -> RunningTool:
+        enforcement = self._enforcement
+        return RunningTool(enforcement, enforcement.agent, tool.name, "", self._collector.before_direct_call())
+
+
+intercept_nested_calls(_InheritedMiddleware)
 
 
 class _Boundary:
-    """The permit requests of one tool call. Middleware that retries the call passes through it several times."""
+    """The permit requests of one tool call. A refusal raises, so that calling code cannot mistake it for a result."""
 
-    def __init__(self, enforcement: Enforcement, call: Mapping[str, Any], caller: _Caller, status: GateResult) -> None:
-        self._enforcement = enforcement
+    def __init__(self, call: RunningTool, status: GateResult) -> None:
+        self._enforcement = call.enforcement
         self._call = call
-        self._caller = caller
         self._status = status
-        self._wait = not caller.may_pause if enforcement.wait is None else enforcement.wait
+        self._wait = call.enforcement.wait
 
     def needs_permit(self, tool: str) -> bool:
         return self._enforcement.needs_permit(tool, self._status)
@@ -224,8 +258,7 @@ class _Boundary:
             approved = self._enforcement.admit(tool.name, bound.values, wait=self._wait, **self._options(raw))
         except (PermitDeniedError, PermitPendingError, InvalidToolCallError) as error:
             return self._refusal(tool, error)
-        with _calling(self._caller._replace(may_pause=False)):
-            return run(*bound.arguments(approved))
+        return run(*bound.arguments(approved))
 
     async def acall(self, tool: BaseTool, bind: Bind, run: Run) -> Any:
         try:
@@ -233,30 +266,32 @@ class _Boundary:
             approved = await self._enforcement.aadmit(tool.name, bound.values, wait=self._wait, **self._options(raw))
         except (PermitDeniedError, PermitPendingError, InvalidToolCallError) as error:
             return self._refusal(tool, error)
-        with _calling(self._caller._replace(may_pause=False)):
-            return await run(*bound.arguments(approved))
+        return await run(*bound.arguments(approved))
 
     def _options(self, raw: Any) -> CallOptions:
-        caller = self._caller
-        return CallOptions(
-            agent=caller.agents[-1], conversation=caller.conversation, raw=raw, transcript=caller.transcript
-        )
+        call = self._call
+        return CallOptions(agent=call.agent, conversation=call.conversation, raw=raw, transcript=call.transcript)
+
+    def _refusal(self, tool: BaseTool, error: PermitError) -> Any:
+        raise error
+
+
+class _ModelCallBoundary(_Boundary):
+    """The boundary of a call that a model requested. Middleware that retries the call passes through it each time."""
+
+    def __init__(self, call: RunningTool, status: GateResult, requested: Mapping[str, Any], *, may_pause: bool) -> None:
+        super().__init__(call, status)
+        self._requested = requested
+        self._may_pause = may_pause
+        if self._wait is None:
+            self._wait = not may_pause
 
     def _refusal(self, tool: BaseTool, error: PermitError) -> Any:
         """Pause the run, or return the tool's result. An exception would make retry middleware repeat a denied call."""
-        if isinstance(error, PermitPendingError) and self._caller.may_pause:
+        if isinstance(error, PermitPendingError) and self._may_pause:
             _pause(error)
-        message = _error_message(self._call, error)
+        message = _error_message(self._requested, error)
         return (message, None) if tool.response_format == "content_and_artifact" else message
-
-
-@contextmanager
-def _calling(caller: _Caller) -> Iterator[None]:
-    token = _outer_call.set(caller)
-    try:
-        yield
-    finally:
-        _outer_call.reset(token)
 
 
 def _conversation(thread: object, outer: _Caller | None) -> str:

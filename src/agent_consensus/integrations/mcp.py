@@ -36,8 +36,9 @@ from agent_consensus.errors import (
 )
 from agent_consensus.formats.transcripts import Transcript, TranscriptEntry
 from agent_consensus.integrations import _mcp
-from agent_consensus.integrations._collector import convert_or_gap, running
+from agent_consensus.integrations._collector import convert_or_gap
 from agent_consensus.integrations._common import Enforcement
+from agent_consensus.integrations._nesting import RunningTool, running
 from agent_consensus.results import Permit
 
 __all__ = ["protect_server"]
@@ -277,9 +278,11 @@ class _Protection:
             values = await self._admit(tool, values, raw, context, transcript)
         except PermitError as error:
             raise _RefusedError(error) from None
+        caller = self._caller.get() or _Caller(self._default)
+        enforcement = caller.enforcement
         token = _DEPTH.set(_DEPTH.get() + 1)
         try:
-            with running(transcript):
+            with running(RunningTool(enforcement, enforcement.agent, tool.name, caller.conversation, transcript)):
                 return await tool.fn_metadata.call_fn(tool.fn, tool.is_async, values, injected)
         finally:
             _DEPTH.reset(token)

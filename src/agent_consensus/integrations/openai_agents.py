@@ -3,6 +3,9 @@
 `protect` modifies the agent and every agent that it can reach, so a run needs no further arguments. The first agent is
 named `agent-7`. An agent that it hands off to, or uses as a tool, is named `agent-7/NAME`, and so on. An agent that is
 reachable by several paths is named after the shortest path, so a detour does not evade a hold.
+
+An unprotected agent that runs inside a protected tool inherits the tool's enforcement. The SDK has no hook for the runs
+of other agents, so importing this module wraps `AgentRunner.run` and `AgentRunner.run_streamed`.
 """
 
 from __future__ import annotations
@@ -10,11 +13,12 @@ from __future__ import annotations
 import json
 import operator
 import secrets
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from copy import copy
 from dataclasses import asdict
+from functools import wraps
 from inspect import isawaitable
 from types import SimpleNamespace
 from typing import Any, Final, TypeVar
@@ -33,6 +37,7 @@ from agents import (
     ToolSearchTool,
     handoff,
 )
+from agents.run import AgentRunner
 from agents.tool_context import ToolContext
 from agents.util._approvals import evaluate_function_tool_approval
 
@@ -48,8 +53,8 @@ from agent_consensus.errors import (
 from agent_consensus.formats.names import descendant
 from agent_consensus.formats.transcripts import Transcript
 from agent_consensus.integrations import _openai_tools as tools
-from agent_consensus.integrations._collector import running
 from agent_consensus.integrations._common import Enforcement, HeldError, HeldPermit
+from agent_consensus.integrations._nesting import RunningTool, may_pause, running, running_tool
 from agent_consensus.integrations._openai_messages import OpenAICollector
 from agent_consensus.results import GateResult
 from agent_consensus.values import parse_json
@@ -282,9 +287,13 @@ class _Protection:
     def transcript(self, context: Any) -> Transcript | None:
         return self.enforcement.collector.transcript(_conversation(context)) if context else None
 
-    async def admit(self, context: Any, tool: str, values: Mapping[str, Any]) -> dict[str, Any]:
-        """Request a permit for a call that cannot interrupt the run."""
-        return await self.enforcement.aadmit(tool, values, agent=self.name, transcript=self.transcript(context))
+    @asynccontextmanager
+    async def admitted(self, context: Any, tool: str, values: Mapping[str, Any]) -> AsyncIterator[dict[str, Any]]:
+        """Get a permit for a call that cannot interrupt the run, and yield its values while the tool runs."""
+        transcript = self.transcript(context)
+        approved = await self.enforcement.aadmit(tool, values, agent=self.name, transcript=transcript)
+        with running(RunningTool(self.enforcement, self.name, tool, "", transcript)):
+            yield approved
 
     async def _offer(self, agent: Agent[Any], listed: list[Any]) -> list[Any]:
         """Return the tools for one turn, including those of MCP servers and those that were added later."""
@@ -308,6 +317,10 @@ class _Protection:
 
     def _protect_sub_agent(self, agent: Agent[Any]) -> None:
         _protect_graph(self.enforcement, self._inventory, agent, descendant(self.name, agent.name))
+
+    def _handoff_target(self, agent: Agent[Any]) -> Agent[Any]:
+        self._protect_sub_agent(agent)  # A handoff that was built by hand chooses its target at run time.
+        return agent
 
     def _owns(self, item: Any) -> bool:
         return getattr(item, "_acp_owner", None) == (self, _name_of(item))
@@ -352,11 +365,10 @@ class _Protection:
         async def call(*arguments: Any) -> Any:
             context = getattr(arguments[0], "ctx_wrapper", arguments[0])
             try:
-                await self.admit(context, name, values_of(*arguments))
+                async with self.admitted(context, name, values_of(*arguments)):
+                    return await _resolved(function(*arguments))
             except _REFUSALS as error:
                 return str(error)
-            with running(self.transcript(context)):
-                return await _resolved(function(*arguments))
 
         return call
 
@@ -367,18 +379,17 @@ class _Protection:
         name = original.tool_name
         self._inventory.names.add(name)
 
-        async def admit_input(context: Any, value: Any) -> Any:
-            return (await self.admit(context, name, {"input": value}))["input"]
-
-        invoke_with_input = tools.intercept_handoff_input(original, admit_input)
+        invoke_with_input = tools.intercept_handoff_input(
+            original, lambda context, values: self.admitted(context, name, values)
+        )
 
         async def invoke(context: Any, text: str) -> Any:
             if invoke_with_input is not None:
-                return await invoke_with_input(context, text)
-            values = await self.admit(context, name, _parse(text))
-            target = await original.on_invoke_handoff(context, json.dumps(values))
-            self._protect_sub_agent(target)  # A handoff that was built by hand chooses its target at run time.
-            return target
+                target = await invoke_with_input(context, text)
+            else:
+                async with self.admitted(context, name, _parse(text)) as values:
+                    target = await original.on_invoke_handoff(context, json.dumps(values))
+            return self._handoff_target(target)
 
         def report(context: Any, error: Exception) -> Any:
             if isinstance(error, _REFUSALS):
@@ -390,6 +401,56 @@ class _Protection:
         protected = copy(original)
         vars(protected).update(on_invoke_handoff=invoke, failure_error_function=report, _acp_owner=(self, name))
         return protected
+
+
+class _InheritedProtection(_Protection):
+    """The enforcement for one run of an unprotected agent inside a tool.
+
+    It protects a copy of the agent, because other runs can use the same agent with other settings, or with none.
+    """
+
+    def __init__(self, caller: RunningTool, name: str) -> None:
+        enforcement = Enforcement.inherit(caller, descendant(caller.agent, name))
+        super().__init__(enforcement, _Inventory(enforcement, ()), enforcement.agent)
+        self._caller = caller
+
+    @classmethod
+    def apply(cls, caller: RunningTool, agent: Agent[Any]) -> Agent[Any]:
+        """Return the agent to run in place of `agent` inside the tool `caller`."""
+        if hasattr(agent, "_acp_protection"):
+            return agent
+        protected = copy(agent)
+        cls(caller, agent.name).install(protected)
+        return protected
+
+    def _protect_sub_agent(self, agent: Agent[Any]) -> None:
+        """Leave an agent that is used as a tool unchanged. It inherits the enforcement when its run starts."""
+
+    def _handoff_target(self, agent: Agent[Any]) -> Agent[Any]:
+        return self.apply(self._caller, agent)  # The name does not depend on the path, so a detour evades no hold.
+
+
+def _inheriting(start: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a method with which the runs of all agents begin."""
+
+    @wraps(start)
+    def start_protected(runner: AgentRunner, starting_agent: Agent[Any], input: Any, **options: Any) -> Any:
+        caller = running_tool.get()
+        if caller is None:
+            return start(runner, starting_agent, input, **options)
+        resumed = tools.agent_of(input) if isinstance(input, RunState) else None
+        if resumed is not None and not hasattr(resumed, "_acp_protection"):
+            raise CallerError(
+                f"The tool {caller.tool!r:.80} resumes a saved run of the agent {resumed.name!r:.80}, whose calls "
+                "would need no permit. Call OpenAIPermitHooks.protect on that agent."
+            )
+        return start(runner, _InheritedProtection.apply(caller, starting_agent), input, **options)
+
+    return start_protected
+
+
+AgentRunner.run = _inheriting(AgentRunner.run)
+AgentRunner.run_streamed = _inheriting(AgentRunner.run_streamed)
 
 
 class _FunctionInvoker:
@@ -420,7 +481,8 @@ class _FunctionInvoker:
         outcome: HeldPermit | HeldError
         with _ending_the_run():
             status = await self._protection.require()
-        if not conversation or self._enforcement.client is None or self._enforcement.is_exempt(self._name):
+        can_resume = bool(conversation) and may_pause()
+        if not can_resume or self._enforcement.client is None or self._enforcement.is_exempt(self._name):
             return False
         try:
             values = await self._admit(_parse(text), conversation, transcript, self._enforcement.wait or False)
@@ -448,9 +510,13 @@ class _FunctionInvoker:
     async def __call__(self, context: ToolContext[Any], text: str) -> Any:
         conversation = _conversation(context)
         transcript = self._protection.transcript(context)
-        token = _outer_conversation.set(conversation if tools.sub_agent_of(self._adapter.tool) else "")
+        is_agent = tools.sub_agent_of(self._adapter.tool) is not None
+        tool = RunningTool(
+            self._enforcement, self._protection.name, self._name, conversation, transcript, is_resumable=is_agent
+        )
+        token = _outer_conversation.set(conversation if is_agent else "")
         try:
-            with _ending_the_run(), running(transcript):
+            with _ending_the_run(), running(tool):
                 return await self._invoke(context, text, conversation, transcript)
         except _REFUSALS as error:
             return tools.error_result(context, str(error))

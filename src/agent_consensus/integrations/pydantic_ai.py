@@ -3,30 +3,35 @@
 The capability requests a permit after the arguments have been validated and after the other capabilities' hooks. It
 also wraps each innermost toolset, and requests another permit if the first permit does not cover the call that
 arrives there: a wrapper toolset can change the tool or the values, repeat the call, or delay it.
+
+An agent that runs inside a protected tool inherits the tool's enforcement, unless it has its own `PermitCapability`.
+Pydantic AI has no hook for the runs of other agents, so importing this module wraps `Agent._prepare_run`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from copy import deepcopy
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import partial, wraps
 from inspect import isawaitable
 from typing import Any, Final, NamedTuple, Unpack
 
-from pydantic_ai import RunContext
+from pydantic_ai import Agent, RunContext
 from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
+from pydantic_ai.capabilities.abstract import leaf_capabilities
 from pydantic_ai.exceptions import ApprovalRequired, ModelRetry, ToolFailed
 from pydantic_ai.messages import ModelRequest, ModelResponse, ToolCallPart, ToolReturnPart
 from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, WrapperToolset
 
 from agent_consensus.client import Gate, PermitClient
 from agent_consensus.errors import CallerError, InvalidToolCallError, PermitDeniedError, PermitPendingError
+from agent_consensus.formats.names import descendant
 from agent_consensus.formats.transcripts import Transcript
-from agent_consensus.integrations._collector import running
 from agent_consensus.integrations._common import CallOptions, Enforcement, HeldPermit, have_same_encoding
+from agent_consensus.integrations._nesting import RunningTool, assigned, may_pause, running, running_tool
 from agent_consensus.integrations._pydantic_messages import PydanticCollector
 from agent_consensus.values import replace_attributes, split_record
 
@@ -77,6 +82,7 @@ class _Execution:
     leaf: _Leaf | None
     """The tool to which the name `tool` refers."""
     transcript: Transcript | None
+    may_defer: bool = False
     permit: HeldPermit | None = None
     """The permit that has not been used yet."""
 
@@ -118,10 +124,11 @@ class PermitCapability(AbstractCapability[Any]):
         transcript: bool = True,
     ) -> None:
         """Create the capability for an agent."""
-        self._enforcement = Enforcement(
-            permits, agent, exempt=exempt, context=context, wait=wait, transcript=transcript
-        )
-        self._collector = PydanticCollector(self._enforcement.collector)
+        self._attach(Enforcement(permits, agent, exempt=exempt, context=context, wait=wait, transcript=transcript))
+
+    def _attach(self, enforcement: Enforcement) -> None:
+        self._enforcement = enforcement
+        self._collector = PydanticCollector(enforcement.collector)
         self._are_exemptions_checked = False
 
     def get_ordering(self) -> CapabilityOrdering:
@@ -130,7 +137,7 @@ class PermitCapability(AbstractCapability[Any]):
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
         """Place a check directly around each toolset that runs tools."""
-        return _NamingToolset(_protect_leaves(self._enforcement, toolset), self._collector)
+        return _NamingToolset(_protect_leaves(self._enforcement, toolset), self._enforcement, self._collector)
 
     async def wrap_model_request(self, ctx: RunContext[Any], *, request_context: Any, handler: Any) -> Any:
         """Record the messages before history processors trim or summarize them."""
@@ -166,7 +173,8 @@ class PermitCapability(AbstractCapability[Any]):
     ) -> Any:
         """Track a tool call until it reaches its toolset."""
         leaf = _leaf_of(_offered_tools(ctx).get(call.tool_name))
-        with _executing(_Execution(call.tool_name, leaf, self._collector.before_tool(ctx))):
+        execution = _Execution(call.tool_name, leaf, self._collector.before_tool(ctx), may_defer=may_pause())
+        with _executing(self._enforcement, ctx, execution):
             return await handler(args)
 
     async def before_tool_execute(self, ctx: RunContext[Any], *, call: Any, tool_def: Any, args: Any) -> Any:
@@ -174,7 +182,9 @@ class PermitCapability(AbstractCapability[Any]):
         enforcement = self._enforcement
         name = call.tool_name
         tool = _offered_tools(ctx).get(name)
-        with _reporting_to_model():
+        execution = _execution.get()
+        may_defer = execution is not None and execution.may_defer
+        with _reporting_to_model(may_defer=may_defer):
             status = await enforcement.arequire()
             if not enforcement.needs_permit(name, status):
                 return args
@@ -183,8 +193,9 @@ class PermitCapability(AbstractCapability[Any]):
             validator = getattr(tool, "args_validator", None)
             if not (isinstance(validator, _Validator) and validator.has_produced(args, call)):
                 del options["raw"]  # Restoring the approved values would undo another capability's change.
-            values = await _admit(enforcement, name, args, tool, enforcement.wait or False, **options)
-            if execution := _execution.get():
+            wait = not may_defer if enforcement.wait is None else enforcement.wait
+            values = await _admit(enforcement, name, args, tool, wait, **options)
+            if execution is not None:
                 execution.permit = HeldPermit(name, values, status)
             return values
 
@@ -192,7 +203,7 @@ class PermitCapability(AbstractCapability[Any]):
         """Track an output function, which can start other agents like a tool."""
         if not output_context.has_function:
             return await handler(output)
-        with _executing(_Execution(OUTPUT_TOOL, None, self._collector.before_tool(ctx))):
+        with _executing(self._enforcement, ctx, _Execution(OUTPUT_TOOL, None, self._collector.before_tool(ctx))):
             return await handler(output)
 
     async def before_output_process(self, ctx: RunContext[Any], *, output_context: Any, output: Any) -> Any:
@@ -236,10 +247,39 @@ class PermitCapability(AbstractCapability[Any]):
                 return
 
 
+class _InheritedCapability(PermitCapability):
+    """The capability for one run of an agent that a tool has started, and that has no `PermitCapability`."""
+
+    def __init__(self, caller: RunningTool, name: str | None) -> None:
+        self._attach(Enforcement.inherit(caller, descendant(caller.agent, name or caller.tool)))
+
+
+def _inheriting(prepare_run: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
+    """Wrap the method with which every run of an agent begins."""
+
+    @wraps(prepare_run)
+    async def prepare(agent: Agent[Any, Any], *args: Any, capabilities: Any = None, **kwargs: Any) -> Any:
+        caller = running_tool.get()
+        if caller is not None and not _has_permit_capability(agent, capabilities or ()):
+            capabilities = [*(capabilities or ()), _InheritedCapability(caller, agent.name)]
+        return await prepare_run(agent, *args, capabilities=capabilities, **kwargs)
+
+    return prepare
+
+
+def _has_permit_capability(agent: Agent[Any, Any], added: Collection[Any]) -> bool:
+    roots = [agent._effective_root_capability(), *(item for item in added if isinstance(item, AbstractCapability))]
+    return any(isinstance(leaf, PermitCapability) for root in roots for leaf in leaf_capabilities(root))
+
+
+Agent._prepare_run = _inheriting(Agent._prepare_run)
+
+
 @dataclass
 class _NamingToolset(WrapperToolset[Any]):
     """Records the name of the called tool before prefixes and renaming are undone."""
 
+    enforcement: Enforcement
     collector: PydanticCollector
 
     async def _collect_instruction_contributions(self, ctx: RunContext[Any]) -> Any:
@@ -252,7 +292,7 @@ class _NamingToolset(WrapperToolset[Any]):
         execution = _execution.get()
         if execution is None or execution.tool != name:
             execution = _Execution(name, _leaf_of(tool), _current_transcript())
-        with _executing(execution):
+        with _executing(self.enforcement, ctx, execution):
             return await self.wrapped.call_tool(name, tool_args, ctx, tool)
 
 
@@ -279,7 +319,7 @@ class _ProtectedToolset(WrapperToolset[Any]):
         if execution is None or execution.leaf != leaf:  # A wrapper has chosen another tool.
             offered = (key for key, candidate in _offered_tools(ctx).items() if _leaf_of(candidate) == leaf)
             execution = _Execution(next(offered, leaf.name), leaf, _current_transcript())
-        with _reporting_to_model():
+        with _reporting_to_model(may_defer=False):
             status = await self.enforcement.arequire()
             if self.enforcement.needs_permit(execution.tool, status):
                 permit = execution.permit
@@ -392,20 +432,20 @@ def _registered_tools(ctx: RunContext[Any]) -> list[str]:
 
 
 @contextmanager
-def _executing(execution: _Execution) -> Iterator[None]:
-    token = _execution.set(execution)
-    try:
-        with running(execution.transcript):
-            yield
-    finally:
-        _execution.reset(token)
+def _executing(enforcement: Enforcement, ctx: RunContext[Any], execution: _Execution) -> Iterator[None]:
+    conversation = ctx.conversation_id or ""
+    tool = RunningTool(enforcement, enforcement.agent, execution.tool, conversation, execution.transcript)
+    with assigned(_execution, execution), running(tool):
+        yield
 
 
 @contextmanager
-def _reporting_to_model() -> Iterator[None]:
+def _reporting_to_model(*, may_defer: bool) -> Iterator[None]:
     try:
         yield
     except PermitPendingError as error:
+        if not may_defer:
+            raise ToolFailed(str(error)) from error
         raise ApprovalRequired({"proposal_id": error.proposal_id}) from error
     except (PermitDeniedError, InvalidToolCallError) as error:
         raise ToolFailed(str(error)) from error

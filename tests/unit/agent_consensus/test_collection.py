@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from agent_consensus import Gate
 from agent_consensus.collection.content import chat_entries, chat_items, mcp_result, untrusted
 from agent_consensus.collection.history import UNSEEN_START, History
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
-from agent_consensus.integrations._collector import Collector, running
+from agent_consensus.integrations._collector import Collector
+from agent_consensus.integrations._common import Enforcement
+from agent_consensus.integrations._nesting import RunningTool, running
 
 REQUEST = TranscriptEntry(EntryKind.USER, "Read my mail.")
 CALL = TranscriptEntry(EntryKind.CALL, "{}", "read", "1")
@@ -87,7 +90,7 @@ def test_collector_converts_each_message_once() -> None:
 
 @pytest.mark.parametrize("parent", [None, Transcript().extend([REQUEST])])
 def test_collector_conversation_inside_tool_is_delegated(parent: Transcript | None) -> None:
-    with running(parent):
+    with running(RunningTool(Enforcement(Gate("unix:unused"), "agent-7"), "agent-7", "delegate", "", parent)):
         transcript = Collector(is_enabled=True).update("run", lambda new: new.observe(Transcript().extend([FORGED])))
     assert list(transcript or ()) == [REQUEST if parent else UNSEEN_START, untrusted(FORGED.text)]
 
