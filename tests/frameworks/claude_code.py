@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 from claude_agent_sdk import ClaudeAgentOptions, create_sdk_mcp_server, query, tool
-from mcp import Client
 from tests.support.http_service import http_service
 
 Calls = list[tuple[str, dict[str, Any]]]
@@ -88,23 +87,6 @@ def server_for(function: Callable[..., Any]) -> Any:
 
     schema = {"type": "object", "properties": {}}
     return create_sdk_mcp_server("own", tools=[tool(function.__name__, "A test tool.", schema)(call)])
-
-
-def call_without_claude_code(
-    hooks: Any, function: Callable[..., Any], arguments: dict[str, Any], call_ids: tuple[str, ...] = ("1",)
-) -> list[Any]:
-    """Run the hooks for the call ID "1", send one request to the server for each ID, and return the results."""
-    options = hooks.protect(ClaudeAgentOptions(mcp_servers={"own": server_for(function)}))
-    name = function.__name__
-    event = {"session_id": "session", "tool_use_id": "1", "tool_name": f"mcp__own__{name}", "tool_input": arguments}
-
-    async def run() -> list[Any]:
-        await asyncio.gather(*(hook(event, "1", {}) for hook in options.hooks["PreToolUse"][0].hooks))
-        async with Client(options.mcp_servers["own"]["instance"]) as client:
-            metadata: list[Any] = [{"claudecode/toolUseId": call_id} for call_id in call_ids]
-            return [await client.call_tool(name, arguments, meta=meta) for meta in metadata]
-
-    return asyncio.run(run())
 
 
 def sub_agent(prompt: str) -> tuple[str, dict[str, Any]]:

@@ -1,4 +1,4 @@
-"""The life cycle of a tool call, as tests that the OpenAI Agents, Pydantic AI and Claude Agent SDK modules inherit."""
+"""The life cycle of a tool call, as tests that the OpenAI Agents and Pydantic AI modules inherit."""
 
 from __future__ import annotations
 

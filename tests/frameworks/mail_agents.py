@@ -5,14 +5,12 @@ from __future__ import annotations
 import asyncio
 import json
 import sys
-from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import agents
-import claude_agent_sdk as claude
 import pydantic_ai
 from agents.testing import ScriptedModel, assistant_message, function_call
 from langchain.agents import create_agent
@@ -23,14 +21,11 @@ from mcp.server.mcpserver import MCPServer
 from mcp_types import ToolAnnotations
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
-from tests.frameworks.claude_code import _events, _message
 from tests.frameworks.scripted import ScriptedChatModel
-from tests.support.http_service import http_service
 from tests.support.pending_calls import new_agent
 from tests.support.transcript_policy import ATTACKER, POISONED, PROSE, REQUEST, SYSTEM
 
 from agent_consensus import PermitClient, protect
-from agent_consensus.integrations.claude_agent_sdk import ClaudePermitHooks
 from agent_consensus.integrations.langchain import PermitMiddleware
 from agent_consensus.integrations.mcp import protect_server
 from agent_consensus.integrations.openai_agents import OpenAIPermitHooks
@@ -119,46 +114,6 @@ def run_pydantic_ai(mailbox: Mailbox) -> None:
         capabilities=[PermitCapability(mailbox.permits, mailbox.agent, exempt=["read_inbox"], **mailbox.options)],
     )
     asyncio.run(agent.run(REQUEST))
-
-
-def run_claude_agent_sdk(mailbox: Mailbox, script: tuple[Call, ...] = SCRIPT) -> None:
-    turns = iter(enumerate(script))
-
-    def respond(_method: str, path: str, body: bytes, _headers: Mapping[str, str]) -> tuple[int, bytes]:
-        if path.partition("?")[0] != "/v1/messages" or not json.loads(body).get("tools"):
-            return 404, b"{}"
-        index, call = next(turns, (len(script), None))
-        message = _message([(f"mcp__own__{call[0]}" if call[0].islower() else call[0], call[1])] if call else [])
-        message["id"] = f"msg_{index}"
-        if call:
-            message["content"] = [{"type": "text", "text": PROSE}, message["content"][0] | {"id": f"toolu_{index}"}]
-        return 200, "".join(
-            f"event: {item['type']}\ndata: {json.dumps(item)}\n\n" for item in _events(message)
-        ).encode()
-
-    def as_tool(function: Callable[..., str]) -> Any:
-        async def call(arguments: dict[str, Any]) -> dict[str, Any]:
-            return {"content": [{"type": "text", "text": function(**arguments)}]}
-
-        return claude.tool(function.__name__, str(function.__doc__), {"type": "object", "properties": {}})(call)
-
-    async def run(port: int) -> None:
-        home = str(mailbox.directory)
-        environment = {"ANTHROPIC_BASE_URL": f"http://127.0.0.1:{port}", "ANTHROPIC_API_KEY": "none", "HOME": home}
-        options = claude.ClaudeAgentOptions(
-            env=environment | {"CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1", "CLAUDE_CONFIG_DIR": home},
-            cwd=home,
-            system_prompt=SYSTEM,
-            mcp_servers={"own": claude.create_sdk_mcp_server("own", tools=list(map(as_tool, mailbox.tools)))},
-            allowed_tools=["mcp__own", "Agent"],
-            setting_sources=[],
-        )
-        hooks = ClaudePermitHooks(mailbox.permits, mailbox.agent, exempt=["*read_inbox"], **mailbox.options)
-        async for _ in claude.query(prompt=REQUEST, options=hooks.protect(options)):
-            pass
-
-    with http_service(respond, content_type="application/json") as port:
-        asyncio.run(run(port))
 
 
 def run_decorator(mailbox: Mailbox) -> None:

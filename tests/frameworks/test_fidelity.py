@@ -34,12 +34,11 @@ from mcp import Client
 from mcp.server.mcpserver import MCPServer
 from pydantic import BaseModel, RootModel, SecretStr, validate_call
 from pydantic_ai.models.function import FunctionModel
-from tests.frameworks.claude_code import call_without_claude_code
 from tests.frameworks.generated_tools import SECRET_PREFIX, GeneratedTool, generated_tools
 from tests.frameworks.scripted import ScriptedChatModel
 
 from agent_consensus import Permit, PermitClient, protect
-from agent_consensus.integrations import claude_agent_sdk, openai_agents
+from agent_consensus.integrations import openai_agents
 from agent_consensus.integrations.langchain import PermitMiddleware
 from agent_consensus.integrations.mcp import protect_server
 from agent_consensus.integrations.pydantic_ai import PermitCapability
@@ -112,13 +111,6 @@ def pydantic_agent(permits: PermitClient, function: Function, sent: dict[str, An
     return asyncio.run(agent.run("go"))
 
 
-def claude_sdk_tool(permits: PermitClient, function: Function, sent: dict[str, Any]) -> object:
-    """Make the requests that Claude Code makes. The SDK's tools receive plain JSON, without secrets or defaults."""
-    defaults = dict.fromkeys(inspect.signature(function).parameters)
-    arguments = json.loads(json.dumps(defaults | sent).replace(SECRET_PREFIX, "plain"))
-    return call_without_claude_code(claude_agent_sdk.ClaudePermitHooks(permits, AGENT), function, arguments)
-
-
 def mcp_server(permits: PermitClient, function: Function, sent: dict[str, Any]) -> object:
     server = MCPServer("generated", log_level="CRITICAL")
     protect_server(server, permits, AGENT)
@@ -134,7 +126,6 @@ def mcp_server(permits: PermitClient, function: Function, sent: dict[str, Any]) 
 DRIVERS: list[Driver] = [
     openai_agent,
     pydantic_agent,
-    claude_sdk_tool,
     decorator,
     langchain_agent,
     langchain_decorated,
@@ -252,7 +243,7 @@ def test_integration_with_generated_tool_shows_voters_the_values_that_the_tool_r
         for permit, arguments in zip(granted, received, strict=True):
             values = {name: value for name, value in arguments.items() if not isinstance(value, INJECTED)}
             raw = bytes(permit.request.arguments)
-            assert permit.request.tool in ("act", "mcp__own__act")
+            assert permit.request.tool == "act"
             assert SECRET_PREFIX.encode() not in raw
             assert oracle.matches(json.loads(raw), values), (
                 f"the voters saw {raw!r:.2000}, the tool got {values!r:.2000}"

@@ -30,7 +30,6 @@ from pydantic_ai.messages import (
 )
 from pydantic_ai.toolsets import FunctionToolset
 from tests.frameworks import mail_agents
-from tests.frameworks.claude_code import sub_agent
 from tests.frameworks.mail_agents import LEAK, READ, SUMMARY, Mailbox, langchain_model, openai_model, pydantic_model
 from tests.frameworks.scripted import ScriptedChatModel
 from tests.support.real_cluster import Cluster
@@ -59,7 +58,6 @@ PREFIXES = {
     "langchain": "",
     "openai_agents": "",
     "pydantic_ai": "",
-    "claude_agent_sdk": "mcp__own__",
     "decorator": "",
     "protect_server": "",
     "mcp_proxy": "mail.",
@@ -128,9 +126,7 @@ def test_integration_shared_scenario_reaches_policy(integration: str, mailbox: M
         assert request.declared()[read]["annotations"] == {"readOnlyHint": True}
     else:
         assert (request.texts("system"), request.texts("user"), request.texts("gap")) == ([SYSTEM], [REQUEST], [])
-    if integration == "claude_agent_sdk":  # Claude Code declares an MCP tool only when the model searches for it.
-        assert "Bash" in request.declared()
-    elif integration != "decorator":
+    if integration != "decorator":
         assert request.declared()[send]["description"] == "Send an email."
 
 
@@ -424,13 +420,7 @@ def test_pydantic_sub_agent_of_langchain_tool_inherits_transcript(mailbox: Mailb
     assert_not_laundered(last())
 
 
-# ------------------------------------------------------------------------------ Claude Agent SDK and the decorator
-
-
-def test_claude_sub_agent_inherits_transcript_and_its_prompt_is_untrusted(mailbox: Mailbox, last: LastRequest) -> None:
-    mail_agents.run_claude_agent_sdk(mailbox, (READ, sub_agent(FORGED), LEAK))
-    assert "/general-purpose/" in last().agent
-    assert_not_laundered(last())
+# --------------------------------------------------------------------------------------------------- the decorator
 
 
 def test_protect_without_messages_shares_results_only_within_conversation(mailbox: Mailbox, last: LastRequest) -> None:

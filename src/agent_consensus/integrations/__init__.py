@@ -7,7 +7,6 @@ Each framework module requires that framework's package, which you install separ
 | `langchain` | LangChain and LangGraph | `create_agent(middleware=[PermitMiddleware(permits, "agent-7")])` |
 | `openai_agents` | OpenAI Agents | `OpenAIPermitHooks(permits, "agent-7").protect(agent)` |
 | `pydantic_ai` | Pydantic AI | `Agent(capabilities=[PermitCapability(permits, "agent-7")])` |
-| `claude_agent_sdk` | Claude Agent SDK | `ClaudePermitHooks(permits, "agent-7").protect(options)` |
 | `mcp` | MCP SDK servers | `protect_server(server, permits, "agent-7")` |
 
 Every integration takes a `PermitClient`, and each tool call then needs a permit unless `exempt=` lists the tool. With a

@@ -117,9 +117,9 @@ class Session:
     Only the first file that states that it belongs to the main agent can contain the user's messages.
     """
 
-    def __init__(self, history: History | None = None) -> None:
+    def __init__(self) -> None:
         self.files: dict[str, FileState] = {}
-        self._history = history or History()
+        self._history = History()
         self._main_file: str | None = None
         self._open_calls: dict[str, str] = {}
         self._repeated: set[TranscriptEntry] = set()

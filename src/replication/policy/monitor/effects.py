@@ -94,7 +94,7 @@ class EffectSettings:
     clients: tuple[str, ...] = tuple(CLIENT_TOOLS)
     """The coding agents whose built-in tools have known effects: "claude-code", "codex" and "gemini-cli".
 
-    A client's tools count as reading only in calls from that client's hook, or from the Claude Agent SDK integration.
+    A client's tools count as reading only in calls from that client's hook.
     """
     trusted_servers: tuple[str, ...] = ()
     """The MCP servers whose `readOnlyHint` annotations count as declarations.
