@@ -262,7 +262,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The status list publisher or sidecar at {{ $labels.instance }} is down.
-          description: Its copy of the status list will become stale, and gates that depend on that copy will deny all agents.
+          description: The agents of a sidecar can call no tool. The status list of a publisher will become stale, and gates that depend on it will deny all agents.
           runbook: deploy/docs/operate/troubleshooting.md#fix-a-stale-status-list
       - alert: AcpPermitRequestsRefused
         expr: sum by (cluster, instance, cause) (rate(acp_permit_problems_total{cause=~"clock_skew|queue_quota|cpu_quota|policy_quota|denial_quota|policy_overloaded"}[5m])) > 0
