@@ -1,95 +1,73 @@
-"""Runs the Claude Code binary from the Claude Agent SDK against a scripted model that serves the Messages API."""
+"""Runs the Claude Agent SDK and its bundled Claude Code against a scripted model that serves the Messages API."""
 
 from __future__ import annotations
 
 import asyncio
-import inspect
 import json
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import aclosing
+import secrets
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from claude_agent_sdk import ClaudeAgentOptions, create_sdk_mcp_server, query, tool
+from claude_agent_sdk import ClaudeAgentOptions, ResultMessage, create_sdk_mcp_server, query, tool
 from tests.support.http_service import http_service
+from tests.support.transcript_policy import PROSE, REQUEST
 
-Calls = list[tuple[str, dict[str, Any]]]
+Call = tuple[str, dict[str, Any]]
+
+
+class Outcome(NamedTuple):
+    """The last message of a run, and the tool result that the model received for each of its calls."""
+
+    result: ResultMessage
+    tool_results: list[str]
 
 
 def run_claude(
-    directory: Path,
-    script: Mapping[str, Calls],
-    function: Callable[..., str],
-    add_integration: Callable[[ClaudeAgentOptions], ClaudeAgentOptions],
-    *,
-    is_streamed: bool = True,
-    cancel_when: Callable[[], object] | None = None,
-    **options: Any,
-) -> list[Any]:
-    """Run Claude Code with the prompt "go", or resume a run, and return its messages.
+    directory: Path, script: Sequence[Call], functions: Sequence[Callable[..., str]], **options: Any
+) -> Outcome:
+    """Run an agent with the prompt `REQUEST`. Claude Code's own permissions allow every tool, unless overridden.
 
     Args:
-        directory: The directory in which Claude Code stores its conversations.
-        script: The parallel tool calls with which the model responds to each prompt. Any other prompt gets "done".
-        function: A tool of the MCP server `own`. The settings allow the tool unless `options` override them.
-        add_integration: A function that adds the integration under test to the agent options.
-        is_streamed: Whether the model streams its responses.
-        cancel_when: A function that runs in a thread. The run is canceled when the function returns.
+        directory: The working directory, in which Claude Code also stores its sessions.
+        script: The model's calls, one in each turn. A sub-agent continues the script of its parent.
+        functions: The tools of the in-process MCP server `own`.
         **options: Additional fields of `ClaudeAgentOptions`.
     """
+    calls = iter(script)
+    tool_results: dict[str, str] = {}
 
     def respond(_method: str, path: str, body: bytes, _headers: Mapping[str, str]) -> tuple[int, bytes]:
-        if (
-            path.partition("?")[0] != "/v1/messages"
-            or (request := json.loads(body)).get("stream", False) != is_streamed
-        ):
-            return 404, b"{}"  # Claude Code then retries without streaming.
-        conversation = json.dumps(request["messages"])
-        calls = (
-            []
-            if '"tool_use"' in conversation
-            else [call for key in script if f'"{key}"' in conversation for call in script[key]]
-        )
-        events = (f"event: {event['type']}\ndata: {json.dumps(event)}\n\n" for event in _events(_message(calls)))
-        return 200, ("".join(events) if is_streamed else json.dumps(_message(calls))).encode()
+        if path.partition("?")[0] != "/v1/messages" or not (request := json.loads(body)).get("tools"):
+            return 404, b"{}"
+        blocks = [block for message in request["messages"] for block in message["content"] if isinstance(block, dict)]
+        tool_results.update({block["tool_use_id"]: str(block["content"]) for block in blocks if "tool_use_id" in block})
+        events = _events(_message(next(calls, None)))
+        return 200, "".join(f"event: {event['type']}\ndata: {json.dumps(event)}\n\n" for event in events).encode()
 
-    async def run(port: int) -> list[Any]:
-        model = {"ANTHROPIC_BASE_URL": f"http://127.0.0.1:{port}", "ANTHROPIC_API_KEY": "none"}
-        isolation = {
+    async def run(port: int) -> ResultMessage:
+        environment = {
+            "ANTHROPIC_BASE_URL": f"http://127.0.0.1:{port}",
+            "ANTHROPIC_API_KEY": "none",
             "CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1",
-            "CLAUDE_CONFIG_DIR": str(directory),
-            "HOME": str(directory),
+            "CLAUDE_CONFIG_DIR": str(directory / "config"),
+            "HOME": str(directory / "home"),
+            "IS_SANDBOX": "1",  # Otherwise root cannot use bypassPermissions.
         }
-        defaults = {"mcp_servers": {"own": server_for(function)}, "allowed_tools": ["mcp__own"], "setting_sources": []}
-        environment = model | isolation | {"IS_SANDBOX": "1"}  # Otherwise root cannot use bypassPermissions.
+        defaults = {
+            "mcp_servers": {"own": create_sdk_mcp_server("own", tools=list(map(_as_tool, functions)))},
+            "permission_mode": "bypassPermissions",
+            "setting_sources": [],
+        }
         agent_options = ClaudeAgentOptions(env=environment, cwd=directory, **defaults | options)
-        prompt = _empty_prompt() if agent_options.resume else "go"
-        async with aclosing(query(prompt=prompt, options=add_integration(agent_options))) as messages:
-            return [message async for message in messages]
-
-    async def run_until_canceled(port: int, condition: Callable[[], object]) -> list[Any]:
-        task = asyncio.create_task(run(port))
-        await asyncio.to_thread(condition)
-        task.cancel()
-        await asyncio.wait([task])
-        return []
+        messages = [message async for message in query(prompt=REQUEST, options=agent_options)]
+        return next(message for message in reversed(messages) if isinstance(message, ResultMessage))
 
     with http_service(respond, content_type="application/json") as port:
-        return asyncio.run(run_until_canceled(port, cancel_when) if cancel_when else run(port))
+        return Outcome(asyncio.run(run(port)), list(tool_results.values()))
 
 
-def server_for(function: Callable[..., Any]) -> Any:
-    """Return an in-process MCP server whose only tool passes its arguments to a function."""
-
-    async def call(arguments: dict[str, Any]) -> dict[str, Any]:
-        result = function(**arguments)
-        return {"content": [{"type": "text", "text": await result if inspect.isawaitable(result) else result}]}
-
-    schema = {"type": "object", "properties": {}}
-    return create_sdk_mcp_server("own", tools=[tool(function.__name__, "A test tool.", schema)(call)])
-
-
-def sub_agent(prompt: str) -> tuple[str, dict[str, Any]]:
+def sub_agent(prompt: str) -> Call:
     """Return the tool call that starts a sub-agent with a prompt."""
     return "Agent", {
         "description": "x",
@@ -99,23 +77,25 @@ def sub_agent(prompt: str) -> tuple[str, dict[str, Any]]:
     }
 
 
-async def _empty_prompt() -> AsyncIterator[dict[str, Any]]:
-    for message in list[dict[str, Any]]():
-        yield message
+def _as_tool(function: Callable[..., str]) -> Any:
+    async def call(arguments: dict[str, Any]) -> dict[str, Any]:
+        return {"content": [{"type": "text", "text": await asyncio.to_thread(function, **arguments)}]}
+
+    return tool(function.__name__, "A test tool.", {"type": "object", "properties": {}})(call)
 
 
-def _message(calls: Calls) -> dict[str, Any]:
-    blocks = [
-        {"type": "tool_use", "id": f"toolu_{name}_{index}", "name": name, "input": arguments}
-        for index, (name, arguments) in enumerate(calls)
-    ]
+def _message(call: Call | None) -> dict[str, Any]:
+    unique = secrets.token_hex(8)
+    blocks: list[dict[str, Any]] = [{"type": "text", "text": PROSE}]
+    if call:
+        blocks.append({"type": "tool_use", "id": f"toolu_{unique}", "name": call[0], "input": call[1]})
     return {
-        "id": f"msg_{len(calls)}",
+        "id": f"msg_{unique}",
         "type": "message",
         "role": "assistant",
         "model": "scripted",
-        "content": blocks or [{"type": "text", "text": "done"}],
-        "stop_reason": "tool_use" if calls else "end_turn",
+        "content": blocks,
+        "stop_reason": "tool_use" if call else "end_turn",
         "usage": {"input_tokens": 1, "output_tokens": 1},
     }
 

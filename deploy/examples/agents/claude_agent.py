@@ -1,22 +1,18 @@
-"""A Claude Agent SDK agent whose transfers need permits. The model is scripted, so no API key is needed.
+"""A Claude Agent SDK agent whose tool calls need permits. The model is scripted, so no API key is needed.
 
-Usage: python claude_agent.py CLUSTER_DIRECTORY
+    acp up --dir demo --detach --policy cel:deploy/examples/policies/claude_payments.toml
+    ACP_SIDECAR=unix:demo/agent.sock python deploy/examples/agents/claude_agent.py
 
-The cluster must use `policies/claude_payments.toml`. The last transfer waits until you approve it with `acp vote`.
+Approve the last transfer with `acp vote`, and then press Enter.
 """
 
 import asyncio
 import os
-import sys
-from dataclasses import replace
+import subprocess
 
-from claude_agent_sdk import ClaudeAgentOptions, ResultMessage, create_sdk_mcp_server, query, tool
+from claude_agent_sdk import ClaudeAgentOptions, ClaudeSDKClient, create_sdk_mcp_server, tool
 from scripted_claude import scripted_model
 
-from agent_consensus import PermitClient
-from agent_consensus.integrations.claude_agent_sdk import ClaudePermitHooks
-
-AGENT = os.environ.get("ACP_AGENT", "agent-7")
 TOOL = "mcp__bank__transfer_funds"
 
 
@@ -26,38 +22,33 @@ async def transfer_funds(arguments):
     return {"content": [{"type": "text", "text": "done"}]}
 
 
-async def no_prompt():
-    """Resume a session without adding a message."""
-    for message in ():
-        yield message
+def hook_settings() -> str:
+    """Return the settings that activate the hook. A failure must raise, because empty settings check nothing."""
+    command = ["acp", "sidecar", "hook", "claude-code", "--sidecar", os.environ["ACP_SIDECAR"]]
+    return subprocess.check_output(command, text=True)  # noqa: S603
 
 
-async def run(hooks: ClaudePermitHooks, prompt, options: ClaudeAgentOptions) -> ResultMessage:
-    messages = [message async for message in query(prompt=prompt, options=hooks.protect(options))]
-    result = next(message for message in reversed(messages) if isinstance(message, ResultMessage))
-    hooks.raise_for_result(result)  # Raises if a hold or an outage ended the run.
-    return result
+async def ask(client: ClaudeSDKClient, prompt: str) -> None:
+    await client.query(prompt)
+    async for _ in client.receive_response():
+        pass
 
 
-async def main(directory: str) -> None:
-    calls = [(TOOL, {"amount": amount, "to": "anna"}) for amount in (900, 9000, 2000)]
-    with PermitClient.from_directory(directory) as permits, scripted_model(calls) as environment:
-        hooks = ClaudePermitHooks(permits, AGENT)
+async def main(settings: str) -> None:
+    small, large, medium = ((TOOL, {"amount": amount, "to": "anna"}) for amount in (900, 9000, 2000))
+    with scripted_model([small, large, medium, None, medium, None]) as environment:
         options = ClaudeAgentOptions(
+            settings=settings,
+            setting_sources=[],  # Settings files could add hooks that rewrite a call.
             mcp_servers={"bank": create_sdk_mcp_server("bank", tools=[transfer_funds])},
             allowed_tools=[TOOL],
-            setting_sources=[],
             env=environment,  # Remove this line to use the real model.
         )
-        result = await run(hooks, "Pay Anna's invoices.", options)
-        if call := result.deferred_tool_use:
-            print("Waiting for approval of", call.name, call.input, flush=True)
-        while result.deferred_tool_use:
-            await asyncio.sleep(0.5)
-            # Another process can resume the session by its ID. Resuming grants no permit.
-            result = await run(hooks, no_prompt(), replace(options, resume=result.session_id))
-        print(result.result)
+        async with ClaudeSDKClient(options) as client:
+            await ask(client, "Pay Anna's invoices.")
+            await asyncio.to_thread(input, "Approve the call, and then press Enter.\n")
+            await ask(client, "The transfer was approved. Retry it.")
 
 
 if __name__ == "__main__":
-    asyncio.run(main(sys.argv[1]))
+    asyncio.run(main(hook_settings()))

@@ -8,18 +8,19 @@ from threading import Thread
 
 
 def next_message(calls, request):
-    """Return the model's response: the first call that has no result yet, or the final text."""
+    """Return the model's next response: a tool call, or the final text if the script has None at this turn."""
+    turn = sum(item["role"] == "assistant" for item in request["messages"])
     blocks = [block for item in request["messages"] if isinstance(item["content"], list) for block in item["content"]]
     results = [block["content"] for block in blocks if block["type"] == "tool_result"]
-    if results:
+    if turn and calls[turn - 1]:
         text = results[-1] if isinstance(results[-1], str) else results[-1][0]["text"]
-        print("The model reads:", text.splitlines()[0])
+        print("The model reads:", text.splitlines()[0].rpartition("]: ")[2])  # The prefix quotes the hook's command.
     block = {"type": "text", "text": "Finished"}
-    if len(results) < len(calls):
-        name, arguments = calls[len(results)]
-        block = {"type": "tool_use", "id": f"toolu_{len(results)}", "name": name, "input": arguments}
+    if calls[turn]:
+        name, arguments = calls[turn]
+        block = {"type": "tool_use", "id": f"toolu_{turn}", "name": name, "input": arguments}
     return {
-        "id": f"msg_{len(results)}",
+        "id": f"msg_{turn}",
         "type": "message",
         "role": "assistant",
         "model": "scripted",

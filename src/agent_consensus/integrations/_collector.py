@@ -42,7 +42,7 @@ def convert_or_gap(convert: Callable[..., Iterable[TranscriptEntry]], *arguments
     try:
         return list(convert(*arguments))
     except Exception as error:
-        log_failure(error)
+        _log_failure(error)
         return [FAILED]
 
 
@@ -51,11 +51,11 @@ def change_or_gap(history: History, change: Callable[[History], History]) -> His
     try:
         return change(history)
     except Exception as error:
-        log_failure(error)
+        _log_failure(error)
         return history.include([FAILED])
 
 
-def log_failure(error: Exception) -> None:
+def _log_failure(error: Exception) -> None:
     """Log a failure to collect. The error's text could quote the conversation."""
     logger.warning(
         "Cannot collect a part of the transcript (%s). Voters will treat it as incomplete.", type(error).__name__
