@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 from typing import Final
 
@@ -25,9 +26,9 @@ def require_client() -> None:
         if found == VERSION:
             return
         problem = f"has version {found}"
+    pip = shlex.join([sys.executable, "-P", "-m", "pip"])
     raise ImportError(
         f"replication {VERSION} needs the package agent_consensus from the same release, but that package {problem}. "
         "The wheel agent-consensus contains both. Replace SOURCE with that wheel or with your clone, and run: "
-        f"{sys.executable} -m pip uninstall --yes agent-consensus-client && "
-        f"{sys.executable} -m pip install --force-reinstall --no-deps SOURCE"
+        f"{pip} uninstall --yes agent-consensus-client && {pip} install --force-reinstall --no-deps SOURCE"
     )
