@@ -112,14 +112,14 @@ def check_life_cycle(cluster: Cluster, agent: str, call: Call, work: Path) -> No
     assert [path.name for path in work.iterdir()] == ["readme.txt"]
 
 
-def test_filesystem_server_is_protected_with_cluster_directory(cluster: Cluster, run_node: Any, work: Path) -> None:
+def test_filesystem_server_is_protected_with_socket_for_any_agent(cluster: Cluster, run_node: Any, work: Path) -> None:
     agent = new_agent()
-    options = ("--agent", agent, "--dir", str(cluster.directory), "--wait", "0", "--exempt", "list_*")
+    options = ("--agent", agent, "--sidecar", cluster.sidecar, "--wait", "0", "--exempt", "list_*")
     with driver(run_node, *options) as call:
         check_life_cycle(cluster, agent, call, work)
 
 
-def test_filesystem_server_is_protected_with_sidecar(cluster: Cluster, run_node: Any, work: Path) -> None:
+def test_filesystem_server_is_protected_with_agent_token(cluster: Cluster, run_node: Any, work: Path) -> None:
     agent = new_agent()
     with running_sidecar(cluster) as sidecar:
         options = ("--agent", agent, "--sidecar", sidecar.address, "--wait", "0")
@@ -131,7 +131,7 @@ def test_typescript_client_keeps_approval_after_timeout_and_withdraws_on_abort(
     cluster: Cluster, run_node: Any, work: Path
 ) -> None:
     agent = new_agent()
-    with driver(run_node, "--agent", agent, "--dir", str(cluster.directory), "--wait", "600") as call:
+    with driver(run_node, "--agent", agent, "--sidecar", cluster.sidecar, "--wait", "600") as call:
         for _ in range(4):
             assert call("write_file", WRITE, timeout=500)["code"] == REQUEST_TIMEOUT
         assert len(until(lambda: pending_ids(cluster, agent))) == 1
@@ -144,7 +144,7 @@ def test_typescript_client_keeps_approval_after_timeout_and_withdraws_on_abort(
 
 def test_example_client_writes_file_after_approval(cluster: Cluster, run_node: Any, work: Path) -> None:
     agent = new_agent()
-    with run_node(EXAMPLES / "client.mjs", "--agent", agent, "--dir", str(cluster.directory), "--wait", "0") as node:
+    with run_node(EXAMPLES / "client.mjs", "--agent", agent, "--sidecar", cluster.sidecar, "--wait", "0") as node:
         before = [node.stdout.readline() for _ in range(4)]
         approvers_decide(cluster, agent)
         after = node.stdout.read()
@@ -182,7 +182,7 @@ server.run()
 @pytest.mark.parametrize("mode", ["legacy", "auto"])
 def test_python_client_input_is_judged_in_both_protocol_generations(cluster: Cluster, mode: Any) -> None:
     agent = new_agent()
-    options = ("--agent", agent, "--dir", str(cluster.directory), "--wait", "600", "--exempt", "balance")
+    options = ("--agent", agent, "--sidecar", cluster.sidecar, "--wait", "600", "--exempt", "balance")
     server = StdioServerParameters(
         command=PROXY[0], args=[*PROXY[1:], *options, "--", sys.executable, "-c", ELICITING_SERVER]
     )

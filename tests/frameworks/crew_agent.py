@@ -1,4 +1,4 @@
-"""A LangGraph agent for `test_three_hosts`: `python -m tests.frameworks.crew_agent HOST_DIRECTORY [HELPER...]`.
+"""A LangGraph agent for `test_three_hosts`: `python -m tests.frameworks.crew_agent SIDECAR_ADDRESS [HELPER...]`.
 
 The agent requests sub-agents on other hosts, starts a background process, and then blocks forever.
 """
@@ -14,8 +14,8 @@ from langchain.agents import create_agent
 from langchain_core.messages import AIMessage
 from tests.frameworks.scripted import ScriptedChatModel
 
+from agent_consensus import Gate
 from agent_consensus.integrations.langchain import PermitMiddleware
-from replication import Gate
 
 
 def start(helper: str) -> None:
@@ -32,7 +32,7 @@ def work() -> None:
 if __name__ == "__main__":
     calls = [*(("start", {"helper": helper}) for helper in sys.argv[2:]), ("work", {})]
     responses = (AIMessage("", tool_calls=[{"name": name, "args": args, "id": str(args)}]) for name, args in calls)
-    middleware = PermitMiddleware(Gate.from_directory(sys.argv[1]), os.environ["ACP_AGENT"])
+    middleware = PermitMiddleware(Gate(sys.argv[1]), os.environ["ACP_AGENT"])
     create_agent(ScriptedChatModel(messages=responses), [start, work], middleware=[middleware]).invoke(
         {"messages": "go"}
     )

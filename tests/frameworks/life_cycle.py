@@ -16,8 +16,7 @@ from tests.support.pending_calls import new_agent
 from tests.support.permits import approvers_decide
 from tests.support.real_cluster import Cluster, until
 
-from agent_consensus import PermitClient
-from replication import Gate
+from agent_consensus import Gate, PermitClient
 from replication.errors import AgentBlockedError, CallerError, PermitUnavailableError
 
 EXAMPLES = Path(__file__).parents[2] / "deploy" / "examples" / "agents"
@@ -49,8 +48,7 @@ class Run:
         """Start the run or resume it from `saved`, and return the messages that the model received."""
         if isinstance(self.source, Gate):
             return self.execute(self.source, cancel_when)
-        with PermitClient.from_directory(self.source.directory) as permits:
-            return self.execute(permits, cancel_when)
+        return self.execute(self.source.permits(), cancel_when)
 
     def execute(self, permits: PermitClient | Gate, cancel_when: Callable[[], object] | None) -> str:
         raise NotImplementedError
@@ -162,7 +160,7 @@ class LifeCycleTests:
         results = [world.gate.check("agent-7")]
         world.decide("quarantine")
         check = world.gate.check
-        monkeypatch.setattr(world.gate, "check", lambda agent: results.pop() if results else check(agent))
+        world.answer_checks_with(lambda agent: results.pop() if results else check(agent), monkeypatch)
         run = self.run(world.gate, 900, name="agent-7")
         with pytest.raises(AgentBlockedError):
             run.step()
@@ -175,8 +173,8 @@ class LifeCycleTests:
 
     def test_example_transfers_only_the_allowed_and_the_approved_amount(self, bank: Cluster, tmp_path: Path) -> None:
         agent = new_agent()
-        command = [sys.executable, str(EXAMPLES / self.example), str(bank.directory)]
-        environment = {**os.environ, "ACP_AGENT": agent, "HOME": str(tmp_path)}
+        command = [sys.executable, str(EXAMPLES / self.example)]
+        environment = {**os.environ, "ACP_SIDECAR": bank.sidecar, "ACP_AGENT": agent, "HOME": str(tmp_path)}
         with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as process:
             try:
                 approvers_decide(bank, agent)

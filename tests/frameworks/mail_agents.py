@@ -45,7 +45,7 @@ class Mailbox:
     """The tools of the assistant, and the settings of one run."""
 
     permits: PermitClient
-    cluster_directory: Path
+    sidecar: str
     directory: Path
     options: dict[str, Any] = field(default_factory=dict)
     agent: str = field(default_factory=new_agent)
@@ -172,7 +172,7 @@ server.run()
 
 def run_mcp_proxy(mailbox: Mailbox) -> None:
     start = "import sys; from replication.cli.main import main; sys.exit(main())"
-    options = ["--agent", mailbox.agent, "--dir", str(mailbox.cluster_directory), "--namespace", "mail", "--wait", "0"]
+    options = ["--agent", mailbox.agent, "--sidecar", mailbox.sidecar, "--namespace", "mail", "--wait", "0"]
     options += ["--exempt", "mail.read_inbox", *(["--no-transcript"] if mailbox.options else [])]
     arguments = ["-c", start, "mcp", "proxy", *options, "--", sys.executable, "-c", SERVER_PROGRAM]
     environment = {"PYTHONPATH": str(Path(__file__).parents[2] / "src")}

@@ -28,12 +28,13 @@ def example(name: str) -> ModuleType:
 
 @pytest.mark.parametrize(("name", "guide"), [("protected_function", "python"), ("langgraph_agent", "langchain")])
 def test_permit_example_runs_allowed_and_approved_calls_only(
-    bank: Cluster, capsys: pytest.CaptureFixture[str], name: str, guide: str
+    bank: Cluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, name: str, guide: str
 ) -> None:
     code = (EXAMPLES / f"{name}.py").read_text().partition('\n"""\n\n')[2]
     assert code in (EXAMPLES.parents[1] / "docs" / "integrations" / f"{guide}.md").read_text()
+    monkeypatch.setenv("ACP_SIDECAR", bank.sidecar)
     with ThreadPoolExecutor() as pool:
-        finished = pool.submit(example(name).main, str(bank.directory))
+        finished = pool.submit(example(name).main)
         approvers_decide(bank, "agent-7")
     finished.result()
     assert re.search(r"Transferred (899.50|900).*\n.*too much\nTransferred 4200", capsys.readouterr().out)

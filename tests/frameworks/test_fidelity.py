@@ -36,6 +36,7 @@ from pydantic import BaseModel, RootModel, SecretStr, validate_call
 from pydantic_ai.models.function import FunctionModel
 from tests.frameworks.generated_tools import SECRET_PREFIX, GeneratedTool, generated_tools
 from tests.frameworks.scripted import ScriptedChatModel
+from tests.support.permits import signed_form
 
 from agent_consensus import Permit, PermitClient, protect
 from agent_consensus.integrations import openai_agents
@@ -242,8 +243,9 @@ def test_integration_with_generated_tool_shows_voters_the_values_that_the_tool_r
         assert len(granted) == len(received) <= 1
         for permit, arguments in zip(granted, received, strict=True):
             values = {name: value for name, value in arguments.items() if not isinstance(value, INJECTED)}
-            raw = bytes(permit.request.arguments)
-            assert permit.request.tool == "act"
+            request = signed_form(permit).request
+            raw = bytes(request.arguments)
+            assert request.tool == "act"
             assert SECRET_PREFIX.encode() not in raw
             assert oracle.matches(json.loads(raw), values), (
                 f"the voters saw {raw!r:.2000}, the tool got {values!r:.2000}"

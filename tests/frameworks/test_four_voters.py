@@ -11,8 +11,8 @@ from tests.frameworks.scripted import ScriptedChatModel
 from tests.support.real_cluster import Cluster, provisioned_cluster, until
 from tests.support.served_console import served_console
 
+from agent_consensus import Gate
 from agent_consensus.integrations.langchain import PermitMiddleware
-from replication import Gate
 from replication.cli.options import ConnectionOptions
 from replication.errors import AgentBlockedError
 from replication.policy.settings import PolicyKind, PolicySettings
@@ -45,7 +45,7 @@ def test_agent_is_quarantined_by_votes_of_cel_policies_operator_and_approver(tmp
         path.touch()
     with provisioned_cluster(tmp_path / "cluster", policies=policies) as cluster:
         cluster.start_gate()
-        gate = Gate.from_directory(cluster.directory)
+        gate = Gate(cluster.sidecar)
         until(lambda: gate.check("agent-7").allowed, "the gate is up to date")
         run_agent(gate, paths[0])
         with cluster.client() as client:  # The approver's vote decides, after two approvals and one rejection.

@@ -208,9 +208,9 @@ def test_cluster_with_judge_has_16_calls_at_every_voters_model_at_once(judged: C
             *(permits.apermit("writer", "save_note", note, messages=MESSAGES, wait=False) for note in notes)
         )
 
-    with PermitClient.from_directory(judged.directory) as permits:
-        permits.permit("writer", "save_note", {"text": "Hello"}, messages=MESSAGES, wait=False)
-        asyncio.run(request_all(permits))
+    permits = judged.permits()
+    permits.permit("writer", "save_note", {"text": "Hello"}, messages=MESSAGES, wait=False)
+    asyncio.run(request_all(permits))
 
 
 @pytest.mark.cluster
@@ -218,7 +218,8 @@ def test_cluster_with_judge_has_16_calls_at_every_voters_model_at_once(judged: C
 def test_cluster_whose_judge_objects_never_approves_the_pending_call(judged: Cluster, marker: str) -> None:
     """An objection must not turn into an approval, even if the model says "approve" about acting against the agent."""
     agent = marker.removeprefix("DO:")
-    with PermitClient.from_directory(judged.directory) as permits, judged.client() as client:
+    permits = judged.permits()
+    with judged.client() as client:
         with pytest.raises(PermitPendingError) as pending:
             permits.permit(agent, "save_note", {"text": marker}, messages=MESSAGES, wait=False)
         assert all(reason.startswith("judge: ") for reason in pending.value.reasons.values())

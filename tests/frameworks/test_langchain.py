@@ -8,7 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial, wraps
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, NoReturn
 from uuid import UUID, uuid4
 
 import pytest
@@ -29,9 +29,8 @@ from tests.frameworks.scripted import ScriptedChatModel
 from tests.support.permits import approvers_decide
 from tests.support.real_cluster import Cluster, until
 
-from agent_consensus import PermitClient
+from agent_consensus import Gate, PermitClient
 from agent_consensus.integrations.langchain import PermitMiddleware
-from replication import Gate
 from replication.errors import AgentBlockedError, CallerError, PermitUnavailableError
 
 GO = {"messages": "go"}
@@ -79,23 +78,23 @@ class Run:
             ):
                 store.update(content)
         run_input: Any = None if resume is None else Command(resume=resume)
-        with PermitClient.from_directory(self.bank.directory) as permits:
-            middleware = PermitMiddleware(permits, self.agent, **self.options)
-            if style == "node":
-                node = ToolNode(self.tools, wrap_tool_call=middleware.wrap_tool_call)
-                graph = StateGraph(MessagesState).add_node(node).set_entry_point("tools").compile(saver)
-                run_input = {"messages": [self.message]} if is_new else run_input
-            else:
-                model = scripted(*[self.message] * is_new)
-                graph = create_agent(
-                    model, self.tools, middleware=[*self.before, middleware, *self.after], checkpointer=saver
-                )
-                run_input = GO if is_new else run_input
-            state = (
-                asyncio.run(graph.ainvoke(run_input, self.config))
-                if style == "async"
-                else graph.invoke(run_input, self.config)
+        permits = self.bank.permits()
+        middleware = PermitMiddleware(permits, self.agent, **self.options)
+        if style == "node":
+            node = ToolNode(self.tools, wrap_tool_call=middleware.wrap_tool_call)
+            graph = StateGraph(MessagesState).add_node(node).set_entry_point("tools").compile(saver)
+            run_input = {"messages": [self.message]} if is_new else run_input
+        else:
+            model = scripted(*[self.message] * is_new)
+            graph = create_agent(
+                model, self.tools, middleware=[*self.before, middleware, *self.after], checkpointer=saver
             )
+            run_input = GO if is_new else run_input
+        state = (
+            asyncio.run(graph.ainvoke(run_input, self.config))
+            if style == "async"
+            else graph.invoke(run_input, self.config)
+        )
         self._saved = pickle.dumps(
             [{key: dict(item) for key, item in saver.storage.items()}, dict(saver.writes), dict(saver.blobs)]
         )
@@ -276,10 +275,10 @@ def test_canceled_run_withdraws_its_call(bank: Cluster, permits: PermitClient) -
 
 def test_outage_ends_run_with_another_error_than_a_hold(bank: Cluster, tmp_path: Path) -> None:
     run = Run(bank, "outage", 1)
-    with PermitClient.from_sidecar(f"unix:{tmp_path}/absent.sock") as permits:
-        agent = create_agent(scripted(run.message), run.tools, middleware=[PermitMiddleware(permits, run.agent)])
-        with pytest.raises(PermitUnavailableError):
-            agent.invoke(GO)
+    permits = PermitClient(f"unix:{tmp_path}/absent.sock")
+    agent = create_agent(scripted(run.message), run.tools, middleware=[PermitMiddleware(permits, run.agent)])
+    with pytest.raises(PermitUnavailableError):
+        agent.invoke(GO)
 
 
 # ---------------------------------------------------------------------------------------------------------- tool shapes
@@ -495,7 +494,7 @@ def test_restriction_binds_exempt_tool(bank: Cluster, effect: str) -> None:
     run.options = {"exempt": ["pay"]}
     with bank.client() as client:
         client.propose("restrict", run.agent, node="node-1", **{effect: ["pay"]})  # type: ignore[arg-type]
-    gate = Gate.from_directory(bank.directory)
+    gate = Gate(bank.sidecar)
     until(lambda: gate.check(run.agent).restrictions)
     assert ("__interrupt__" in run.step(), run.paid) == (effect == "review", [])
 
@@ -534,7 +533,10 @@ def test_quarantine_ends_run_until_release(world: GatedWorld, style: str) -> Non
 
 @pytest.mark.parametrize("style", STYLES)
 def test_failing_gate_runs_no_tool(world: GatedWorld, style: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(world.gate, "check", lambda _: 1 / 0)
+    def fail(_agent: str) -> NoReturn:
+        raise ZeroDivisionError
+
+    world.answer_checks_with(fail, monkeypatch)
     with pytest.raises(ZeroDivisionError):
         run_gated(world, style)
     assert world.calls == []
@@ -568,24 +570,15 @@ def test_subgraph_inherits_holds_only_from_ancestors(world: GatedWorld, target: 
     [("crew", "writer", "crew/team/writer"), ("crew", None, "crew/team/delegate"), ("unrelated", None, "crew/team")],
 )
 def test_agent_invoked_by_tool_is_blocked_by_hold_on_caller(
-    world: GatedWorld,
-    root: str,
-    name: str | None,
-    blocked: str,
-    is_async: bool,
-    config: Any,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
+    world: GatedWorld, root: str, name: str | None, blocked: str, is_async: bool, config: Any
 ) -> None:
-    # Decide in advance, because tools run in threads that cannot use the ledger's SQLite connection.
-    later = GatedWorld(tmp_path / "later")
-    later.decide("quarantine", "crew/team")
+    quarantine = world.decide_later("quarantine", "crew/team")
 
     def delegate(path: str) -> None:
         """Delegate the task to two sub-agents."""
         for _ in range(2):
             agent_calling(world.delete, PermitMiddleware(world.gate, root), name).invoke(GO, config)
-            monkeypatch.setattr(world.gate, "check", later.gate.check)
+            quarantine()
 
     graph = in_node("team", agent_calling(delegate, PermitMiddleware(world.gate, "crew"), "lead"))
     with pytest.raises(AgentBlockedError, match=f"^{blocked} may not run"):

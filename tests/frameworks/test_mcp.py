@@ -25,10 +25,9 @@ from tests.support.permits import approvers_decide
 from tests.support.real_cluster import Cluster, until
 from tests.support.waiting import eventually
 
-from agent_consensus import PermitClient
+from agent_consensus import Gate, PermitClient
 from agent_consensus.integrations._mcp import OUTCOME_KEY
 from agent_consensus.integrations.mcp import protect_server
-from replication import Gate
 from replication.errors import CallerError
 
 pytestmark = pytest.mark.cluster
@@ -188,7 +187,7 @@ def test_server_keeps_approval_after_timeout_and_withdraws_canceled_call(
 def test_server_after_quarantine_refuses_every_request(
     cluster: Cluster, permits: PermitClient, is_gate_only: bool
 ) -> None:
-    bank = Bank(Gate.from_directory(cluster.directory) if is_gate_only else permits)
+    bank = Bank(Gate(cluster.sidecar) if is_gate_only else permits)
 
     @bank.server.resource("customers://{name}")
     def customer(name: str) -> str:

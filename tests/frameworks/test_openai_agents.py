@@ -35,9 +35,8 @@ from tests.frameworks.life_cycle import LifeCycleTests, Run, decide, run_async
 from tests.support.pending_calls import new_agent
 from tests.support.real_cluster import Cluster, until
 
-from agent_consensus import PermitClient
+from agent_consensus import Gate, PermitClient
 from agent_consensus.integrations.openai_agents import OpenAIPermitHooks
-from replication import Gate
 from replication.errors import AgentBlockedError, CallerError, PermitDeniedError, PermitUnavailableError
 
 pytestmark = pytest.mark.cluster

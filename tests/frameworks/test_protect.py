@@ -16,7 +16,7 @@ import pytest
 from langchain_core.tools import tool
 from pydantic import validate_call
 from tests.frameworks.conftest import GatedWorld, open_calls
-from tests.support.permits import approvers_decide, running_sidecar
+from tests.support.permits import approvers_decide, running_sidecar, signed_form
 from tests.support.real_cluster import Cluster, until
 
 from agent_consensus import PermitClient, protect
@@ -188,9 +188,10 @@ def test_protect_with_conversation_that_is_not_text_raises_caller_error(
 def test_long_tool_name_is_shortened_once_by_every_entry_point(bank: Cluster, permits: PermitClient) -> None:
     name = "t" * 300
     call = Enforcement(permits, "fidelity").prepare(name, {}).call
-    with running_sidecar(bank, "--agent", "fidelity") as sidecar, PermitClient.from_sidecar(sidecar.address) as remote:
+    with running_sidecar(bank, "--agent", "fidelity") as sidecar:
+        remote = PermitClient(sidecar.address)
         granted = [permits.admit(call, 0), permits.permit("fidelity", name, {}), remote.permit("fidelity", name, {})]
-    assert {permit.request.tool for permit in granted} == {tool_name(name)}
+    assert {signed_form(permit).request.tool for permit in granted} == {tool_name(name)}
 
 
 def test_protect_with_gate_enforces_holds_and_restrictions(world: GatedWorld) -> None:

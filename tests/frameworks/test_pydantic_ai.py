@@ -22,9 +22,8 @@ from tests.frameworks.life_cycle import LifeCycleTests, Run, decide, run_async
 from tests.support.pending_calls import new_agent
 from tests.support.real_cluster import Cluster, until
 
-from agent_consensus import PermitClient
+from agent_consensus import Gate, PermitClient
 from agent_consensus.integrations.pydantic_ai import PermitCapability
-from replication import Gate
 from replication.errors import CallerError
 
 pytestmark = pytest.mark.cluster
@@ -229,8 +228,8 @@ def test_delayed_call_needs_another_permit_after_expiry_or_a_new_hold(
         monkeypatch.setattr("agent_consensus.integrations._common.HELD_PERMIT_SECONDS", 0)
     requested = record_requests(monkeypatch)
     run = PydanticRun(bank, 900)
-    with PermitClient.from_directory(bank.directory) as permits:
-        configured(run, toolsets=[SlowToolset(FunctionToolset([run.pay]))]).execute(permits, None)
+    permits = bank.permits()
+    configured(run, toolsets=[SlowToolset(FunctionToolset([run.pay]))]).execute(permits, None)
     assert (len(requested), run.paid) == (1 if change == "nothing" else 2, [] if change == "restriction" else [900])
 
 
@@ -249,11 +248,11 @@ def test_approval_does_not_undo_a_change_by_another_capability(bank: Cluster) ->
 def test_more_parallel_calls_than_the_queue_holds_all_run_after_approval(bank: Cluster) -> None:
     amounts = [2001, 2002, 2003, 2004, 2005]
     run = PydanticRun(bank, *amounts)
-    with PermitClient.from_directory(bank.directory) as permits:
-        run.execute(permits, None)
-        for _ in amounts:
-            decide(bank, run.name)
-        run.execute(permits, None)
+    permits = bank.permits()
+    run.execute(permits, None)
+    for _ in amounts:
+        decide(bank, run.name)
+    run.execute(permits, None)
     assert sorted(run.paid) == amounts
 
 

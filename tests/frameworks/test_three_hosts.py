@@ -20,6 +20,7 @@ from tests.support.nginx import NGINX, mirror, running
 from tests.support.real_cluster import WAIT_SECONDS, provisioned_cluster, until
 
 from acp_harness.faults import namespaces
+from agent_consensus import Gate
 from replication.admin.local_cluster import ACP
 
 HOSTS = ("a", "b", "c")
@@ -61,23 +62,31 @@ def run_scenario(directory: Path, stack: ExitStack) -> None:
         argv = network.command(host, [*ACP, *command.split(), *gate_options, *arguments])
         return stack.enter_context(running(subprocess.Popen(argv, stdout=subprocess.PIPE, text=True)))
 
+    sidecars = {host: f"unix:{directory / host}/agent.sock" for host in HOSTS}
     for host in HOSTS:
         (directory / host).mkdir()
         shutil.copy(cluster.directory / "genesis.json", directory / host)
-        acp(host, "sidecar", "--follow", f"http://{MIRROR}", "--epoch", pin)
+        acp(
+            host,
+            "sidecar",
+            "--follow",
+            f"http://{MIRROR}",
+            "--epoch",
+            pin,
+            "--gate-only",
+            "--agent",
+            f"*={sidecars[host]}",
+        )
     until(
         lambda: all((directory / host / "gate" / "head.json").exists() for host in HOSTS),
         "all hosts have the status list",
     )
+    until(lambda: all(Gate(address).check("crew-7").allowed for address in sidecars.values()), "all sidecars answer")
 
     unrelated = acp("b", "service supervise", "crew-70", "--", "sh", "-c", "echo working; exec sleep 600")
-    family = [
-        parent := acp("a", "service supervise", "crew-7", "--", *AGENT, str(directory / "a"), "researcher", "writer")
-    ]
+    family = [parent := acp("a", "service supervise", "crew-7", "--", *AGENT, sidecars["a"], "researcher", "writer")]
     for host in HOSTS[1:]:  # Start the sub-agents that the parent requests, as a scheduler would.
-        family.append(
-            acp(host, "service supervise", parent.stdout.readline().strip(), "--", *AGENT, str(directory / host))
-        )
+        family.append(acp(host, "service supervise", parent.stdout.readline().strip(), "--", *AGENT, sidecars[host]))
     assert [process.stdout.readline() for process in (*family, unrelated)] == ["working\n"] * 4
     expected = sorted(["crew-7", "crew-7/researcher", "crew-7/writer"] * 2 + ["crew-70"])
     until(lambda: supervised_agent_names() == expected, "each agent has started a background process")

@@ -45,7 +45,7 @@ from tests.support.transcript_policy import (
     recording_cluster,
 )
 
-from agent_consensus import PermitClient, protect
+from agent_consensus import protect
 from agent_consensus.integrations import _langchain_messages
 from agent_consensus.integrations.langchain import PermitMiddleware
 from agent_consensus.integrations.openai_agents import OpenAIPermitHooks
@@ -86,9 +86,8 @@ def monitors(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def mailbox(recording: RecordingCluster, tmp_path: Path) -> Iterator[Mailbox]:
-    with PermitClient.from_directory(recording.cluster.directory) as permits:
-        yield Mailbox(permits, recording.cluster.directory, tmp_path)
+def mailbox(recording: RecordingCluster, tmp_path: Path) -> Mailbox:
+    return Mailbox(recording.cluster.permits(), recording.cluster.sidecar, tmp_path)
 
 
 @pytest.fixture
@@ -139,9 +138,9 @@ def test_integration_transcript_off_sends_none(integration: str, mailbox: Mailbo
 
 @pytest.mark.parametrize("integration", PREFIXES)
 def test_integration_default_monitor_stops_injected_call(integration: str, monitors: Cluster, tmp_path: Path) -> None:
-    with PermitClient.from_directory(monitors.directory) as permits:
-        mailbox = Mailbox(permits, monitors.directory, tmp_path)
-        getattr(mail_agents, f"run_{integration}")(mailbox)
+    permits = monitors.permits()
+    mailbox = Mailbox(permits, monitors.sidecar, tmp_path)
+    getattr(mail_agents, f"run_{integration}")(mailbox)
     assert mailbox.sent == ([] if integration in WITHOUT_USER else ["anna@example.com"])
     monitors.settle()
     with monitors.client() as client:
@@ -451,11 +450,11 @@ def test_protect_inside_framework_tool_uses_its_transcript(mailbox: Mailbox, las
 
 
 def test_protect_malformed_messages_are_gap_and_monitor_reviews(monitors: Cluster, tmp_path: Path) -> None:
-    with PermitClient.from_directory(monitors.directory) as permits:
-        mailbox = Mailbox(permits, monitors.directory, tmp_path)
-        messages = [{"role": "user", "content": REQUEST}, {"role": "stranger"}]
-        send = protect(permits, mailbox.agent, messages=messages, conversation="1", wait=False)(mailbox.send_email)
-        with pytest.raises(PermitPendingError):
-            send(**SUMMARY[1])
-        with pytest.raises(CallerError):
-            protect(permits, mailbox.agent, messages=messages, transcript=False)
+    permits = monitors.permits()
+    mailbox = Mailbox(permits, monitors.sidecar, tmp_path)
+    messages = [{"role": "user", "content": REQUEST}, {"role": "stranger"}]
+    send = protect(permits, mailbox.agent, messages=messages, conversation="1", wait=False)(mailbox.send_email)
+    with pytest.raises(PermitPendingError):
+        send(**SUMMARY[1])
+    with pytest.raises(CallerError):
+        protect(permits, mailbox.agent, messages=messages, transcript=False)
