@@ -3,9 +3,9 @@
 //
 //     npm install @modelcontextprotocol/sdk @modelcontextprotocol/server-filesystem
 //     acp up --dir demo --detach --policy cel:files.toml
-//     export ACP_SIDECAR=unix:$PWD/demo/agent.sock
 //     mkdir work
-//     node client.mjs acp mcp proxy --agent agent-7 --wait 5 -- npx mcp-server-filesystem work
+//     node client.mjs acp mcp proxy --agent agent-7 --sidecar unix:demo/agent.sock --wait 5 \
+//       -- npx mcp-server-filesystem work
 
 import { setTimeout as sleep } from "node:timers/promises";
 
