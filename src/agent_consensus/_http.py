@@ -13,8 +13,9 @@ import os
 import re
 import socket
 import time
-from collections.abc import Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -108,8 +109,8 @@ class Sidecar:
             request = next(steps)
             while True:
                 try:
-                    sending = self._asend(request)
-                    reply = await (_to_completion(sending) if request.is_cleanup else sending)
+                    send = partial(self._asend, request)
+                    reply = await (_to_completion(send) if request.is_cleanup else send())
                 except BaseException as error:  # The steps withdraw a pending call after a cancellation.
                     request = steps.throw(error)
                 else:
@@ -293,20 +294,23 @@ def _seconds_until(deadline: float) -> float:
     return seconds
 
 
-async def _to_completion(sending: Coroutine[Any, Any, Reply]) -> Reply:
+async def _to_completion(send: Callable[[], Coroutine[Any, Any, Reply]]) -> Reply:
     """Await a request through cancellations, and then raise the last one.
 
-    A cancel scope of AnyIO cancels every await of its task, so a plain await could never withdraw a call.
+    A cancel scope of AnyIO cancels every await of its task, so a plain await could never withdraw a call. When
+    `asyncio.run` ends, it cancels the request's own task too, and the request is then sent again.
     """
-    task = asyncio.create_task(sending)
+    task = asyncio.create_task(send())
     cancellation = None
-    while not task.done():
+    while task.cancelled() or not task.done():
+        if task.cancelled():
+            task = asyncio.create_task(send())
         try:
             await asyncio.wait([task])
         except asyncio.CancelledError as error:
             cancellation = error
     if cancellation is not None:
-        raise cancellation from (None if task.cancelled() else task.exception())
+        raise cancellation from task.exception()
     return task.result()
 
 

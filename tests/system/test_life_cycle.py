@@ -223,6 +223,17 @@ def test_cancellation_at_any_moment_leaves_no_call_pending(cluster: Cluster, per
     assert not open_calls(cluster, "hasty")
 
 
+def test_event_loop_that_ends_during_a_withdrawal_completes_it(cluster: Cluster, permits: PermitClient) -> None:
+    async def cancel_without_waiting() -> None:
+        task = asyncio.create_task(permits.apermit("abandoned", "pay", LARGE, conversation="a"))
+        await asyncio.to_thread(until, lambda: open_calls(cluster, "abandoned"))
+        task.cancel()  # The OpenAI Agents SDK does not wait for the tasks that it cancels either.
+
+    asyncio.run(cancel_without_waiting())
+    cluster.settle()
+    assert not open_calls(cluster, "abandoned")
+
+
 def test_ctrl_c_withdraws_the_call_before_the_process_exits(cluster: Cluster) -> None:
     program = (
         "import signal, sys; from agent_consensus import PermitClient;"
