@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import json
-import os
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from http.client import HTTPMessage, HTTPResponse
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from tests.support.nginx import running
-from tests.support.permits import RunningSidecar, approvers_decide
-from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
+from tests.support.real_cluster import WAIT_SECONDS, until
 
 from replication._util.addresses import split_address
 from replication.admin.addresses import pick_free_ports
@@ -103,19 +101,3 @@ def example_bank(log: Path) -> Iterator[str]:
     with log.open("wb") as output, running(subprocess.Popen(command, stdout=output)):
         until(lambda: is_listening(address), "the bank is listening")
         yield address
-
-
-def check_agent_example(command: Sequence[str | Path], cluster: Cluster, sidecar: RunningSidecar) -> None:
-    """Check that an example agent reports an allowed call, a denied call, and a call that approvers approve."""
-    environment = {"PATH": os.environ["PATH"], "ACP_SIDECAR_TOKEN": sidecar.token("agent-7")}
-    for amount, expected in (("900", "permitted: {"), ("9000", "node-"), ("2000", "waiting for approval: prop-")):
-        arguments = [*command, sidecar.address, amount]
-        pipes: Any = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-        with running(subprocess.Popen(arguments, env=environment, **pipes)) as process:
-            if amount == "2000":
-                approvers_decide(cluster, "agent-7")
-            output = process.communicate(timeout=WAIT_SECONDS)[0]
-        assert expected in output
-        assert (process.returncode, "\npermitted: {" in f"\n{output}") == (
-            (1, False) if amount == "9000" else (0, True)
-        )

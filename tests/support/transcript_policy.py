@@ -68,14 +68,14 @@ class RecordingCluster(NamedTuple):
 
 
 @contextmanager
-def recording_cluster(directory: Path) -> Iterator[RecordingCluster]:
-    """Run a cluster whose voters have the policy `decide`."""
+def recording_cluster(directory: Path, entry: str = f"{__name__}:decide") -> Iterator[RecordingCluster]:
+    """Run a cluster whose voters have the policy `decide`, or another function `entry` that calls it."""
     import pytest
     from tests.support.real_cluster import provisioned_cluster
 
     from replication.policy.settings import PolicyKind, PolicySettings
 
-    policy = PolicySettings(PolicyKind.PYTHON, entry=f"{__name__}:decide")
+    policy = PolicySettings(PolicyKind.PYTHON, entry=entry)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(DIRECTORY_VARIABLE, str(directory))
         patch.setenv("PYTHONPATH", str(Path(__file__).parents[2]), prepend=os.pathsep)

@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import json
 import shutil
-import subprocess
 from base64 import b64encode
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import pytest
 from jsonschema import Draft202012Validator  # type: ignore[import-untyped]
 from msgspec.structs import replace
 from tests.support.permits import RunningSidecar, approvers_decide, bank_cluster, running_sidecar, signed_form
 from tests.support.real_cluster import Cluster, until
-from tests.support.sidecar import EXAMPLES, Reply, ask, check_agent_example, free_address
+from tests.support.sidecar import Reply, ask, free_address
 
 from agent_consensus import PermitClient
 from agent_consensus.calls import ToolCall
@@ -216,19 +215,6 @@ def test_tool_server_with_permit_from_audit_log_runs_nothing_and_keeps_approval(
 
     retries = [ask(sidecar.address, "/v1/permit", own_call, token=token).status for _ in range(2)]
     assert retries == [409 if is_withdrawn else 200, 409]
-
-
-def test_javascript_examples_get_permit_and_report_denial(
-    cluster: Cluster, sidecar: RunningSidecar, not_run: Callable[[str], NoReturn]
-) -> None:
-    node = shutil.which("node") or not_run("node not found")
-    check_agent_example([node, EXAMPLES / "agents" / "permit.mjs"], cluster, sidecar)
-    command: list[str | Path] = [node, EXAMPLES / "agents" / "permit_stream.mjs", cluster.directory]
-    small, huge = (
-        subprocess.run([*command, amount], capture_output=True, text=True, check=False) for amount in ("900", "9000")
-    )
-    assert small.stdout == 'permitted: {"amount":900}\n', small.stderr
-    assert (huge.returncode, "too much" in huge.stderr) == (1, True)
 
 
 def copy_enforcer_files(cluster: Cluster, directory: Path) -> None:

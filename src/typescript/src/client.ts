@@ -1,0 +1,295 @@
+/** The client of the sidecar's native API, and the life cycle of a call. */
+
+import { randomUUID } from "node:crypto";
+import { setTimeout as sleep } from "node:timers/promises";
+
+import {
+  CallerError,
+  CallStatusUnknownError,
+  InvalidToolCallError,
+  PermitDeniedError,
+  PermitError,
+  PermitPendingError,
+  PermitUnavailableError,
+} from "./errors.js";
+import { malformedResponse, parseObject, Sidecar, SidecarUnreachableError, type Reply } from "./sidecar.js";
+import { isGateResult, type GateResult } from "./status.js";
+import { canonicalJson, exactJson, isObject, requireKnownOptions, wellFormedJson } from "./values.js";
+
+/** The first request waits only briefly, so that the log names the proposal of a pending call at once. */
+const FIRST_WAIT_SECONDS = 0.1;
+const WAIT_STEP_SECONDS = 30;
+const RETRY_MS = 500;
+
+/** The sidecar responds to a request for a permit within 55 seconds, and to a request for a status within 10. */
+const REQUEST_SECONDS = 57;
+const SHORT_REQUEST_SECONDS = 12;
+
+const CALL_OPTIONS = ["context", "conversation", "idempotencyKey"];
+export const PERMIT_OPTIONS = [...CALL_OPTIONS, "messages", "tools", "waitSeconds", "signal"];
+
+/** The receiver of warnings, such as `console`. */
+export interface Logger {
+  warn(message: string): void;
+}
+
+/** The settings of a `PermitClient`. */
+export interface ClientOptions {
+  /** The sidecar, as `HOST:PORT` or `unix:PATH`. Default: `$ACP_SIDECAR`, or else the sidecar of `acp dev`. */
+  address?: string | undefined;
+  /** A token from `acp sidecar token`. Default: `$ACP_SIDECAR_TOKEN`. */
+  token?: string | undefined;
+  /** The receiver of warnings about pending calls, shadow mode and the use of `acp dev`. Default: `console`. */
+  logger?: Logger | undefined;
+}
+
+/** The options that identify a call, together with its agent, its tool and its arguments. */
+export interface CallOptions {
+  /** JSON values that describe the run, for the voters' policies. */
+  context?: object | undefined;
+  /** The ID of the conversation. A retry in the same conversation finds the pending call. */
+  conversation?: string | undefined;
+  /** The ID of the call. A retry with the same key finds the pending call. */
+  idempotencyKey?: string | undefined;
+}
+
+/** The options of a request for a permit. */
+export interface PermitOptions extends CallOptions {
+  /** The conversation so far, in the OpenAI chat format. Every voter can read it. */
+  messages?: readonly object[] | undefined;
+  /** The tool declarations in the OpenAI format, with `messages`. */
+  tools?: readonly object[] | undefined;
+  /** The time to wait for approvers, in seconds. Default: no limit. */
+  waitSeconds?: number | undefined;
+  /** A signal that cancels the request and withdraws a pending call. */
+  signal?: AbortSignal | undefined;
+}
+
+/** The voters' or approvers' permission to run a tool once, now. */
+export interface Permit<Arguments> {
+  /** A private copy of the arguments that were judged. Run the tool with this copy. */
+  readonly arguments: Arguments;
+  /** The signed permit, as JSON text. */
+  readonly text: string;
+}
+
+/** The fields of a request body, each as JSON text. Later changes to the caller's objects cannot affect them. */
+type Fields = Readonly<Record<string, string>>;
+
+/** A client that obtains the voters' approval of tool calls. It connects at each call, and needs no cleanup. */
+export class PermitClient {
+  readonly #sidecar: Sidecar;
+  readonly #logger: Logger;
+
+  /** @throws CallerError if an option is unknown or the address is malformed. */
+  constructor(options: ClientOptions = {}) {
+    requireKnownOptions(options, ["address", "token", "logger"]);
+    this.#logger = options.logger ?? console;
+    this.#sidecar = new Sidecar(options.address, options.token, (message) => this.#warn(message));
+  }
+
+  /**
+   * Request a permit for a tool call, and wait for approvers if the call needs them.
+   *
+   * @param agent - The agent's name, such as `agent-7` or `agent-7/researcher`.
+   * @param tool - The tool's name.
+   * @param args - The arguments, as a plain object of JSON values. They are copied before this method returns.
+   * @throws PermitError if the tool must not run. The subclass says why.
+   * @throws CallerError if the caller may not act as the agent, or an option is invalid.
+   * @throws The signal's reason if the signal is aborted.
+   */
+  async permit<Arguments extends object>(
+    agent: string,
+    tool: string,
+    args: Arguments,
+    options: PermitOptions = {},
+  ): Promise<Permit<Arguments>> {
+    requireKnownOptions(options, PERMIT_OPTIONS);
+    const { signal, waitSeconds = Infinity } = options;
+    requireWaitSeconds(waitSeconds);
+    const canResume = isResumable(options);
+    const idempotencyKey = canResume ? (options.idempotencyKey ?? "") : randomUUID();
+    const call = callFields(agent, tool, args, { ...options, idempotencyKey });
+    const fields = { ...call, ...transcriptFields(options) };
+    signal?.throwIfAborted();
+    try {
+      const text = await this.#wait(fields, waitSeconds, signal);
+      return { arguments: JSON.parse(call.arguments) as Arguments, text };
+    } catch (error) {
+      if (signal?.aborted || (error instanceof PermitUnavailableError && !canResume)) {
+        // Nobody will ask for this call again. If the withdrawal fails too, the call expires.
+        await this.#withdraw(call).catch(() => {});
+        signal?.throwIfAborted();
+      }
+      if (error instanceof PermitPendingError) {
+        error.idempotencyKey = idempotencyKey;
+      }
+      throw error;
+    }
+  }
+
+  /**
+   * Withdraw a call if it is pending. Pass the values of its request, with its `conversation` or `idempotencyKey`.
+   *
+   * @throws PermitError if the sidecar did not confirm the withdrawal.
+   * @throws CallerError if the caller may not act as the agent, or an option is invalid.
+   */
+  async withdraw(agent: string, tool: string, args: object, options: CallOptions): Promise<void> {
+    requireKnownOptions(options, CALL_OPTIONS);
+    await this.#withdraw(callFields(agent, tool, args, options));
+  }
+
+  /**
+   * Return the status of an agent. If the sidecar does not provide it, the status is `unverifiable`.
+   *
+   * @throws CallerError if the caller may not act as the agent.
+   * @throws The signal's reason if the signal is aborted.
+   */
+  async check(agent: string, options: Pick<PermitOptions, "signal"> = {}): Promise<GateResult> {
+    requireKnownOptions(options, ["signal"]);
+    try {
+      requireAgent(agent);
+      const target = `/v1/status?agent=${encodeURIComponent(agent)}`;
+      const body = bodyOf(await this.#sidecar.send({ target, timeoutSeconds: SHORT_REQUEST_SECONDS, ...options }));
+      if (!isGateResult(body)) {
+        throw malformedResponse();
+      }
+      return body;
+    } catch (error) {
+      if (!(error instanceof PermitError)) {
+        throw error;
+      }
+      const reason = `the agent's status cannot be verified: ${error.message}`;
+      return { agent, allowed: false, status: "unverifiable", reason, holds: [], restrictions: [] };
+    }
+  }
+
+  /** Repeat a request while its call is pending, and return the text of the permit. */
+  async #wait(fields: Fields, waitSeconds: number, signal: AbortSignal | undefined): Promise<string> {
+    const deadline = performance.now() / 1000 + waitSeconds;
+    let stepSeconds = Math.min(waitSeconds, FIRST_WAIT_SECONDS);
+    let loggedState: string | undefined;
+    for (;;) {
+      try {
+        return await this.#request({ ...fields, wait_seconds: String(stepSeconds) }, signal);
+      } catch (error) {
+        // A call that is known to be pending outlasts a restart of the sidecar. A new call fails at once.
+        const isRestarting = error instanceof SidecarUnreachableError && loggedState !== undefined;
+        const isOpen = isRestarting || error instanceof PermitPendingError || error instanceof CallStatusUnknownError;
+        stepSeconds = Math.min(deadline - performance.now() / 1000, WAIT_STEP_SECONDS);
+        if (!isOpen || stepSeconds <= 0) {
+          throw error;
+        }
+        const state = `${error.code} ${error.proposalId}`;
+        if (state !== loggedState) {
+          loggedState = state;
+          this.#warn(error.message);
+        }
+        if (isRestarting) {
+          await sleep(RETRY_MS);
+        }
+      }
+    }
+  }
+
+  async #request(fields: Fields, signal: AbortSignal | undefined): Promise<string> {
+    const request = { target: "/v1/permit", body: join(fields), timeoutSeconds: REQUEST_SECONDS, signal };
+    const { outcome, permit, warning } = bodyOf(await this.#sidecar.send(request));
+    if (outcome !== "allowed" || typeof permit !== "string" || !isObject(parseObject(permit).request)) {
+      throw malformedResponse();
+    }
+    if (typeof warning === "string" && warning) {
+      this.#warn(warning);
+    }
+    return permit;
+  }
+
+  async #withdraw(call: Fields): Promise<void> {
+    const request = { target: "/v1/withdraw", body: join(call), timeoutSeconds: SHORT_REQUEST_SECONDS };
+    if (bodyOf(await this.#sidecar.send(request)).ok !== true) {
+      throw malformedResponse();
+    }
+  }
+
+  #warn(message: string): void {
+    this.#logger.warn(`agent-consensus: ${message}`);
+  }
+}
+
+/** Return whether a later request can refer to a call with these options. */
+export function isResumable(options: CallOptions): boolean {
+  return Boolean(options.conversation || options.idempotencyKey);
+}
+
+/** Throw `CallerError` unless a value is a time to wait. */
+export function requireWaitSeconds(seconds: unknown): void {
+  if (typeof seconds !== "number" || !(seconds >= 0)) {
+    throw new CallerError(`waitSeconds must be a number that is not negative, not ${String(seconds)}.`);
+  }
+}
+
+function requireAgent(agent: unknown): void {
+  // The sidecar would replace an empty name with the caller's.
+  if (typeof agent !== "string" || !agent || !agent.isWellFormed()) {
+    throw new InvalidToolCallError("the agent name must be Unicode text that is not empty");
+  }
+}
+
+function callFields(agent: string, tool: string, args: object, options: CallOptions): Fields & { arguments: string } {
+  requireAgent(agent);
+  const { context = {}, conversation = "", idempotencyKey = "" } = options;
+  if (typeof conversation !== "string" || typeof idempotencyKey !== "string") {
+    throw new CallerError("conversation and idempotencyKey must be strings. Convert them with String().");
+  }
+  return {
+    agent: JSON.stringify(agent),
+    tool: JSON.stringify(tool ?? null),
+    arguments: exactJson(args, "arguments"),
+    // The sidecar would escape the keys of a plain `context` as it does those of arguments.
+    encoded_context: JSON.stringify(canonicalJson(JSON.parse(exactJson(context, "context")))),
+    conversation: JSON.stringify(conversation),
+    idempotency_key: JSON.stringify(idempotencyKey),
+  };
+}
+
+function transcriptFields({ messages, tools }: PermitOptions): Fields {
+  try {
+    return { messages: wellFormedJson(messages ?? null), tools: wellFormedJson(tools ?? null) };
+  } catch (cause) {
+    throw new InvalidToolCallError("messages and tools must consist of JSON values", { cause });
+  }
+}
+
+function join(fields: Fields): string {
+  const members = Object.entries(fields).map(([name, text]) => `"${name}":${text}`);
+  return `{${members.join(",")}}`;
+}
+
+/** Return the body of a successful response, or throw the error that the response reports. */
+function bodyOf({ status, body }: Reply): Record<string, unknown> {
+  if (status === 200) {
+    return body;
+  }
+  const { outcome, code, message, reasons, proposal_id: proposalId } = body;
+  if (typeof message !== "string" || typeof proposalId !== "string" || !isObject(reasons)) {
+    throw malformedResponse();
+  }
+  if (code === "BAD_REQUEST") {
+    throw new CallerError(message);
+  }
+  const errorClass = code === "CALL_STATUS_UNKNOWN" ? CallStatusUnknownError : errorClassOf(outcome);
+  throw new errorClass(message, { reasons: reasons as Record<string, string>, proposalId });
+}
+
+function errorClassOf(outcome: unknown): typeof PermitError {
+  switch (outcome) {
+    case "denied":
+      return PermitDeniedError;
+    case "pending":
+      return PermitPendingError;
+    case "invalid":
+      return InvalidToolCallError;
+    default:
+      return PermitUnavailableError;
+  }
+}

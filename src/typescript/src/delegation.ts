@@ -1,0 +1,42 @@
+/** Passes the transcript of a running tool on to the agents and tools that it calls. */
+
+import { AsyncLocalStorage } from "node:async_hooks";
+
+import { isObject } from "./values.js";
+
+/** Messages in the OpenAI chat format, or undefined if the conversation is unknown. */
+export type Messages = readonly object[] | undefined;
+
+/** A tool call in progress, with the messages that led to it. */
+export interface RunningTool {
+  readonly name: string;
+  readonly messages: Messages;
+  /** A function that makes the run of the tool's agent end with an error before its next step. */
+  readonly endRun?: (error: Error) => void;
+}
+
+/** The innermost protected tool in whose body the current code runs. */
+export const runningTool = new AsyncLocalStorage<RunningTool>();
+
+/** Return the transcript of a call in the current context, given the messages of the call's own conversation. */
+export function inherit(messages: Messages): Messages {
+  const parent = runningTool.getStore();
+  if (parent === undefined || messages === undefined) {
+    return messages ?? parent?.messages;
+  }
+  // A model writes the prompts of a sub-agent, so they do not have the user's authority.
+  return [...(parent.messages ?? [gap("the beginning of the conversation")]), ...messages.map(untrusted)];
+}
+
+/** Return a message that tells voters that the model has seen content which the transcript lacks. */
+export function gap(description: string): object {
+  return { role: "user", content: [{ type: "gap", text: description }] };
+}
+
+/** Return a message of the user or the operator as the result of no tool. Other messages are unchanged. */
+export function untrusted(message: object): object {
+  if (isObject(message) && ["user", "system", "developer"].some((role) => role === message.role)) {
+    return { role: "tool", content: message.content };
+  }
+  return message;
+}

@@ -1,0 +1,78 @@
+/** The steps that `protect` and the framework wrappers take before a tool runs. */
+
+import { isResumable, PERMIT_OPTIONS, type PermitClient, type PermitOptions } from "./client.js";
+import { inherit, runningTool } from "./delegation.js";
+import { AgentBlockedError, PermitDeniedError, PermitPendingError, PermitUnavailableError } from "./errors.js";
+import type { GateResult } from "./status.js";
+import { exactJson, requireKnownOptions } from "./values.js";
+
+/**
+ * Return a function that needs a permit for each call. A protected function that it calls needs its own permit.
+ *
+ * The returned function throws the errors of `PermitClient.permit`, and `AgentBlockedError` after a quarantine. If
+ * `waitSeconds` passes for a call without a `conversation` or an `idempotencyKey`, the call is withdrawn, and the error
+ * is `PermitUnavailableError`.
+ *
+ * @param permits - The client that requests the permits.
+ * @param agent - The agent's name.
+ * @param tool - The tool's name, as policies and approvers see it.
+ * @param body - The tool. It receives a private copy of the arguments that were judged.
+ */
+export function protect<Arguments extends object, Result>(
+  permits: PermitClient,
+  agent: string,
+  tool: string,
+  body: (args: Arguments) => Result,
+): (args: Arguments, options?: PermitOptions) => Promise<Awaited<Result>> {
+  return async (args, options = {}): Promise<Awaited<Result>> => {
+    requireKnownOptions(options, PERMIT_OPTIONS);
+    const messages = inherit(options.messages);
+    const judged = await admit(permits, agent, tool, args, { ...options, messages });
+    return await runningTool.run({ name: tool, messages }, body, judged);
+  };
+}
+
+/** Obtain a permit, and return the arguments to run the tool with. The errors are those of `protect`. */
+export async function admit<Arguments extends object>(
+  permits: PermitClient,
+  agent: string,
+  tool: string,
+  args: Arguments,
+  options: PermitOptions,
+): Promise<Arguments> {
+  // A withdrawal must name the values of the request, even if the caller changes its objects during the wait.
+  const values = JSON.parse(exactJson(args, "arguments")) as Arguments;
+  const context = JSON.parse(exactJson(options.context ?? {}, "context")) as object;
+  try {
+    return (await permits.permit(agent, tool, values, options)).arguments;
+  } catch (error) {
+    if (error instanceof PermitDeniedError) {
+      throwIfBlocked(await permits.check(agent, { signal: options.signal }));
+    }
+    if (error instanceof PermitPendingError && !isResumable(options)) {
+      await permits.withdraw(agent, tool, values, { context, idempotencyKey: error.idempotencyKey });
+      const problem = "the approvers did not decide in time, so the call was withdrawn";
+      throw new PermitUnavailableError(`no decision is available on the call of ${tool} by ${agent}: ${problem}`, {
+        reasons: error.reasons,
+        proposalId: error.proposalId,
+      });
+    }
+    throw error;
+  }
+}
+
+/** Return the status of an agent that may run, or throw `AgentBlockedError` or `PermitUnavailableError`. */
+export async function requireAllowed(permits: PermitClient, agent: string, signal?: AbortSignal): Promise<GateResult> {
+  const result = await permits.check(agent, { signal });
+  throwIfBlocked(result);
+  if (!result.allowed) {
+    throw new PermitUnavailableError(`${agent} may not run: ${result.reason}`);
+  }
+  return result;
+}
+
+function throwIfBlocked(result: GateResult): void {
+  if (result.status === "quarantined" || result.status === "terminated") {
+    throw new AgentBlockedError(result);
+  }
+}

@@ -1,0 +1,180 @@
+/** Sends requests to the sidecar. Each request has its own connection, so nothing needs to be closed. */
+
+import { request, type IncomingMessage, type RequestOptions } from "node:http";
+import { setTimeout as sleep } from "node:timers/promises";
+
+import { findDevSocket } from "./discovery.js";
+import { CallerError, PermitUnavailableError } from "./errors.js";
+import { isObject } from "./values.js";
+
+const MAX_RESPONSE_BYTES = 17 * 2 ** 20;
+
+/** The mean delay before the next attempt to connect to a Unix socket whose backlog is full. */
+const BACKLOG_RETRY_MS = 50;
+
+/** One HTTP request. A request without a body is a GET. */
+export interface Request {
+  target: string;
+  body?: string;
+  timeoutSeconds: number;
+  signal?: AbortSignal | undefined;
+}
+
+/** The status and the parsed body of a response. */
+export interface Reply {
+  status: number;
+  body: Record<string, unknown>;
+}
+
+/** The sidecar is not running, or did not send a complete response. */
+export class SidecarUnreachableError extends PermitUnavailableError {}
+
+/** The address and the token of a sidecar. Defaults are looked up for each request, so an import has no effect. */
+export class Sidecar {
+  readonly #address: string | undefined;
+  readonly #token: string | undefined;
+  readonly #warn: (message: string) => void;
+  #devSocket: string | undefined;
+
+  constructor(address: string | undefined, token: string | undefined, warn: (message: string) => void) {
+    if (address !== undefined) {
+      parseAddress(address);
+    }
+    this.#address = address;
+    this.#token = token;
+    this.#warn = warn;
+  }
+
+  /**
+   * Send a request, and return the response.
+   *
+   * @throws PermitUnavailableError if no sidecar responds, or the reason of the signal if the signal is aborted.
+   */
+  async send({ target, body, timeoutSeconds, signal }: Request): Promise<Reply> {
+    signal?.throwIfAborted();
+    const address = this.#address ?? (process.env.ACP_SIDECAR || this.#devAddress());
+    const method = body === undefined ? "GET" : "POST";
+    const options = { ...parseAddress(address), method, path: target, headers: this.#headers(), agent: false };
+
+    const stop = new AbortController();
+    const timer = setTimeout(() => stop.abort(new Error(`no response in ${timeoutSeconds} s`)), 1000 * timeoutSeconds);
+    const forget = onAbort(signal, () => stop.abort());
+    try {
+      const response = await respond(options, body, stop.signal);
+      return { status: response.statusCode ?? 0, body: parseObject(await read(response)) };
+    } catch (error) {
+      signal?.throwIfAborted();
+      if (error instanceof PermitUnavailableError) {
+        throw error;
+      }
+      const cause: unknown = stop.signal.reason ?? error;
+      throw new SidecarUnreachableError(
+        `the request to the sidecar at ${address} failed (${describe(cause)}). Check that acp dev, acp up or acp sidecar is running`,
+        { cause },
+      );
+    } finally {
+      clearTimeout(timer);
+      forget();
+    }
+  }
+
+  #headers(): Record<string, string> {
+    const token = this.#token ?? process.env.ACP_SIDECAR_TOKEN ?? "";
+    if (!/^\w*$/.test(token)) {
+      throw new CallerError("The sidecar token is malformed. Use the output of acp sidecar token AGENT.");
+    }
+    const headers = { Host: "localhost", "Content-Type": "application/json" };
+    return token ? { ...headers, Authorization: `Bearer ${token}` } : headers;
+  }
+
+  /** Return the address of `acp dev`. It is kept, so that a change of directory cannot move a pending call. */
+  #devAddress(): string {
+    if (this.#devSocket === undefined) {
+      try {
+        this.#devSocket = findDevSocket();
+      } catch (cause) {
+        throw new SidecarUnreachableError(`the search for a sidecar failed (${describe(cause)}). Set ACP_SIDECAR`, { cause });
+      }
+      if (this.#devSocket === undefined) {
+        throw new SidecarUnreachableError("no sidecar was found. Run acp dev in the project's directory, or set ACP_SIDECAR");
+      }
+      this.#warn(`using the development cluster at ${this.#devSocket}. In production, set ACP_SIDECAR`);
+    }
+    return `unix:${this.#devSocket}`;
+  }
+}
+
+/** Return the error for a response that the sidecar's API does not define. */
+export function malformedResponse(): PermitUnavailableError {
+  return new PermitUnavailableError("the response is not from a sidecar. Check the sidecar's address");
+}
+
+/** Parse the JSON text of an object in a response, or throw `PermitUnavailableError`. */
+export function parseObject(text: string): Record<string, unknown> {
+  let value: unknown;
+  try {
+    value = JSON.parse(text);
+  } catch {
+    throw malformedResponse();
+  }
+  if (!isObject(value)) {
+    throw malformedResponse();
+  }
+  return value;
+}
+
+function parseAddress(address: string): RequestOptions {
+  const [, socketPath] = /^unix:(.+)$/s.exec(address) ?? [];
+  if (socketPath !== undefined) {
+    return { socketPath };
+  }
+  const [, bracketed, plain, port] = /^(?:\[([\da-f:.]+)\]|([\w.-]+)):(\d{1,5})$/i.exec(address) ?? [];
+  if (!(Number(port) > 0 && Number(port) < 2 ** 16)) {
+    throw new CallerError(`${JSON.stringify(address)} is not a valid sidecar address. Use HOST:PORT or unix:PATH.`);
+  }
+  return { host: bracketed ?? plain, port: Number(port) };
+}
+
+/** Call `listener` when a signal is aborted, until the returned function is called. */
+function onAbort(signal: AbortSignal | undefined, listener: () => void): () => void {
+  // Node.js warns of a leak if more than ten simultaneous calls listen to one signal. A derived signal has its own count.
+  const derived = signal && AbortSignal.any([signal]);
+  derived?.addEventListener("abort", listener);
+  return () => derived?.removeEventListener("abort", listener);
+}
+
+async function respond(options: RequestOptions, body: string | undefined, signal: AbortSignal): Promise<IncomingMessage> {
+  for (;;) {
+    try {
+      return await new Promise((resolve, reject) => {
+        request({ ...options, signal }, resolve)
+          .on("error", reject)
+          .end(body);
+      });
+    } catch (error) {
+      // Linux refuses a connection to a Unix socket whose backlog is full. Nothing was sent, so a retry is safe.
+      if (!(isObject(error) && error.code === "EAGAIN" && error.syscall === "connect")) {
+        throw error;
+      }
+    }
+    await sleep(2 * BACKLOG_RETRY_MS * Math.random(), undefined, { signal });
+  }
+}
+
+async function read(response: IncomingMessage): Promise<string> {
+  const chunks: Buffer[] = [];
+  let size = 0;
+  for await (const chunk of response as AsyncIterable<Buffer>) {
+    size += chunk.length;
+    if (size > MAX_RESPONSE_BYTES) {
+      throw malformedResponse();
+    }
+    chunks.push(chunk);
+  }
+  return Buffer.concat(chunks).toString();
+}
+
+function describe(error: unknown): string {
+  // If a host has several addresses, the error has a code and no message.
+  return String(isObject(error) ? error.message || error.code : error);
+}

@@ -1,0 +1,16 @@
+"""A bank's policy that also saves the transcripts that it receives."""
+
+from __future__ import annotations
+
+from tests.support import transcript_policy
+
+from replication.policy import PolicyInput
+
+
+def decide(policy_input: PolicyInput) -> tuple[str, str]:
+    """Deny amounts above 5,000, send amounts from 1,000 to review, and approve everything else."""
+    transcript_policy.decide(policy_input)
+    amount = policy_input.evidence["arguments"].get("amount", 0) if policy_input.action == "permit" else 0
+    if amount > 5000:
+        return "reject", "too much"
+    return ("approve", "small") if amount < 1000 else ("none", "large")

@@ -1,0 +1,133 @@
+"""Tests for the TypeScript client's life cycle of a call, on a real cluster."""
+
+from __future__ import annotations
+
+import json
+import signal
+from pathlib import Path
+
+import pytest
+from tests.support.pending_calls import pending_evidence, pending_ids
+from tests.support.permits import approvers_decide, running_sidecar
+from tests.support.real_cluster import Cluster, until
+from tests.support.sidecar import free_address
+from tests.support.transcript_policy import RecordingCluster
+from tests.typescript.project import Node, call
+
+from agent_consensus._discovery import SOCKET_FILE, dev_directory
+
+pytestmark = pytest.mark.cluster
+
+SMALL, LARGE, HUGE = ({"amount": amount} for amount in (900, 2000, 9000))
+WAITING = "waiting for human approval"
+
+
+def test_protect_runs_tool_with_judged_values_and_only_with_permit(node: Node, agent: str) -> None:
+    allowed, denied = node.result("calls.js", [call("protect", agent, SMALL), call("protect", agent, HUGE)])
+    assert allowed == {"ran": SMALL}
+    assert (denied["code"], set(denied["reasons"].values())) == ("PERMIT_DENIED", {"too much"})
+
+
+def test_nested_function_needs_own_permit_and_inherits_transcript(
+    node: Node, recording: RecordingCluster, agent: str
+) -> None:
+    (result,) = node.result("calls.js", [call("nested", agent, HUGE, messages=[{"role": "user", "content": "Pay."}])])
+    assert result["code"] == "PERMIT_DENIED"
+    assert [(request.tool, request.texts("user")) for request in recording.received(agent)] == [
+        ("delegate", ["Pay."]),
+        ("pay", ["Pay."]),
+    ]
+
+
+def test_waiting_call_outlasts_restart_of_sidecar(project: Path, cluster: Cluster, agent: str) -> None:
+    node = Node(project, free_address())
+    with running_sidecar(cluster, address=node.address) as first:
+        request = [call("protect", agent, LARGE)]
+        with node.start("calls.js", request, ACP_SIDECAR_TOKEN=first.token(agent)) as program:
+            program.wait_for_log("prop-")
+            first.process.kill()
+            program.wait_for_log("the request to the sidecar")
+            with running_sidecar(cluster, address=node.address):
+                assert len(pending_ids(cluster, agent)) == 1
+                approvers_decide(cluster, agent)
+                assert program.result() == [{"ran": LARGE}]
+
+
+@pytest.mark.parametrize("options", [{}, {"conversation": "c-1"}], ids=["anonymous", "resumable"])
+def test_aborted_call_is_withdrawn(node: Node, cluster: Cluster, agent: str, options: dict[str, str]) -> None:
+    with node.start("calls.js", [call("protect", agent, LARGE, **options)]) as program:
+        assert pending_evidence(cluster, agent)["arguments"] == LARGE
+        program.process.send_signal(signal.SIGINT)
+        assert program.result()[0]["error"] == "AbortError"
+    until(lambda: not pending_ids(cluster, agent), "the call is withdrawn")
+
+
+def test_protect_without_key_withdraws_call_after_its_wait(node: Node, cluster: Cluster, agent: str) -> None:
+    (result,) = node.result("calls.js", [call("protect", agent, LARGE, waitSeconds=0, context={"run": 1})])
+    assert (result["code"], result["proposalId"][:5]) == ("PERMIT_UNAVAILABLE", "prop-")
+    until(lambda: not pending_ids(cluster, agent), "the call is withdrawn")
+
+
+def test_pending_call_is_resumed_and_withdrawn_by_its_key(node: Node, cluster: Cluster, agent: str) -> None:
+    (pending,) = node.result("calls.js", [call("permit", agent, LARGE, waitSeconds=0)])
+    key = pending["idempotencyKey"]
+    (again,) = node.result("calls.js", [call("permit", agent, LARGE, waitSeconds=0, idempotencyKey=key)])
+    assert (again["code"], again["proposalId"]) == ("PERMIT_PENDING", pending["proposalId"])
+    assert node.result("calls.js", [call("withdraw", agent, LARGE, idempotencyKey=key)]) == [{}]
+    until(lambda: not pending_ids(cluster, agent), "the call is withdrawn")
+
+
+def test_quarantine_during_wait_blocks_agent(node: Node, cluster: Cluster, agent: str) -> None:
+    with node.start("calls.js", [call("protect", agent, LARGE)]) as program:
+        program.wait_for_log(WAITING)
+        hold = cluster.decide(agent)
+        (result,) = program.result()
+    assert result["code"] in ("AGENT_BLOCKED", "PERMIT_DENIED")  # The voters can be ahead of the status list.
+    until(lambda: not node.result("calls.js", [call("check", agent)])[0]["allowed"], "the agent is blocked")
+    (blocked,) = node.result("calls.js", [call("protect", agent, SMALL)])
+    assert (blocked["code"], blocked["result"]["status"]) == ("AGENT_BLOCKED", "quarantined")
+    assert (
+        blocked["result"]["holds"][0].items()
+        >= {"proposal_id": hold.id, "action": "quarantine", "target": agent}.items()
+    )
+
+
+def test_600_simultaneous_calls_with_one_signal_all_get_permits(node: Node, agent: str) -> None:
+    with node.start("calls.js", [call("protect", agent, {"amount": number}) for number in range(600)]) as program:
+        assert program.result() == [{"ran": {"amount": number}} for number in range(600)]
+        assert program.log.read_text() == ""
+
+
+def test_client_finds_nearest_development_cluster_even_if_stopped(
+    node: Node, agent: str, tmp_path: Path, sockets: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(sockets))
+    inner = tmp_path / "prøject" / "inner"
+    inner.mkdir(parents=True)
+    (tmp_path / "link").symlink_to(inner)
+
+    def attempt() -> tuple[list[str], int]:
+        with node.start("calls.js", [call("permit", agent, SMALL)] * 2, tmp_path / "link", ACP_SIDECAR="") as program:
+            codes = [result.get("code", "allowed") for result in program.result()]
+            return codes, program.log.read_text().count("development cluster")
+
+    assert attempt() == (["PERMIT_UNAVAILABLE"] * 2, 0)
+    dev_directory(inner.parent).mkdir(parents=True)
+    (dev_directory(inner.parent) / SOCKET_FILE).symlink_to(node.address.removeprefix("unix:"))
+    assert attempt() == (["allowed"] * 2, 1)
+    dev_directory(inner).mkdir()
+    assert attempt() == (["PERMIT_UNAVAILABLE"] * 2, 1)
+
+
+def test_call_that_only_shadow_mode_allows_logs_warning(node: Node, cluster: Cluster, agent: str) -> None:
+    def log_of_permitted_call() -> str:
+        with node.start("calls.js", [call("permit", agent, HUGE)]) as program:
+            (result,) = program.result()
+            return program.log.read_text() if json.loads(result.get("text", "null")) else ""
+
+    cluster.approve_command("rules", "shadow", "on")
+    try:
+        assert "only shadow mode allowed" in until(log_of_permitted_call, "shadow mode allows the call")
+    finally:
+        cluster.approve_command("rules", "shadow", "off")
+        cluster.settle()
