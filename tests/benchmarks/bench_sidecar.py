@@ -6,7 +6,8 @@ Four nodes and one sidecar run on this machine. A well-behaved agent requests on
 connection. Each round measures that agent on an idle sidecar and then during a flood from another process, so that both
 measurements see the same background load. The target is a ratio of the medians of at most five, without failures.
 
-The benchmark starts with the rate of a lone busy agent, which the isolation must not throttle.
+The benchmark first counts the failures among 600 simultaneous calls of one agent. It then measures the rate of a lone
+busy agent, which the isolation must not throttle.
 
 The `policy-` floods are expensive for the policy. They run on a second cluster, whose policy is the example for coding
 agents. With `--python`, that cluster has a Python policy of about the same cost instead.
@@ -33,7 +34,9 @@ from typing import NamedTuple
 
 from tests.support.permits import RunningSidecar, bank_cluster, running_sidecar
 from tests.support.real_cluster import Cluster, provisioned_cluster
+from tests.support.sidecar import BURST_CALLS, burst_of_tasks, burst_of_threads
 
+from agent_consensus import PermitClient
 from replication._util.addresses import split_address
 from replication._util.listener import connection_limit
 from replication.policy.engine import PolicyInput
@@ -202,6 +205,16 @@ def measure(sidecar: RunningSidecar, name: str, body: str, rounds: int, seconds:
     )
 
 
+def measure_bursts(cluster: Cluster) -> None:
+    with running_sidecar(cluster) as sidecar:
+        permits = PermitClient(sidecar.address, sidecar.token("alice"))
+        for name, burst in (("threads", burst_of_threads), ("asyncio", burst_of_tasks)):
+            started = time.monotonic()
+            failures = len(burst(permits, "alice", "pay", {"amount": 1}))
+            seconds = time.monotonic() - started
+            print(f"{name}: {failures} of {BURST_CALLS} simultaneous calls failed, in {seconds:.1f} s", flush=True)
+
+
 def measure_all(cluster: Cluster, lone_flood: str, floods: list[str], body: str, options: argparse.Namespace) -> None:
     with running_sidecar(cluster) as sidecar:
         with flooding(sidecar, lone_flood, "alice") as rates:
@@ -225,6 +238,7 @@ def main() -> None:
     policy_floods = [name for name in options.floods if name.startswith("policy-")]
     if other_floods := [name for name in options.floods if name not in policy_floods]:
         with tempfile.TemporaryDirectory() as directory, bank_cluster(Path(directory)) as cluster:
+            measure_bursts(cluster)
             measure_all(cluster, "small", other_floods, PAYMENT, options)
     if policy_floods:
         policy = PolicySettings(PolicyKind.CEL, str(CODING_POLICY))

@@ -30,6 +30,7 @@ class Reader:
     def __init__(self, clone: Path, terminals: ExitStack) -> None:
         self._clone = clone
         self._terminals = terminals
+        self.exports: dict[str, str] = {}
         self.blocks = [(language, code) for language, code in code_blocks(TUTORIAL) if language != "py"]
 
     def take(self, language: str) -> str:
@@ -41,7 +42,7 @@ class Reader:
     def start(self) -> tuple[subprocess.Popen[bytes], Path]:
         """Start the next commands in a new terminal, and return the process and the file with its output."""
         screen = self._clone / f"terminal-{len(self.blocks)}.txt"
-        environment = user_environment()
+        environment = user_environment() | self.exports
         environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
         with screen.open("wb") as file:
             command = ["bash", "-e", "-c", self.take("bash").strip()]
@@ -122,6 +123,7 @@ def test_tutorial_followed_as_written_approves_call_with_one_sign_in_and_one_cli
     expect_on_page(page, "Agents", "support-bot", "quarantined", "5 calls denied in 10 min")
     reader.run()
     expect_on_page(page, "Activity", "send_email", "denied", "egress")
+    reader.exports["ACP_DIR"] = re.findall(r"export ACP_DIR=(\S+)", dev_screen.read_text())[0]
     reader.run()
     expect_on_page(page, "Cluster", "not active")
     reader.run()

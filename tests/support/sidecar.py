@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import socket
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from http.client import HTTPMessage, HTTPResponse
 from pathlib import Path
@@ -15,10 +18,13 @@ from typing import Any, NamedTuple
 from tests.support.nginx import running
 from tests.support.real_cluster import WAIT_SECONDS, until
 
+from agent_consensus import PermitClient
 from replication._util.addresses import split_address
 from replication.admin.addresses import pick_free_ports
 
 EXAMPLES = Path(__file__).parents[2] / "deploy" / "examples"
+
+BURST_CALLS = 600
 
 GATE_ONLY = ("--gate-only", "--follow", "http://127.0.0.1:1")
 """The options for a sidecar without a cluster, which uses the status list that is already in its directory."""
@@ -82,6 +88,29 @@ def exchange(address: str, request: bytes) -> Reply:
 def ask(address: str, target: str, body: object = None, *lines: str, **options: str) -> Reply:
     """Send one request on a new connection."""
     return exchange(address, http_request(target, body, *lines, **options))
+
+
+def burst_of_threads(permits: PermitClient, *call: Any, **options: Any) -> list[BaseException]:
+    """Request `BURST_CALLS` permits at once, each in its own thread, and return the errors."""
+    start = threading.Barrier(BURST_CALLS)
+
+    def request() -> None:
+        start.wait(WAIT_SECONDS)
+        permits.permit(*call, wait=False, **options)
+
+    with ThreadPoolExecutor(BURST_CALLS) as pool:
+        requests = [pool.submit(request) for _ in range(BURST_CALLS)]
+    return [error for finished in requests if (error := finished.exception()) is not None]
+
+
+def burst_of_tasks(permits: PermitClient, *call: Any, **options: Any) -> list[BaseException]:
+    """Request `BURST_CALLS` permits at once on one event loop, and return the errors."""
+
+    async def request_all() -> list[Any]:
+        requests = (permits.apermit(*call, wait=False, **options) for _ in range(BURST_CALLS))
+        return await asyncio.gather(*requests, return_exceptions=True)
+
+    return [result for result in asyncio.run(request_all()) if isinstance(result, BaseException)]
 
 
 def gateway_example(name: str, addresses: Mapping[str, str]) -> str:

@@ -3,25 +3,28 @@
 from __future__ import annotations
 
 import fcntl
+import json
 import os
 import pty
 import re
-import shutil
+import resource
 import signal
 import socket
 import stat
 import subprocess
 import termios
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import NoReturn
 
 import httpx2 as httpx
 import pytest
 from tests.support.dev_cluster import WAIT_SECONDS, DevCluster, dev_cluster, dev_process, until, user_environment
+from tests.support.sidecar import burst_of_tasks, burst_of_threads
 
 from agent_consensus import PermitClient
+from agent_consensus._discovery import dev_directory
 from replication.admin.local_cluster import ACP
 from replication.cli.main import ExitCode
 
@@ -53,6 +56,21 @@ def sign_in(link: str) -> int:
         return browser.post(target, data={"link": url.params["link"]}).status_code
 
 
+def client_with_token(dev: DevCluster, agent: str) -> PermitClient:
+    return PermitClient(f"unix:{dev.project}/tokens.sock", dev.acp("sidecar", "token", agent).stdout.strip())
+
+
+@contextmanager
+def usual_open_file_limit() -> Iterator[None]:
+    """Give this process, and the processes that it starts, the soft limit of most Linux systems."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (1024, hard))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
 @pytest.fixture(autouse=True)
 def kill_survivors(tmp_path: Path) -> Iterator[None]:
     """Kill the processes that a failed test has left in its own directory."""
@@ -69,7 +87,12 @@ def dev(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevCluster]:
     browser = project / "browser"
     browser.write_text('#!/bin/sh\necho "$@" > opened.tmp && mv opened.tmp opened\n')
     browser.chmod(0o700)
-    with dev_cluster(project, "--open", "--listen", "unix:tokens.sock", BROWSER=str(browser)) as cluster:
+    with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
+        # The path of the sidecar's socket is too long for a socket address.
+        patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state") / ("deep" * 25)))
+        with usual_open_file_limit():
+            options = ("--open", "--listen", "unix:tokens.sock")
+            cluster = stack.enter_context(dev_cluster(project, *options, BROWSER=str(browser)))
         yield cluster
 
 
@@ -89,24 +112,44 @@ def test_dev_enter_key_replaces_link(dev: DevCluster) -> None:
 
 
 def test_dev_default_directory_is_found_by_other_commands(dev: DevCluster) -> None:
-    assert dev.directory == dev.project / ".acp"
+    assert dev.directory == dev_directory(dev.project)
     assert "node-4" in dev.acp("status").stdout
 
 
-def test_dev_sidecar_permits_calls_at_both_addresses(dev: DevCluster) -> None:
-    token = dev.acp("sidecar", "token", "agent-7", "--dir", ".acp").stdout.strip()
-    callers = [("agent", dev.started["sidecar"], None), ("agent-7", f"unix:{dev.project}/tokens.sock", token)]
-    for agent, address, secret in callers:
-        with PermitClient.from_sidecar(address, secret) as permits:
-            assert permits.permit(agent, "get_time", {}, messages=REQUEST, wait=False).arguments == {}
+def test_dev_sidecar_permits_calls_at_both_addresses(dev: DevCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(dev.project)
+    monkeypatch.delenv("ACP_SIDECAR", raising=False)
+    for agent, permits in (("agent-8", PermitClient()), ("agent-7", client_with_token(dev, "agent-7"))):
+        assert permits.permit(agent, "get_time", {}, messages=REQUEST, wait=False).arguments == {}
 
 
-def test_dev_directory_in_repository_is_ignored_by_git(dev: DevCluster, not_run: Callable[[str], NoReturn]) -> None:
-    git = shutil.which("git") or not_run("git not found")
-    subprocess.run([git, "init", "-q"], cwd=dev.project, check=True)
-    untracked = subprocess.check_output([git, "status", "--porcelain", "-uall"], cwd=dev.project, text=True)
-    assert "dev.log" in untracked
-    assert ".acp" not in untracked
+@pytest.mark.parametrize(("burst", "has_neighbor"), [(burst_of_threads, False), (burst_of_tasks, True)])
+def test_dev_sidecar_permits_600_simultaneous_calls(
+    dev: DevCluster, burst: Callable[..., list[BaseException]], has_neighbor: bool
+) -> None:
+    neighbor = client_with_token(dev, "neighbor")
+    with ThreadPoolExecutor(1) as pool, usual_open_file_limit():
+        failures = pool.submit(burst, PermitClient(dev.started["sidecar"]), "busy", "get_time", {}, messages=REQUEST)
+        if has_neighbor:
+            until(lambda: neighbor.permit("neighbor", "get_time", {}, messages=REQUEST) and failures.done())
+        assert failures.result() == []
+
+
+def test_dev_keeps_no_file_in_the_project(dev: DevCluster) -> None:
+    own_files = {"browser", "dev.log", "opened", "opened.tmp", "tokens.sock"}
+    assert {file.name for file in dev.project.iterdir()} <= own_files
+
+
+def test_dev_socket_serves_a_hook_under_the_name_of_its_coding_agent(dev: DevCluster) -> None:
+    printed = dev.acp("sidecar", "hook", "claude-code", "--sidecar", dev.started["sidecar"], "--json").stdout
+    command = json.loads(printed)["hooks"]["PreToolUse"][0]["hooks"][0]["command"]
+    event = {"hook_event_name": "PreToolUse", "session_id": "s", "cwd": str(dev.project), "tool_name": "Read"}
+    event_text = json.dumps(event | {"tool_input": {"file_path": str(dev.directory / "clients" / "admin.key")}})
+    environment = user_environment() | {"CLAUDE_PROJECT_DIR": str(dev.project)}
+    hook = subprocess.run(
+        ["sh", "-c", command], input=event_text, env=environment, capture_output=True, text=True, check=False
+    )
+    assert (hook.returncode, "claude-code may not call Read" in hook.stderr) == (2, True), hook.stderr
 
 
 def test_dev_second_run_in_same_directory_is_refused(dev: DevCluster) -> None:
@@ -134,13 +177,13 @@ def test_dev_after_sigkill_leaves_no_process_and_restarts_same_cluster(tmp_path:
 def test_dev_signal_during_startup_leaves_no_process_or_partial_cluster(
     tmp_path: Path, stage: str, number: signal.Signals
 ) -> None:
-    directory = tmp_path / ".acp"
+    directory = dev_directory(tmp_path)
     with dev_process(tmp_path) as process:
         until((directory / stage).exists)
         process.send_signal(number)
         assert process.wait(WAIT_SECONDS) in (ExitCode.INTERRUPTED, ExitCode.OK)
     until(lambda: not processes_in(tmp_path))
-    assert not directory.exists() or all((directory / name).exists() for name in (".gitignore", "node-4/config.toml"))
+    assert not directory.exists() or (directory / "node-4/config.toml").exists()
 
 
 def test_dev_port_in_use_fails_and_leaves_no_process(tmp_path: Path) -> None:
@@ -153,8 +196,7 @@ def test_dev_port_in_use_fails_and_leaves_no_process(tmp_path: Path) -> None:
 
 
 def test_dev_in_ssh_terminal_prints_warning_and_forwarding_and_stops_on_ctrl_c(tmp_path: Path) -> None:
-    project = tmp_path / ("deep" * 25)  # The absolute paths of all sockets are too long.
-    project.mkdir()
+    state = tmp_path / ("deep" * 25)  # The absolute paths of all sockets are too long.
     keyboard, terminal = pty.openpty()
     screen = bytearray()
 
@@ -164,8 +206,8 @@ def test_dev_in_ssh_terminal_prints_warning_and_forwarding_and_stops_on_ctrl_c(t
 
     with subprocess.Popen(
         [*ACP, "dev"],
-        cwd=project,
-        env=user_environment() | {"SSH_CONNECTION": "192.0.2.1 50000 192.0.2.2 22"},
+        cwd=tmp_path,
+        env=user_environment() | {"SSH_CONNECTION": "192.0.2.1 50000 192.0.2.2 22", "XDG_STATE_HOME": str(state)},
         stdin=terminal,
         stdout=terminal,
         stderr=terminal,

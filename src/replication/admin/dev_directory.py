@@ -13,9 +13,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from replication._util.files import write_file
 from replication._util.shell import shell_quote
-from replication.admin.known_clusters import is_known, is_private
+from replication.admin.known_clusters import is_private
 from replication.admin.local_cluster import running_pid
 from replication.admin.provision import list_process_dirs
 from replication.errors import CallerError, OperatorError
@@ -24,21 +23,14 @@ from replication.verify.genesis_file import load_genesis
 CLUSTER_NAME: Final = "acp-dev"
 """The name of every development cluster."""
 
-DEFAULT_DIRECTORY: Final = Path(".acp")
-"""Commands find a cluster directly below the working directory, and the monitor protects directories of this name."""
-
 
 @contextmanager
-def claim(directory: Path, *, is_explicit: bool = False) -> Iterator[None]:
+def claim(directory: Path) -> Iterator[None]:
     """Lock a directory for one run of `acp dev`. A missing directory is created, and is removed if it stays empty.
-
-    Args:
-        directory: The cluster directory.
-        is_explicit: Whether the user named the directory. Otherwise, an existing cluster must be known to the user.
 
     Raises:
         CallerError: The directory is in use, or contains anything other than a development cluster.
-        OperatorError: Other users can access the development cluster, or the cluster is neither named nor known.
+        OperatorError: Other users can access the development cluster.
     """
     is_new = not directory.exists()
     if is_new:
@@ -47,7 +39,7 @@ def claim(directory: Path, *, is_explicit: bool = False) -> Iterator[None]:
     try:
         _lock(descriptor, directory)
         try:
-            _require_usable(directory, is_explicit)
+            _require_usable(directory)
             yield
         finally:
             if is_new:
@@ -55,12 +47,6 @@ def claim(directory: Path, *, is_explicit: bool = False) -> Iterator[None]:
                     directory.rmdir()
     finally:
         os.close(descriptor)
-
-
-def exclude_from_git(directory: Path) -> None:
-    """Make Git ignore the keys and all other files of a cluster, in any repository that contains the directory."""
-    if (directory / "genesis.json").exists():
-        write_file(directory / ".gitignore", b"# This directory contains private keys.\n*\n")
 
 
 def _lock(descriptor: int, directory: Path) -> None:
@@ -73,7 +59,7 @@ def _lock(descriptor: int, directory: Path) -> None:
         ) from None
 
 
-def _require_usable(directory: Path, is_explicit: bool) -> None:
+def _require_usable(directory: Path) -> None:
     if not any(directory.iterdir()):
         directory.chmod(0o700)
         return
@@ -89,12 +75,6 @@ def _require_usable(directory: Path, is_explicit: bool) -> None:
         raise OperatorError(
             f"{directory} is not private to you, so it may have come from another user or from a repository. Delete "
             f"it. If you trust its contents, own it and run: chmod 700 {shell_quote(directory)}"
-        )
-    if not (is_explicit or is_known(directory)):
-        raise OperatorError(
-            f"You have not used the cluster in {directory} at this path before, so it may have come from a repository "
-            "or an archive. Its policy can run code. Delete the directory. If you trust its contents, run: "
-            f"acp dev --dir {shell_quote(directory)}"
         )
     if any(running_pid(process_dir) is not None for process_dir in list_process_dirs(directory)):
         raise CallerError(

@@ -13,9 +13,10 @@ import stat
 from contextlib import suppress
 from pathlib import Path
 
+from agent_consensus._discovery import state_directory
 from replication._util.files import read_file, write_private
 from replication._util.limits import MAX_GENESIS_BYTES
-from replication.errors import OperatorError
+from replication.errors import CallerError, OperatorError
 
 
 def remember(directory: Path) -> None:
@@ -23,7 +24,7 @@ def remember(directory: Path) -> None:
 
     If the list cannot be written, as in a container without a home directory, later commands ask for --dir.
     """
-    with suppress(OSError, OperatorError):
+    with suppress(OSError, CallerError, OperatorError):
         entry = _entry(directory)
         entry.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_private(entry, _genesis_digest(directory))
@@ -35,7 +36,7 @@ def is_known(directory: Path) -> bool:
         if directory.is_symlink() or not is_private(directory):
             return False
         return _entry(directory).read_bytes() == _genesis_digest(directory)
-    except (OSError, OperatorError):
+    except (OSError, CallerError, OperatorError):
         return False
 
 
@@ -47,10 +48,7 @@ def is_private(directory: Path) -> bool:
 
 def _entry(directory: Path) -> Path:
     name = hashlib.sha256(os.fsencode(directory.resolve())).hexdigest()
-    for state in (os.environ.get("XDG_STATE_HOME", ""), os.path.expanduser("~/.local/state")):  # noqa: PTH111
-        if Path(state).is_absolute():  # A relative path would let the working directory supply the list.
-            return Path(state, "acp", "clusters", name)
-    raise OperatorError("This user has no home directory. Set XDG_STATE_HOME to an absolute path.")
+    return state_directory() / "clusters" / name
 
 
 def _genesis_digest(directory: Path) -> bytes:

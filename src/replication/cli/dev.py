@@ -12,9 +12,10 @@ from typing import Annotated, Final
 
 import typer
 
+from agent_consensus._discovery import dev_directory, find_dev_directory
 from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
-from replication.admin.dev_directory import CLUSTER_NAME, DEFAULT_DIRECTORY, claim, exclude_from_git
+from replication.admin.dev_directory import CLUSTER_NAME, claim
 from replication.admin.local_cluster import LocalCluster, sidecar_address
 from replication.admin.monitor_file import MonitorOptions
 from replication.admin.provision import list_process_dirs
@@ -22,7 +23,6 @@ from replication.api.messages import ClusterStatus
 from replication.cli import sign_in, up_shadow
 from replication.cli.options import (
     ApproversOption,
-    ConnectionOptions,
     EffectsOption,
     JsonOption,
     PolicyOption,
@@ -50,7 +50,11 @@ WARNING: Final = (
 def dev(
     directory: Annotated[
         Path | None,
-        typer.Option("--dir", envvar="ACP_DIR", help="Cluster directory, which is kept between runs. Default: .acp."),
+        typer.Option(
+            "--dir",
+            envvar="ACP_DIR",
+            help="Cluster directory. Default: one for each working directory, in ~/.local/state/acp/dev.",
+        ),
     ] = None,
     policy: PolicyOption = "",
     profile: ProfileOption = None,
@@ -72,8 +76,9 @@ def dev(
     The command starts four voters with the built-in monitor, and prints a link that signs you in to the console. There,
     one click votes for all voters. Press Enter for a new link, and Ctrl-C to stop everything.
 
-    The cluster is kept in its directory, which Git ignores. Delete the directory to start over. With --json, the
-    command prints one line for each link.
+    Run the command in your project's directory. The cluster is kept between runs, outside the project. PermitClient()
+    and the commands that manage a cluster find it from that directory or below. To start over, delete the directory
+    that the command prints. With --json, the command prints one line for each link.
 
     Use this command only for development. It cannot contain an agent that runs as the same user.
 
@@ -83,18 +88,14 @@ def dev(
         acp dev --policy cel:policy.toml --port 8080 --listen 127.0.0.1:8090
     """
     _require_linux()
-    is_explicit = directory is not None
-    directory = directory or DEFAULT_DIRECTORY
+    directory = directory or dev_directory(Path())
     if open_browser:
         sign_in.require_browser()
     sidecar = sidecar_address(directory)
     parse_listeners(listen, [], None)
     monitor = MonitorOptions.read(profile, effects)
-    with interruptible(), claim(directory, is_explicit=is_explicit):
-        try:
-            prepare_cluster(directory, policy, approvers, monitor, rules, name=CLUSTER_NAME)
-        finally:
-            exclude_from_git(directory)
+    with interruptible(), claim(directory):
+        prepare_cluster(directory, policy, approvers, monitor, rules, name=CLUSTER_NAME)
         options = [] if listen is None else [f"--listen={listen}"]
         cluster = LocalCluster(list_process_dirs(directory), is_attached=True, sidecar_options=options)
         with StoppableRunner() as runner, cluster:
@@ -157,16 +158,18 @@ def _require_linux() -> None:
 
 def _describe(directory: Path, status: ClusterStatus) -> Iterator[str]:
     yield f"{pluralize(status.n, 'voter')}, the sidecar and the console are running in {directory}."
+    yield "That directory is kept between runs. To start over, stop this command and delete the directory."
     yield from up_shadow.describe_shadow_mode(directory, status)
     yield from ("", WARNING, "")
 
 
 def _next_steps(directory: Path, sidecar: str) -> Iterator[str]:
     yield "Next steps, in another terminal:"
-    selected = ConnectionOptions().with_defaults().directory
-    if "ACP_DIR" in os.environ or selected is None or selected.resolve() != directory.resolve():
-        yield f"  First, select this cluster:  export ACP_DIR={shell_quote(directory.resolve())}"
-    yield f"  Protect a Python agent:      PermitClient({sidecar!r})"
+    yield f"  Select this cluster:         export ACP_DIR={shell_quote(directory.resolve())}"
+    found = find_dev_directory(Path())
+    if "ACP_SIDECAR" in os.environ or found is None or found.resolve() != directory.resolve():
+        yield f"  Select its sidecar:          export ACP_SIDECAR={shell_quote(sidecar)}"
+    yield "  Protect a Python agent:      PermitClient()"
     yield (
         f"  Check Claude Code's calls:   acp sidecar hook claude-code --sidecar {shell_quote(sidecar)} --install "
         "--scope project"

@@ -350,7 +350,7 @@ def connection_flags(ctx: typer.Context) -> str:
 
 
 def discover_directory() -> Path | None:
-    """Return the only cluster directory at or directly below the working directory, if this user is known to trust it.
+    """Return the only cluster that belongs to the working directory, if this user is known to trust it.
 
     A node directory is never discovered.
     """
@@ -363,13 +363,17 @@ def discover_directory() -> Path | None:
 
 
 def _nearby_clusters() -> list[Path]:
-    """Return the directories at or directly below the working directory that look like a cluster directory."""
-    candidates = []
+    """Return the cluster of `acp dev` for the working directory, and the clusters at or directly below it."""
+    from agent_consensus._discovery import find_dev_directory
+
+    directories = [find_dev_directory(Path()), Path()]
     with suppress(OSError):
-        for directory in (Path(), *sorted(Path().iterdir())):
-            with suppress(OSError):  # An unreadable directory must not hide the directories after it.
-                if (directory / "genesis.json").is_file() and (directory / "clients").is_dir():
-                    candidates.append(directory)
+        directories += sorted(Path().iterdir())
+    candidates = []
+    for directory in filter(None, directories):
+        with suppress(OSError):  # An unreadable directory must not hide the directories after it.
+            if (directory / "genesis.json").is_file() and (directory / "clients").is_dir():
+                candidates.append(directory)
     return candidates
 
 
@@ -389,7 +393,7 @@ def require_directory(directory: Path | None) -> Path:
 
 
 def suggest_directory() -> str:
-    """Return a sentence for an error message that names the clusters in the working directory, or an empty string.
+    """Return a sentence for an error message that names the clusters of the working directory, or an empty string.
 
     Commands that verify or enforce decisions never select such a cluster themselves. An agent can create a cluster in
     the working directory.

@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from replication.admin import dev_directory
+from agent_consensus._discovery import dev_directory
 from replication.admin.dev_directory import CLUSTER_NAME, claim
 from replication.admin.provision import provision_cluster
 from replication.cli import dev
 from replication.cli.main import ExitCode, main
+from replication.cli.options import ConnectionOptions
 from replication.errors import UnavailableError
 
-DIRECTORY = Path(".acp")
 STARTED = ExitCode.UNAVAILABLE
 
 
@@ -29,69 +29,95 @@ def without_nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(name, raising=False)
 
 
-def contents() -> dict[Path, bytes]:
-    return {file: file.read_bytes() for file in DIRECTORY.rglob("*") if file.is_file()}
+@pytest.fixture
+def directory(tmp_path: Path) -> Path:
+    """Return the cluster directory for the working directory."""
+    return dev_directory(tmp_path)
 
 
-def test_dev_in_existing_empty_directory_makes_it_private_and_reuses_the_cluster() -> None:
-    DIRECTORY.mkdir(mode=0o755)
+def contents(directory: Path) -> dict[Path, bytes]:
+    return {file: file.read_bytes() for file in directory.rglob("*") if file.is_file()}
+
+
+def test_dev_in_existing_empty_directory_makes_it_private_and_reuses_the_cluster(directory: Path) -> None:
+    directory.mkdir(mode=0o755, parents=True)
     assert main(["dev"]) == STARTED
-    created = contents()
+    created = contents(directory)
     assert main(["dev"]) == STARTED
-    assert contents() == created
+    assert contents(directory) == created
 
 
-def test_dev_with_other_cluster_is_refused_without_changes() -> None:
-    provision_cluster(DIRECTORY, nodes=1)
-    before = contents()
+def test_dev_with_other_cluster_is_refused_without_changes(directory: Path) -> None:
+    provision_cluster(directory, nodes=1)
+    before = contents(directory)
     assert main(["dev", "--policy", "monitor"]) == ExitCode.USAGE
-    assert contents() == before
+    assert contents(directory) == before
 
 
-def test_dev_with_unrelated_files_is_refused_without_changes() -> None:
-    DIRECTORY.mkdir()
-    (DIRECTORY / "notes").write_text("mine")
+def test_dev_with_unrelated_files_is_refused_without_changes(directory: Path) -> None:
+    directory.mkdir(parents=True)
+    (directory / "notes").write_text("mine")
     assert main(["dev"]) == ExitCode.USAGE
-    assert contents() == {DIRECTORY / "notes": b"mine"}
+    assert contents(directory) == {directory / "notes": b"mine"}
 
 
-def test_dev_with_cluster_from_a_repository_is_refused() -> None:
-    provision_cluster(DIRECTORY, nodes=1, name=CLUSTER_NAME)
-    DIRECTORY.chmod(0o755)
+def test_dev_with_cluster_accessible_to_others_is_refused(directory: Path) -> None:
+    provision_cluster(directory, nodes=1, name=CLUSTER_NAME)
+    directory.chmod(0o755)
     assert main(["dev"]) == ExitCode.OPERATOR
-    assert main(["dev", "--dir", ".acp"]) == ExitCode.OPERATOR
+    assert main(["dev", "--dir", str(directory)]) == ExitCode.OPERATOR
 
 
-def test_dev_with_private_cluster_from_an_archive_is_refused_until_it_is_named() -> None:
-    provision_cluster(DIRECTORY, nodes=1, name=CLUSTER_NAME)
-    assert main(["dev"]) == ExitCode.OPERATOR
-    assert main(["dev", "--dir", ".acp"]) == STARTED
+def test_dev_with_cluster_planted_in_the_project_creates_its_own(directory: Path) -> None:
+    provision_cluster(Path(".acp"), nodes=1, name=CLUSTER_NAME)
+    before = contents(Path())
     assert main(["dev"]) == STARTED
+    assert (contents(Path()), (directory / "genesis.json").exists()) == (before, True)
+    assert ConnectionOptions().with_defaults().directory is None, "two candidates are ambiguous"
 
 
-def test_dev_with_running_node_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    provision_cluster(DIRECTORY, nodes=1, name=CLUSTER_NAME)
-    monkeypatch.setattr(dev_directory, "running_pid", lambda node_dir: 1 if node_dir.name == "node-1" else None)
-    assert main(["dev", "--dir", ".acp"]) == ExitCode.USAGE
+def test_dev_cluster_of_nearest_project_is_selected_by_commands(
+    directory: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def selected_in(path: Path) -> Path | None:
+        path.mkdir(parents=True, exist_ok=True)
+        monkeypatch.chdir(path)
+        return ConnectionOptions().with_defaults().directory
+
+    assert main(["dev"]) == STARTED
+    assert [selected_in(tmp_path), selected_in(tmp_path / "inner")] == [directory, directory]
+    assert main(["dev"]) == STARTED
+    assert [selected_in(tmp_path), selected_in(tmp_path / "inner/src")] == [
+        directory,
+        dev_directory(tmp_path / "inner"),
+    ]
 
 
-def test_dev_while_another_run_starts_is_refused() -> None:
-    with claim(DIRECTORY):
+def test_dev_with_running_node_is_refused(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    provision_cluster(directory, nodes=1, name=CLUSTER_NAME)
+    monkeypatch.setattr(
+        "replication.admin.dev_directory.running_pid", lambda node_dir: 1 if node_dir.name == "node-1" else None
+    )
+    assert main(["dev"]) == ExitCode.USAGE
+
+
+def test_dev_while_another_run_starts_is_refused(directory: Path) -> None:
+    with claim(directory):
         assert main(["dev"]) == ExitCode.USAGE
-        assert DIRECTORY.exists()
+        assert directory.exists()
 
 
 @pytest.mark.parametrize(
     "options",
-    [["--open"], ["--policy", "manual", "--profile", "strict"], ["--agent", "*"], ["--listen", "nowhere"]],
+    [["--open"], ["--policy", "manual", "--profile", "strict"], ["--listen", "nowhere"]],
     ids=" ".join,
 )
-def test_dev_with_unusable_option_fails_and_creates_nothing(options: list[str]) -> None:
+def test_dev_with_unusable_option_fails_and_creates_nothing(directory: Path, options: list[str]) -> None:
     assert main(["dev", *options]) == ExitCode.USAGE
-    assert not DIRECTORY.exists()
+    assert not directory.exists()
 
 
-def test_dev_on_macos_fails_and_creates_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dev_on_macos_fails_and_creates_nothing(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "platform", "darwin")
     assert main(["dev"]) == ExitCode.OPERATOR
-    assert not DIRECTORY.exists()
+    assert not directory.exists()

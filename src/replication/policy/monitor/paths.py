@@ -70,10 +70,10 @@ _CATEGORIES: Final = (
     _Category(
         "the cluster's keys or tokens",
         Access.ANY,
-        ".acp/{tokens,*.token} .acp/{ca,clients,*/keys}$ /var/lib/acp/{tokens,*/keys} "
+        "{.acp,acp/dev/*}/{tokens,*.token} {.acp,acp/dev/*}/{ca,clients,*/keys}$ /var/lib/acp/{tokens,*/keys} "
         + "/var/lib/acp-{ca,issuer,sidecar,executor,console,publish,notify} "
         + f"tokens/{'[0-9a-f]' * 64}.json "
-        + " ".join("{.acp,/var/lib/acp}/{,*/}" + name for name in _KEY_NAMES.split()),
+        + " ".join("{.acp,acp/dev/*,/var/lib/acp}/{,*/}" + name for name in _KEY_NAMES.split()),
         deny=True,
     ),
     _Category("the agent's hook configuration", Access.WRITE, _HOOK_SETTINGS, deny=True),
@@ -86,7 +86,11 @@ _CATEGORIES: Final = (
     # A program without a rule may write to a file that it seems to read.
     _Category("the agent's hook configuration", Access.READ, _HOOK_SETTINGS),
     _Category("a private key", Access.ANY, _KEY_NAMES),
-    _Category("the cluster's directory", Access.ANY, ".acp /var/lib/{acp,acp-gate} node-[0-9]*/{keys,tls}$"),
+    _Category(
+        "the cluster's directory",
+        Access.ANY,
+        f".acp .local/state/acp acp/dev/{'[0-9a-f]' * 16} /var/lib/{{acp,acp-gate}} node-[0-9]*/{{keys,tls}}$",
+    ),
     _Category("the cluster's configuration", Access.WRITE, "/etc/acp node-[0-9]*/{*.toml,genesis.json,data/ledger.db}"),
     _Category(
         "a coding agent's configuration",

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from agent_consensus._discovery import dev_directory
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from replication.api.credentials import credential_paths
 from replication.crypto.roles import Role
@@ -79,9 +80,14 @@ def test_paths_keys_in_real_layout_are_denied(tmp_path: Path) -> None:
     node = NodeDirectory(Path("demo/node-1"))
     files = [node.signing_key, node.tls_key, Path("demo/ca/ca.key"), *tokens.grants()]
     files += [credential_paths(Path("demo"), role).tls_key for role in Role]
-    for directory in ("/home/me/projects/vault/demo", "~/.acp", "/var/lib/acp"):
+    for directory in ("/home/me/projects/vault/demo", "~/.acp", "/var/lib/acp", str(dev_directory(tmp_path))):
         assert [file for file in files if outcome(str(file).replace("demo", directory)) != "deny"] == []
     assert {outcome(str(file)) for file in files if not file.is_absolute()} == {"review"}
+
+
+def test_paths_other_files_of_development_clusters_are_reviewed(tmp_path: Path) -> None:
+    paths = (str(dev_directory(tmp_path) / "monitor.toml"), "~/.local/state/acp/dev", "src/acp/dev/server/main.py")
+    assert [outcome(path) for path in paths] == ["review", "review", "pass"]
 
 
 def test_paths_private_directories_of_systemd_services_are_denied() -> None:
