@@ -13,8 +13,8 @@ import os
 import re
 import socket
 import time
-from collections.abc import Callable, Coroutine, Generator
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Coroutine, Generator, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
@@ -23,7 +23,8 @@ import h11
 
 from agent_consensus._discovery import SOCKET_FILE, find_dev_directory
 from agent_consensus.errors import CallerError, PermitUnavailableError
-from agent_consensus.protocol import ADDRESS_VARIABLE, TOKEN_VARIABLE
+from agent_consensus.formats.names import is_agent
+from agent_consensus.protocol import ADDRESS_VARIABLE, AGENT_HEADER, TOKEN_VARIABLE
 
 T = TypeVar("T")
 
@@ -45,6 +46,7 @@ class Request(NamedTuple):
     """One HTTP request.
 
     Attributes:
+        agent: The agent for which the request is made.
         target: The path and the query.
         body: The JSON body of a POST request, or None for a GET request.
         timeout_seconds: The time for connecting, sending and receiving together.
@@ -52,6 +54,7 @@ class Request(NamedTuple):
         is_cleanup: Whether to complete the request even if the calling task is canceled again.
     """
 
+    agent: str
     target: str
     body: bytes | None
     timeout_seconds: float
@@ -126,7 +129,7 @@ class Sidecar:
             time.sleep(request.delay_seconds)
         deadline = time.monotonic() + request.timeout_seconds
         try:
-            with _connect(address, deadline) as connection:
+            with _ending(_connect(address, deadline)) as connection:
                 connection.settimeout(_seconds_until(deadline))
                 with suppress(ConnectionError):  # The sidecar may have refused the request without reading it.
                     connection.sendall(exchange.message)
@@ -145,7 +148,7 @@ class Sidecar:
         loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(request.timeout_seconds):
-                with await _aconnect(address) as connection:
+                with _ending(await _aconnect(address)) as connection:
                     with suppress(ConnectionError):  # The sidecar may have refused the request without reading it.
                         await loop.sock_sendall(connection, exchange.message)
                     while True:
@@ -179,6 +182,10 @@ class _Exchange:
             ("Content-Length", str(len(body))),
             *headers,
         ]
+        # A sidecar that serves several agents for one caller charges the quotas of the agent in this header. It reads a
+        # comma as two merged headers.
+        if is_agent(request.agent) and "," not in request.agent:
+            headers.append((AGENT_HEADER, request.agent))
         head = h11.Request(method="GET" if request.body is None else "POST", target=request.target, headers=headers)
         self._parser = h11.Connection(h11.CLIENT)
         self.message = (self._parser.send(head) or b"") + body
@@ -230,6 +237,19 @@ def _dev_socket() -> Path:
     # A warning is visible even if logging is not configured.
     logger.warning("%s is not set, so the development cluster in %s judges tool calls", ADDRESS_VARIABLE, directory)
     return directory / SOCKET_FILE
+
+
+@contextmanager
+def _ending(connection: socket.socket) -> Iterator[socket.socket]:
+    """End a connection on exit, even if a fork has copied it. The sidecar would otherwise keep serving the request."""
+    owner = os.getpid()
+    with connection:
+        try:
+            yield connection
+        finally:
+            if os.getpid() == owner:
+                with suppress(OSError):
+                    connection.shutdown(socket.SHUT_RDWR)
 
 
 def _connect(address: _Address, deadline: float) -> socket.socket:

@@ -367,7 +367,7 @@ def _with_increment(body: PermitBody, transcript: Transcript, base: Transcript) 
 
 
 def _permit(body: PermitBody, delay_seconds: float) -> Steps[Permit]:
-    reply = yield Request("/v1/permit", _encode(body), REQUEST_SECONDS + TRANSIT_SECONDS, delay_seconds)
+    reply = yield Request(body.agent, "/v1/permit", _encode(body), REQUEST_SECONDS + TRANSIT_SECONDS, delay_seconds)
     # Only a caller that sends an identity runs the permit's arguments in place of its own.
     if reply.status == HTTPStatus.UNPROCESSABLE_ENTITY and body.identity:
         text = _decode(reply.body, Replaced).permit
@@ -381,13 +381,14 @@ def _permit(body: PermitBody, delay_seconds: float) -> Steps[Permit]:
 
 def _withdraw(call: ToolCall) -> Steps[None]:
     body = _encode(CallBody(**_fields_of(call)))
-    _result((yield Request("/v1/withdraw", body, WITHDRAW_SECONDS, is_cleanup=True)), dict)
+    _result((yield Request(call.agent, "/v1/withdraw", body, WITHDRAW_SECONDS, is_cleanup=True)), dict)
 
 
 def _check(agent: str) -> Steps[GateResult]:
     query = urlencode({"agent": agent}, errors="backslashreplace")
     try:
-        return _result((yield Request(f"/v1/status?{query}", None, STATUS_SECONDS + TRANSIT_SECONDS)), GateResult)
+        reply = yield Request(agent, f"/v1/status?{query}", None, STATUS_SECONDS + TRANSIT_SECONDS)
+        return _result(reply, GateResult)
     except PermitError as error:
         return GateResult(agent, AgentStatus.UNVERIFIABLE, f"the agent's status cannot be verified: {error}", (), ())
 

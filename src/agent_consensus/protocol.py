@@ -23,6 +23,9 @@ from agent_consensus.formats.transcripts import EMPTY_HEAD, TranscriptEntry
 ADDRESS_VARIABLE: Final = "ACP_SIDECAR"
 TOKEN_VARIABLE: Final = "ACP_SIDECAR_TOKEN"  # noqa: S105  # the name of a variable
 
+AGENT_HEADER: Final = "X-Agent-Id"
+"""The header in which a gateway names the agent, or in which an agent names one of its sub-agents."""
+
 MAX_WAIT_SECONDS: Final = 50
 """The longest time for which one request can wait for approvers. Many HTTP clients give up after 60 seconds."""
 

@@ -119,8 +119,11 @@ def test_source_patch_is_rejected_unless_it_matches_exactly_once(old: str) -> No
         edited_sources([Edit("errors.py", old, "")])
 
 
-def test_child_process_imports_patched_source() -> None:
-    edit = Edit("errors.py", "class CallerError(", 'print("injected")\nclass CallerError(')
+@pytest.mark.parametrize(
+    ("file", "error"), [("errors.py", "PeerError"), ("../agent_consensus/errors.py", "CallerError")]
+)
+def test_child_process_imports_patched_source(file: str, error: str) -> None:
+    edit = Edit(file, f"class {error}(", f'print("injected")\nclass {error}(')
     with inject([edit]) as environment:
         output = subprocess.check_output([sys.executable, "-P", "-c", "import replication.errors"], env=environment)
     assert output == b"injected\n"

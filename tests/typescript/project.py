@@ -79,13 +79,14 @@ class Node(NamedTuple):
 
     @contextmanager
     def start(
-        self, program: str, request: object = None, cwd: Path | None = None, **variables: str
+        self, program: str, request: object = None, cwd: Path | None = None, **variables: str | None
     ) -> Iterator[Program]:
         file = self.project / f"{secrets.token_hex(4)}.json"
         file.write_text(json.dumps(request))
         log = file.with_suffix(".log")
         command: list[str | Path] = ["node", self.project / program, file]
-        environment = {**os.environ, "ACP_SIDECAR": self.address, "ACP_SIDECAR_TOKEN": "", **variables}
+        settings = {**os.environ, "ACP_SIDECAR": self.address, "ACP_SIDECAR_TOKEN": "", **variables}
+        environment = {name: value for name, value in settings.items() if value is not None}
         with (
             log.open("w") as errors,
             subprocess.Popen(

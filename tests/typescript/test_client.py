@@ -107,7 +107,7 @@ def test_client_finds_nearest_development_cluster_even_if_stopped(
     (tmp_path / "link").symlink_to(inner)
 
     def attempt() -> tuple[list[str], int]:
-        with node.start("calls.js", [call("permit", agent, SMALL)] * 2, tmp_path / "link", ACP_SIDECAR="") as program:
+        with node.start("calls.js", [call("permit", agent, SMALL)] * 2, tmp_path / "link", ACP_SIDECAR=None) as program:
             codes = [result.get("code", "allowed") for result in program.result()]
             return codes, program.log.read_text().count("development cluster")
 
@@ -115,6 +115,8 @@ def test_client_finds_nearest_development_cluster_even_if_stopped(
     dev_directory(inner.parent).mkdir(parents=True)
     (dev_directory(inner.parent) / SOCKET_FILE).symlink_to(node.address.removeprefix("unix:"))
     assert attempt() == (["allowed"] * 2, 1)
+    with node.start("calls.js", [call("permit", agent, SMALL)], inner, ACP_SIDECAR="") as program:
+        assert [result.get("code") for result in program.result()] == ["BAD_REQUEST"]
     dev_directory(inner).mkdir()
     assert attempt() == (["PERMIT_UNAVAILABLE"] * 2, 1)
 

@@ -11,12 +11,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, covers, is_agent
+from agent_consensus.protocol import AGENT_HEADER
 from replication._util.addresses import UNIX
 from replication.errors import CallerError, InvalidToolCallError, PermitUnavailableError
 from replication.sidecar.tokens import Grant, TokenStore
-
-AGENT_HEADER: Final = "X-Agent-Id"
-"""The header in which a gateway names the agent, or in which an agent names one of its sub-agents."""
 
 
 class NotAuthenticatedError(PermitUnavailableError, reason="SIDECAR_TOKEN_REFUSED"):

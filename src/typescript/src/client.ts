@@ -150,7 +150,8 @@ export class PermitClient {
     try {
       requireAgent(agent);
       const target = `/v1/status?agent=${encodeURIComponent(agent)}`;
-      const body = bodyOf(await this.#sidecar.send({ target, timeoutSeconds: SHORT_REQUEST_SECONDS, ...options }));
+      const request = { agent, target, timeoutSeconds: SHORT_REQUEST_SECONDS, ...options };
+      const body = bodyOf(await this.#sidecar.send(request));
       if (!isGateResult(body)) {
         throw malformedResponse();
       }
@@ -193,7 +194,8 @@ export class PermitClient {
   }
 
   async #request(fields: Fields, signal: AbortSignal | undefined): Promise<string> {
-    const request = { target: "/v1/permit", body: join(fields), timeoutSeconds: REQUEST_SECONDS, signal };
+    const agent = agentOf(fields);
+    const request = { agent, target: "/v1/permit", body: join(fields), timeoutSeconds: REQUEST_SECONDS, signal };
     const { outcome, permit, warning } = bodyOf(await this.#sidecar.send(request));
     if (outcome !== "allowed" || typeof permit !== "string" || !isObject(parseObject(permit).request)) {
       throw malformedResponse();
@@ -205,7 +207,8 @@ export class PermitClient {
   }
 
   async #withdraw(call: Fields): Promise<void> {
-    const request = { target: "/v1/withdraw", body: join(call), timeoutSeconds: SHORT_REQUEST_SECONDS };
+    const agent = agentOf(call);
+    const request = { agent, target: "/v1/withdraw", body: join(call), timeoutSeconds: SHORT_REQUEST_SECONDS };
     if (bodyOf(await this.#sidecar.send(request)).ok !== true) {
       throw malformedResponse();
     }
@@ -226,6 +229,10 @@ export function requireWaitSeconds(seconds: unknown): void {
   if (typeof seconds !== "number" || !(seconds >= 0)) {
     throw new CallerError(`waitSeconds must be a number that is not negative, not ${String(seconds)}.`);
   }
+}
+
+function agentOf(fields: Fields): string {
+  return JSON.parse(fields.agent ?? '""') as string;
 }
 
 function requireAgent(agent: unknown): void {

@@ -14,6 +14,7 @@ const BACKLOG_RETRY_MS = 50;
 
 /** One HTTP request. A request without a body is a GET. */
 export interface Request {
+  agent: string;
   target: string;
   body?: string;
   timeoutSeconds: number;
@@ -50,11 +51,12 @@ export class Sidecar {
    *
    * @throws PermitUnavailableError if no sidecar responds, or the reason of the signal if the signal is aborted.
    */
-  async send({ target, body, timeoutSeconds, signal }: Request): Promise<Reply> {
+  async send({ agent, target, body, timeoutSeconds, signal }: Request): Promise<Reply> {
     signal?.throwIfAborted();
-    const address = this.#address ?? (process.env.ACP_SIDECAR || this.#devAddress());
+    // An empty variable is an error, because a broken deployment must not fall back to a development cluster.
+    const address = this.#address ?? process.env.ACP_SIDECAR ?? this.#devAddress();
     const method = body === undefined ? "GET" : "POST";
-    const options = { ...parseAddress(address), method, path: target, headers: this.#headers(), agent: false };
+    const options = { ...parseAddress(address), method, path: target, headers: this.#headers(agent), agent: false };
 
     const stop = new AbortController();
     const timer = setTimeout(() => stop.abort(new Error(`no response in ${timeoutSeconds} s`)), 1000 * timeoutSeconds);
@@ -78,12 +80,17 @@ export class Sidecar {
     }
   }
 
-  #headers(): Record<string, string> {
+  #headers(agent: string): Record<string, string> {
     const token = this.#token ?? process.env.ACP_SIDECAR_TOKEN ?? "";
     if (!/^\w*$/.test(token)) {
       throw new CallerError("The sidecar token is malformed. Use the output of acp sidecar token AGENT.");
     }
-    const headers = { Host: "localhost", "Content-Type": "application/json" };
+    const headers: Record<string, string> = { Host: "localhost", "Content-Type": "application/json" };
+    // A sidecar that serves several agents for one caller charges the quotas of the agent in this header. It reads a
+    // comma as two merged headers.
+    if (/^[ -~]{1,256}$/.test(agent) && agent === agent.trim() && !agent.includes(",")) {
+      headers["X-Agent-Id"] = agent;
+    }
     return token ? { ...headers, Authorization: `Bearer ${token}` } : headers;
   }
 

@@ -52,7 +52,7 @@ class Script:
     def __init__(self, *responses: bytes) -> None:
         self.responses = list(responses)
         self.requests: list[tuple[str, Any]] = []
-        self.authorization: str | None = None
+        self.headers: dict[str, str] = {}
 
     @property
     def paths(self) -> list[str]:
@@ -66,7 +66,7 @@ def serving(script: Script, address: Path | tuple[str, int]) -> Iterator[str]:
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             script.requests.append((self.path, json.loads(self.rfile.read(int(self.headers["Content-Length"])))))
-            script.authorization = self.headers["Authorization"]
+            script.headers = dict(self.headers)
             self.wfile.write(script.responses.pop(0) if script.responses else DONE)
 
     server: Any
@@ -120,7 +120,8 @@ def test_client_reaches_each_kind_of_address(kind: str, request_permit: Request)
     script = Script(ALLOWED)
     with serving(script, ("127.0.0.1", 0) if kind == "tcp" else directory / "s") as address:
         permit = request_permit(PermitClient(address, "token_1"))
-    assert (permit.arguments, permit.text, script.authorization) == ({"amount": 1}, PERMIT, "Bearer token_1")
+    assert (permit.arguments, permit.text) == ({"amount": 1}, PERMIT)
+    assert (script.headers["Authorization"], script.headers["X-Agent-Id"]) == ("Bearer token_1", "agent-7")
 
 
 def test_client_without_sidecar_says_how_to_start_one_and_finds_it_later(project: Path) -> None:
@@ -305,6 +306,20 @@ def test_fork_while_another_call_holds_the_locks_leaves_the_child_usable() -> No
                 finally:
                     os._exit(1)
         assert os.waitpid(child, 0)[1] == 0
+
+
+def test_finished_request_ends_its_connection_although_a_fork_has_a_copy(
+    request_permit: Request, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    near, far = socket.socketpair()
+    with near, far, near.dup():
+        near.setblocking(False)
+        monkeypatch.setattr(_http, "_try_unix_socket", lambda _: near)
+        far.sendall(ALLOWED)
+        assert request_permit(PermitClient("unix:s"))
+        far.setblocking(False)
+        assert far.recv(2**16).startswith(b"POST")
+        assert far.recv(1) == b""
 
 
 def test_protect_refuses_object_that_only_resembles_a_client() -> None:
