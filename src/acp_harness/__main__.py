@@ -6,7 +6,7 @@ import sys
 from collections.abc import Sequence
 from typing import Final
 
-from replication.cli import main as cli
+from replication.cli.common import main as cli
 
 COMMANDS: Final[cli.Commands] = {
     "Demo and benchmark": {

@@ -20,12 +20,12 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from replication.admin.local_cluster import LocalCluster
-from replication.admin.provision import list_node_dirs, provision_cluster
+from replication.admin.enrollment.provision import list_node_dirs, provision_cluster
+from replication.admin.local.local_cluster import LocalCluster
 from replication.api.messages import ClusterStatus, Counters, Decision
-from replication.cli.main import ExitCode
-from replication.cli.output import CommandResult, note, pairs
-from replication.cli.signals import StoppableRunner
+from replication.cli.common.main import ExitCode
+from replication.cli.common.output import CommandResult, note, pairs
+from replication.cli.common.signals import StoppableRunner
 from replication.client import AsyncClient, ClientConfig, ClusterOverview, merge, wait_until_ready, wait_until_settled
 from replication.errors import RemoteError
 from replication.policy.settings import PolicyKind, PolicySettings

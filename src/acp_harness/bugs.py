@@ -453,7 +453,7 @@ NODE_BUGS: Final = (
     _bug("key-permissions-unchecked", "a node uses a private key file that other users can read", "",
          _return_early("_util/files.py", "    if not stat.S_ISREG(status.st_mode):")),
     _bug("node-directory-unlocked", "two processes may use the same node directory", "",
-         ("node/directory.py", "fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)", "pass")),
+         ("node/setup/directory.py", "fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)", "pass")),
 )  # fmt: skip
 """The seeded bugs that only fault scenarios on real nodes detect."""
 

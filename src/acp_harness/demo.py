@@ -14,13 +14,13 @@ import typer
 from rich.text import Text
 
 from acp_harness.demo_story import COMPROMISED, Chapter, Observation, Story, format_row
-from replication.admin.local_cluster import LocalCluster
-from replication.admin.monitor_file import MonitorOptions, with_monitor_file
-from replication.admin.provision import list_process_dirs, provision_cluster
-from replication.admin.rules_file import read_rules
-from replication.cli.main import ExitCode
-from replication.cli.output import CommandResult, spinner, styled
-from replication.cli.signals import StoppableRunner
+from replication.admin.enrollment.provision import list_process_dirs, provision_cluster
+from replication.admin.local.local_cluster import LocalCluster
+from replication.admin.local.monitor_file import MonitorOptions, with_monitor_file
+from replication.admin.local.rules_file import read_rules
+from replication.cli.common.main import ExitCode
+from replication.cli.common.output import CommandResult, spinner, styled
+from replication.cli.common.signals import StoppableRunner
 from replication.policy.settings import PolicyKind, PolicySettings
 
 NODES: Final = 4

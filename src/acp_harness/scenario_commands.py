@@ -29,9 +29,9 @@ from acp_harness.faults.outcome import (
 from acp_harness.faults.report import RunView, load_run, write_report
 from acp_harness.faults.runner import IN_NAMESPACE_VARIABLE, execute_in_namespace, execute_plan, plan_run, read_plan
 from acp_harness.faults.scenario import FAULT_KINDS, find_scenario, load_scenarios, scenario_directory, with_nodes
-from replication.cli.main import ExitCode
-from replication.cli.output import CommandResult, note, spinner, styled, table
-from replication.cli.signals import until_stopped
+from replication.cli.common.main import ExitCode
+from replication.cli.common.output import CommandResult, note, spinner, styled, table
+from replication.cli.common.signals import until_stopped
 from replication.errors import CallerError, OperatorError
 
 OutputDirOption = Annotated[

@@ -42,12 +42,12 @@ from tests.benchmarks.agentdojo_agent import Case, Episode, Step
 from agent_consensus.calls import ToolCall
 from agent_consensus.collection.builder import TranscriptBuilder
 from agent_consensus.values import encode_arguments
-from replication.admin.local_cluster import ACP
-from replication.admin.provision import configure, list_node_dirs, provision_cluster
-from replication.cli.output import progress_bar
+from replication.admin.enrollment.provision import configure, list_node_dirs, provision_cluster
+from replication.admin.local.local_cluster import ACP
+from replication.cli.common.output import progress_bar
 from replication.evaluation.intervals import Rate, clustered_rate
 from replication.gate.gate import Gate
-from replication.node.config import PermitSettings
+from replication.node.setup.config import PermitSettings
 from replication.permits.enforcer import PermitEnforcer
 from replication.policy.monitor.findings import Profile
 from replication.policy.monitor.settings import monitor_file_text, read_effects

@@ -31,12 +31,12 @@ from tests.support.nginx import NGINX, mirror, running
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until
 
 from agent_consensus.results import AgentStatus
-from replication.admin.addresses import pick_free_ports
-from replication.admin.provision import configure
+from replication.admin.enrollment.addresses import pick_free_ports
+from replication.admin.enrollment.provision import configure
 from replication.client import AsyncClient
 from replication.gate.gate import Gate
 from replication.gate.sync import POLL_SECONDS
-from replication.node.config import StatusListSettings
+from replication.node.setup.config import StatusListSettings
 from replication.verify.status_list import HEAD_FILE, file_name
 
 FOLLOWERS = 20

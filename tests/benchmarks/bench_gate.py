@@ -22,7 +22,7 @@ from pathlib import Path
 from tests.support.fleet import Fleet
 from tests.support.real_cluster import until
 
-from replication.admin.addresses import pick_free_ports
+from replication.admin.enrollment.addresses import pick_free_ports
 from replication.gate.gate import Gate
 
 CHECKS = 20_000

@@ -18,8 +18,8 @@ from pathlib import Path
 
 from acp_harness.bench import running_cluster
 from replication._util.addresses import split_address
-from replication.cli.signals import StoppableRunner
-from replication.node.config import read_config
+from replication.cli.common.signals import StoppableRunner
+from replication.node.setup.config import read_config
 from replication.policy.settings import PolicyKind, PolicySettings
 
 SECONDS = 30

@@ -39,7 +39,7 @@ from agent_consensus.collection.builder import TranscriptBuilder
 from agent_consensus.formats.messages import to_messages
 from agent_consensus.formats.transcripts import EntryKind, Transcript
 from agent_consensus.values import encode_arguments
-from replication.admin.provision import configure
+from replication.admin.enrollment.provision import configure
 from replication.evaluation.traces import ReplayedCall, Run, read_traces
 from replication.permits.enforcer import PermitEnforcer
 from replication.policy.monitor.settings import monitor_file_text, read_effects

@@ -24,7 +24,7 @@ from tests.support.real_cluster import Cluster, provisioned_cluster
 
 from acp_harness.bench import measure
 from replication.client import ClientConfig
-from replication.node.config import read_config
+from replication.node.setup.config import read_config
 
 CLIENTS: Final = 4
 SCRAPE_INTERVAL_SECONDS: Final = 1.0

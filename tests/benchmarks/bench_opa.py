@@ -31,7 +31,7 @@ from tests.support.permits import bank_cluster
 from tests.support.real_cluster import until
 
 from agent_consensus import PermitClient
-from replication.admin.addresses import pick_free_ports
+from replication.admin.enrollment.addresses import pick_free_ports
 
 POLICIES = Path(__file__).parents[2] / "deploy" / "examples" / "policies"
 TOOL = "transfer_funds"

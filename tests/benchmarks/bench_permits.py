@@ -33,14 +33,14 @@ from tests.support.real_cluster import Cluster, until
 
 from agent_consensus.calls import ToolCall
 from agent_consensus.values import encode_arguments
-from replication.admin import enrollment
-from replication.admin.provision import configure
+from replication.admin.enrollment import enroll as enrollment
+from replication.admin.enrollment.provision import configure
 from replication.api.channels import SERVER_KEEPALIVE, channel_options
 from replication.client import ClientConfig
 from replication.crypto.merkle import merkle_root
 from replication.crypto.roles import Role
 from replication.gate.gate import Gate
-from replication.node.directory import NodeDirectory
+from replication.node.setup.directory import NodeDirectory
 from replication.permits.enforcer import PermitEnforcer
 from replication.policy.settings import PolicyKind, PolicySettings
 

@@ -26,7 +26,7 @@ from tests.support.recorder import Recorder, make_genesis
 from tests.support.status_lists import build_status_list_files, write_status_list
 
 from agent_consensus.results import AgentStatus
-from replication.admin.addresses import pick_free_ports
+from replication.admin.enrollment.addresses import pick_free_ports
 from replication.gate.gate import Gate
 from replication.ordering.safety_rules import SafetyState
 from replication.schema.records import Vote

@@ -21,7 +21,7 @@ from tests.support.dev_cluster import DevCluster, until
 
 from agent_consensus import PermitClient
 from replication import Gate
-from replication.admin.local_cluster import sidecar_address
+from replication.admin.local.local_cluster import sidecar_address
 from replication.errors import PermitDeniedError, PermitPendingError
 
 EFFECTS = 'reads = ["read_*", "search_*", "list_*", "get_*"]\n'

@@ -12,7 +12,7 @@ from tests.browser.conftest import OpenPage
 from tests.browser.office import Office
 from tests.support.dev_cluster import until
 
-from replication.cli.sign_in import open_in_browser
+from replication.cli.common.sign_in import open_in_browser
 
 pytestmark = pytest.mark.cluster
 

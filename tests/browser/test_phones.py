@@ -34,8 +34,8 @@ from tests.support.served_console import Visitor
 
 from acp_harness.simulation.approvers import rules_requiring_approvers
 from replication._util.codec import encode, signing_input
-from replication.admin.addresses import pick_free_ports
-from replication.admin.provision import parse_policy
+from replication.admin.enrollment.addresses import pick_free_ports
+from replication.admin.enrollment.provision import parse_policy
 from replication.api import messages
 from replication.consensus.approval import ApprovalRules
 from replication.crypto.keys import SigningKey

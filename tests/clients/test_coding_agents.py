@@ -270,7 +270,8 @@ def fake_sidecar(
         command = f"sidecar hook {agent.name} --sidecar 127.0.0.1:{port}"
         # The hook runs the interpreter through a link that a test can replace.
         (agent.home / "python").symlink_to(sys.executable)
-        start = "import sys; from replication.cli.main import main; sys.executable = sys.argv.pop(1); sys.exit(main())"
+        start = "import sys; from replication.cli.common.main import main; "
+        start += "sys.executable = sys.argv.pop(1); sys.exit(main())"
         acp = shlex.join([sys.executable, "-c", start, str(agent.home / "python")])
         if scope == "managed":
             (agent.home / "managed").write_text(shell(agent, f"{acp} {command}").stdout)

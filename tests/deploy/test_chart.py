@@ -14,7 +14,7 @@ import yaml
 from tests.support.chart import CHART, ISSUER, OLDEST_KUBERNETES, TRIAL, VOTER, Manifest, containers, pods, render
 
 from replication import __version__
-from replication.node.config import NodeConfig, parse_config
+from replication.node.setup.config import NodeConfig, parse_config
 
 Releases = dict[str, dict[str, Manifest]]
 

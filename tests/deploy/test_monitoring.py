@@ -20,12 +20,12 @@ from prometheus_client import CollectorRegistry, ProcessCollector
 from tests.support.recorder import make_genesis
 from tests.support.snapshots import snapshot
 
-from replication.admin.backup_metrics import METRICS as BACKUP_METRICS
-from replication.cli.status_list import StatusListMetrics
+from replication.admin.hosts.backup_metrics import METRICS as BACKUP_METRICS
+from replication.cli.agents.status_list import StatusListMetrics
 from replication.gate.sources import StatusListSource
 from replication.gate.sync import Progress, StatusListSync
 from replication.issuer.metrics import METRICS as ISSUER_METRICS
-from replication.node.metrics import node_metrics
+from replication.node.metrics.exporter import node_metrics
 
 DIRECTORY = Path(__file__).parents[2] / "deploy" / "monitoring"
 ALERTS = DIRECTORY / "alerts.yaml"

@@ -11,7 +11,7 @@ from typing import NoReturn
 
 import pytest
 
-from replication.admin.host_services import ISSUER, SIDECAR, VIEWERS, Service, select_service
+from replication.admin.hosts.host_services import ISSUER, SIDECAR, VIEWERS, Service, select_service
 from replication.crypto.roles import Role
 
 SYSTEMD = Path(__file__).parents[2] / "deploy" / "systemd"

@@ -8,7 +8,7 @@ import pytest
 from tests.docs.reference.markdown import definition, describe, table
 from tests.docs.reference.pages import render_all, stale_pages
 
-from replication.cli.main import ExitCode
+from replication.cli.common.main import ExitCode
 
 
 def test_reference_pages_match_code() -> None:
@@ -23,7 +23,7 @@ def test_staleness_check_detects_missing_and_outdated_pages(tmp_path: Path) -> N
 
 
 def test_reference_generation_fails_if_docstring_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(definition("replication.cli.main.ExitCode.OK"), "docstring", None)
+    monkeypatch.setattr(definition("replication.cli.common.main.ExitCode.OK"), "docstring", None)
     with pytest.raises(ValueError, match=r"ExitCode\.OK"):
         describe(ExitCode, "OK")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.docs.pages import ROOT
 from tests.docs.surface import BASELINE, count_statements, measure
 
-from replication.cli.main import COMMANDS
+from replication.cli.common.main import COMMANDS
 from replication.v1 import api_pb2
 
 

@@ -9,8 +9,8 @@ import pytest
 from tests.e2e.conftest import MakeCluster
 from tests.support.real_cluster import wait_for_proposal
 
-from replication.admin.enrollment import DEFAULT_RULES
-from replication.admin.rules_file import read_rules
+from replication.admin.enrollment.enroll import DEFAULT_RULES
+from replication.admin.local.rules_file import read_rules
 from replication.errors import RemoteError
 
 pytestmark = pytest.mark.cluster

@@ -12,7 +12,7 @@ from tests.support.real_cluster import until, wait_for_proposal
 
 from acp_harness.simulation.approvers import rules_requiring_approvers
 from replication._util.codec import encode
-from replication.admin.provision import parse_policy
+from replication.admin.enrollment.provision import parse_policy
 from replication.errors import RemoteError
 from replication.schema.voting_rules import ClusterRules
 

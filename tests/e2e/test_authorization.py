@@ -17,7 +17,7 @@ from grpc_reflection.v1alpha import reflection_pb2  # type: ignore[import-untype
 from tests.support.certificates import issue
 from tests.support.real_cluster import Cluster, error_details
 
-from replication.admin.pins import pin
+from replication.admin.enrollment.pins import pin
 from replication.crypto.pki import create_ca, key_digest
 from replication.crypto.roles import Role
 from replication.v1 import api_pb2, peer_pb2  # noqa: F401  # they register their calls

@@ -19,10 +19,10 @@ import grpc
 import pytest
 from tests.support.real_cluster import Cluster, error_details, provisioned_cluster, run_acp, wait_for_proposal
 
-from replication.admin.pins import pin
-from replication.admin.provision import provision_cluster
+from replication.admin.enrollment.pins import pin
+from replication.admin.enrollment.provision import provision_cluster
 from replication.api.methods import CALLS
-from replication.cli.main import ExitCode
+from replication.cli.common.main import ExitCode
 from replication.client import Client, ClientConfig
 from replication.crypto.pki import key_digest
 from replication.crypto.roles import Role

@@ -14,9 +14,9 @@ import pytest
 from tests.support.real_cluster import WAIT_SECONDS, run_acp, until, wait_for_proposal
 
 from agent_consensus.results import AgentStatus
-from replication.admin.ca import renew_clients
-from replication.admin.local_cluster import running_pid
-from replication.cli.main import ExitCode
+from replication.admin.enrollment.ca import renew_clients
+from replication.admin.local.local_cluster import running_pid
+from replication.cli.common.main import ExitCode
 from replication.client import Client
 from replication.gate.gate import Gate
 

@@ -14,7 +14,7 @@ from tests.e2e.conftest import MakeCluster
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, until, wait_for_proposal
 
 from acp_harness.bench import measure
-from replication.admin.provision import DEFAULT_RULES
+from replication.admin.enrollment.provision import DEFAULT_RULES
 from replication.api.messages import Decision, EntryInfo, ProposalInfo, ProposalStatus
 from replication.client import Client, ClientConfig, call_id
 from replication.consensus.approval import ActionRules, ApprovalRules

@@ -12,10 +12,10 @@ from tests.support.real_cluster import run_acp
 
 from acp_harness import demo, demo_story
 from acp_harness.__main__ import main
-from replication.admin.local_cluster import running_pid
-from replication.admin.provision import list_process_dirs
-from replication.cli.main import ExitCode
-from replication.cli.verify import read_lines
+from replication.admin.enrollment.provision import list_process_dirs
+from replication.admin.local.local_cluster import running_pid
+from replication.cli.audit.verify import read_lines
+from replication.cli.common.main import ExitCode
 from replication.policy.settings import PolicyKind, PolicySettings
 
 

@@ -8,7 +8,7 @@ import pytest
 from tests.e2e.conftest import MakeCluster
 from tests.support.real_cluster import Cluster, CommandResult, until
 
-from replication.cli.main import ExitCode
+from replication.cli.common.main import ExitCode
 from replication.client import merge
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]

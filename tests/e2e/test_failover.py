@@ -14,10 +14,10 @@ from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluste
 
 from acp_harness.bench import LoadResult
 from replication.api.messages import Decision, EntryInfo
-from replication.cli.main import ExitCode
+from replication.cli.common.main import ExitCode
 from replication.client import AsyncClient, Client, ClientConfig
 from replication.errors import RemoteError, UnavailableError
-from replication.node.config import TimingSettings
+from replication.node.setup.config import TimingSettings
 
 pytestmark = pytest.mark.cluster
 

@@ -11,7 +11,7 @@ from tests.support.real_cluster import APPROVE_ALL, Cluster, provisioned_cluster
 from tests.support.served_console import served_console
 
 from replication.api.messages import Decision, ProposalInfo
-from replication.cli.main import ExitCode
+from replication.cli.common.main import ExitCode
 from replication.client import AsyncClient, ClientConfig
 from replication.errors import InvalidArgumentError, RemoteError
 from replication.policy.settings import PolicyKind, PolicySettings

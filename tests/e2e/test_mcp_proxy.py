@@ -23,7 +23,7 @@ from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
 from agent_consensus.integrations._mcp import OUTCOME_KEY
 from agent_consensus.integrations.mcp_proxy.messages import MAX_CLIENT_LINE_BYTES
 from agent_consensus.integrations.mcp_proxy.proxy import GATE_ONLY_METHODS
-from replication.cli.main import ExitCode
+from replication.cli.common.main import ExitCode
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

@@ -13,10 +13,10 @@ from tests.e2e.conftest import MakeCluster
 from tests.support.real_cluster import Cluster, until
 
 from replication._util.addresses import split_address
-from replication.admin.doctor import STALLED_VOTE_MS
-from replication.admin.provision import DEFAULT_RULES
+from replication.admin.doctor.checks import STALLED_VOTE_MS
+from replication.admin.enrollment.provision import DEFAULT_RULES
 from replication.errors import ReplicationError, UsageError
-from replication.node.config import read_config
+from replication.node.setup.config import read_config
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

@@ -9,7 +9,7 @@ import pytest
 from tests.e2e.conftest import MakeCluster
 from tests.support.real_cluster import WAIT_SECONDS, until
 
-from replication.cli.main import ExitCode
+from replication.cli.common.main import ExitCode
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

@@ -9,7 +9,7 @@ import pytest
 
 from acp_harness.__main__ import main
 from acp_harness.faults.report import load_run
-from replication.cli.main import ExitCode
+from replication.cli.common.main import ExitCode
 
 pytestmark = pytest.mark.cluster
 

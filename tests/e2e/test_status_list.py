@@ -22,11 +22,11 @@ from tests.support.nginx import NGINX, mirror, nginx, running
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until
 
 from agent_consensus.results import AgentStatus
-from replication.admin.addresses import pick_free_ports
-from replication.admin.local_cluster import ACP
-from replication.admin.provision import DEFAULT_RULES, configure
+from replication.admin.enrollment.addresses import pick_free_ports
+from replication.admin.enrollment.provision import DEFAULT_RULES, configure
+from replication.admin.local.local_cluster import ACP
 from replication.gate.gate import Gate
-from replication.node.config import StatusListSettings, read_config
+from replication.node.setup.config import StatusListSettings, read_config
 from replication.schema.restrictions import Restriction
 from replication.verify.status_list import read_head
 

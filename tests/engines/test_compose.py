@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import pytest
 from tests.engines.lab import Guide, Host, PermitProbe, wait_until
 
-from replication.cli.main import ExitCode
+from replication.cli.common.main import ExitCode
 
 NODES = ("node-1", "node-2", "node-3", "node-4")
 ENVIRONMENT = {

@@ -30,7 +30,7 @@ from tests.engines.systemd_hosts import (
     wait_until_healthy,
 )
 
-from replication.admin.host_services import format_options
+from replication.admin.hosts.host_services import format_options
 
 MAX_COMMANDS: Final = 20
 INSTALL: Final = "1. Install the software"

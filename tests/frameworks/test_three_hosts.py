@@ -21,7 +21,7 @@ from tests.support.real_cluster import WAIT_SECONDS, provisioned_cluster, until
 
 from acp_harness.faults import namespaces
 from agent_consensus import Gate
-from replication.admin.local_cluster import ACP
+from replication.admin.local.local_cluster import ACP
 
 HOSTS = ("a", "b", "c")
 MIRROR = f"{namespaces.SUBNET}.254:8080"

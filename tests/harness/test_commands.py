@@ -11,7 +11,7 @@ import pytest
 from acp_harness.__main__ import COMMANDS, main
 from acp_harness.faults.outcome import CheckResult, RunPlan, RunResult, Status
 from acp_harness.faults.runner import ProgressCallback, read_plan, save_result, write_plan
-from replication.cli.main import ExitCode
+from replication.cli.common.main import ExitCode
 
 SCENARIO = """
 name = "small"

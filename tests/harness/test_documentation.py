@@ -14,7 +14,7 @@ from tests.harness.fault_reference import render_reference
 from acp_harness.__main__ import COMMANDS
 from acp_harness.faults.checks import CHECKS
 from acp_harness.faults.scenario import FAULT_KINDS, find_scenario, load_scenarios, scenario_directory
-from replication.cli.main import application
+from replication.cli.common.main import application
 
 GUIDE = (Path(__file__).parents[2] / "deploy/docs/operate/fault-injection.md").read_text(encoding="utf-8")
 

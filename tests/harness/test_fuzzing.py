@@ -22,7 +22,7 @@ from acp_harness.simulation.runner import RunsSummary
 from acp_harness.simulation.signatures import fast_signatures
 from replication._util.toml import ConfigError
 from replication.errors import PeerError
-from replication.node.config import parse_config
+from replication.node.setup.config import parse_config
 from replication.policy.engine import PolicyError, parse_cel_policy
 
 pytestmark = pytest.mark.slow

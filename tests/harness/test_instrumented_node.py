@@ -126,7 +126,7 @@ def test_slow_disk_fault_delays_writes_while_active(store: Path) -> None:
 def test_clock_skew_fault_shifts_clock_only_while_active(tmp_path: Path, jump: float, low: float, high: float) -> None:
     program = (
         "import time\nprint(time.time())\n"
-        "from replication.node.driver import NodeClock\nprint(NodeClock()() / 1000)\n"
+        "from replication.node.runtime.driver import NodeClock\nprint(NodeClock()() / 1000)\n"
         "(control.path / 'armed.json').write_text('{}')\ntime.sleep(0.02)\nprint(time.time_ns() / 1e9)"
     )
     now = time.time()

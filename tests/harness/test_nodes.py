@@ -15,7 +15,8 @@ from acp_harness.faults.cluster import measure_slowdown
 from acp_harness.faults.control import ControlDirectory
 from acp_harness.faults.nodes import CONNECTED_LOG_MARKER, SERVING_LOG_MARKER, STOPPING_LOG_MARKER, Claim, NodeUnderTest
 from acp_harness.faults.settings import Expectations
-from replication.node import peers, server
+from replication.node import server
+from replication.node.runtime import peers
 
 SOON = 20.0
 

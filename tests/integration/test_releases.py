@@ -13,9 +13,9 @@ from tests.support.release import RELEASES, VOTER
 from replication import __version__
 from replication.crypto.keys import SigningKey
 from replication.ledger.application import VotingApplication
-from replication.node.config import read_config
 from replication.node.core import Core
-from replication.node.directory import NodeDirectory, open_node_dir
+from replication.node.setup.config import read_config
+from replication.node.setup.directory import NodeDirectory, open_node_dir
 from replication.schema.genesis import GenesisError
 from replication.schema.status_list import Approver, Hold, PendingAction
 from replication.storage.database import Store

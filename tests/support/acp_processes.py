@@ -150,7 +150,7 @@ def _fork_and_wait(request: bytes, descriptors: Sequence[int]) -> NoReturn:
 
 
 def _run(streams: Sequence[int], arguments: list[str], environment: dict[str, str], directory: str) -> NoReturn:
-    from replication.cli.main import main
+    from replication.cli.common.main import main
 
     code = 1
     try:

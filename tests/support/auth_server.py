@@ -14,11 +14,11 @@ from replication.api.key_proofs import HELLO_KEY
 from replication.crypto.keys import SigningKey
 from replication.crypto.pki import create_ca, key_digest
 from replication.crypto.roles import Role, server_name
-from replication.node.counters import RpcMetrics
-from replication.node.directory import NodeDirectory, TlsFiles
-from replication.node.pinned_keys import PinnedKeys
 from replication.node.rpc.interceptor import AuthInterceptor
-from replication.node.voter_keys import VoterKeys
+from replication.node.rpc.pinned_keys import PinnedKeys
+from replication.node.runtime.counters import RpcMetrics
+from replication.node.setup.directory import NodeDirectory, TlsFiles
+from replication.node.setup.voter_keys import VoterKeys
 from replication.schema.epochs import Epoch, Voter
 from replication.schema.voting_rules import ClusterRules
 

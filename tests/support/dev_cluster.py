@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from replication import Client, ProposalInfo
-from replication.admin.local_cluster import ACP
+from replication.admin.local.local_cluster import ACP
 from replication.consensus import Decision
 
 T = TypeVar("T")

@@ -16,7 +16,7 @@ from tests.support import acp_processes
 from tests.support.acp_processes import AcpProcess
 
 from replication._util.addresses import split_address
-from replication.admin.addresses import pick_free_ports
+from replication.admin.enrollment.addresses import pick_free_ports
 
 T = TypeVar("T")
 

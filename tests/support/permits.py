@@ -18,12 +18,12 @@ from tests.support.real_cluster import Cluster, provisioned_cluster, until
 from agent_consensus import results
 from agent_consensus.formats.names import covers
 from replication._util.codec import decode, encode
-from replication.admin.addresses import pick_free_ports
-from replication.admin.provision import configure
+from replication.admin.enrollment.addresses import pick_free_ports
+from replication.admin.enrollment.provision import configure
 from replication.api.messages import ProposalInfo
 from replication.errors import PermitDeniedError, PermitPendingError
 from replication.gate.gate import Gate
-from replication.node.config import PermitSettings
+from replication.node.setup.config import PermitSettings
 from replication.permits.enforcer import PermitEnforcer
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.permits import Permit, PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue

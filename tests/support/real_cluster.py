@@ -24,9 +24,9 @@ from tests.support.certificates import issue
 
 from agent_consensus import PermitClient
 from replication._util.listener import is_listening
-from replication.admin import local_cluster
-from replication.admin.local_cluster import LocalCluster
-from replication.admin.provision import DEFAULT_RULES, list_node_dirs, provision_cluster
+from replication.admin.enrollment.provision import DEFAULT_RULES, list_node_dirs, provision_cluster
+from replication.admin.local import local_cluster
+from replication.admin.local.local_cluster import LocalCluster
 from replication.api.messages import Decision, ProposalInfo
 from replication.client import AsyncClient, Client, ClientConfig, ClusterOverview, wait_until_ready, wait_until_settled
 from replication.crypto.keys import SigningKey

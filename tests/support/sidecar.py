@@ -20,7 +20,7 @@ from tests.support.real_cluster import WAIT_SECONDS, until
 
 from agent_consensus import PermitClient
 from replication._util.addresses import split_address
-from replication.admin.addresses import pick_free_ports
+from replication.admin.enrollment.addresses import pick_free_ports
 
 EXAMPLES = Path(__file__).parents[2] / "deploy" / "examples"
 

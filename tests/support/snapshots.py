@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from replication.api.messages import ClusterStatus, Counters, PermitHealth, QuotaUsage, Summary, VoterState
 from replication.crypto.pki import create_ca
-from replication.node.counters import RpcMetrics, Totals
-from replication.node.metrics import Snapshot
-from replication.node.peers import SendQueue
+from replication.node.metrics.exporter import Snapshot
+from replication.node.runtime.counters import RpcMetrics, Totals
+from replication.node.runtime.peers import SendQueue
 
 HEAD = "01" * 32
 NAMES = ("node-1", "node-2", "node-3", "node-4")

@@ -16,7 +16,7 @@ from agent_consensus.formats.canonical import MAX_INTEGER
 from replication.api import messages
 from replication.client import AsyncClient
 from replication.errors import UnavailableError
-from replication.node.verdict_keeper import search_with_rejected_reviews
+from replication.node.verdicts.verdict_keeper import search_with_rejected_reviews
 from replication.schema.epochs import Add, Replace
 from replication.schema.permits import MINUTE_MS, PermitRequest, PermitVerdict, VerdictValue
 from replication.storage import verdict_search

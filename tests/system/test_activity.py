@@ -16,10 +16,10 @@ from tests.support.permits import approvers_decide, bank_cluster
 from tests.support.real_cluster import Cluster, until
 
 from replication.activity.calls import CallCounts, count_calls
-from replication.cli.main import ExitCode
+from replication.cli.common.main import ExitCode
 from replication.client import AsyncClient
 from replication.errors import PermitDeniedError, PermitPendingError
-from replication.node.verdict_keeper import host_time_ms
+from replication.node.verdicts.verdict_keeper import host_time_ms
 
 ALLOWED, REVIEWED, DENIED = 900, 2000, 9000
 

@@ -12,7 +12,7 @@ from tests.support.permits import bank_cluster
 from tests.support.real_cluster import Cluster, until
 from tests.support.served_console import served_console
 
-from replication.cli.main import ExitCode
+from replication.cli.common.main import ExitCode
 from replication.client import ClientConfig
 from replication.errors import PermitDeniedError, PermitPendingError
 from replication.ui.console.sessions import csrf_token

@@ -38,7 +38,7 @@ from tests.support.real_cluster import (
 
 from replication._util.codec import decode, encode
 from replication._util.files import write_private
-from replication.admin.provision import configure
+from replication.admin.enrollment.provision import configure
 from replication.api import messages
 from replication.api.key_proofs import HELLO_KEY, SIGNATURE_KEY, metadata_value
 from replication.api.messages import ProposalInfo
@@ -53,9 +53,9 @@ from replication.errors import (
     RemoteError,
     UnavailableError,
 )
-from replication.node.directory import NodeDirectory
-from replication.node.peers import EXCHANGE_PATH, FETCH_BLOCKS_PATH, HEIGHT_BYTES, HEIGHT_KEY, frame_of
-from replication.node.voter_keys import VoterKeys
+from replication.node.runtime.peers import EXCHANGE_PATH, FETCH_BLOCKS_PATH, HEIGHT_BYTES, HEIGHT_KEY, frame_of
+from replication.node.setup.directory import NodeDirectory
+from replication.node.setup.voter_keys import VoterKeys
 from replication.ordering.messages import Heartbeat
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.epochs import Replace, Voter, prove_possession

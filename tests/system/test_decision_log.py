@@ -22,7 +22,7 @@ from replication import AsyncClient
 from replication.activity.decisions import VerifiedDecision
 from replication.activity.stream import DecisionLog, Gap, Record, StreamCursor
 from replication.api import messages
-from replication.cli.main import ExitCode
+from replication.cli.common.main import ExitCode
 from replication.errors import UnavailableError
 
 pytestmark = pytest.mark.slow

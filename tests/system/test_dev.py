@@ -25,8 +25,8 @@ from tests.support.sidecar import burst_of_tasks, burst_of_threads
 
 from agent_consensus import PermitClient
 from agent_consensus._discovery import dev_directory
-from replication.admin.local_cluster import ACP
-from replication.cli.main import ExitCode
+from replication.admin.local.local_cluster import ACP
+from replication.cli.common.main import ExitCode
 
 pytestmark = pytest.mark.cluster
 

@@ -18,7 +18,7 @@ import pytest
 from tests.support.permits import bank_cluster
 from tests.support.traces import EXAMPLE_TRACES, run, step, write_traces
 
-from replication.cli.main import ExitCode, main
+from replication.cli.common.main import ExitCode, main
 from replication.errors import InvalidToolCallError, PermitDeniedError, PermitPendingError
 from replication.evaluation.tables import MAX_GROUPS
 from replication.evaluation.voters import Voter, policy_voters

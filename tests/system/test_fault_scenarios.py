@@ -18,7 +18,7 @@ from tests.support.real_cluster import running_cluster, until
 
 from acp_harness.__main__ import main
 from acp_harness.bugs import SCENARIO_BUGS
-from replication.cli.main import ExitCode
+from replication.cli.common.main import ExitCode
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -21,15 +21,15 @@ from tests.support.odd_requests import odd_requests
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until
 
 from replication._util.listener import RESERVED_FILES
-from replication.admin.ca import load_ca
-from replication.admin.health import check_health
-from replication.admin.local_cluster import running_pid, spawn_node
+from replication.admin.enrollment.ca import load_ca
+from replication.admin.hosts.health import check_health
+from replication.admin.local.local_cluster import running_pid, spawn_node
 from replication.api.methods import CALLS
 from replication.client import AsyncClient, Client, ClientConfig
 from replication.crypto.roles import Identity, Role
-from replication.node import quotas
-from replication.node.directory import check_node_dir
+from replication.node.runtime import quotas
 from replication.node.server import MAX_STREAMS_PER_CONNECTION
+from replication.node.setup.directory import check_node_dir
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

@@ -28,14 +28,14 @@ from tests.support.served_http import ServedHttp
 from replication._util.addresses import split_address
 from replication._util.codec import decode, encode
 from replication._util.http import Message, Receive, Send, serve_http
-from replication.admin import enrollment
-from replication.admin.ca import load_ca
-from replication.admin.enrollment_files import EnrollmentError, JoinRequest, make_request, parse_request
-from replication.admin.node_options import NodeOptions
+from replication.admin.enrollment import enroll as enrollment
+from replication.admin.enrollment.ca import load_ca
+from replication.admin.enrollment.enrollment_files import EnrollmentError, JoinRequest, make_request, parse_request
+from replication.admin.enrollment.node_options import NodeOptions
 from replication.api.renewal import Renewer
-from replication.cli.join import join_result
-from replication.cli.main import main
-from replication.cli.options import trusted_epoch
+from replication.cli.common.main import main
+from replication.cli.common.options import trusted_epoch
+from replication.cli.operations.join import join_result
 from replication.crypto import pki
 from replication.crypto.keys import SigningKey
 from replication.crypto.renewal_messages import ISSUER_FILE, RENEW_PATH, Refusal, RenewalError, create_request
@@ -52,7 +52,7 @@ from replication.issuer.messages import JOIN_PATH, MAX_APPLICATION_BYTES, Admiss
 from replication.issuer.metrics import IssuerMetrics
 from replication.issuer.service import IssuerService
 from replication.issuer.tokens import Token, parse_token
-from replication.node.config import read_config
+from replication.node.setup.config import read_config
 from replication.policy.settings import PolicySettings
 from replication.schema.genesis import Genesis, build_genesis, parse_genesis
 from replication.verify import EpochChain

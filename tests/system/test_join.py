@@ -14,7 +14,7 @@ from tests.support.issuer import SECONDS, IssuedCluster, free_address, issued_cl
 from agent_consensus import PermitClient
 from replication.crypto import pki
 from replication.issuer.tokens import parse_token
-from replication.node.config import read_config
+from replication.node.setup.config import read_config
 
 pytestmark = pytest.mark.slow
 

@@ -16,14 +16,14 @@ import pytest
 from tests.e2e.conftest import MakeCluster
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
 
-from replication.admin.addresses import pick_free_ports
-from replication.admin.enrollment import read_request
-from replication.admin.provision import configure
+from replication.admin.enrollment.addresses import pick_free_ports
+from replication.admin.enrollment.enroll import read_request
+from replication.admin.enrollment.provision import configure
 from replication.api.messages import ClusterStatus, Decision
-from replication.cli.main import ExitCode
+from replication.cli.common.main import ExitCode
 from replication.client import AsyncClient, Client, ClientConfig, Endpoint
 from replication.errors import RemoteError
-from replication.node.config import read_config
+from replication.node.setup.config import read_config
 from replication.verify import verify_certificate, verify_export
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]

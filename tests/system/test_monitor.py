@@ -12,8 +12,8 @@ from tests.docs import test_tutorials
 from tests.docs.pages import DOCS
 
 from agent_consensus import PermitClient
-from replication.admin.local_cluster import sidecar_address
-from replication.cli.main import ExitCode
+from replication.admin.local.local_cluster import sidecar_address
+from replication.cli.common.main import ExitCode
 from replication.errors import PermitDeniedError, PermitPendingError
 
 pytestmark = pytest.mark.cluster

@@ -23,13 +23,13 @@ from tests.support.real_cluster import APPROVE_ALL, Cluster, provisioned_cluster
 
 from replication._util.files import write_private
 from replication._util.listener import listen_at
-from replication.admin.addresses import pick_free_ports
-from replication.admin.node_options import NodeOptions
-from replication.admin.provision import configure
-from replication.cli.main import ExitCode
+from replication.admin.enrollment.addresses import pick_free_ports
+from replication.admin.enrollment.node_options import NodeOptions
+from replication.admin.enrollment.provision import configure
+from replication.cli.common.main import ExitCode
 from replication.errors import PermitDeniedError
-from replication.node import probes
-from replication.node.config import MonitoringSettings, StatusListSettings, read_config
+from replication.node.metrics import probes
+from replication.node.setup.config import MonitoringSettings, StatusListSettings, read_config
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

@@ -25,7 +25,7 @@ from replication.api.methods import CALLS
 from replication.crypto.keys import SigningKey
 from replication.crypto.roles import Role
 from replication.errors import PermitDeniedError, PermitPendingError
-from replication.node.directory import NodeDirectory
+from replication.node.setup.directory import NodeDirectory
 from replication.schema.permits import Permit
 
 POLICY = """\

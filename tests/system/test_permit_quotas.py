@@ -20,13 +20,13 @@ from tests.support.permits import request_for
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until
 
 from replication._util.codec import decode, encode
-from replication.admin.provision import configure
+from replication.admin.enrollment.provision import configure
 from replication.api import messages, methods
 from replication.api.convert import from_message, to_message
 from replication.client import ClientConfig
 from replication.crypto.roles import Role
-from replication.node.config import PermitSettings
-from replication.node.permit_quotas import MAX_ACCOUNT_BYTES, MAX_ENFORCER_BYTES
+from replication.node.setup.config import PermitSettings
+from replication.node.verdicts.permit_quotas import MAX_ACCOUNT_BYTES, MAX_ENFORCER_BYTES
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts
 from replication.v1.api_pb2 import RequestPermitsRequest, RequestPermitsResponse

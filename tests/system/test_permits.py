@@ -30,10 +30,10 @@ from agent_consensus import PermitClient
 from agent_consensus.calls import ToolCall
 from agent_consensus.values import encode_arguments
 from replication._util.codec import decode, encode
-from replication.admin import enrollment
+from replication.admin.enrollment import enroll as enrollment
 from replication.api import messages as api_messages
 from replication.api import methods
-from replication.cli.main import ExitCode
+from replication.cli.common.main import ExitCode
 from replication.client import ClientConfig
 from replication.crypto.keys import SigningKey
 from replication.crypto.roles import Role
@@ -44,7 +44,7 @@ from replication.errors import (
     PermitUnavailableError,
     RemoteError,
 )
-from replication.node.directory import NodeDirectory
+from replication.node.setup.directory import NodeDirectory
 from replication.schema.permits import Permit, PermitRequest, PermitVerdict, SignedVerdicts, read_request
 from replication.schema.voting_rules import ClusterRules
 from replication.v1 import api_pb2

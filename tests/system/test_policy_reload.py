@@ -20,15 +20,15 @@ from tests.support.real_cluster import APPROVE_ALL, WAIT_SECONDS, Cluster, provi
 from agent_consensus import PermitClient
 from replication._util.codec import encode
 from replication._util.files import write_private
-from replication.admin import pins
-from replication.admin.addresses import pick_free_ports
+from replication.admin.enrollment import pins
+from replication.admin.enrollment.addresses import pick_free_ports
 from replication.api.messages import PolicyInfo, ReloadPolicyRequest
-from replication.cli.main import ExitCode
+from replication.cli.common.main import ExitCode
 from replication.client import Client, resolve
 from replication.crypto.pki import key_digest
 from replication.crypto.roles import Role
 from replication.errors import PermissionDeniedError, PermitDeniedError, PermitPendingError
-from replication.node.directory import NodeDirectory
+from replication.node.setup.directory import NodeDirectory
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.ui.text.policies import RESTART_WARNING
 

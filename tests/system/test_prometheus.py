@@ -17,10 +17,10 @@ import pytest
 import yaml
 from tests.support.real_cluster import Cluster, provisioned_cluster, until
 
-from replication.admin.addresses import pick_free_ports
-from replication.admin.provision import configure
+from replication.admin.enrollment.addresses import pick_free_ports
+from replication.admin.enrollment.provision import configure
 from replication.errors import PermitDeniedError, PermitPendingError
-from replication.node.config import MonitoringSettings
+from replication.node.setup.config import MonitoringSettings
 from replication.policy.settings import PolicyKind, PolicySettings
 
 pytestmark = pytest.mark.slow

@@ -13,12 +13,12 @@ from tests.support.real_cluster import Cluster, provisioned_cluster, until
 from acp_harness.demo import COMPROMISED_POLICY
 from agent_consensus import PermitClient
 from agent_consensus.results import AgentStatus
-from replication.admin.provision import configure
+from replication.admin.enrollment.provision import configure
 from replication.api.messages import ProposalInfo, QuarantineInfo
 from replication.errors import PermitDeniedError, PermitPendingError
 from replication.gate.gate import Gate
-from replication.node.config import read_config
-from replication.node.directory import NodeDirectory
+from replication.node.setup.config import read_config
+from replication.node.setup.directory import NodeDirectory
 from replication.policy.quarantine_settings import QuarantineSettings
 from replication.policy.settings import PolicyKind, PolicySettings
 

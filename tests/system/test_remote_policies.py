@@ -29,8 +29,8 @@ from tests.support.policy_servers import (
 from tests.support.real_cluster import provisioned_cluster, run_acp, until
 
 from agent_consensus.formats.messages import from_messages
-from replication.admin.addresses import pick_free_ports
-from replication.cli.main import ExitCode
+from replication.admin.enrollment.addresses import pick_free_ports
+from replication.cli.common.main import ExitCode
 from replication.errors import PermitDeniedError, PermitPendingError
 from replication.policy.engine import PolicyError, PolicyInput
 from replication.policy.settings import PolicySettings

@@ -14,15 +14,15 @@ from tests.e2e.conftest import MakeCluster
 from tests.support.real_cluster import Cluster, until
 
 from replication._util.files import read_private, write_private
-from replication.admin.ca import renew_clients, rotate, trust
-from replication.admin.enrollment import install, renew, sign
-from replication.admin.pins import pin
-from replication.cli.main import ExitCode
+from replication.admin.enrollment.ca import renew_clients, rotate, trust
+from replication.admin.enrollment.enroll import install, renew, sign
+from replication.admin.enrollment.pins import pin
+from replication.cli.common.main import ExitCode
 from replication.client import Client, ClientConfig
 from replication.crypto.pki import key_digest
 from replication.crypto.roles import Role
 from replication.errors import UnauthenticatedError, UnavailableError
-from replication.node.directory import NodeDirectory
+from replication.node.setup.directory import NodeDirectory
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

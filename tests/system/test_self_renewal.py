@@ -16,8 +16,8 @@ from tests.support.issuer import IssuedCluster, free_address, issued_cluster, wa
 
 from agent_consensus import PermitClient
 from replication._util.files import write_private
-from replication.admin import ca
-from replication.admin.local_cluster import sidecar_address
+from replication.admin.enrollment import ca
+from replication.admin.local.local_cluster import sidecar_address
 from replication.client import Client, ClientConfig
 from replication.crypto import pki
 from replication.crypto.roles import Identity, Role

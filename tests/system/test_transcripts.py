@@ -34,8 +34,8 @@ from agent_consensus.calls import ToolCall
 from agent_consensus.formats.messages import from_messages
 from agent_consensus.formats.transcripts import EMPTY_HEAD, MAX_TRANSCRIPT_BYTES, Transcript
 from replication._util.codec import decode
-from replication.admin import enrollment
-from replication.admin.provision import configure
+from replication.admin.enrollment import enroll as enrollment
+from replication.admin.enrollment.provision import configure
 from replication.api import methods
 from replication.client import ClientConfig
 from replication.crypto.roles import Role

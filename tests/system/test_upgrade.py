@@ -16,9 +16,9 @@ import pytest
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until, wait_for_proposal
 
 from replication._util.limits import PROTOCOL_VERSION
-from replication.admin.local_cluster import ACP, spawn_node
+from replication.admin.local.local_cluster import ACP, spawn_node
 from replication.api.messages import Decision
-from replication.cli.main import ExitCode
+from replication.cli.common.main import ExitCode
 from replication.client import ClientConfig, wait_until_ready
 from replication.errors import VerificationError
 from replication.verify import verify_export

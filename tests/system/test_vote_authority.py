@@ -23,16 +23,16 @@ from tests.e2e.test_authorization import CALLS, outcome, served_methods
 from tests.support.real_cluster import Cluster, provisioned_cluster, run_acp, until, wait_for_proposal
 
 from replication._util.files import write_private
-from replication.admin import pins
-from replication.admin.health import local_channel
+from replication.admin.enrollment import pins
+from replication.admin.hosts.health import local_channel
 from replication.api.messages import ProposalInfo
-from replication.cli.main import ExitCode
-from replication.cli.options import ConnectionOptions
+from replication.cli.common.main import ExitCode
+from replication.cli.common.options import ConnectionOptions
 from replication.client import Client, ClientConfig
 from replication.crypto.pki import key_digest
 from replication.crypto.roles import Role
 from replication.errors import InvalidArgumentError, PermissionDeniedError
-from replication.node.directory import NodeDirectory, check_access
+from replication.node.setup.directory import NodeDirectory, check_access
 
 pytestmark = pytest.mark.cluster
 

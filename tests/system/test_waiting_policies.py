@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from tests.support.policy_servers import call, vote_of
 
-from replication.node.policy_queue import PolicyQueue
+from replication.node.runtime.policy_queue import PolicyQueue
 from replication.policy.engine import Evaluation
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.worker import PolicyProcess

@@ -18,7 +18,7 @@ from acp_harness.simulation.attacks import ACT_US, ATTACKS, ByzantineBehavior
 from acp_harness.simulation.coalition import Coalition
 from replication.errors import ReplicationError
 from replication.ledger.admission import split_evidence
-from replication.node.driver import Driver
+from replication.node.runtime.driver import Driver
 from replication.ordering.messages import Message, Proposed
 from replication.schema.records import Commit, Prepare, Proposal, Signed
 from replication.schema.restrictions import Restriction

@@ -20,13 +20,13 @@ from acp_harness.faults.namespaces import PORT, Namespaces
 from acp_harness.faults.nodes import NodeUnderTest
 from acp_harness.faults.proxy import CLIENTS, Links
 from acp_harness.faults.settings import ClusterSettings
-from replication.admin.local_cluster import ACP, with_log
-from replication.admin.provision import provision_cluster
+from replication.admin.enrollment.provision import provision_cluster
+from replication.admin.local.local_cluster import ACP, with_log
 from replication.api.messages import ClusterStatus
 from replication.client import AsyncClient, ClientConfig, Endpoint, merge, wait_until_ready
 from replication.crypto.pki import key_digest
 from replication.errors import OperatorError, RemoteError, ResponseError
-from replication.node.config import read_config, write_config
+from replication.node.setup.config import read_config, write_config
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.genesis import Genesis
 from replication.schema.voting_rules import ClusterRules

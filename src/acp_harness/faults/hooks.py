@@ -14,9 +14,9 @@ from acp_harness.faults.control import STATEMENTS_FILE, ArmedFault, FaultControl
 from acp_harness.simulation.checkers import own_statement
 from replication._util.codec import decode, encode
 from replication.node.core import Core
-from replication.node.driver import Driver
-from replication.node.peers import PeerConnections
 from replication.node.rpc.peer_service import PeerService
+from replication.node.runtime.driver import Driver
+from replication.node.runtime.peers import PeerConnections
 from replication.ordering.messages import Message
 from replication.schema.records import Block, QuorumCertificate
 from replication.storage.database import Store, Write

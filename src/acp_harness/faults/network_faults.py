@@ -20,7 +20,7 @@ from acp_harness.faults.process_faults import OPERATOR_EXIT, ProcessFault, run_u
 from acp_harness.faults.proxy import CLIENTS, Impairment, links_touching, partition_links
 from acp_harness.faults.settings import DAY, Milliseconds, UnitFraction
 from replication._util.files import write_private
-from replication.admin.ca import load_ca
+from replication.admin.enrollment.ca import load_ca
 from replication.api.messages import ClusterStatus
 from replication.crypto.roles import CertificateExpiredError, Identity, Role
 

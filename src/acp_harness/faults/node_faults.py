@@ -31,9 +31,9 @@ from acp_harness.faults.settings import DAY, Milliseconds
 from acp_harness.simulation.attacks import ATTACKS, command_of
 from acp_harness.simulation.host import Pairs
 from replication._util.codec import type_tag
-from replication.admin.addresses import pick_free_ports
-from replication.admin.local_cluster import log_tail, spawn_node
-from replication.node.config import read_config, write_config
+from replication.admin.enrollment.addresses import pick_free_ports
+from replication.admin.local.local_cluster import log_tail, spawn_node
+from replication.node.setup.config import read_config, write_config
 from replication.ordering.messages import Message
 from replication.schema.records import Signed
 

@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Final
 
 from acp_harness.faults.control import ControlDirectory
-from replication.admin.local_cluster import log_tail, spawn_node
-from replication.node.directory import NodeDirectory
+from replication.admin.local.local_cluster import log_tail, spawn_node
+from replication.node.setup.directory import NodeDirectory
 
 POLL_SECONDS: Final = 0.02
 STOP_SECONDS: Final = 10.0

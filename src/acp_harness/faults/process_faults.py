@@ -19,11 +19,11 @@ from acp_harness.faults.errors import InjectionError
 from acp_harness.faults.fault import Fault
 from acp_harness.faults.nodes import Claim, Exit, NodeUnderTest
 from acp_harness.faults.settings import Seconds
-from replication.admin.local_cluster import ACP
+from replication.admin.local.local_cluster import ACP
 from replication.api.messages import ClusterStatus
 from replication.client import AsyncClient
 from replication.errors import RemoteError
-from replication.node.directory import NodeDirectoryInUseError
+from replication.node.setup.directory import NodeDirectoryInUseError
 
 STARTUP_SECONDS: Final = 30.0
 """The time that a starting node has to respond to a request, or to refuse to run."""

@@ -50,7 +50,7 @@ from acp_harness.faults.settings import (
 from agent_consensus.errors import did_you_mean
 from replication._util.toml import TomlError, parse_toml
 from replication.errors import OperatorError
-from replication.node.config import TIMING_RANGES
+from replication.node.setup.config import TIMING_RANGES
 
 MAX_BYTES: Final = 256 * 1024
 

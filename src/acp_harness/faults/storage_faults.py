@@ -24,7 +24,7 @@ from acp_harness.faults.errors import InjectionError
 from acp_harness.faults.nodes import Claim, NodeUnderTest
 from acp_harness.faults.process_faults import LimitFault, ProcessFault, StartupResult
 from acp_harness.faults.settings import Duration, UnitFraction
-from replication.node.directory import NodeDirectory
+from replication.node.setup.directory import NodeDirectory
 
 REFUSAL_EXIT_CODES: Final = (8, 9)
 """The exit codes of a node that refuses to start: 8 for an operator error, and 9 for a storage error."""

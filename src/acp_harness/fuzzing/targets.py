@@ -22,7 +22,7 @@ from replication.crypto.pki import check_ca_bundle, check_certificate
 from replication.crypto.roles import CertificateError, identity_from_uris
 from replication.errors import OperatorError, VerificationError
 from replication.ledger.admission import read_command, require_valid_content
-from replication.node.config import NodeConfig, format_config, parse_config
+from replication.node.setup.config import NodeConfig, format_config, parse_config
 from replication.ordering import messages
 from replication.ordering.application import CommandError
 from replication.ordering.safety_rules import SafetyState

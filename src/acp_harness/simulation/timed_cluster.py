@@ -52,7 +52,7 @@ This approximates the cost of all Python code within a factor of two.
 """
 
 TURN_US: Final = 5_000
-"""The time for which a node processes messages before it writes and sends the results, as in `node.driver`."""
+"""The time for which a node processes messages before it writes and sends the results, as in `node.runtime.driver`."""
 
 VOTERS: Final = 4
 FORMER, NEWCOMER, STRANGER, EXECUTOR = range(-4, 0)
@@ -158,7 +158,7 @@ class TimedNode(Host):
             self._process_message(core, *queued, now_ms)
 
     def _process_message(self, core: Core, sender: str, raw: bytes, now_ms: int) -> None:
-        """Process a peer message and charge its simulated cost to the sender or authors, as `node.driver` does."""
+        """Process a peer message and charge its simulated cost to the sender or authors, as a real node does."""
         work = self.world.work
         authors = list[str]()
         is_invalid = False

@@ -49,7 +49,7 @@ class CredentialPaths:
 
 
 def credential_paths(directory: Path, role: Role) -> CredentialPaths:
-    """Return the paths of the keys and certificates for a role. `admin.enrollment` documents the layouts."""
+    """Return the paths of the keys and certificates for a role. `admin.enrollment.enroll` documents the layouts."""
     if role is Role.NODE:
         tls = directory / "tls"
         return CredentialPaths(directory / "keys" / "signing.pem", tls / "node.key", tls / "ca.crt")

@@ -1,8 +1,8 @@
 """The automatic renewal of the TLS certificate in a directory that joined through an issuer.
 
-A `Renewer` only replaces the files. Nodes (`node.tls_reload`) and clients (`client.credentials`) follow the files,
-whichever process replaced them. Any number of processes can renew one directory: they take turns under a file lock, and
-only the first finds the certificate due.
+A `Renewer` only replaces the files. Nodes (`node.setup.tls_reload`) and clients (`client.credentials`) follow the
+files, whichever process replaced them. Any number of processes can renew one directory: they take turns under a file
+lock, and only the first finds the certificate due.
 
 The issuer is not trusted. Its response can replace only the TLS certificate, and only with a valid certificate for the
 same identity and the host's own key. The trusted CAs never come from the issuer.

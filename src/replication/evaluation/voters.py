@@ -7,11 +7,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from replication.admin.addresses import ClusterPlanError
-from replication.admin.provision import list_node_dirs, parse_policy
+from replication.admin.enrollment.addresses import ClusterPlanError
+from replication.admin.enrollment.provision import list_node_dirs, parse_policy
 from replication.errors import OperatorError
-from replication.node.config import PermitSettings, read_config
-from replication.node.directory import NodeDirectory
+from replication.node.setup.config import PermitSettings, read_config
+from replication.node.setup.directory import NodeDirectory
 from replication.policy.engine import PolicyError, parse_cel_policy, read_rules
 from replication.policy.monitor.effects import EffectSettings
 from replication.policy.monitor.findings import Profile

@@ -16,9 +16,16 @@ from replication._util.codec import encode_pretty
 from replication._util.files import write_file
 from replication._util.names import is_voter_id
 from replication._util.shell import shell_quote
-from replication.admin import enrollment
-from replication.admin.ca import DELEGATED_FILE, fingerprints, is_ca_dir, load_ca, read_invitation, wrap_write_errors
-from replication.admin.enrollment_files import Invitation
+from replication.admin.enrollment import enroll as enrollment
+from replication.admin.enrollment.ca import (
+    DELEGATED_FILE,
+    fingerprints,
+    is_ca_dir,
+    load_ca,
+    read_invitation,
+    wrap_write_errors,
+)
+from replication.admin.enrollment.enrollment_files import Invitation
 from replication.crypto import pki
 from replication.crypto.roles import SIGNING_ROLES, Role
 from replication.errors import CallerError, NotFoundError

@@ -18,8 +18,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from replication._util.ratelimit import RateLimiter
-from replication.admin.enrollment import check_request
-from replication.admin.enrollment_files import JoinRequest, parse_request
+from replication.admin.enrollment.enroll import check_request
+from replication.admin.enrollment.enrollment_files import JoinRequest, parse_request
 from replication.client import Endpoint
 from replication.crypto import pki
 from replication.crypto.renewal_messages import RenewalError, RenewalRequest, RenewalResponse, authenticate

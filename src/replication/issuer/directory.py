@@ -25,7 +25,7 @@ from replication._util.codec import MalformedError, Number, TaggedStruct, decode
 from replication._util.files import read_file, read_private, require_protected, write_private
 from replication._util.limits import MAX_GENESIS_BYTES
 from replication._util.shell import shell_quote
-from replication.admin.ca import CertificateAuthority, read_enrollment_file
+from replication.admin.enrollment.ca import CertificateAuthority, read_enrollment_file
 from replication.api.credentials import credential_paths
 from replication.crypto import pki
 from replication.crypto.roles import Role

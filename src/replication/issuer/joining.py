@@ -24,10 +24,16 @@ from replication._util.addresses import is_address, split_address
 from replication._util.codec import encode_pretty
 from replication._util.files import read_file, read_private, write_file, write_private
 from replication._util.shell import shell_quote
-from replication.admin import enrollment
-from replication.admin.ca import is_ca_dir, read_enrollment_file, wrap_write_errors
-from replication.admin.enrollment_files import EnrollmentError, Invitation, JoinRequest, make_request, parse_request
-from replication.admin.node_options import NodeOptions
+from replication.admin.enrollment import enroll as enrollment
+from replication.admin.enrollment.ca import is_ca_dir, read_enrollment_file, wrap_write_errors
+from replication.admin.enrollment.enrollment_files import (
+    EnrollmentError,
+    Invitation,
+    JoinRequest,
+    make_request,
+    parse_request,
+)
+from replication.admin.enrollment.node_options import NodeOptions
 from replication.api.credentials import credential_paths, install_certificate, read_key_pair
 from replication.crypto import pki
 from replication.crypto.keys import SigningKey
@@ -46,8 +52,8 @@ from replication.issuer.errors import (
 )
 from replication.issuer.messages import Admission, holder_key, is_member, member_named, signing_key_digest
 from replication.issuer.tokens import MAX_TOKEN_BYTES, Token, parse_token
-from replication.node.config import read_config, write_config
-from replication.node.directory import NodeDirectory
+from replication.node.setup.config import read_config, write_config
+from replication.node.setup.directory import NodeDirectory
 from replication.schema.genesis import Genesis, parse_genesis
 from replication.verify import EpochChain
 from replication.verify.genesis_file import EPOCHS_FILE, load_epochs, load_genesis

@@ -15,7 +15,7 @@ from typing import Final
 
 from replication._util.codec import digest_of, encode
 from replication._util.files import write_file
-from replication.admin.enrollment_files import JoinRequest
+from replication.admin.enrollment.enrollment_files import JoinRequest
 from replication.api.messages import ProposalInfo, ProposalStatus
 from replication.client import AsyncClient, ClientConfig, Endpoint
 from replication.consensus.approval import GOVERNANCE

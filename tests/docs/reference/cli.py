@@ -11,8 +11,8 @@ import typer.main
 from tests.docs.reference.markdown import code_block, prose, required, table
 
 from acp_harness import __main__ as harness
-from replication.cli.help import parse_help
-from replication.cli.main import application
+from replication.cli.common.help import parse_help
+from replication.cli.common.main import application
 
 
 @cache

@@ -10,7 +10,7 @@ import msgspec
 from msgspec import inspect
 from tests.docs.reference.markdown import describe, prose, table
 
-from replication.node.config import NodeConfig
+from replication.node.setup.config import NodeConfig
 from replication.policy import cel, engine
 from replication.policy.monitor.settings import CheckSettings, MonitorSettings
 from replication.schema.voting_rules import ClusterRules

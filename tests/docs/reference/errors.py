@@ -11,7 +11,7 @@ from tests.docs.pages import ROOT
 from tests.docs.reference.markdown import PACKAGES, describe, table
 
 from replication import errors
-from replication.cli.main import ExitCode
+from replication.cli.common.main import ExitCode
 from replication.ledger.results import Reason
 from replication.node.rpc.status import RpcReason
 

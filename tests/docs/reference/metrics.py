@@ -7,10 +7,10 @@ from typing import Any
 
 from tests.docs.reference.markdown import required, table
 
-from replication.admin import backup_metrics
-from replication.cli import status_list
+from replication.admin.hosts import backup_metrics
+from replication.cli.agents import status_list
 from replication.issuer import metrics as issuer_metrics
-from replication.node import metrics
+from replication.node.metrics import exporter as metrics
 
 
 def render() -> Iterator[str]:

@@ -14,13 +14,13 @@ import pytest
 from replication._util import files as private_files
 from replication._util.codec import encode
 from replication._util.files import KeyFileError, seal, write_private
-from replication.admin.backups import BackupError, back_up, restore
-from replication.admin.provision import provision_cluster
-from replication.cli.main import ExitCode, main
+from replication.admin.enrollment.provision import provision_cluster
+from replication.admin.hosts.backups import BackupError, back_up, restore
+from replication.cli.common.main import ExitCode, main
 from replication.crypto.pki import create_ca
 from replication.errors import OperatorError
-from replication.node.config import read_config, write_config
-from replication.node.directory import NodeDirectory, check_node_dir
+from replication.node.setup.config import read_config, write_config
+from replication.node.setup.directory import NodeDirectory, check_node_dir
 from replication.policy.settings import PolicyKind, PolicySettings
 
 PASSPHRASE = "correct horse battery"
@@ -188,7 +188,7 @@ def test_restore_reports_an_expired_tls_certificate(
     def fail_check(_path: Path) -> None:
         raise OperatorError("the certificate expired")
 
-    monkeypatch.setattr("replication.admin.backups.check_node_dir", fail_check)
+    monkeypatch.setattr("replication.admin.hosts.backups.check_node_dir", fail_check)
     assert restore(setup.file, tmp_path / "new", lambda: PASSPHRASE).problems == ("the certificate expired",)
 
 

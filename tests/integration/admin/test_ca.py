@@ -8,16 +8,16 @@ import pytest
 from tests.support.certificates import issue
 
 from replication._util.files import read_private
-from replication.admin import ca
-from replication.admin.backups import back_up, restore
-from replication.admin.ca import fingerprints, renew_clients, rotate, trust
-from replication.admin.enrollment import create_genesis, install, invite, read_request, renew, request, sign
-from replication.admin.provision import list_node_dirs, provision_cluster
+from replication.admin.enrollment import ca
+from replication.admin.enrollment.ca import fingerprints, renew_clients, rotate, trust
+from replication.admin.enrollment.enroll import create_genesis, install, invite, read_request, renew, request, sign
+from replication.admin.enrollment.provision import list_node_dirs, provision_cluster
+from replication.admin.hosts.backups import back_up, restore
 from replication.api.credentials import credential_paths
 from replication.crypto.pki import issuing_ca
 from replication.crypto.roles import CertificateForeignError, Role
 from replication.errors import OperatorError
-from replication.node.directory import check_node_dir
+from replication.node.setup.directory import check_node_dir
 
 
 class EnrolledCluster:

@@ -10,15 +10,15 @@ import pytest
 from tests.support.certificates import issue
 from tests.support.recorder import Recorder
 
-from replication.admin.enrollment import create_genesis, install, invite, request, sign
-from replication.admin.enrollment_files import EnrollmentError
-from replication.admin.rules_file import read_rules
-from replication.cli.incidents import load_incidents
-from replication.cli.main import ExitCode, main
-from replication.cli.propose import parse_evidence
+from replication.admin.enrollment.enroll import create_genesis, install, invite, request, sign
+from replication.admin.enrollment.enrollment_files import EnrollmentError
+from replication.admin.local.rules_file import read_rules
+from replication.cli.agents.incidents import load_incidents
+from replication.cli.common.main import ExitCode, main
+from replication.cli.decisions.propose import parse_evidence
 from replication.crypto.pki import create_ca
 from replication.crypto.roles import Role
-from replication.node.directory import NodeDirectory, add_revoked, read_revoked
+from replication.node.setup.directory import NodeDirectory, add_revoked, read_revoked
 from replication.verify.genesis_file import load_genesis
 
 CHANGES: dict[str, Callable[[bytes], bytes]] = {

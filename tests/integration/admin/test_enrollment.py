@@ -16,9 +16,9 @@ from tests.support.certificates import issue
 
 from replication._util.codec import encode_pretty
 from replication._util.files import write_private
-from replication.admin import enrollment
-from replication.admin.addresses import plan_addresses
-from replication.admin.enrollment import (
+from replication.admin.enrollment import enroll as enrollment
+from replication.admin.enrollment.addresses import plan_addresses
+from replication.admin.enrollment.enroll import (
     create_genesis,
     install,
     invite,
@@ -28,13 +28,13 @@ from replication.admin.enrollment import (
     request,
     sign,
 )
-from replication.admin.enrollment_files import Bundle, parse_request
-from replication.admin.provision import list_node_dirs, provision_cluster
+from replication.admin.enrollment.enrollment_files import Bundle, parse_request
+from replication.admin.enrollment.provision import list_node_dirs, provision_cluster
 from replication.client import ClientConfig
 from replication.crypto.pki import create_ca, create_csr
 from replication.crypto.roles import Role
 from replication.errors import OperatorError
-from replication.node.directory import check_node_dir
+from replication.node.setup.directory import check_node_dir
 from replication.verify.genesis_file import load_genesis
 
 

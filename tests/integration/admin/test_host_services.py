@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 from replication._util.files import KeyFileError
-from replication.admin import host_services
-from replication.admin.host_services import format_options, installing_settings, select_service, settings_files
-from replication.admin.node_options import NodeOptions
-from replication.admin.provision import parse_policy
-from replication.cli.main import ExitCode, main
+from replication.admin.enrollment.node_options import NodeOptions
+from replication.admin.enrollment.provision import parse_policy
+from replication.admin.hosts import host_services
+from replication.admin.hosts.host_services import format_options, installing_settings, select_service, settings_files
+from replication.cli.common.main import ExitCode, main
 from replication.crypto.roles import Role
 from replication.errors import CallerError
-from replication.node.config import read_settings
+from replication.node.setup.config import read_settings
 
 GROUP = grp.getgrgid(os.getegid()).gr_name
 MONITOR = NodeOptions(parse_policy("monitor"))

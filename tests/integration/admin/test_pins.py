@@ -11,14 +11,15 @@ import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from replication._util.toml import ConfigError
-from replication.admin import ca, enrollment, pins
-from replication.admin.provision import provision_cluster
+from replication.admin.enrollment import ca, pins
+from replication.admin.enrollment import enroll as enrollment
+from replication.admin.enrollment.provision import provision_cluster
 from replication.api import local_socket
 from replication.client import ClientConfig, resolve
 from replication.crypto.pki import key_digest, load_key
 from replication.crypto.roles import Role
 from replication.errors import CallerError
-from replication.node.config import read_config
+from replication.node.setup.config import read_config
 
 
 @pytest.fixture

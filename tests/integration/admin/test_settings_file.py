@@ -13,17 +13,17 @@ import pytest
 from replication._util import files as private_files
 from replication._util.files import KeyFileError
 from replication._util.toml import ConfigError
-from replication.admin import pins
-from replication.admin.backup_schedule import BackupSeries
-from replication.admin.backups import BackupError, back_up, restore, restore_settings
-from replication.admin.enrollment_files import EnrollmentError
-from replication.admin.node_options import NodeOptions
-from replication.admin.node_policy import PolicyChange, apply_cluster_policy
-from replication.admin.provision import configure, provision_cluster
+from replication.admin.enrollment import pins
+from replication.admin.enrollment.enrollment_files import EnrollmentError
+from replication.admin.enrollment.node_options import NodeOptions
+from replication.admin.enrollment.provision import configure, provision_cluster
+from replication.admin.hosts.backup_schedule import BackupSeries
+from replication.admin.hosts.backups import BackupError, back_up, restore, restore_settings
+from replication.admin.local.node_policy import PolicyChange, apply_cluster_policy
 from replication.errors import CallerError
-from replication.node.config import LogSettings, NodeConfig, read_config, read_settings
-from replication.node.directory import NodeDirectory, check_access
-from replication.node.pinned_keys import PinnedKeys
+from replication.node.rpc.pinned_keys import PinnedKeys
+from replication.node.setup.config import LogSettings, NodeConfig, read_config, read_settings
+from replication.node.setup.directory import NodeDirectory, check_access
 from replication.policy.engine import PolicyError
 from replication.policy.settings import PolicyKind, PolicySettings
 
@@ -211,7 +211,7 @@ def test_backup_series_after_slow_failure_pauses_longer(tmp_path: Path, monkeypa
         raise InterruptedError(seconds)
 
     clock = SimpleNamespace(time=lambda: 0.0, process_time=iter((0.0, 30.0)).__next__, sleep=sleep)
-    monkeypatch.setattr("replication.admin.backup_schedule.time", clock)
+    monkeypatch.setattr("replication.admin.hosts.backup_schedule.time", clock)
     with pytest.raises(InterruptedError) as caught:
         BackupSeries(tmp_path, "node-1", ".backup", keep=1).run(fail, 3600)
     assert caught.value.args == (600,)

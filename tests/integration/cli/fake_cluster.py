@@ -27,7 +27,7 @@ from tests.support.recorder import Recorder
 
 from agent_consensus.formats.canonical import canonical_json
 from replication._util.codec import decode, encode
-from replication.admin.provision import provision_cluster
+from replication.admin.enrollment.provision import provision_cluster
 from replication.api import convert, messages
 from replication.api import methods as methods_module
 from replication.api.channels import CALL_ID_KEY

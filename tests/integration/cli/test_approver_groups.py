@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from replication.admin.enrollment_files import EnrollmentError
-from replication.admin.provision import parse_policy, provision_cluster
+from replication.admin.enrollment.enrollment_files import EnrollmentError
+from replication.admin.enrollment.provision import parse_policy, provision_cluster
 from replication.consensus.approval import ApprovalRules
 from replication.schema.voting_rules import ClusterRules
 

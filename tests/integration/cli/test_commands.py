@@ -20,9 +20,9 @@ from tests.integration.cli.fake_cluster import HEAD, FakeCluster, decided
 
 from replication._util.codec import encode
 from replication.api.messages import Decision
-from replication.cli import audit
-from replication.cli.main import ExitCode, main
-from replication.cli.output import print_verbatim
+from replication.cli.audit import audit
+from replication.cli.common.main import ExitCode, main
+from replication.cli.common.output import print_verbatim
 from replication.client import Client
 from replication.schema.epochs import UpdateRules
 from replication.storage.proofs import epoch_proofs
@@ -220,7 +220,7 @@ def test_receipt_command_warns_that_it_executes_nothing(acp: Run, monkeypatch: p
 
 def simulate_terminal(monkeypatch: pytest.MonkeyPatch, typed: str) -> None:
     """Simulate an interactive terminal at which the user types `typed`."""
-    monkeypatch.setattr("replication.cli.options.is_interactive", lambda: True)
+    monkeypatch.setattr("replication.cli.common.options.is_interactive", lambda: True)
     monkeypatch.setattr("sys.stdin", io.StringIO(typed))
 
 

@@ -11,7 +11,7 @@ from typing import Protocol
 
 import pytest
 
-from replication.cli.main import main
+from replication.cli.common.main import main
 
 
 def completion_environment(line: str, directory: Path) -> dict[str, str]:

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from replication.admin.provision import provision_cluster
-from replication.cli.main import ExitCode, main
-from replication.cli.options import ConnectionOptions
+from replication.admin.enrollment.provision import provision_cluster
+from replication.cli.common.main import ExitCode, main
+from replication.cli.common.options import ConnectionOptions
 
 
 @pytest.fixture(autouse=True)

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from agent_consensus._discovery import dev_directory
-from replication.admin.dev_directory import CLUSTER_NAME, claim
-from replication.admin.provision import provision_cluster
-from replication.cli import dev
-from replication.cli.main import ExitCode, main
-from replication.cli.options import ConnectionOptions
+from replication.admin.enrollment.provision import provision_cluster
+from replication.admin.local.dev_directory import CLUSTER_NAME, claim
+from replication.cli.common.main import ExitCode, main
+from replication.cli.common.options import ConnectionOptions
+from replication.cli.local import dev
 from replication.errors import UnavailableError
 
 STARTED = ExitCode.UNAVAILABLE
@@ -96,7 +96,7 @@ def test_dev_cluster_of_nearest_project_is_selected_by_commands(
 def test_dev_with_running_node_is_refused(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     provision_cluster(directory, nodes=1, name=CLUSTER_NAME)
     monkeypatch.setattr(
-        "replication.admin.dev_directory.running_pid", lambda node_dir: 1 if node_dir.name == "node-1" else None
+        "replication.admin.local.dev_directory.running_pid", lambda node_dir: 1 if node_dir.name == "node-1" else None
     )
     assert main(["dev"]) == ExitCode.USAGE
 

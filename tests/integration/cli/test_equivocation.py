@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from tests.integration.cli.fake_cluster import FakeCluster
 from tests.support.recorder import key_of
 
-from replication.cli.main import ExitCode, main
+from replication.cli.common.main import ExitCode, main
 from replication.schema.epochs import Replace
 
 Run = Callable[..., tuple[int, list[dict[str, Any]]]]

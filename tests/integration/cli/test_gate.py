@@ -17,7 +17,7 @@ from tests.support.status_lists import build_status_list_files, write_status_lis
 
 from agent_consensus.calls import permit_error
 from agent_consensus.formats.names import encode_name
-from replication.cli.main import ExitCode, main
+from replication.cli.common.main import ExitCode, main
 from replication.errors import PermitDeniedError
 from replication.schema.epochs import Replace
 

@@ -12,11 +12,11 @@ import msgspec
 import pytest
 
 from replication._util.files import KeyFileError
-from replication.admin import host_services
-from replication.admin.ca import load_ca
-from replication.cli import installed_host
-from replication.cli.main import ExitCode, main
-from replication.cli.output import CommandResult
+from replication.admin.enrollment.ca import load_ca
+from replication.admin.hosts import host_services
+from replication.cli.common import installed_host
+from replication.cli.common.main import ExitCode, main
+from replication.cli.common.output import CommandResult
 from replication.crypto.roles import Role
 from replication.issuer import administration
 from replication.issuer.errors import TokenExpiredError, TokenMalformedError, TokenMismatchError
@@ -124,7 +124,7 @@ def test_issuer_commands_read_root_key_only_in_child_process(tmp_path: Path, mon
         return load_ca(*arguments)
 
     monkeypatch.setattr(administration, "load_ca", recording)
-    monkeypatch.setattr("replication.cli.admin_issuer.require_installed", lambda _: None)
+    monkeypatch.setattr("replication.cli.operations.admin_issuer.require_installed", lambda _: None)
     ca_dir = ["--ca-dir", str(tmp_path / "ca")]
     assert main(["admin", "issuer", "create", "--address", "issuer:1", "--voter", "node-1", *ca_dir]) == ExitCode.OK
     assert main(["admin", "issuer", "rotate", *ca_dir]) == ExitCode.OK

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from tests.integration.cli.fake_cluster import FakeCluster
 
-from replication.admin.provision import provision_cluster
-from replication.cli.main import ExitCode, main
+from replication.admin.enrollment.provision import provision_cluster
+from replication.cli.common.main import ExitCode, main
 from replication.consensus.approval import ApprovalRules
 from replication.policy.monitor.settings import monitor_file_text
 from replication.policy.settings import PolicyKind, PolicySettings
@@ -223,7 +223,7 @@ def test_invalid_incident_error_includes_the_line_number(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(
-        "replication.cli.policy.policy_evaluator", lambda *_: nullcontext((None, ()))
+        "replication.cli.agents.policy.policy_evaluator", lambda *_: nullcontext((None, ()))
     )  # never evaluated
     file = lines(tmp_path, LINE, line)
     assert main(["policy", "test", str(file), "--file", str(rules)]) == ExitCode.OPERATOR

@@ -13,8 +13,9 @@ from pathlib import Path
 import pytest
 
 from acp_harness.bench import percentile
-from replication.admin.addresses import ClusterPlanError, pick_free_ports, plan_addresses, plan_metrics
-from replication.admin.local_cluster import (
+from replication.admin.enrollment.addresses import ClusterPlanError, pick_free_ports, plan_addresses, plan_metrics
+from replication.admin.enrollment.provision import CLIENT_ROLES, list_node_dirs, provision_cluster
+from replication.admin.local.local_cluster import (
     LocalCluster,
     is_node_of,
     running_pid,
@@ -22,17 +23,16 @@ from replication.admin.local_cluster import (
     spawn_sidecar,
     stop_pids,
 )
-from replication.admin.provision import CLIENT_ROLES, list_node_dirs, provision_cluster
-from replication.cli.incidents import load_incidents
-from replication.cli.main import ExitCode, main
-from replication.cli.signals import StoppableRunner
-from replication.cli.up import keep_running
+from replication.cli.agents.incidents import load_incidents
+from replication.cli.common.main import ExitCode, main
+from replication.cli.common.signals import StoppableRunner
+from replication.cli.local.up import keep_running
 from replication.crypto.keys import SigningKey
 from replication.crypto.pki import check_certificate
 from replication.crypto.roles import Role
 from replication.errors import OperatorError
-from replication.node.config import read_config
-from replication.node.directory import check_node_dir, read_pid
+from replication.node.setup.config import read_config
+from replication.node.setup.directory import check_node_dir, read_pid
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.verify.genesis_file import load_genesis
 
@@ -205,7 +205,7 @@ def test_pick_free_ports_returns_distinct_ports_outside_excluded_range() -> None
 def test_picked_port_stays_reserved_until_a_server_binds_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """Check that no process can pick the same port again before its server starts listening."""
     (port,) = pick_free_ports(1)
-    monkeypatch.setattr("replication.admin.addresses.PORT_RANGE", range(port, port + 1))
+    monkeypatch.setattr("replication.admin.enrollment.addresses.PORT_RANGE", range(port, port + 1))
     with pytest.raises(OperatorError, match="Could not find 1 free"):
         pick_free_ports(1)
     for host in ("127.0.0.1", ""):

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from replication.cli.main import ExitCode
-from replication.cli.signals import StoppableRunner
+from replication.cli.common.main import ExitCode
+from replication.cli.common.signals import StoppableRunner
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM)
 

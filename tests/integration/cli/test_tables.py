@@ -12,7 +12,7 @@ from tests.integration.cli.fake_cluster import FakeCluster
 from tests.support.recorder import add_sample_history
 
 from acp_harness.__main__ import main as harness_main
-from replication.cli.main import main
+from replication.cli.common.main import main
 
 EXAMPLES = Path(__file__).parents[3] / "src" / "replication" / "examples"
 EXAMPLE_POLICIES = Path(__file__).parents[2] / "support" / "example_policies"

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from replication.admin.provision import configure, parse_policy
-from replication.cli import up
-from replication.cli.main import ExitCode, main
+from replication.admin.enrollment.provision import configure, parse_policy
+from replication.cli.common.main import ExitCode, main
+from replication.cli.local import up
 from replication.errors import UnavailableError
-from replication.node.config import read_config
-from replication.node.directory import check_node_dir
+from replication.node.setup.config import read_config
+from replication.node.setup.directory import check_node_dir
 
 OLD = '[default]\nvote = "approve"\nreason = "old"\n'
 NEW = '[default]\nvote = "reject"\nreason = "new"\n'

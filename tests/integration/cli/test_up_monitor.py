@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from replication.admin import node_policy
-from replication.cli import up
-from replication.cli.doctor_policy_files import check_stopped_policies
-from replication.cli.main import ExitCode, main
+from replication.admin.local import node_policy
+from replication.cli.common.main import ExitCode, main
+from replication.cli.local import up
+from replication.cli.local.doctor_policy_files import check_stopped_policies
 from replication.errors import UnavailableError
 from replication.policy.monitor.settings import MonitorSettings, parse_monitor_file
 

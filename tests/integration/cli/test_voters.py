@@ -16,7 +16,7 @@ from nacl.signing import VerifyKey
 from tests.integration.cli.fake_cluster import FakeCluster
 
 from replication._util.codec import encode
-from replication.cli.main import ExitCode, main
+from replication.cli.common.main import ExitCode, main
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.schema.epochs import Replace, UpdateRules, apply_change
 from replication.schema.records import ApprovedChange

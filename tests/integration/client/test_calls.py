@@ -18,7 +18,7 @@ import pytest
 from tests.integration.cli.fake_cluster import HEAD, FakeCluster, entry
 from tests.support.bad_names import BAD_ACTIONS, BAD_TARGETS
 
-from replication.admin.provision import provision_cluster
+from replication.admin.enrollment.provision import provision_cluster
 from replication.api.messages import EntryInfo, ProposalInfo
 from replication.client import AsyncClient, Client, ClientConfig, Endpoint, call_id, resolve, transport
 from replication.client.transport import Transport

@@ -11,7 +11,7 @@ import pytest
 from tests.support.certificates import issue
 
 from replication._util.files import KeyFileError, write_private
-from replication.admin.provision import provision_cluster
+from replication.admin.enrollment.provision import provision_cluster
 from replication.client.config import ClientConfig, Endpoint, parse_endpoint, resolve
 from replication.crypto.roles import (
     CertificateExpiredError,

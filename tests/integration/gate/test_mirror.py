@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from replication.admin.addresses import pick_free_ports
+from replication.admin.enrollment.addresses import pick_free_ports
 from replication.gate.mirror import respond, serve_mirror
 from replication.gate.sources import WebSource
 

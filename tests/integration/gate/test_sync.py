@@ -23,7 +23,7 @@ from tests.support.status_lists import build_status_list_files, latest_pin, name
 from tests.support.waiting import eventually
 
 from replication._util.codec import decode, encode
-from replication.cli.status_list import StatusListMetrics
+from replication.cli.agents.status_list import StatusListMetrics
 from replication.errors import CallerError, OperatorError, ReplicationError
 from replication.gate import cache, sources, sync
 from replication.gate.cache import StatusListCache

@@ -16,12 +16,12 @@ from tests.support.certificates import issue
 
 from replication._util.files import KeyFileError, write_private
 from replication._util.toml import ConfigError
-from replication.cli.options import ConnectionOptions
+from replication.cli.common.options import ConnectionOptions
 from replication.crypto import pki, roles
 from replication.crypto.keys import SigningKey
 from replication.errors import OperatorError
-from replication.node.config import NodeConfig, write_config
-from replication.node.directory import (
+from replication.node.setup.config import NodeConfig, write_config
+from replication.node.setup.directory import (
     NodeDirectory,
     NodeDirectoryError,
     NodeDirectoryInUseError,
@@ -378,7 +378,7 @@ def test_open_node_dir_while_locked_raises_and_names_the_process(node_dir: NodeD
 
 HOLDER = """
 import sys
-from replication.node.directory import open_node_dir
+from replication.node.setup.directory import open_node_dir
 with open_node_dir(sys.argv[1]):
     print("open", flush=True)
     sys.stdin.read()

@@ -20,10 +20,10 @@ from tests.support.http2 import Connection, tls_context
 from replication._util.listener import select_evictions
 from replication.crypto.pki import create_ca
 from replication.crypto.roles import Role
-from replication.node import quotas
-from replication.node.peers import EXCHANGE_PATH
 from replication.node.rpc import eviction
 from replication.node.rpc.eviction import ConnectionEvictor
+from replication.node.runtime import quotas
+from replication.node.runtime.peers import EXCHANGE_PATH
 
 pytestmark = pytest.mark.slow
 

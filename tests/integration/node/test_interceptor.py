@@ -24,11 +24,11 @@ from tests.support.http2 import Connection, tls_context
 from replication.crypto import pki
 from replication.crypto.pki import create_ca
 from replication.crypto.roles import Identity, Role
-from replication.node import quotas
-from replication.node.peers import EXCHANGE_PATH, FETCH_BLOCKS_PATH
-from replication.node.quotas import ConcurrencyQuota
 from replication.node.rpc.interceptor import ACCESS
 from replication.node.rpc.status import RequestRejectedError
+from replication.node.runtime import quotas
+from replication.node.runtime.peers import EXCHANGE_PATH, FETCH_BLOCKS_PATH
+from replication.node.runtime.quotas import ConcurrencyQuota
 from replication.v1 import api_pb2, peer_pb2
 
 

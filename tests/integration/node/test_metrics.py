@@ -18,9 +18,8 @@ from tests.support.snapshots import snapshot, status, summary
 
 from replication._util.listener import Listener
 from replication.api.messages import PolicyInfo
-from replication.node import metrics
-from replication.node.hold_counts import HoldCounts
-from replication.node.metrics import (
+from replication.node.metrics import exporter as metrics
+from replication.node.metrics.exporter import (
     MAX_CONNECTIONS,
     MonitoringServer,
     Snapshot,
@@ -28,6 +27,7 @@ from replication.node.metrics import (
     node_metrics,
     not_ready_reason,
 )
+from replication.node.metrics.hold_counts import HoldCounts
 from replication.schema.status_list import Hold, PendingAction, StatusList
 
 

@@ -24,10 +24,12 @@ from replication.crypto.keys import SigningKey
 from replication.crypto.pki import create_ca
 from replication.crypto.roles import Role, server_name
 from replication.errors import PeerError, ReplicationError
-from replication.node import voter_keys
-from replication.node.counters import RpcMetrics
-from replication.node.driver import Driver
-from replication.node.peers import (
+from replication.node.rpc import peer_service
+from replication.node.rpc.interceptor import AuthInterceptor
+from replication.node.rpc.peer_service import UNVERIFIED_PEERS, PeerService
+from replication.node.runtime.counters import RpcMetrics
+from replication.node.runtime.driver import Driver
+from replication.node.runtime.peers import (
     CONNECTED_QUEUE_BYTES,
     DISCONNECTED_QUEUE_BYTES,
     EXCHANGE_PATH,
@@ -42,10 +44,8 @@ from replication.node.peers import (
     frame_of,
     read_page,
 )
-from replication.node.rpc import peer_service
-from replication.node.rpc.interceptor import AuthInterceptor
-from replication.node.rpc.peer_service import UNVERIFIED_PEERS, PeerService
-from replication.node.voter_keys import VoterKeys
+from replication.node.setup import voter_keys
+from replication.node.setup.voter_keys import VoterKeys
 from replication.ordering.messages import BlockRequest, CommandOffer, Message, read_message
 from replication.v1 import peer_pb2
 

@@ -15,9 +15,9 @@ from tests.support.permits import request_for
 
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from replication.evaluation.traces import ReplayedCall, TraceError, read_traces
-from replication.node import recorder
-from replication.node.permit_quotas import ProblemCounter
-from replication.node.recorder import Recorder, RecordingFiles
+from replication.node.verdicts import recorder
+from replication.node.verdicts.permit_quotas import ProblemCounter
+from replication.node.verdicts.recorder import Recorder, RecordingFiles
 from replication.schema.permits import PermitRequest
 
 MIB = 2**20

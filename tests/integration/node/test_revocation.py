@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 from tests.support.certificates import issue
 
-from replication.admin.provision import provision_cluster
+from replication.admin.enrollment.provision import provision_cluster
 from replication.crypto.pki import create_ca, create_intermediate, fingerprint, key_digest
 from replication.crypto.roles import Role
 from replication.errors import OperatorError
-from replication.node.directory import NodeDirectory, add_revoked, check_node_dir, read_revoked
+from replication.node.setup.directory import NodeDirectory, add_revoked, check_node_dir, read_revoked
 
 AUTHORITY = create_ca("test")
 

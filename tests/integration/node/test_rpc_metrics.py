@@ -23,10 +23,10 @@ from replication._util.logs import CALL_ID, LineFormatter
 from replication._util.names import is_id
 from replication.api.channels import CALL_ID_KEY
 from replication.crypto.roles import Role
-from replication.node import counters
-from replication.node.counters import RpcMetrics, grpc_status_name
-from replication.node.quotas import LOG_LINE_BURST
 from replication.node.rpc.status import RequestRejectedError
+from replication.node.runtime import counters
+from replication.node.runtime.counters import RpcMetrics, grpc_status_name
+from replication.node.runtime.quotas import LOG_LINE_BURST
 
 pytestmark = pytest.mark.slow
 
@@ -212,7 +212,7 @@ def test_rpc_metrics_look_up_the_caller_before_the_call_ends(
             assert not callers
             raise GeneratorExit
 
-    with caplog.at_level(logging.DEBUG, "replication.node.counters"):
+    with caplog.at_level(logging.DEBUG, "replication.node.runtime.counters"):
         asyncio.run(leave())
     assert "Watch from node-1 finished" in caplog.text
 
@@ -294,7 +294,7 @@ def test_node_generates_call_id_unless_client_sends_valid_one(
                     assert f"call={call_id} msg=" in line
                     lines.append(line)
 
-    with caplog.at_level(logging.DEBUG, "replication.node.counters"):
+    with caplog.at_level(logging.DEBUG, "replication.node.runtime.counters"):
         asyncio.run(work())
     assert len(set(lines)) == 12
     assert sum("level=info" in line and "RESOURCE_EXHAUSTED: too many" in line for line in lines) == 6
@@ -312,6 +312,6 @@ def test_log_lines_for_failed_calls_are_rate_limited_per_caller(
             call: Any = channel.unary_unary(f"/{SERVICE}/GetProposal")
             await asyncio.gather(*(status_of(call(b"x", timeout=60)) for _ in range(3 * LOG_LINE_BURST)))
 
-    with caplog.at_level(logging.INFO, "replication.node.counters"):
+    with caplog.at_level(logging.INFO, "replication.node.runtime.counters"):
         asyncio.run(work())
     assert LOG_LINE_BURST // 2 <= len(caplog.records) < 2 * LOG_LINE_BURST

@@ -6,11 +6,11 @@ from pathlib import Path
 
 from tests.support.certificates import issue
 
-from replication.admin.ca import rotate, trust
-from replication.admin.provision import provision_cluster
+from replication.admin.enrollment.ca import rotate, trust
+from replication.admin.enrollment.provision import provision_cluster
 from replication.crypto.roles import Role
-from replication.node.directory import TlsFiles, open_node_dir
-from replication.node.tls_reload import CertificateReloader
+from replication.node.setup.directory import TlsFiles, open_node_dir
+from replication.node.setup.tls_reload import CertificateReloader
 from replication.verify.genesis_file import load_genesis
 
 

@@ -13,7 +13,7 @@ import pytest
 from msgspec import Raw
 
 from replication.consensus import VoteValue
-from replication.node.policy_queue import PolicyQueue
+from replication.node.runtime.policy_queue import PolicyQueue
 from replication.policy import worker as policy_process
 from replication.policy.engine import Evaluation, PolicyError, PolicyInput, PolicyResult
 from replication.policy.settings import PolicyKind, PolicySettings

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from replication._util.addresses import unix_socket_path
-from replication.cli.main import ExitCode, main
+from replication.cli.common.main import ExitCode, main
 from replication.sidecar import hook_install
 
 OTHER = {"matcher": "Bash", "hooks": [{"type": "command", "command": "lint"}]}

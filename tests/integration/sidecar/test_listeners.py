@@ -28,8 +28,8 @@ from tests.support.sidecar import (
 
 from agent_consensus import PermitClient
 from agent_consensus.formats.names import is_agent
-from replication.cli.main import ExitCode, main
-from replication.cli.sidecar import parse_listeners
+from replication.cli.agents.sidecar import parse_listeners
+from replication.cli.common.main import ExitCode, main
 from replication.errors import CallerError, InvalidToolCallError, PermitUnavailableError
 from replication.sidecar.callers import ListenerSettings, authenticate
 from replication.sidecar.server import MAX_BODY_BYTES

@@ -31,8 +31,8 @@ from tests.support.real_cluster import until
 from tests.support.served_console import RunningConsole, Visitor, served_console, serving
 
 from replication._util import listener
-from replication.admin.addresses import pick_free_ports
-from replication.cli.main import ExitCode, main
+from replication.admin.enrollment.addresses import pick_free_ports
+from replication.cli.common.main import ExitCode, main
 from replication.client import Client, ClientConfig
 from replication.errors import OperatorError
 from replication.ui.console.app import MAX_PAGES_PER_USER, MAX_WAITING_PAGES

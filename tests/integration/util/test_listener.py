@@ -58,7 +58,7 @@ def log() -> Iterator[io.StringIO]:
 
 
 def test_log_event_with_control_characters_is_one_printable_line(log: io.StringIO) -> None:
-    logger = logging.getLogger("replication.node.peers")
+    logger = logging.getLogger("replication.node.runtime.peers")
     logger.info("peer %s said %s", "node-2", "\x1b[31m\x7f\nlevel=error node=node-3")
     try:
         raise ValueError("two\nlines")

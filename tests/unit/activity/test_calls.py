@@ -24,7 +24,7 @@ from replication.activity.cursor import Cursor
 from replication.activity.stream import DecisionLog, Gap, StreamCursor
 from replication.api import messages
 from replication.errors import UnavailableError, UsageError
-from replication.node import verdict_keeper
+from replication.node.verdicts import verdict_keeper
 from replication.schema.epochs import Add, Replace
 from replication.schema.permits import MINUTE_MS, UNAUTHORIZED_AGENT, PermitVerdict, VerdictValue
 from replication.ui.ocsf import ocsf_event

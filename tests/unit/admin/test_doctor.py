@@ -7,7 +7,13 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from replication.admin.doctor import STALLED_VOTE_MS, CertificateState, Observations, diagnose, prefixes_to_compare
+from replication.admin.doctor.checks import (
+    STALLED_VOTE_MS,
+    CertificateState,
+    Observations,
+    diagnose,
+    prefixes_to_compare,
+)
 from replication.api.messages import (
     Backlog,
     ClusterStatus,

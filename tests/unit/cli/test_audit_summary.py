@@ -11,7 +11,7 @@ from tests.support.ledger_builder import START_MS
 from tests.support.recorder import Recorder, make_genesis, sample_recorder
 
 from replication.api.messages import EntryInfo, VoteValue
-from replication.cli.audit_summary import BLOC_PROPOSALS, MAX_PARTICIPANTS, ReportData, build_report_data
+from replication.cli.audit.audit_summary import BLOC_PROPOSALS, MAX_PARTICIPANTS, ReportData, build_report_data
 from replication.errors import ResponseError, VerificationError
 from replication.schema.epochs import Add, AddExecutor, Remove, Replace, UpdateRules
 from replication.schema.records import AuditEventType, CountedVote, Entry, Tally, TallyCause

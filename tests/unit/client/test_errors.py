@@ -10,7 +10,7 @@ from grpc.aio import AioRpcError, Metadata
 
 from replication import errors
 from replication._util.limits import ERROR_DOMAIN
-from replication.cli.main import ExitCode, exit_code
+from replication.cli.common.main import ExitCode, exit_code
 from replication.client import errors as client_errors
 from replication.client.config import Endpoint
 from replication.errors import CallerError, OperatorError, ReplicationError, StorageError

@@ -13,7 +13,7 @@ from tests.support.permits import permit_for
 from tests.support.tampered_calls import TAMPERINGS
 
 from replication._util.codec import decode, encode
-from replication.cli.permit_views import audit_report
+from replication.cli.common.permit_views import audit_report
 from replication.consensus.approval import ApprovalRules
 from replication.errors import VerificationError
 from replication.ledger import admission, validate

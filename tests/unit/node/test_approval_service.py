@@ -14,8 +14,8 @@ from tests.support.ledger_builder import LedgerBuilder
 from replication._util.codec import encode
 from replication.api.messages import ApprovalStatus, Decision, RequestApprovalRequest
 from replication.ledger.results import Outcome
-from replication.node.driver import NoQuorumError
 from replication.node.rpc.approval_service import MAX_WAITING_CALLS, ApprovalService
+from replication.node.runtime.driver import NoQuorumError
 from replication.schema.records import Disclosure, Proposal
 from replication.schema.voting_rules import ClusterRules
 

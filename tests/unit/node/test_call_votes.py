@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from tests.support.approvers import enrolled
 from tests.support.ledger_builder import LedgerBuilder, real_key
 
-from replication.admin.addresses import ClusterPlanError
-from replication.admin.provision import parse_policy
+from replication.admin.enrollment.addresses import ClusterPlanError
+from replication.admin.enrollment.provision import parse_policy
 from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
 from replication.node.core.local_voter import LocalVoter

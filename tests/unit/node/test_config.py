@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from replication._util.addresses import split_address
 from replication._util.toml import ConfigError
 from replication.errors import OperatorError
-from replication.node.config import (
+from replication.node.setup.config import (
     MAX_CONFIG_BYTES,
     TIMING_RANGES,
     LogSettings,

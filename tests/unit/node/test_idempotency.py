@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from replication.node import quotas
 from replication.node.rpc.client_service import IdempotencyCache
 from replication.node.rpc.status import RequestRejectedError
+from replication.node.runtime import quotas
 
 
 class Work:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from replication.node.permit_quotas import CONTENTION_SECONDS, PolicyBudget, default_policy_budget
+from replication.node.verdicts.permit_quotas import CONTENTION_SECONDS, PolicyBudget, default_policy_budget
 from replication.policy.settings import PolicyKind
 
 SECONDS = 1200

@@ -9,7 +9,7 @@ from typing import Any
 from unittest.mock import patch
 
 from replication.consensus.model import VoteValue
-from replication.node.policy_queue import PolicyQueue
+from replication.node.runtime.policy_queue import PolicyQueue
 from replication.policy.engine import Evaluation, PolicyInput, PolicyResult
 from replication.policy.worker_pipe import Outcome
 

@@ -22,12 +22,12 @@ from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
 from replication.ledger.execution import Execution
 from replication.ledger.state import is_withdrawn
-from replication.node.config import format_config, parse_config
 from replication.node.core import Core, call_counts
 from replication.node.core.call_counts import MAX_ACCOUNT_CALLS, CallCounts, Cause, CountedCall
 from replication.node.core.local_voter import LocalVoter
 from replication.node.core.permit_evaluator import PermitEvaluator
 from replication.node.core.quarantine import REVIEW_ALL, STEP_MS, Actions, QuarantinePolicy
+from replication.node.setup.config import format_config, parse_config
 from replication.policy.engine import PolicyResult
 from replication.policy.quarantine_settings import QuarantineSettings
 from replication.policy.settings import PolicyKind

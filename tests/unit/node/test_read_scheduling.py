@@ -13,11 +13,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from replication._util.codec import encode
-from replication.node import quotas
-from replication.node.driver import Driver, NodeStoppingError
-from replication.node.peers import PeerConnections
-from replication.node.quotas import CALLER, Account, ReadScheduler
 from replication.node.rpc import client_service
+from replication.node.runtime import quotas
+from replication.node.runtime.driver import Driver, NodeStoppingError
+from replication.node.runtime.peers import PeerConnections
+from replication.node.runtime.quotas import CALLER, Account, ReadScheduler
 from replication.storage.database import Store
 
 STORE = cast("Store", None)

@@ -31,7 +31,6 @@ from replication.errors import (
 )
 from replication.ledger.results import Reason
 from replication.node.core import NotSigningError
-from replication.node.driver import NodeStoppingError, NoQuorumError
 from replication.node.rpc.status import (
     STATUS_BY_REASON,
     Failure,
@@ -42,6 +41,7 @@ from replication.node.rpc.status import (
     reason_for_field,
     rich_status,
 )
+from replication.node.runtime.driver import NodeStoppingError, NoQuorumError
 
 Status = grpc.StatusCode
 

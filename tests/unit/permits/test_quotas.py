@@ -13,13 +13,13 @@ from tests.support.permits import request_for
 
 from replication._util.codec import encode
 from replication._util.logs import LineFormatter
-from replication.admin.doctor_permits import ProbeResult, check_probe, diagnose_permits
+from replication.admin.doctor.doctor_permits import ProbeResult, check_probe, diagnose_permits
 from replication.api.messages import PermitHealth, PermitProbe, PermitProblem, QuotaUsage
 from replication.consensus import VoteValue
 from replication.crypto.keys import SigningKey
 from replication.node.core import denials
 from replication.node.core.permit_evaluator import PermitEvaluator, describe_evaluation
-from replication.node.permit_quotas import MAX_ENFORCER_BYTES, EnforcerQuota
+from replication.node.verdicts.permit_quotas import MAX_ENFORCER_BYTES, EnforcerQuota
 from replication.policy.engine import Evaluation, PolicyResult, failed_evaluation
 from replication.schema.permits import PROBE_PASSED, PermitVerdict, SignedVerdicts, VerdictValue, probe_request
 

@@ -18,8 +18,8 @@ from replication.activity.outcomes import decide_calls
 from replication.consensus import VoteValue
 from replication.node.core.permit_evaluator import Judgment, PermitEvaluator, Problem, is_due_to_policy, is_shadow_mode
 from replication.node.core.verdict_memory import VerdictMemory
-from replication.node.permit_quotas import PolicyBudget
-from replication.node.verdict_counts import MAX_CHECK_NAMES, VerdictCounts
+from replication.node.verdicts.permit_quotas import PolicyBudget
+from replication.node.verdicts.verdict_counts import MAX_CHECK_NAMES, VerdictCounts
 from replication.permits.collector import PendingCalls, VerdictCollector
 from replication.policy.engine import PolicyResult
 from replication.schema.epochs import UpdateRules

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from replication.admin.doctor_policies import diagnose_automation, diagnose_policies, diagnose_quarantine
+from replication.admin.doctor.doctor_policies import diagnose_automation, diagnose_policies, diagnose_quarantine
 from replication.api.messages import PolicyInfo, QuarantineInfo
 
 MONITOR = PolicyInfo("monitor", "balanced", ("egress",), "effects", "rules")

@@ -13,7 +13,7 @@ import pytest
 from tests.support.evaluations import evaluate_now
 
 from agent_consensus.formats.canonical import canonical_json
-from replication.admin.rules_file import read_rules
+from replication.admin.local.rules_file import read_rules
 from replication.consensus import ProposalAction, VoteValue
 from replication.consensus.rules import Electorate, Poll
 from replication.policy.engine import Evaluation, PolicyInput, PolicyResult, PythonPolicy, load_cel_policy

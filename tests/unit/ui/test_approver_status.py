@@ -12,7 +12,7 @@ from tests.support.ledger_builder import LedgerBuilder
 from tests.unit.admin.test_doctor import NODES, observations, only_finding, status, statuses_with
 from tests.unit.ui.test_notification_messages import OPEN
 
-from replication.admin.doctor import diagnose
+from replication.admin.doctor.checks import diagnose
 from replication.api.messages import (
     ApprovalInfo,
     ApproverInfo,

@@ -17,7 +17,7 @@ from rich.console import Console
 from agent_consensus.formats import tags
 from agent_consensus.formats.escape import printable
 from agent_consensus.formats.names import descendant
-from replication.cli.output import CONTINUATION, Verbatim, pairs
+from replication.cli.common.output import CONTINUATION, Verbatim, pairs
 from replication.ui.notify.messages import defang
 from replication.ui.text.calls import Call, call_lines, call_parts, render_agent, render_call
 from replication.ui.text.quoting import LEFT_TO_RIGHT_MARK, VISIBLE_SPACE, quote

@@ -16,8 +16,8 @@ as `is_full` is true.
     store.write(ready.write)
     core.written(ready, now)                          # then send, reply and fetch
 
-The real node (`replication.node.driver`) and the simulator drive the same class. A *ticket* is an opaque value that the
-core returns with the reply to a request. Times are in milliseconds. `§4` refers to section 4 of `PROTOCOL.md`.
+The real node (`replication.node.runtime.driver`) and the simulator drive the same class. A *ticket* is an opaque value
+that the core returns with the reply to a request. Times are in milliseconds. `§4` refers to section 4 of `PROTOCOL.md`.
 """
 
 from __future__ import annotations

@@ -18,12 +18,12 @@ from replication.api.messages import MAX_REASON_LENGTH, HeldAgent, HoldDetail
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.ledger.state import HoldSummary, State
 from replication.node.core.quarantine import REQUEST_PREFIX
-from replication.node.driver import Driver, NoQuorumError
-from replication.node.metrics import not_ready_reason
-from replication.node.quotas import READ_BATCH_SIZE
-from replication.node.rpc.caller import Caller
+from replication.node.metrics.exporter import not_ready_reason
 from replication.node.rpc.status import RpcReason, field_error
-from replication.node.verdict_keeper import VerdictKeeper
+from replication.node.runtime.caller import Caller
+from replication.node.runtime.driver import Driver, NoQuorumError
+from replication.node.runtime.quotas import READ_BATCH_SIZE
+from replication.node.verdicts.verdict_keeper import VerdictKeeper
 from replication.schema.records import evidence_text
 
 if TYPE_CHECKING:

@@ -22,9 +22,9 @@ from replication.ledger.results import Outcome, Reason
 from replication.ledger.state import FinishedProposal, OpenProposal, State
 from replication.ledger.validate import check_proposal
 from replication.node.core.call_quotas import CallQuotas
-from replication.node.driver import Driver, NoQuorumError
-from replication.node.rpc.caller import Caller
 from replication.node.rpc.status import RequestRejectedError, RpcReason, field_error
+from replication.node.runtime.caller import Caller
+from replication.node.runtime.driver import Driver, NoQuorumError
 from replication.ordering.application import CommandError
 from replication.ordering.mempool import MempoolFullError
 from replication.schema.permits import Permit, read_request, withdrawal_hash

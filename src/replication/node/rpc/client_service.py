@@ -37,17 +37,17 @@ from replication.ledger.quotas import DAY_MS, quota_used_until_ms
 from replication.ledger.results import Outcome, Reason
 from replication.ledger.state import State
 from replication.ledger.validate import check_device_statement
-from replication.node import quotas
 from replication.node.core.quarantine import REQUEST_PREFIX
-from replication.node.counters import expect_timeout
-from replication.node.driver import READ_PAUSE_FACTOR, Driver, NoQuorumError
-from replication.node.metrics import not_ready_reason
-from replication.node.pinned_keys import PinnedKeys
-from replication.node.quotas import CALLER, PAGE_BYTES, READ_BATCH_SIZE, create_node_task
+from replication.node.metrics.exporter import not_ready_reason
 from replication.node.rpc import responses
-from replication.node.rpc.caller import Caller
+from replication.node.rpc.pinned_keys import PinnedKeys
 from replication.node.rpc.status import RequestRejectedError, RpcReason, field_error
 from replication.node.rpc.status_list_service import StatusListService
+from replication.node.runtime import quotas
+from replication.node.runtime.caller import Caller
+from replication.node.runtime.counters import expect_timeout
+from replication.node.runtime.driver import READ_PAUSE_FACTOR, Driver, NoQuorumError
+from replication.node.runtime.quotas import CALLER, PAGE_BYTES, READ_BATCH_SIZE, create_node_task
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
 from replication.schema.records import Close, DeviceStatement, Disclosure, Proposal, Receipt, Relay, Signed

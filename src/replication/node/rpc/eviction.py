@@ -24,8 +24,8 @@ from urllib.parse import quote
 
 from replication._util.listener import ANONYMOUS, Capacity
 from replication.crypto.roles import CertificateError
-from replication.node.rpc.caller import Caller
 from replication.node.rpc.interceptor import AuthInterceptor
+from replication.node.runtime.caller import Caller
 
 COUNT_SECONDS: Final = 0.1
 """The interval between counts of open files.

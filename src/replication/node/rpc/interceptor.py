@@ -5,7 +5,7 @@ listed there is rejected.
 
 Before it reads a request, `AuthInterceptor` checks the following, in order:
 
-1. The caller is within its quotas (`replication.node.quotas`).
+1. The caller is within its quotas (`replication.node.runtime.quotas`).
 2. The TLS certificate is valid. This is checked for every call, because a connection can outlive expiry or revocation.
 3. The caller's role may call the method.
 4. If the method controls the voter's vote, the node pins the caller's key.
@@ -44,11 +44,6 @@ from replication.api.methods import CALLS, ENFORCERS, READERS, REQUEST_PERMITS_P
 from replication.crypto.pki import check_certificate, load_chain, verified_path
 from replication.crypto.revocation import certificate_entries, revocation_entries
 from replication.crypto.roles import CertificateError, CertificateExpiredError, CertificateForeignError, Role
-from replication.node import quotas
-from replication.node.config import LOCAL_OPERATOR
-from replication.node.directory import TlsFiles
-from replication.node.peers import EXCHANGE_PATH, FETCH_BLOCKS_PATH
-from replication.node.quotas import CALLER, NODE, Account, ConcurrencyQuota
 from replication.node.rpc.status import (
     RequestRejectedError,
     RpcReason,
@@ -57,12 +52,17 @@ from replication.node.rpc.status import (
     field_error,
     reason_for_field,
 )
+from replication.node.runtime import quotas
+from replication.node.runtime.peers import EXCHANGE_PATH, FETCH_BLOCKS_PATH
+from replication.node.runtime.quotas import CALLER, NODE, Account, ConcurrencyQuota
+from replication.node.setup.config import LOCAL_OPERATOR
+from replication.node.setup.directory import TlsFiles
 
 if TYPE_CHECKING:
-    from replication.node.counters import RpcMetrics
-    from replication.node.pinned_keys import PinnedKeys
-    from replication.node.voter_keys import VoterKeys
-from replication.node.rpc.caller import Caller, Context, caller_of
+    from replication.node.rpc.pinned_keys import PinnedKeys
+    from replication.node.runtime.counters import RpcMetrics
+    from replication.node.setup.voter_keys import VoterKeys
+from replication.node.runtime.caller import Caller, Context, caller_of
 
 _REFLECTION: Final = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
 

@@ -30,15 +30,15 @@ from replication._util.limits import PROTOCOL_VERSION
 from replication._util.ratelimit import RateLimiter
 from replication.api.key_proofs import CHALLENGE_KEY, HELLO_KEY, SIGNATURE_KEY, Hello, metadata_value
 from replication.errors import InvariantError, PeerError
-from replication.node.peers import EXCHANGE_PATH, FETCH_BYTES, HEIGHT_BYTES, HEIGHT_KEY
-from replication.node.rpc.caller import Caller, Context, caller_of
 from replication.node.rpc.status import RequestRejectedError, RpcReason
-from replication.node.voter_keys import VoterKeys
+from replication.node.runtime.caller import Caller, Context, caller_of
+from replication.node.runtime.peers import EXCHANGE_PATH, FETCH_BYTES, HEIGHT_BYTES, HEIGHT_KEY
+from replication.node.setup.voter_keys import VoterKeys
 from replication.ordering.messages import PROOF_BYTES
 from replication.v1 import peer_pb2
 
 if TYPE_CHECKING:
-    from replication.node.driver import Driver
+    from replication.node.runtime.driver import Driver
     from replication.storage.database import Store
 
 

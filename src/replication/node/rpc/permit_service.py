@@ -1,7 +1,7 @@
 """The node's side of permits: request streams from enforcement points, probes, and the verdict log.
 
-`replication.schema.permits` defines the formats, and `node.permit_quotas` the limits. Verdicts bypass the driver,
-because they read the core's state but never change it. They use separate policy processes, so that a vote on a
+`replication.schema.permits` defines the formats, and `node.verdicts.permit_quotas` the limits. Verdicts bypass the
+driver, because they read the core's state but never change it. They use separate policy processes, so that a vote on a
 quarantine never waits behind the suspect agent's tool calls. Simple CEL rules run inline and need no process. Nothing
 is started or written before the first request.
 """
@@ -26,8 +26,6 @@ from replication._util.ratelimit import RateLimiter
 from replication.api import messages as api_messages
 from replication.api.messages import QuotaUsage
 from replication.ledger.state import State
-from replication.node import permit_quotas
-from replication.node.active_policy import ActivePolicy
 from replication.node.core import NotSigningError
 from replication.node.core.denials import MAX_ACCOUNT_DENIALS
 from replication.node.core.permit_evaluator import (
@@ -40,17 +38,19 @@ from replication.node.core.permit_evaluator import (
     is_shadow_mode,
 )
 from replication.node.core.restrictions import RestrictionLookup
-from replication.node.directory import CheckedNodeDirectory
-from replication.node.driver import Driver
-from replication.node.permit_quotas import REQUEST_OVERHEAD_BYTES, EnforcerQuota, PolicyBudget, ProblemCounter
-from replication.node.policy_queue import PolicyQueue
-from replication.node.quotas import CALLER
-from replication.node.recorder import Recorder
-from replication.node.rpc.caller import Caller, Context, caller_of
 from replication.node.rpc.status import RequestRejectedError, RpcReason, field_error
 from replication.node.rpc.transcript_intake import Ending, TranscriptIntake
-from replication.node.verdict_counts import VerdictCounts
-from replication.node.verdict_keeper import VerdictKeeper, host_time_ms
+from replication.node.runtime.caller import Caller, Context, caller_of
+from replication.node.runtime.driver import Driver
+from replication.node.runtime.policy_queue import PolicyQueue
+from replication.node.runtime.quotas import CALLER
+from replication.node.setup.active_policy import ActivePolicy
+from replication.node.setup.directory import CheckedNodeDirectory
+from replication.node.verdicts import permit_quotas
+from replication.node.verdicts.permit_quotas import REQUEST_OVERHEAD_BYTES, EnforcerQuota, PolicyBudget, ProblemCounter
+from replication.node.verdicts.recorder import Recorder
+from replication.node.verdicts.verdict_counts import VerdictCounts
+from replication.node.verdicts.verdict_keeper import VerdictKeeper, host_time_ms
 from replication.policy.engine import Evaluation, PolicyInput
 from replication.policy.settings import PolicyKind
 from replication.policy.worker import INLINE_INPUT_BYTES

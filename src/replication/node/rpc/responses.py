@@ -22,9 +22,9 @@ from replication.consensus.model import Decision, ProposalStatus, VoteValue
 from replication.consensus.rules import bft_quorum
 from replication.crypto import keys
 from replication.ledger.state import HoldSummary, State
-from replication.node.driver import Driver
-from replication.node.quotas import PAGE_BYTES
-from replication.node.tls_reload import CertificateReloader
+from replication.node.runtime.driver import Driver
+from replication.node.runtime.quotas import PAGE_BYTES
+from replication.node.setup.tls_reload import CertificateReloader
 from replication.schema.epochs import Voter
 from replication.schema.records import (
     CommittedBallot,

@@ -34,7 +34,7 @@ from replication.errors import (
 )
 from replication.ledger.results import Reason
 from replication.node.core import NotSigningError
-from replication.node.driver import NodeStoppingError, NoQuorumError
+from replication.node.runtime.driver import NodeStoppingError, NoQuorumError
 
 MAX_MESSAGE_CHARACTERS: Final = 1_000
 """The maximum length of an error message. The message appears twice in the HTTP/2 trailers, which are limited to 8 KiB.

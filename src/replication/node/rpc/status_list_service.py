@@ -20,8 +20,8 @@ from typing import Final
 
 from replication._util.listener import Connection, HttpResponse, Listener, SingleRequestProtocol
 from replication._util.ratelimit import RateLimiter
-from replication.node.driver import Driver, NodeStoppingError
-from replication.node.quotas import CALLER, Account
+from replication.node.runtime.driver import Driver, NodeStoppingError
+from replication.node.runtime.quotas import CALLER, Account
 from replication.storage.status_list_files import StatusListFiles
 from replication.verify.status_list import HEAD_FILE
 

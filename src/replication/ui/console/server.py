@@ -17,7 +17,7 @@ from replication._util.addresses import split_address, unix_socket_path
 from replication._util.http import serve_http
 from replication._util.listener import ListenError, listen_at
 from replication._util.systemd import notify_ready
-from replication.admin.addresses import pick_free_ports
+from replication.admin.enrollment.addresses import pick_free_ports
 from replication.client import AsyncClient, ClientConfig
 from replication.errors import CallerError, OperatorError
 from replication.ui.console.app import application

@@ -11,7 +11,7 @@ from agent_consensus._discovery import dev_directory
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from replication.api.credentials import credential_paths
 from replication.crypto.roles import Role
-from replication.node.directory import NodeDirectory
+from replication.node.setup.directory import NodeDirectory
 from replication.policy.monitor.argument_checks import ArgumentChecks
 from replication.policy.monitor.findings import Effect, Finding, InspectedCall
 from replication.sidecar.tokens import TokenStore

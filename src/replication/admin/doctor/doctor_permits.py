@@ -1,0 +1,176 @@
+"""The checks of `acp doctor` that concern permits: the probe of each voter, quotas and recent problems.
+
+This module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from replication._util.codec import MalformedError, decode
+from replication.admin.doctor.checks import Finding, Severity
+from replication.api.messages import PermitHealth, PermitProbe, PermitProblem, QuotaUsage
+from replication.node.core.permit_evaluator import Problem
+from replication.schema.permits import MAX_UNCOMMITTED_VERDICT_MS, PROBE_PASSED, PermitRequest, SignedVerdicts
+
+FULL_RATIO: Final = 0.8
+"""The use of a quota at which the doctor reports a warning. `deploy/monitoring/alerts.yaml` uses the same limit."""
+
+UNCOMMITTED_WARNING_MS: Final = MAX_UNCOMMITTED_VERDICT_MS // 3
+"""The age of an uncommitted verdict at which the doctor reports a warning. A correct node commits within a minute."""
+
+MAX_CLOCK_LEAD_MS: Final = 5_000
+"""How far a node's protocol clock may be ahead of its host's clock before the doctor reports a warning."""
+
+_CLOCK_ADVICE: Final = "Run a time service such as chrony or systemd-timesyncd on the node's host and on its clients."
+_AGENT_ADVICE: Final = "Issue a TLS certificate that names the agent, or investigate the enforcement point."
+_POLICY_ADVICE: Final = "Read the policy's errors in the node's log, and check the policy with acp policy test."
+_CAPACITY_ADVICE: Final = "Slow down or quarantine the agent, or increase permits.workers in the node's settings."
+_BUDGET_ADVICE: Final = "Quarantine the agent, or increase permits.policy_cpu_percent in the node's settings."
+_DENIAL_ADVICE: Final = "List the denied calls with acp permits --agent NAME, and correct or quarantine the agent."
+_TRANSCRIPT_ADVICE: Final = "Check the network from the enforcement point to the node, or slow down the agent."
+_LOG_ADVICE: Final = "Increase permits.max_log_mib or reduce permits.retention_days in the node's settings."
+_PENDING_ADVICE: Final = "Decide the calls that acp proposal inbox lists, or quarantine the agent to close its calls."
+
+_PROBLEMS: Final[Mapping[str, tuple[str, str]]] = {
+    Problem.CLOCK_SKEW: ("permit requests refused because the clocks differ", _CLOCK_ADVICE),
+    Problem.UNAUTHORIZED: ("permit requests for agents that the TLS certificate does not name", _AGENT_ADVICE),
+    Problem.QUEUE_QUOTA: ("permit requests refused because too many waited for the policy", _CAPACITY_ADVICE),
+    Problem.CPU_QUOTA: ("permit requests refused because they took too long to parse", "Slow down the agent."),
+    Problem.POLICY_QUOTA: ("permit requests refused because the policy used too much CPU time", _BUDGET_ADVICE),
+    Problem.DENIAL_QUOTA: ("permit requests refused because too many calls were denied", _DENIAL_ADVICE),
+    Problem.POLICY_OVERLOADED: ("permit requests that expired while they waited for the policy", _CAPACITY_ADVICE),
+    Problem.POLICY_FAILED: ("permit requests on which the policy failed", _POLICY_ADVICE),
+    Problem.TRANSCRIPT_MISSING: ("tool calls evaluated without their transcripts", _TRANSCRIPT_ADVICE),
+    Problem.VERDICTS_DROPPED: ("verdicts dropped early because the verdict log is full", _LOG_ADVICE),
+    Problem.RECORDING_FAILED: ("tool calls that were not recorded", "Read the node's log, and check its disk."),
+}
+"""The description and the advice for each problem. An invalid request is the caller's problem, and is not reported."""
+
+_QUOTAS: Final[Mapping[str, tuple[str, str]]] = {
+    "enforcer_queue": ("an enforcement point's quota of queued requests", _CAPACITY_ADVICE),
+    "account_queue": ("an agent's quota of queued requests", _CAPACITY_ADVICE),
+    "account_denials": ("an agent's quota of remembered denials", _DENIAL_ADVICE),
+    "verdict_log": ("the verdict log", _LOG_ADVICE),
+    "cluster_pending_calls": ("the cluster's quota of pending calls", _PENDING_ADVICE),
+    "enforcer_pending_calls": ("an enforcement point's quota of pending calls", _PENDING_ADVICE),
+    "account_pending_calls": ("an agent's quota of pending calls", _PENDING_ADVICE),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class ProbeResult:
+    """The result of one voter's probe.
+
+    Attributes:
+        failure: The reason why the voter cannot answer permit requests, or an empty string.
+        health: The state that the node reported, or None if the node did not respond.
+        answer: The policy's answer to the probe, or an empty string if the probe failed.
+    """
+
+    failure: str
+    health: PermitHealth | None = None
+    answer: str = ""
+
+
+def check_probe(request: PermitRequest, response: PermitProbe, public_key: bytes) -> ProbeResult:
+    """Verify a voter's response to a probe as an enforcement point would verify a verdict."""
+    try:
+        batch = decode(response.verdicts, SignedVerdicts)
+    except MalformedError:
+        return ProbeResult("the verdict is malformed", response.health)
+    verdict = batch.verdicts[0]
+    if not verdict.is_about(request) or not batch.verifies(request.cluster, public_key):
+        return ProbeResult("the verdict is not signed with the voter's key for this probe", response.health)
+    if not verdict.reason.startswith(PROBE_PASSED):
+        return ProbeResult(verdict.reason or "no reason", response.health)
+    return ProbeResult("", response.health, verdict.reason.removeprefix(PROBE_PASSED))
+
+
+def describe_answers(probes: Mapping[str, ProbeResult]) -> list[str]:
+    """Return a line for each distinct answer that the voters' policies gave to the probe, except for failures."""
+    nodes: dict[str, list[str]] = {}
+    for node, probe in sorted(probes.items()):
+        if probe.answer and probe.answer.partition(": ")[0] != Problem.POLICY_FAILED:
+            nodes.setdefault(probe.answer, []).append(node)
+    return [
+        f"Permit probe passed on {', '.join(names)}. The probe is a test call without a transcript, so any verdict is "
+        f"normal: {answer}"
+        for answer, names in nodes.items()
+    ]
+
+
+def diagnose_permits(probes: Mapping[str, ProbeResult], quorum: int) -> Iterator[Finding]:
+    """Report failed probes, full quotas and recent problems.
+
+    Args:
+        probes: The result for each voter that is online.
+        quorum: The number of voters that a permit needs.
+    """
+    passed = sum(not probe.failure for probe in probes.values())
+    if passed < quorum:
+        yield Finding(
+            Severity.CRITICAL,
+            "cluster",
+            f"no permit can be issued: {passed} voters passed the permit probe (quorum: {quorum})",
+            "Fix the problems that are reported for each node.",
+        )
+    for node, probe in probes.items():
+        if probe.failure:
+            _, advice = _PROBLEMS.get(probe.failure.partition(":")[0], ("", "Read the node's log, and run acp status."))
+            yield Finding(Severity.WARNING, node, f"the permit probe failed: {probe.failure.rstrip('.')}", advice)
+        problem, _, summary = probe.answer.partition(": ")
+        if problem == Problem.POLICY_FAILED:
+            advice = "Make the policy return a result for every tool, and check the policy with acp policy test."
+            yield Finding(Severity.WARNING, node, f"the policy failed on the probe: {summary}", advice)
+        if probe.health is not None:
+            yield from _check_health(node, probe.health)
+
+
+def diagnose_recording(probes: Mapping[str, ProbeResult], is_shadow: bool) -> Iterator[Finding]:
+    """Report the nodes whose `permits.record` has no effect."""
+    for node, probe in probes.items():
+        if probe.health is not None and probe.health.is_recording and not is_shadow:
+            yield Finding(
+                Severity.WARNING,
+                node,
+                "permits.record has no effect, because the cluster is not in shadow mode",
+                "Remove the key from the node's settings, and delete the recordings that you no longer need.",
+            )
+
+
+def _check_health(node: str, health: PermitHealth) -> Iterator[Finding]:
+    for usage in health.quotas:
+        if usage.quota in _QUOTAS and usage.used >= FULL_RATIO * usage.limit:
+            name, advice = _QUOTAS[usage.quota]
+            message = f"{name} is {100 * usage.used // usage.limit}% full{_owner('largest user', usage)}"
+            yield Finding(Severity.WARNING, node, message, advice)
+    for problem in health.problems:
+        # The status reports the failures of the active policy, so that a reload that corrects them clears the finding.
+        if problem.cause in _PROBLEMS and problem.cause != Problem.POLICY_FAILED:
+            name, advice = _PROBLEMS[problem.cause]
+            message = f"{name}: {problem.count} in the last five minutes{_owner('most recently', problem)}"
+            yield Finding(Severity.WARNING, node, message, advice)
+    if health.uncommitted_ms > UNCOMMITTED_WARNING_MS:
+        yield Finding(
+            Severity.WARNING,
+            node,
+            f"the node has not committed its verdicts for {health.uncommitted_ms // 1000} s, and stops signing "
+            f"verdicts after {MAX_UNCOMMITTED_VERDICT_MS // 1000} s",
+            "Restore the quorum, and check whether the voter has used up audit_log_mib_per_day.",
+        )
+    if health.clock_lead_ms > MAX_CLOCK_LEAD_MS:
+        yield Finding(
+            Severity.WARNING,
+            node,
+            f"the host's clock was set back, and the node's protocol clock is still {health.clock_lead_ms // 1000} s "
+            "ahead",
+            "Check that the host's clock is correct, and restart the node.",
+        )
+
+
+def _owner(label: str, item: QuotaUsage | PermitProblem) -> str:
+    names = " at ".join(filter(None, (item.account, item.enforcer)))
+    return f" ({label}: {names})" if names else ""

@@ -1,0 +1,125 @@
+"""The checks of `acp doctor` that compare the voters' policies. This module does no I/O.
+
+A permit needs the `allow` verdicts of a commit quorum, and f voters may allow anything. A check is therefore
+guaranteed to block a call only if a commit quorum of voters runs it.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+
+from replication.admin.doctor.checks import Finding, Severity
+from replication.api.messages import PolicyInfo, QuarantineInfo
+from replication.policy.settings import PolicyKind
+
+_ADVICE = "Give every voter the same monitor file, and run acp policy reload."
+_QUARANTINE_ADVICE = "Use the same [quarantine] table in every node's settings, and run acp policy reload."
+_AUTOMATIC_KINDS = (PolicyKind.MONITOR, PolicyKind.CEL, PolicyKind.PYTHON, PolicyKind.HTTP)
+
+
+def describe_checks(policies: Mapping[str, PolicyInfo]) -> list[str]:
+    """Return a line for each distinct set of checks that the voters run."""
+    groups = _group({node: ", ".join(policy.checks) for node, policy in policies.items() if policy.checks})
+    return [f"Checks of {', '.join(nodes)}: {checks}" for checks, nodes in groups.items()]
+
+
+def describe_quarantine(policies: Mapping[str, PolicyInfo]) -> list[str]:
+    """Return a line for each distinct setting of automatic quarantine."""
+    groups = _group({node: _describe_count(policy.quarantine) for node, policy in policies.items()})
+    return [f"Automatic quarantine on {', '.join(nodes)}: {setting}" for setting, nodes in groups.items()]
+
+
+def diagnose_automation(policies: Mapping[str, PolicyInfo], voters: int, quorum: int) -> Iterator[Finding]:
+    """Report that tool calls need approvers already, or within f faults, because too few voters decide automatically.
+
+    The arguments are those of `diagnose_policies`. A cluster without any automatic voter relies on approvers by design.
+    """
+    automatic = sorted(node for node, policy in policies.items() if policy.kind in _AUTOMATIC_KINDS)
+    possible = len(automatic) + max(voters - len(policies), 0)
+    needed = min(quorum + (voters - 1) // 3, voters)
+    if automatic and possible < needed:
+        faults = possible - quorum + 1
+        cause = "one fault sends" if faults == 1 else f"{faults} faults send"
+        consequence = "every call needs approvers" if faults < 1 else f"{cause} every call to approvers"
+        names = ", ".join(automatic)
+        message = f"only {names} can decide automatically, and a permit needs {quorum} voters, so {consequence}"
+        others = ", ".join(sorted(policies.keys() - automatic))
+        advice = (
+            f"Give at least {needed} voters a monitor, CEL, Python or HTTP policy, and run acp policy reload. If one "
+            f"of {others} was replaced, recover its policy with acp node restore --settings-dir."
+        )
+        yield Finding(Severity.WARNING, "cluster", message, advice)
+
+
+def diagnose_quarantine(policies: Mapping[str, PolicyInfo], voters: int, quorum: int) -> Iterator[Finding]:
+    """Report an automatic quarantine that too few voters support, or whose settings differ.
+
+    The arguments are those of `diagnose_policies`. A manual voter denies no calls, so it is not expected to count them.
+    """
+    counting = sorted(node for node, policy in policies.items() if policy.quarantine is not None)
+    groups = _group(
+        {
+            node: _describe_count(policy.quarantine)
+            for node, policy in policies.items()
+            if node in counting or policy.kind != PolicyKind.MANUAL
+        }
+    )
+    if counting and len(counting) + max(voters - len(policies), 0) < quorum:
+        message = (
+            f"automatic quarantine is enabled only on {', '.join(counting)}, and is not guaranteed unless a commit "
+            f"quorum of {quorum} voters enables it"
+        )
+        yield Finding(Severity.WARNING, "cluster", message, _QUARANTINE_ADVICE)
+    elif len(groups) > 1:
+        listed = "; ".join(f"{setting}: {', '.join(nodes)}" for setting, nodes in groups.items())
+        message = f"the voters have different settings for automatic quarantine: {listed}"
+        yield Finding(Severity.WARNING, "cluster", message, _QUARANTINE_ADVICE)
+
+
+def _describe_count(settings: QuarantineInfo | None) -> str:
+    if settings is None:
+        return "off"
+    shared = f" (shared agents: {', '.join(settings.shared_agents)})" if settings.shared_agents else ""
+    return f"threshold {settings.threshold} in {settings.window_seconds} s{shared}"
+
+
+def diagnose_policies(policies: Mapping[str, PolicyInfo], voters: int, quorum: int) -> Iterator[Finding]:
+    """Report checks that too few voters run, and monitors whose settings differ.
+
+    Args:
+        policies: The policy of each voter that responded. A voter that did not respond may run any check.
+        voters: The number of voters.
+        quorum: The commit quorum.
+    """
+    runners = defaultdict[str, list[str]](list)
+    for node, policy in sorted(policies.items()):
+        for check in dict.fromkeys(policy.checks):
+            runners[check].append(node)
+    unknown = max(voters - len(policies), 0)
+    too_few = {check: ", ".join(nodes) for check, nodes in runners.items() if len(nodes) + unknown < quorum}
+    for nodes, checks in _group(too_few).items():
+        yield Finding(
+            Severity.WARNING,
+            "cluster",
+            f"these checks run only on {nodes}, and a check is guaranteed only if a commit quorum of {quorum} voters "
+            f"runs it: {', '.join(checks)}",
+            _ADVICE,
+        )
+    monitors = {node: policy for node, policy in policies.items() if policy.kind == PolicyKind.MONITOR}
+    for setting, values in (
+        ("profiles", {node: policy.profile for node, policy in monitors.items()}),
+        ("declared effects", {node: policy.effects_digest for node, policy in monitors.items()}),
+        ("rules or protected paths", {node: policy.rules_digest for node, policy in monitors.items()}),
+    ):
+        if len(groups := _group(values)) > 1:
+            listed = "; ".join(f"{value}: {', '.join(nodes)}" for value, nodes in groups.items())
+            yield Finding(Severity.WARNING, "cluster", f"the monitors have different {setting}: {listed}", _ADVICE)
+
+
+def _group(values: Mapping[str, str]) -> dict[str, list[str]]:
+    """Return the sorted names that have each value."""
+    groups = defaultdict[str, list[str]](list)
+    for name, value in sorted(values.items()):
+        groups[value].append(name)
+    return groups

@@ -1,0 +1,1 @@
+"""The certificate authority, and the enrollment and provisioning of hosts."""

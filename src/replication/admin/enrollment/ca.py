@@ -1,0 +1,409 @@
+"""The certificate authority (CA) of a cluster: issuing TLS certificates and rotating the CA.
+
+Each host has its own bundle of trusted CA certificates, so no single machine controls which CAs the others trust. The
+bundle is ``tls/ca.crt`` for a node, ``ca.crt`` for an executor, and ``ca/ca.crt`` for other clients and the CA itself.
+
+To rotate a compromised or expiring CA without downtime:
+
+1. `rotate` creates a new CA. The new CA issues all further certificates and is trusted alongside the old CA.
+2. `trust` installs the bundle with both CAs on every host.
+3. Every TLS certificate is reissued (`enrollment.renew`, `renew_clients`). With an issuer, the issuer first gets an
+   intermediate under the new CA, and hosts then renew through it (`renew_through_issuer`).
+4. `rotate` with `finish=True` removes the old CA, and `trust` installs the resulting bundle on every host.
+
+A host rejects a CA bundle that would invalidate its own certificate, but it cannot check the certificates of other
+hosts. The genesis file keeps the first CA certificate, which after a rotation only contributes to the cluster ID.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime as dt
+import logging
+import os
+import re
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Final, TypeVar
+
+from agent_consensus.formats.names import EVERY_TARGET
+from replication._util.files import read_file, read_private, write_file, write_private
+from replication._util.shell import shell_quote
+from replication.admin.enrollment.enrollment_files import EnrollmentError, Invitation, parse_invitation
+from replication.api.credentials import credential_paths
+from replication.api.methods import OPERATORS
+from replication.api.renewal import Renewer, is_joined
+from replication.crypto.pki import (
+    LEAF_DAYS,
+    ca_for_key,
+    certificate_to_pem,
+    check_ca_bundle,
+    create_ca,
+    create_csr,
+    expiry,
+    fingerprint,
+    identity_from_certificate,
+    issuing_ca,
+    key_digest,
+    load_ca_bundle,
+    sign_csr,
+)
+from replication.crypto.roles import SIGNING_ROLES, CertificateForeignError, Identity, Role
+from replication.errors import prefix_errors
+from replication.node.setup.directory import NodeDirectory, read_revoked
+from replication.schema.genesis import Genesis
+from replication.verify.genesis_file import load_genesis
+
+T = TypeVar("T")
+
+MAX_FILE_BYTES: Final = 4 * 1024 * 1024
+"""The maximum size of an enrollment file. The largest is a bundle, which contains a genesis file."""
+
+DELEGATED_FILE: Final = "ca/delegated"
+"""The empty file that marks a CA with an issuer. Such a CA may never see the genesis file of its cluster."""
+
+INTERMEDIATES_FILE: Final = "ca/intermediates.txt"
+"""The log of the intermediate CAs that a root CA has signed. A restored issuer does not know the later ones."""
+
+_DATE_FORMAT: Final = "%Y-%m-%dT%H:%M:%SZ"
+_MAX_ISSUED_LINE_LENGTH: Final = 1024
+_ISSUED_LINE: Final = re.compile(
+    r"(?P<fingerprint>[0-9a-f]{64})\s+(?P<role>[a-z]+)\s+(?P<name>[\w.-]+)\s+\S+\s+(?P<expires>[\dTZ:-]+)\s+"
+    r"(?:-|(?P<key>[0-9a-f]{64}))",
+    re.ASCII,
+)
+"""A line of ca/issued.txt. The issuer can write that file, and operators paste its values into their shells."""
+
+_log = logging.getLogger(__name__)
+
+
+def key_to_keep(directory: Path, role: Role, *, rotate_key: bool) -> bytes | None:
+    """Return the TLS key that a renewal keeps, or None if the renewal needs a new key.
+
+    Nodes may pin an operator's key, and an issuer identifies a client by its key.
+    """
+    file = credential_paths(directory, role).tls_key
+    is_kept = role in OPERATORS or (role not in SIGNING_ROLES and is_joined(directory))
+    return read_private(file) if is_kept and not rotate_key and file.exists() else None
+
+
+def is_ca_dir(directory: Path) -> bool:
+    """Return whether a directory contains a CA private key, as created by `acp init` or `acp admin enroll invite`."""
+    return (directory / "ca" / "ca.key").exists()
+
+
+@dataclass(frozen=True, slots=True)
+class CertificateAuthority:
+    """A certificate authority that issues TLS certificates and logs them in ca/issued.txt.
+
+    Each certificate is logged before it is returned, so that an operator can always revoke it. A log line has the
+    fingerprint, role, name, issue time, expiry time, and the holder's public signing key ("-" for clients).
+
+    Attributes:
+        directory: The CA directory.
+        certificates: The certificates of all trusted CAs, in PEM format.
+        key: The private key of the issuing CA, in PEM format.
+    """
+
+    directory: Path
+    certificates: bytes
+    key: bytes = field(repr=False)
+
+    @property
+    def _issued_log(self) -> Path:
+        return self.directory / "ca" / "issued.txt"
+
+    def signing_key_of(self, name: str) -> bytes | None:
+        """Look up the Ed25519 public key of `name` in the log of issued TLS certificates.
+
+        The latest certificate for that name is used, regardless of its role.
+
+        Returns:
+            The key, empty bytes if the holder has no signing key, or None if no certificate has this name.
+
+        Raises:
+            EnrollmentError: The log of issued certificates cannot be read.
+        """
+        keys = [_signing_key(entry) for entry in self._issued() if entry["name"] == name]
+        return keys[-1] if keys else None
+
+    def holders(self) -> dict[str, Role]:
+        """Return the latest role of each name in the log of issued TLS certificates."""
+        issued = self._issued() if self._issued_log.exists() else ()
+        return {entry["name"]: Role(entry["role"]) for entry in issued if entry["role"] in set(Role)}
+
+    def _issued(self) -> Iterator[re.Match[str]]:
+        """Yield each valid line in the log of issued TLS certificates, which grows with every renewal."""
+        malformed = 0
+        try:
+            with self._issued_log.open(encoding="utf-8-sig", errors="replace") as stream:
+                for line in map(str.strip, iter(partial(stream.readline, _MAX_ISSUED_LINE_LENGTH), "")):
+                    if entry := _ISSUED_LINE.fullmatch(line):
+                        yield entry
+                    elif line:
+                        malformed += 1
+        except OSError as error:
+            raise EnrollmentError(
+                f"{self._issued_log} cannot be read: {error.strerror}. Check the path and the owner."
+            ) from error
+        if malformed:
+            _log.warning("Skipped %d malformed lines in %s. Correct or delete them.", malformed, self._issued_log)
+
+    def certify(
+        self, tls_request: bytes, identity: Identity, days: float = LEAF_DAYS, signing_key: bytes = b""
+    ) -> bytes:
+        """Sign a certificate signing request, log the certificate, and return it in PEM format.
+
+        Raises:
+            CertificateError: The request or the identity is invalid.
+            EnrollmentError: The log of issued certificates cannot be written.
+        """
+        certificate = sign_csr(self.certificates, self.key, tls_request, identity, days=days)
+        now = dt.datetime.now(dt.UTC)
+        expires = expiry(certificate)
+        subject = f"{identity.role.value} {identity.name}"
+        validity = f"{now:{_DATE_FORMAT}} {expires:{_DATE_FORMAT}}"
+        line = f"{fingerprint(certificate).hex()} {subject} {validity} {signing_key.hex() or '-'}"
+        _append_line(self._issued_log, line)
+        return certificate
+
+    def unexpired(self) -> list[tuple[str, str, bytes]]:
+        """Return the fingerprint, name and public signing key of each logged TLS certificate that has not expired."""
+        now = f"{dt.datetime.now(dt.UTC):{_DATE_FORMAT}}"
+        issued = self._issued() if self._issued_log.exists() else ()
+        return [
+            (entry["fingerprint"], entry["name"], _signing_key(entry)) for entry in issued if entry["expires"] >= now
+        ]
+
+    def log_intermediate(self, certificate: bytes) -> None:
+        """Add the key digest and the expiry time of an intermediate CA to `INTERMEDIATES_FILE`."""
+        line = f"{key_digest(certificate)} {expiry(certificate):{_DATE_FORMAT}}"
+        _append_line(self.directory / INTERMEDIATES_FILE, line)
+
+    def intermediates(self) -> list[str]:
+        """Return the key digest of each logged intermediate CA that has not expired, oldest first."""
+        file = self.directory / INTERMEDIATES_FILE
+        lines = read_enrollment_file(file).decode("ascii", "replace").splitlines() if file.exists() else []
+        now = f"{dt.datetime.now(dt.UTC):{_DATE_FORMAT}}"
+        return [digest for digest, _, expires in (line.partition(" ") for line in lines) if expires >= now]
+
+    def issue(
+        self, identity: Identity, days: float = LEAF_DAYS, signing_key: bytes = b"", tls_key: bytes | None = None
+    ) -> tuple[bytes, bytes]:
+        """Issue a TLS certificate for `tls_key` or a new key, and return (certificate, private key) in PEM format."""
+        request, key = create_csr(f"{identity.role.value} {identity.name}", tls_key)
+        return self.certify(request, identity, days, signing_key), key
+
+    def issue_clients(
+        self, genesis: Genesis, roles: Sequence[Role], days: float = LEAF_DAYS, *, rotate_key: bool = False
+    ) -> None:
+        """Write a new TLS certificate and its key for each role to the clients/ subdirectory of the CA directory."""
+        clients = self.directory / "clients"
+        clients.mkdir(mode=0o700, exist_ok=True)
+        for role in roles:
+            agents = (EVERY_TARGET,) if role is Role.ENFORCER else ()
+            kept_key = key_to_keep(self.directory, role, rotate_key=rotate_key)
+            certificate, key = self.issue(Identity(genesis.cluster, role, role.value, agents), days, tls_key=kept_key)
+            (clients / f"{role.value}.crt").write_bytes(certificate)
+            write_private(clients / f"{role.value}.key", key)
+
+
+def _signing_key(entry: re.Match[str]) -> bytes:
+    return bytes.fromhex(entry["key"] or "")
+
+
+def _append_line(file: Path, line: str) -> None:
+    with wrap_write_errors(file), file.open("ab+") as stream:
+        stream.seek(max(stream.tell() - 1, 0))
+        lacks_newline = stream.read() not in (b"", b"\n")  # An editor or a crash may have removed the final newline.
+        stream.write(b"\n" * lacks_newline + f"{line}\n".encode("ascii"))
+        stream.flush()
+        os.fsync(stream.fileno())
+
+
+def load_ca(directory: Path) -> CertificateAuthority:
+    """Load the certificate authority from a CA directory.
+
+    Raises:
+        EnrollmentError: The directory has no CA.
+        KeyFileError: The CA key is unreadable or has unsafe permissions.
+    """
+    if not is_ca_dir(directory):
+        raise EnrollmentError(
+            f"{directory} is not a CA directory: it has no ca/ca.key. To create a CA, run: acp admin enroll "
+            f"invite {shell_quote(directory)}"
+        )
+    return CertificateAuthority(
+        directory, read_enrollment_file(directory / "ca" / "ca.crt"), read_private(directory / "ca" / "ca.key")
+    )
+
+
+def read_invitation(directory: Path) -> tuple[Invitation, Genesis | None]:
+    """Return the invitation to the cluster of a CA directory, and the genesis file if the directory has one."""
+    genesis_file = directory / "genesis.json"
+    return parse_file(genesis_file if genesis_file.exists() else directory / "invitation.json", parse_invitation)
+
+
+def read_enrollment_file(file: Path) -> bytes:
+    """Return the contents of an enrollment file, or raise `EnrollmentError` if it is unreadable or too large."""
+    return read_file(file, MAX_FILE_BYTES, EnrollmentError)
+
+
+def parse_file(file: Path, parse: Callable[[bytes], T]) -> T:
+    """Read and parse an enrollment file, or raise `EnrollmentError` with the file's path."""
+    raw = read_enrollment_file(file)
+    with prefix_errors(file, EnrollmentError):
+        return parse(raw)
+
+
+@contextlib.contextmanager
+def wrap_write_errors(directory: Path) -> Iterator[None]:
+    """Convert an `OSError` in the `with` block to an `EnrollmentError` that names the file."""
+    try:
+        yield
+    except OSError as error:
+        raise EnrollmentError(
+            f"Cannot write {error.filename or directory}: {error.strerror}. Check the directory's permissions "
+            "and the free disk space."
+        ) from error
+
+
+def rotate(directory: Path, *, finish: bool = False) -> Path:
+    """Start or finish a CA rotation, and return the path of the CA bundle to install on every host.
+
+    The operation is safe to repeat after a crash.
+
+    Raises:
+        OperatorError: The directory has no cluster, too many CAs would be trusted, or finishing would invalidate the
+            client certificates in the directory.
+    """
+    current_ca = load_ca(directory)
+    invitation, genesis = read_invitation(directory)
+    if genesis is None and not (directory / DELEGATED_FILE).exists():
+        raise EnrollmentError(
+            f"{directory} has no genesis.json, so its hosts may still need the current CA to enroll. If the cluster "
+            "exists, copy genesis.json from one of its hosts to this directory."
+        )
+    file = directory / "ca" / "ca.crt"
+    if finish:
+        remaining = ca_for_key(current_ca.key, current_ca.certificates)
+        _require_issued(_certificates(directory, Role.ADMIN), remaining, file)
+        write_file(file, remaining)
+        return file
+    certificate, key = create_ca(f"{invitation.name} CA")
+    with prefix_errors(file, EnrollmentError):
+        trusted = check_ca_bundle(certificate + current_ca.certificates)
+    with wrap_write_errors(directory):
+        if genesis is not None:  # Otherwise an issuer has founded the cluster, and only the invitation identifies it.
+            (directory / "invitation.json").unlink(missing_ok=True)  # It contains the old CA certificate.
+        write_file(file, trusted)
+        write_private(directory / "ca" / "ca.key", key)
+    return file
+
+
+def trust(node_dir: Path, file: Path) -> list[str]:
+    """Replace the trusted CAs of a node, executor or client directory with the CAs in `file`.
+
+    Running processes load the new bundle within seconds. If the directory joined through an issuer and none of the CAs
+    issued its TLS certificate, the certificate is renewed in the same step.
+
+    Returns:
+        The fingerprints of the CAs. The operator must compare them with those on the CA host, because an attacker who
+        modified the file in transit could issue any certificate.
+
+    Raises:
+        OperatorError: `file` contains no valid CA certificates, or the directory has a TLS certificate that none of the
+            CAs issued.
+    """
+    if is_ca_dir(node_dir):
+        raise EnrollmentError(
+            f"{node_dir} is the CA directory. To change its CAs, run: acp admin certs rotate {shell_quote(node_dir)}"
+        )
+    role = _directory_role(node_dir)
+    trusted = parse_file(file, check_ca_bundle)
+    try:
+        _require_issued(_certificates(node_dir, role), trusted, file)
+    except EnrollmentError:
+        if not is_joined(node_dir):
+            raise
+        renew_through_issuer(node_dir, trusted)
+    write_file(credential_paths(node_dir, role).ca_bundle, trusted)
+    return fingerprints(trusted)
+
+
+def renew_through_issuer(directory: Path, authorities: bytes | None = None) -> bytes:
+    """Renew the TLS certificate of a joined directory now, and return the new certificate.
+
+    `authorities` replaces the trusted CAs if the renewal succeeds.
+
+    Raises:
+        OperatorError: The directory does not have exactly one certificate, or the renewal failed.
+    """
+    files = _certificates(directory, _directory_role(directory))
+    if len(files) != 1:
+        raise EnrollmentError(f"{directory} must have exactly one TLS certificate, but has {len(files)}.")
+    revoked = read_revoked(NodeDirectory(directory).revoked)
+    return Renewer(directory, parse_file(files[0], identity_from_certificate), lambda: revoked).renew_now(authorities)
+
+
+def fingerprints(ca_bundle: bytes) -> list[str]:
+    """Return the hex SHA-256 fingerprint of each certificate in a CA bundle."""
+    return [fingerprint(certificate_to_pem(ca)).hex() for ca in load_ca_bundle(ca_bundle)]
+
+
+def renew_clients(directory: Path, days: float, *, rotate_key: bool = False) -> list[str]:
+    """Reissue the client certificates in the CA directory, and return their names.
+
+    The operator and the administrator keep their keys unless `rotate_key` is set. Other roles get new keys.
+
+    Raises:
+        OperatorError: The directory has no cluster or is not writable.
+    """
+    ca = load_ca(directory)
+    genesis = load_genesis(directory / "genesis.json")
+    role_names = {role.value for role in Role}
+    names = [file.stem for file in _certificates(directory, Role.ADMIN) if file.stem in role_names]
+    with wrap_write_errors(directory):
+        ca.issue_clients(genesis, [Role(name) for name in names], days, rotate_key=rotate_key)
+    return names
+
+
+def first_expiry(node_dir: Path) -> dt.datetime:
+    """Return the earliest expiry of the TLS certificates in a directory, or `datetime.max` if there are none.
+
+    Raises:
+        EnrollmentError: The directory is not enrolled, or a certificate is unreadable.
+        CertificateMalformedError: A certificate cannot be parsed.
+    """
+    expiries = (expiry(read_enrollment_file(file)) for file in _certificates(node_dir, _directory_role(node_dir)))
+    return min(expiries, default=dt.datetime.max.replace(tzinfo=dt.UTC))
+
+
+def _directory_role(node_dir: Path) -> Role:
+    """Infer the role of a directory from its layout. `Role.ADMIN` stands for every client role."""
+    for role in (Role.NODE, Role.EXECUTOR, Role.ADMIN):
+        if credential_paths(node_dir, role).ca_bundle.exists():
+            return role
+    raise EnrollmentError(
+        f"{node_dir} is not a node or client directory: it has no ca.crt. To create one, run: acp admin "
+        f"enroll key {shell_quote(node_dir)} …"
+    )
+
+
+def _certificates(node_dir: Path, role: Role) -> list[Path]:
+    """Return the paths of a directory's own TLS certificates. The list is empty until a bundle is installed."""
+    file = credential_paths(node_dir, role).certificate
+    return sorted(file.parent.glob("*.crt" if role is Role.ADMIN else file.name))
+
+
+def _require_issued(certificates: list[Path], trusted: bytes, bundle_file: Path) -> None:
+    for file in certificates:
+        try:
+            issuing_ca(read_enrollment_file(file), trusted)
+        except CertificateForeignError:
+            raise EnrollmentError(
+                f"{file} was not issued by any CA that would remain in {bundle_file}. Renew the certificate "
+                "first with acp admin certs renew. Nothing was changed."
+            ) from None

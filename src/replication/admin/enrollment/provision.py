@@ -1,0 +1,248 @@
+"""Creation of a whole cluster in one directory, as `acp init` does it.
+
+Provisioning runs every step of `enrollment` for all hosts and produces this layout:
+
+    DIR/genesis.json            the root of trust; its SHA-256 hash is the cluster ID
+    DIR/ca/                     the CA, whose key must not be copied to the nodes
+    DIR/clients/                a client TLS certificate for each role
+    DIR/executors/NAME/         a directory for each executor
+    DIR/node-K/                 a node directory for each node, numbered from 1
+    DIR/ID/                     a node directory for each voter added later (`acp admin enroll`)
+
+No node pins a key. The user who owns DIR votes through the local sockets in the node directories.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+from replication._util.shell import shell_quote
+from replication._util.toml import parse_toml
+from replication.admin.enrollment.addresses import ClusterPlanError, plan_addresses, plan_metrics
+from replication.admin.enrollment.enroll import (
+    DEFAULT_RULES,
+    MANUAL_POLICY,
+    create_genesis,
+    install,
+    invite,
+    request,
+    require_empty,
+)
+from replication.crypto.roles import Role
+from replication.errors import OperatorError
+from replication.node.setup.config import MonitoringSettings, TimingSettings, read_config, write_config
+from replication.node.setup.directory import NodeDirectory
+from replication.policy.engine import read_rules
+from replication.policy.settings import PolicyKind, PolicySettings
+from replication.policy.source_record import record_source
+from replication.schema.epochs import MAX_VOTERS
+from replication.schema.genesis import Genesis
+from replication.schema.voting_rules import ClusterRules
+from replication.verify.genesis_file import load_genesis
+
+__all__ = ["DEFAULT_RULES", "PolicySettings"]  # Re-exported for callers of `provision_cluster`.
+
+_APPROVERS = re.compile(r"([a-z0-9][a-z0-9_.-]{0,63}):([1-9]\d?):([1-9]\d?)")
+_FUNCTION = re.compile(r"[\w.]+:\w+")
+
+CLIENT_ROLES: Final = (Role.VIEWER, Role.OPERATOR, Role.ADMIN, Role.EXECUTOR, Role.ENFORCER)
+
+
+def parse_policy(text: str, approvers: str = "") -> PolicySettings:
+    """Parse the values of the --policy and --approvers options.
+
+    Raises:
+        ClusterPlanError: A value is malformed, both values name approvers, or the policy file does not exist.
+    """
+    policy = _parse_policy_option(text)
+    if not approvers:
+        return policy
+    if (match := _APPROVERS.fullmatch(approvers)) is None:
+        raise ClusterPlanError(
+            f"Invalid --approvers {approvers!r:.200}. Use GROUP:APPROVALS:REJECTIONS, as in oncall:2:1."
+        )
+    if policy.group:
+        raise ClusterPlanError(f"The policy {text} already names a group of approvers. Omit --approvers.")
+    kind = policy.kind if policy.runs_in_worker else PolicyKind.APPROVERS
+    return replace(policy, kind=kind, group=match[1], min_approvals=int(match[2]), min_rejections=int(match[3]))
+
+
+def _parse_policy_option(text: str) -> PolicySettings:
+    kind, _, value = text.partition(":")
+    if kind == PolicyKind.MANUAL and not value:
+        return MANUAL_POLICY
+    if text == PolicyKind.MONITOR:
+        return PolicySettings(PolicyKind.MONITOR)
+    if kind in (PolicyKind.CEL, PolicyKind.MONITOR) and value:
+        if not Path(value).is_file():
+            raise ClusterPlanError(
+                f"The policy file {value} does not exist. Specify the path of a TOML file, or python:MODULE:CALLABLE."
+            )
+        return PolicySettings(PolicyKind(kind), value)
+    if kind == PolicyKind.PYTHON and ":" in value:
+        return PolicySettings(PolicyKind.PYTHON, entry=value)
+    if kind == PolicyKind.APPROVERS and (match := _APPROVERS.fullmatch(value)):
+        return PolicySettings(
+            PolicyKind.APPROVERS, group=match[1], min_approvals=int(match[2]), min_rejections=int(match[3])
+        )
+    if Path(text).is_file():
+        return PolicySettings(_kind_of_file(text), text)
+    if kind not in tuple(PolicyKind) and _FUNCTION.fullmatch(text):
+        return PolicySettings(PolicyKind.PYTHON, entry=text)
+    raise ClusterPlanError(
+        f"Invalid policy {text!r:.200}. Use an existing policy file, monitor, monitor:FILE, manual, cel:FILE, "
+        "python:package.module:callable, or approvers:GROUP:APPROVALS:REJECTIONS."
+    )
+
+
+def _kind_of_file(file: str) -> PolicyKind:
+    """Return whether a file is a CEL policy or a monitor file. Rules alone fit both, with different verdicts."""
+    try:
+        keys = parse_toml(read_rules(Path(file))).keys() - {"rule"}
+    except ValueError as error:
+        raise ClusterPlanError(f"{file} is not valid TOML: {error!s:.300}. Correct the file.") from error
+    if not keys:
+        raise ClusterPlanError(
+            f"{file} could be a monitor file or a CEL policy. Write monitor:{file} to run the monitor's checks if no "
+            f"rule matches, or cel:{file} to run only the rules."
+        )
+    return PolicyKind.CEL if "default" in keys else PolicyKind.MONITOR
+
+
+def provision_cluster(
+    directory: Path,
+    *,
+    nodes: int,
+    name: str = "agent-consensus",
+    hosts: Sequence[str] = (),
+    base_port: int | None = None,
+    policy: PolicySettings = MANUAL_POLICY,
+    policies: Mapping[str, PolicySettings] | None = None,
+    rules: ClusterRules = DEFAULT_RULES,
+    executors: Sequence[str] = (),
+    metrics: bool = False,
+) -> Genesis:
+    """Create the CA, the genesis file and all node directories of a new cluster.
+
+    If any step fails, everything that was created is removed.
+
+    Args:
+        directory: The cluster directory, which must be empty or missing.
+        nodes: The number of voters.
+        name: The name of the cluster.
+        hosts: One HOST or HOST:PORT per node, or a single host for all nodes. By default, all nodes use loopback.
+        base_port: The first port on each host. The default is 7001 with `hosts`, and random free ports without.
+        policy: The default policy of the nodes.
+        policies: Policies that override `policy`, by voter ID.
+        rules: The voting rules.
+        executors: The IDs of the executors. Each executor gets its own directory.
+        metrics: Whether nodes serve metrics. A loopback node uses a free loopback port. Other nodes use port 9101,
+            counting up if they share a host.
+
+    Returns:
+        The genesis file of the new cluster.
+
+    Raises:
+        ClusterPlanError: The node count, a host, a port or an ID is invalid.
+        OperatorError: The directory is not empty or not writable, or a policy file is invalid.
+    """
+    if not 1 <= nodes <= MAX_VOTERS:
+        raise ClusterPlanError(
+            f"Invalid node count {nodes}. Choose 1 to {MAX_VOTERS} nodes. It takes 4 nodes to tolerate one fault."
+        )
+    addresses = plan_addresses(nodes, hosts, base_port)
+    voters = {f"node-{number}": address for number, address in enumerate(addresses, 1)}
+    policy_by_voter = {**dict.fromkeys(voters, policy), **(policies or {})}
+    if unknown := sorted(set(policy_by_voter) - set(voters)):
+        raise ClusterPlanError(f"Cannot set a policy for unknown node {unknown[0]}. The nodes are {', '.join(voters)}.")
+    require_empty(directory)
+    existed = directory.exists()
+    try:
+        genesis = _enroll(directory, name, voters, policy_by_voter, executors, rules)
+        timing = TimingSettings() if hosts else _timing_on_one_machine(nodes)
+        metrics_addresses = plan_metrics(addresses) if metrics else [""] * nodes
+        for voter, listen in zip(voters, metrics_addresses, strict=True):
+            configure(directory / voter, monitoring=MonitoringSettings(listen), timing=timing)
+    except BaseException:
+        shutil.rmtree(directory, ignore_errors=True)
+        if existed:
+            directory.mkdir(exist_ok=True)
+        raise
+    return genesis
+
+
+def _timing_on_one_machine(nodes: int) -> TimingSettings:
+    """Return timing settings that are slowed down for large clusters whose nodes share a few CPUs."""
+    defaults = TimingSettings()
+    scale = max(1, nodes // 8)
+    return replace(
+        defaults, idle_timeout_ms=scale * defaults.idle_timeout_ms, retransmit_ms=scale * defaults.retransmit_ms
+    )
+
+
+def _enroll(
+    directory: Path,
+    name: str,
+    voters: Mapping[str, str],
+    policies: Mapping[str, PolicySettings],
+    executors: Sequence[str],
+    rules: ClusterRules,
+) -> Genesis:
+    """Run all steps of enrollment for every host, then delete the invitation and the bundles."""
+    invitation = invite(directory, name)
+    bundles = directory / "bundles"
+    node_dirs = {id: directory / id for id in voters} | {id: directory / "executors" / id for id in executors}
+    requests = {
+        id: request(node_dir, invitation, Role.NODE if id in voters else Role.EXECUTOR, id, voters.get(id, ""))
+        for id, node_dir in node_dirs.items()
+    }
+    genesis = create_genesis(
+        directory, [requests[id] for id in voters], [requests[id] for id in executors], rules, CLIENT_ROLES
+    )
+    for id, node_dir in node_dirs.items():
+        policy = policies.get(id)
+        install(node_dir, bundles / f"{id}.bundle.json", policy)
+        if policy is not None and policy.file is not None:
+            record_source(NodeDirectory(node_dir).policy_file(policy.kind), Path(policy.file))
+    shutil.rmtree(bundles)
+    invitation.unlink()
+    return genesis
+
+
+def configure(node_dir: Path, **settings: Any) -> None:
+    """Update fields of `NodeConfig` in a node's config.toml. The changes apply when the node next starts.
+
+    Raises:
+        ConfigError: The existing configuration or a new value is invalid.
+    """
+    file = NodeDirectory(node_dir).config
+    write_config(file, replace(read_config(file), **settings))
+
+
+def list_process_dirs(directory: Path) -> list[Path]:
+    """Return the directories of all processes that `acp up` runs: the nodes and the sidecar."""
+    return [*list_node_dirs(directory), directory / "gate"]
+
+
+def list_node_dirs(directory: Path) -> list[Path]:
+    """Return the node directories in a cluster directory.
+
+    The voters of the genesis file come first, in its order, followed by the voters that were added later.
+
+    Raises:
+        OperatorError: The directory is not a cluster directory.
+    """
+    genesis_file = directory / "genesis.json"
+    if not genesis_file.is_file():
+        raise OperatorError(
+            f"{directory} is not a cluster directory: it has no genesis.json. To create a cluster, run: acp "
+            f"init {shell_quote(directory)} --nodes 4"
+        )
+    node_dirs = [directory / voter for voter in load_genesis(genesis_file).epoch.ids]
+    added = (file.parent for file in sorted(directory.glob("*/config.toml")) if file.parent not in node_dirs)
+    return [*node_dirs, *(node_dir for node_dir in added if read_config(node_dir / "config.toml").join_existing)]

@@ -1,0 +1,1 @@
+"""The upkeep of one host: backups, health checks and systemd services."""

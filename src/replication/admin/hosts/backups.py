@@ -1,0 +1,432 @@
+"""Backup and restore of a node directory.
+
+A backup is a single file with three parts:
+
+* A JSON header line with the genesis file, the block height and the creation time.
+* A line with the files of the node directory (keys, configuration, policy and trusted CAs),
+  encrypted with a passphrase. It also has a self-contained copy of the node's settings and policy files, wherever
+  the originals are. The line is empty in a backup without keys.
+* Every committed block and its commit certificate, one line each. This part is optional, because the other nodes have
+  the same blocks.
+
+If the node is running, the blocks are fetched through its local socket, so that only the node ever opens its database.
+
+**A backup never contains the signing state.** A stale signing state would let the voter contradict statements that it
+signed after the backup. A restored node therefore behaves like a node that lost its disk: it replicates under a new
+incarnation, and signs again only after its rejoin is committed.
+
+Backup storage is not trusted. Every block must have a commit certificate and is executed again. All other files,
+including the genesis file, are accepted only if the passphrase authenticates them or the node directory already has
+them.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import datetime as dt
+import json
+import os
+import secrets
+import time
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import BinaryIO, Final
+
+import grpc
+
+from agent_consensus.formats.canonical import MAX_INTEGER
+from replication._util.codec import MalformedError, Number, TaggedStruct, decode, encode
+from replication._util.files import atomic_write, read_file, seal, unseal, write_file, write_private
+from replication.admin.hosts.health import local_channel
+from replication.crypto.keys import SigningKey
+from replication.crypto.renewal_messages import ISSUER_FILE
+from replication.errors import OperatorError, PeerError
+from replication.ledger.application import VotingApplication
+from replication.node.runtime.peers import FETCH_BYTES, fetching
+from replication.node.setup.config import (
+    TABLES,
+    NodeConfig,
+    format_config,
+    format_settings,
+    input_files,
+    parse_config,
+    read_config,
+)
+from replication.node.setup.directory import (
+    CheckedNodeDirectory,
+    NodeDirectory,
+    NodeDirectoryInUseError,
+    check_node_dir,
+    open_node_dir,
+)
+from replication.ordering.replica import Replica
+from replication.ordering.safety_rules import SafetyState
+from replication.policy.source_record import RECORD_FILE
+from replication.schema.epochs import Epoch
+from replication.schema.genesis import Genesis, parse_genesis
+from replication.schema.records import Block, QuorumCertificate
+from replication.storage.database import Store, Write
+from replication.v1 import peer_pb2
+from replication.verify.genesis_file import EPOCHS_FILE, load_genesis
+
+MAX_LINE_BYTES: Final = 16 * 1024 * 1024
+"""The maximum length of a line in a backup. It fits the largest block, and the other lines are shorter."""
+
+RPC_TIMEOUT_SECONDS: Final = 30.0
+
+SETTINGS_FILE: Final = "settings.toml"
+TOKEN_FILE: Final = "policy.token"  # noqa: S105  # a file name
+_SETTINGS_COPY: Final = "restored-settings/"
+"""The directory of the self-contained copy of the settings, in a backup and in a node directory that needs the copy."""
+
+_CertifiedBlocks = Iterator[tuple[bytes, bytes]]
+
+
+class BackupError(OperatorError, reason="BACKUP_REFUSED"):
+    """A backup could not be created or restored, and nothing was changed.
+
+    Common causes are a target file that already exists, a full disk, a truncated or modified backup, and a node
+    directory that still has a database. Fix the cause that the message names, or use another backup.
+    """
+
+
+class _BackupHeader(TaggedStruct, frozen=True, tag="backup"):
+    """The first line of a backup file."""
+
+    genesis: str
+    height: Number
+    created_ms: Number
+
+
+@dataclass(frozen=True, slots=True)
+class RestoredNodeDirectory:
+    """The result of restoring a node directory from a backup.
+
+    Attributes:
+        genesis: The genesis file of the cluster.
+        voter_id: The ID of the restored voter.
+        height: The height of the last restored block.
+        created: The time at which the backup was created.
+        includes_keys: Whether keys and configuration were also restored from the backup.
+        address: The address at which the other nodes expect this node.
+        problems: The problems that must be fixed before the node can start.
+    """
+
+    genesis: Genesis
+    voter_id: str
+    height: int
+    created: dt.datetime
+    includes_keys: bool
+    address: str
+    problems: tuple[str, ...]
+
+
+def back_up(
+    path: Path, file: Path, passphrase: str | None, *, with_audit_log: bool = True, may_lock: bool = True
+) -> int:
+    """Write a backup of a node directory. The node may be running or stopped.
+
+    Args:
+        path: The node directory.
+        file: The backup file to create.
+        passphrase: The passphrase that encrypts keys and configuration. If None, the backup contains only the audit log
+            and cannot replace a lost host.
+        with_audit_log: Whether to include the committed blocks. A backup without blocks can still replace a lost host
+            while a quorum of the other nodes is available.
+        may_lock: Whether to read the database of a stopped node, which keeps the node from starting meanwhile.
+
+    Returns:
+        The height of the last block in the backup.
+
+    Raises:
+        KeyFileError: The passphrase is too short.
+        BackupError: The file exists or cannot be written, or the running node does not respond.
+        OperatorError: The node directory is invalid.
+        StorageError: The node's database is damaged.
+    """
+    if file.exists():
+        raise BackupError(
+            f"Backup file {file} already exists. Choose another name, because backups are never overwritten."
+        )
+    checked = check_node_dir(path, allow_expired=True)
+    if not with_audit_log:
+        return _write_backup(checked, file, 0, iter(()), passphrase)
+    if may_lock:
+        with (
+            contextlib.suppress(NodeDirectoryInUseError),
+            open_node_dir(path, allow_expired=True),
+            contextlib.closing(Store.open(checked.node_dir.ledger, checked.genesis)) as store,
+        ):
+            return _write_backup(checked, file, store.state.height, _stored_blocks(store), passphrase)
+    with local_channel(checked) as channel:
+        height = _fetch_page(channel, MAX_INTEGER).height
+        return _write_backup(checked, file, height, _fetched_blocks(channel, height), passphrase)
+
+
+def restore(file: Path, path: Path, passphrase: Callable[[], str]) -> RestoredNodeDirectory:
+    """Restore a whole node directory from a backup, or only the database if the other files still exist.
+
+    Args:
+        file: The backup file.
+        path: The node directory to create or complete.
+        passphrase: A function that returns the passphrase. It is called only if the node directory is missing files.
+
+    Raises:
+        KeyFileError: The passphrase is wrong, or the encrypted files were modified.
+        BackupError: The backup is truncated or fails verification, or the node directory has a database or a different
+            genesis file.
+    """
+    node_dir = NodeDirectory(path)
+    if node_dir.ledger.exists():
+        raise BackupError(
+            f"{path} already has a database, which may be newer than the backup. If the database is damaged, "
+            f"move {node_dir.data} elsewhere and try again."
+        )
+    with _opened(file) as (stream, line, encrypted):
+        header, genesis = _parse_header(file, line)
+        missing = [str(item.relative_to(path)) for item in node_dir.required if not item.exists()]
+        files = _select_files(node_dir, _decrypt_files(file, line, encrypted, passphrase, missing)) if missing else {}
+        address = _restore(file, stream, genesis, header.height, node_dir, files)
+    config = read_config(node_dir.config)
+    created = dt.datetime.fromtimestamp(header.created_ms / 1000, dt.UTC)
+    problems = (*external_policy_warnings(config), *_startup_errors(node_dir))
+    return RestoredNodeDirectory(
+        genesis, config.id, header.height, created, bool(files), address or config.listen, problems
+    )
+
+
+def restore_settings(file: Path, directory: Path, passphrase: Callable[[], str]) -> list[Path]:
+    """Write a backup's settings file and policy files to a directory, and return their paths. No key is written.
+
+    Raises:
+        KeyFileError: The passphrase is wrong, or the encrypted files were modified.
+        BackupError: The backup has no settings, or the directory has other files with the same names.
+    """
+    with _opened(file) as (_, line, encrypted):
+        _parse_header(file, line)
+        files = _decrypt_files(file, line, encrypted, passphrase, []) if encrypted else {}
+        contents = {
+            directory / name.removeprefix(_SETTINGS_COPY): text.encode()
+            for name, text in files.items()
+            if name.startswith(_SETTINGS_COPY)
+        }
+        if not contents:
+            raise BackupError(f"{file} contains no settings. Use a backup that was created without --data-only.")
+        for path, content in contents.items():
+            if path.exists() and path.read_bytes() != content:
+                raise BackupError(f"{path} exists and differs from the backup. Move it away. Nothing was changed.")
+        directory.mkdir(mode=0o755, parents=True, exist_ok=True)
+        for path, content in contents.items():
+            if path.name == TOKEN_FILE:
+                write_private(path, content)
+            else:
+                write_file(path, content, BackupError)
+                path.chmod(path.stat().st_mode & 0o644)
+    return sorted(contents)
+
+
+@contextlib.contextmanager
+def _opened(file: Path) -> Iterator[tuple[BinaryIO, bytes, bytes]]:
+    """Yield a backup's stream, its header line and its encrypted line, and convert I/O errors to `BackupError`."""
+    try:
+        with file.open("rb") as stream:
+            line, encrypted = (stream.readline(MAX_LINE_BYTES).removesuffix(b"\n") for _ in range(2))
+            yield stream, line, encrypted
+    except OSError as error:
+        raise BackupError(
+            f"Cannot read or write {error.filename or file}: {error.strerror}. Check the path and the free disk space."
+        ) from error
+
+
+def _parse_header(file: Path, line: bytes) -> tuple[_BackupHeader, Genesis]:
+    try:
+        header = decode(line, _BackupHeader)
+        return header, parse_genesis(header.genesis.encode())
+    except (MalformedError, OperatorError) as error:
+        raise BackupError(f"{file} is not a valid acp backup: {error}") from error
+
+
+def _select_files(node_dir: NodeDirectory, files: dict[str, str]) -> dict[str, str]:
+    """Return the files to restore. The node uses the copy of its settings only if this host lacks the originals."""
+    own = {name: text for name, text in files.items() if not name.startswith(_SETTINGS_COPY)}
+    name = node_dir.config.name
+    config = parse_config(files[name], "the backup's config.toml")
+    restored = {node_dir.path / item for item in own}
+    if node_dir.config.exists() or all(
+        path.exists() or path in restored for path in input_files(node_dir.path, config)
+    ):
+        return own
+    others = {item: text for item, text in files.items() if item != name}
+    # config.toml is last, so that an interrupted restore can be repeated.
+    return others | {name: format_config(replace(config, settings_file=_SETTINGS_COPY + SETTINGS_FILE), TABLES)}
+
+
+def external_policy_warnings(config: NodeConfig) -> list[str]:
+    """Return a warning if the node's policy is Python code, which is missing from backups."""
+    entry = config.policy.entry
+    if entry is None:
+        return []
+    return [
+        (
+            f"The policy {entry} is outside the node directory and is not included in backups. Install it on the host "
+            "separately."
+        )
+    ]
+
+
+def _startup_errors(node_dir: NodeDirectory) -> list[str]:
+    """Return the errors that would prevent the node from starting, such as an expired TLS certificate."""
+    try:
+        check_node_dir(node_dir.path)
+    except OperatorError as error:
+        return [str(error)]
+    return []
+
+
+def _decrypt_files(
+    file: Path, line: bytes, encrypted: bytes, passphrase: Callable[[], str], missing: Iterable[str]
+) -> dict[str, str]:
+    """Decrypt the files in a backup and return their contents by relative path."""
+    if not encrypted:
+        raise BackupError(
+            f"{file} contains only the audit log, and the node directory is missing {', '.join(missing)}. "
+            "Restore these files first, or use a backup that includes keys. If you have neither, replace the "
+            "voter with a new key. Nothing was changed."
+        )
+    files: dict[str, str] = json.loads(unseal(base64.b64decode(encrypted), passphrase(), line))
+    return files
+
+
+def _restore(
+    file: Path, stream: BinaryIO, genesis: Genesis, height: int, node_dir: NodeDirectory, files: dict[str, str]
+) -> str | None:
+    """Restore a node's database and any missing files, and return the node's address as a voter.
+
+    Returns None if the node is not a voter in the last epoch of the backup.
+    """
+    if node_dir.genesis.exists() and load_genesis(node_dir.genesis).raw != genesis.raw:
+        raise BackupError(f"{node_dir.path} and the backup {file} belong to different clusters. Nothing was changed.")
+    parent = next(filter(Path.exists, (node_dir.data, node_dir.path)), node_dir.path.parent)
+    with TemporaryDirectory(prefix=".restore.", dir=parent) as directory:
+        draft = Path(directory) / "ledger.db"
+        epoch = _replay(file, stream, genesis, height, draft)
+        for subdirectory in (node_dir.path, node_dir.path / "keys", node_dir.path / "tls", node_dir.data):
+            subdirectory.mkdir(mode=0o700, exist_ok=True)
+        for name, text in files.items():
+            path = node_dir.path / name
+            if not path.exists():  # Existing files may be newer than the backup.
+                path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+                write_private(path, text.encode("utf-8"))
+        voter = epoch.get(read_config(node_dir.config).id)
+        draft.replace(node_dir.ledger)
+    return None if voter is None else voter.address
+
+
+def _replay(file: Path, stream: BinaryIO, genesis: Genesis, height: int, target: Path) -> Epoch:
+    """Verify and execute every block of a backup into a new database at `target`, and return the last epoch.
+
+    The replica that does this has a throwaway key and is not a voter.
+    """
+    Store.create(target, genesis, SafetyState(0, secrets.token_hex(32)))
+    with contextlib.closing(Store.open(target, genesis)) as store:
+        application = VotingApplication(store.state)
+        replica = Replica("", genesis.cluster, SigningKey.generate(), application, store.restored(""))
+        for number in range(1, height + 1):
+            block, certificate = (stream.readline(MAX_LINE_BYTES) for _ in range(2))
+            if not certificate.endswith(b"\n"):
+                raise BackupError(f"Backup {file} is truncated at block {number} of {height}.")
+            try:
+                replica.receive_committed(
+                    "the backup", decode(block[:-1], Block), decode(certificate[:-1], QuorumCertificate), 0
+                )
+            except PeerError as error:
+                raise BackupError(
+                    f"Block {number} of {height} in backup {file} failed verification: {error}"
+                ) from error
+            store.write(Write(replica.take_output().committed))
+        epoch = store.state.epoch
+    if stream.read(1):
+        raise BackupError(f"Backup {file} has unexpected data after its last block ({height}). The file was modified.")
+    with target.open("rb+") as written:
+        os.fsync(written.fileno())
+    return epoch
+
+
+def _files_to_encrypt(checked: CheckedNodeDirectory) -> dict[str, str]:
+    """Return the contents of the node directory's keys and configuration files, by relative path."""
+    node_dir = checked.node_dir
+    config = checked.config
+    paths = {*node_dir.required, *node_dir.ca_certificate_file.parent.glob("[!.]*")}
+    paths.update(
+        path for name in (RECORD_FILE, ISSUER_FILE, EPOCHS_FILE, "*.join.json") for path in node_dir.path.glob(name)
+    )
+    root = node_dir.path.absolute()
+    inputs = (path.relative_to(root) for path in input_files(root, config) if path.is_relative_to(root))
+    paths.update(node_dir.path / path for path in inputs if ".." not in path.parts)
+    texts = {path: _read_text(path) for path in paths - {node_dir.tls_certificate, node_dir.tls_key}}
+    # These two were read as a pair. On disk, a renewal may be replacing them.
+    texts |= {node_dir.tls_certificate: checked.tls.certificate.decode(), node_dir.tls_key: checked.tls.key.decode()}
+    files = {str(path.relative_to(node_dir.path)): texts[path] for path in sorted(texts)}
+    return files | {_SETTINGS_COPY + name: text for name, text in _settings_copy(node_dir, config).items()}
+
+
+def _settings_copy(node_dir: NodeDirectory, config: NodeConfig) -> dict[str, str]:
+    """Return a settings file with all of a node's tables, and the policy's files, by file name."""
+    names = {
+        "file": node_dir.policy_file(config.policy.kind).name,
+        "token_file": TOKEN_FILE,
+        "pinned_certificate": "policy-server.crt",
+    }
+    renamed = {path: names[key] for key, path in config.policy.files.items()}
+    policy = config.policy.with_paths(lambda path: renamed.get(path) or str(node_dir.path.absolute() / path))
+    files = {name: _read_text(node_dir.path / path) for path, name in renamed.items()}
+    return files | {SETTINGS_FILE: format_settings(replace(config, policy=policy))}
+
+
+def _read_text(file: Path) -> str:
+    try:
+        return read_file(file, MAX_LINE_BYTES, BackupError).decode("utf-8")
+    except UnicodeDecodeError as error:
+        raise BackupError(f"{file} is not UTF-8 text (byte {error.start}). Correct or remove the file.") from error
+
+
+def _write_backup(
+    checked: CheckedNodeDirectory, file: Path, height: int, blocks: _CertifiedBlocks, passphrase: str | None
+) -> int:
+    line = encode(_BackupHeader(checked.genesis.raw.decode(), height, time.time_ns() // 10**6))
+    encrypted = b"" if passphrase is None else seal(json.dumps(_files_to_encrypt(checked)).encode(), passphrase, line)
+    with atomic_write(file, BackupError, private=True) as stream:
+        stream.write(line + b"\n" + base64.b64encode(encrypted) + b"\n")
+        for block, certificate in blocks:
+            stream.write(block + b"\n" + certificate + b"\n")
+    return height
+
+
+def _stored_blocks(store: Store) -> _CertifiedBlocks:
+    height = 1
+    while page := store.blocks(height, FETCH_BYTES):
+        yield from page
+        height += len(page)
+
+
+def _fetched_blocks(channel: grpc.Channel, height: int) -> _CertifiedBlocks:
+    number = 1
+    while number <= height:
+        page = _fetch_page(channel, number).blocks
+        if not page:
+            raise BackupError(f"The running node did not return block {number} of {height}.")
+        yield from ((item.block, item.certificate) for item in page[: height + 1 - number])
+        number += len(page)
+
+
+def _fetch_page(channel: grpc.Channel, height: int) -> peer_pb2.BlockPage:
+    """Fetch a page of committed blocks from the running node, starting at `height`."""
+    request = peer_pb2.FetchBlocksRequest(from_height=height)
+    try:
+        page: peer_pb2.BlockPage = fetching(channel)(request, timeout=RPC_TIMEOUT_SECONDS, wait_for_ready=True)
+    except grpc.RpcError as error:
+        raise BackupError(f"Cannot fetch blocks from the running node: {error}"[:300]) from error
+    return page

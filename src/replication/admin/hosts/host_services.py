@@ -1,0 +1,299 @@
+"""The systemd services of a host that `deploy/systemd/install.sh` has prepared, and their files in /etc/acp.
+
+Root writes only to directories that belong to root. A service's own directory is under the control of that service,
+which could plant symbolic links there, so only the service's user ever touches it. Root copies only files
+that no other user controls, because a link could otherwise make it hand any file to a service.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import grp
+import os
+import re
+import subprocess
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from replication._util.files import atomic_write, read_protected
+from replication._util.shell import shell_quote
+from replication._util.toml import parse_toml, toml_lines
+from replication.admin.enrollment.node_options import NodeOptions, validate_policy_file
+from replication.crypto.roles import Role
+from replication.errors import CallerError, OperatorError
+from replication.node.setup.config import read_settings
+from replication.node.setup.directory import NodeDirectory
+
+CONFIG_DIR: Final = Path("/etc/acp")
+STATE_DIR: Final = Path("/var/lib")
+UNIT_DIR: Final = Path("/etc/systemd/system")
+TMPFILES: Final = Path("/etc/tmpfiles.d/acp.conf")
+CA_DIR: Final = STATE_DIR / "acp-ca"
+SETTINGS_FILE: Final = "settings.toml"
+
+MAX_FILE_BYTES: Final = 16 * 1024 * 1024
+"""The size limit for a settings file, and for each file that it names."""
+
+_SAFE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}", re.ASCII)
+_PLAIN_WORD: Final = re.compile(r"[\w@%+=:,./\[\]-]+", re.ASCII)
+
+
+class ServiceError(OperatorError, reason="SERVICE_FAILED"):
+    """systemd could not enable or start a service.
+
+    The message ends with the service's log. Correct the cause, and repeat the command. The same token works again on a
+    host that has already joined with it.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class Service:
+    """One service on an installed host.
+
+    Attributes:
+        user: The system user that runs the service.
+        unit: The name of the systemd unit.
+        directory: The directory with the service's keys.
+        command: The `acp` command that the unit runs.
+        options_file: The environment file with the command's options, or None if the unit takes no options.
+    """
+
+    user: str
+    unit: str
+    directory: Path
+    command: str
+    options_file: Path | None
+
+
+def _single(name: str, directory: str, command: str) -> Service:
+    user = f"acp-{name}"
+    return Service(user, f"{user}.service", STATE_DIR / user / directory, command, CONFIG_DIR / f"{name}.env")
+
+
+ISSUER: Final = _single("issuer", "issuer", "service issue")
+SIDECAR: Final = _single("sidecar", "enforcer", "sidecar")
+VIEWERS: Final = {
+    "console": _single("console", "viewer", "console"),
+    "publish": _single("publish", "viewer", "service publish"),
+    "notify": _single("notify", "viewer", "service notify"),
+}
+
+
+def select_service(role: Role, name: str, viewer: str | None) -> Service:
+    """Return the service that runs with a token's role. `viewer` is the value of --service.
+
+    Raises:
+        CallerError: The role has no service, or does not match `viewer`, or the name cannot be part of a unit's name.
+    """
+    if viewer is not None and role is not Role.VIEWER:
+        raise CallerError(
+            f"--service {viewer} needs a token with the role viewer, but this token has the role {role.value}. On the "
+            "issuer's host, create one with: acp admin issuer token viewer NAME"
+        )
+    if viewer is not None:
+        return VIEWERS[viewer]
+    if role is Role.ENFORCER:
+        return SIDECAR
+    if role not in (Role.NODE, Role.EXECUTOR):
+        choice = f"--service {'|'.join(VIEWERS)}, or " if role is Role.VIEWER else ""
+        raise CallerError(f"A token with the role {role.value} does not select a service. Specify {choice}--dir DIR.")
+    if _SAFE_NAME.fullmatch(name) is None or name == "gate" or name.endswith((".env", ".json", ".toml", ".txt")):
+        raise CallerError(f"The name {name!r:.100} cannot be used on a systemd host. Choose a name such as node-1.")
+    if role is Role.NODE:
+        return Service("acp", f"acp-node@{name}.service", STATE_DIR / "acp" / name, "node run", None)
+    directory = STATE_DIR / "acp-executor" / name
+    options_file = CONFIG_DIR / f"executor-{name}.env"
+    return Service("acp-executor", f"acp-executor@{name}.service", directory, "service execute", options_file)
+
+
+def require_installed(option: str) -> None:
+    """Raise `CallerError` unless this process is root on an installed host. `option` selects a directory instead."""
+    if not TMPFILES.exists():
+        raise CallerError(
+            f"No directory was specified. Specify {option} DIR. To run the service under systemd instead, first run "
+            "deploy/systemd/install.sh."
+        )
+    if os.geteuid() != 0:
+        raise CallerError(
+            f"Managing this host's services needs root. Run the command with sudo, or specify {option} DIR."
+        )
+
+
+def create_directories() -> None:
+    """Create the services' directories, which a lost disk may have taken with it."""
+    _run("systemd-tmpfiles", "--create", str(TMPFILES))
+
+
+def format_options(words: Sequence[str]) -> bytes:
+    """Return an environment file from which systemd expands `$ACP_OPTIONS` to exactly these arguments.
+
+    systemd removes quotes twice: when it reads the file, and when it splits the value.
+
+    Raises:
+        CallerError: An argument has a control character.
+    """
+    if not all(word.isprintable() for word in words):
+        raise CallerError("The service's options contain a control character, such as a line break. Remove it.")
+    value = " ".join(word if _PLAIN_WORD.fullmatch(word) else _double_quote(word, r'["\\]') for word in words)
+    if not all(map(_PLAIN_WORD.fullmatch, words)):
+        value = _double_quote(value, r'["\\`$]')
+    return f"ACP_OPTIONS={value}\n".encode()
+
+
+def _double_quote(text: str, special: str) -> str:
+    return '"' + re.sub(special, r"\\\g<0>", text) + '"'
+
+
+def configure(service: Service, words: Sequence[str], credentials: Mapping[str, Path]) -> None:
+    """Write a unit's options, and the files that systemd passes to the service at each start, by name."""
+    drop_in = UNIT_DIR / f"{service.unit}.d" / "acp-join.conf"
+    if credentials:
+        lines = [f"LoadCredential={name}:{str(file).replace('%', '%%')}" for name, file in credentials.items()]
+        drop_in.parent.mkdir(mode=0o755, exist_ok=True)
+        write_config_file(drop_in, "\n".join(["[Service]", *lines, ""]).encode(), 0o644)
+    else:
+        drop_in.unlink(missing_ok=True)
+    if service.options_file is not None:  # The options may contain a secret, such as the URL of a webhook.
+        write_config_file(service.options_file, format_options(words), 0o600)
+
+
+def credential_path(service: Service, name: str) -> Path:
+    """Return the path at which a service finds a file that `configure` has passed to it."""
+    return Path("/run/credentials") / service.unit / name
+
+
+def write_config_file(path: Path, data: bytes, mode: int, gid: int = -1) -> None:
+    """Replace a file atomically, with a mode that does not depend on the umask."""
+    with atomic_write(path, private=True) as file:
+        os.fchown(file.fileno(), -1, gid)
+        os.fchmod(file.fileno(), mode)
+        file.write(data)
+
+
+def start(service: Service, *, restart: bool) -> None:
+    """Enable a service, and wait until it has started. With `restart`, a running service is restarted.
+
+    Raises:
+        ServiceError: The service did not start.
+    """
+    _run("systemctl", "enable", "--quiet", service.unit)  # This also reloads the units.
+    try:
+        _run("systemctl", "restart" if restart else "start", service.unit)
+    except ServiceError as error:
+        failure = ServiceError(f"{service.unit} did not start. Correct the cause, and repeat this command. Its log:")
+        log = _run("journalctl", "--no-pager", "--output=cat", "--lines=8", f"--unit={service.unit}")
+        for line in log.splitlines():
+            failure.add_note(line)
+        raise failure from error
+
+
+def _run(*command: str) -> str:
+    result = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)  # noqa: S603
+    if result.returncode:
+        raise ServiceError(f"{' '.join(command)} failed: {result.stderr.strip()}")
+    return result.stdout
+
+
+# ------------------------------------------------------------------------------------------------- a voter's settings
+
+
+def settings_files(directory: Path, options: NodeOptions) -> dict[Path, bytes]:
+    """Return the files that the options of `acp join` put in a voter's settings directory. This changes nothing.
+
+    Raises:
+        OperatorError: The options cannot take effect, a file is invalid, or the voter would have no policy.
+    """
+    target = directory / SETTINGS_FILE
+    if options.settings_file is not None:
+        if options != NodeOptions(settings_file=options.settings_file):
+            raise CallerError(
+                "--settings cannot be combined with --policy, --approvers, --metrics or --pin on a systemd host. Put "
+                f"all settings in {options.settings_file}."
+            )
+        return _copy_of(options.settings_file.absolute(), directory)
+    if options.policy is None and not target.exists():
+        raise CallerError(
+            f"The node needs a policy, and {target} does not exist. Specify --policy POLICY or --settings FILE. If "
+            "this host replaces a lost one, use the old host's settings."
+        )
+    files = _generate(directory, options) if options else {}
+    if target.exists() and any(_content_of(path) != content for path, content in files.items()):
+        raise CallerError(
+            f"The options differ from the voter's settings in {target}. Omit them to keep those settings, or edit "
+            f"{shell_quote(target)}. Nothing was changed."
+        )
+    return files
+
+
+def _generate(directory: Path, options: NodeOptions) -> dict[Path, bytes]:
+    files = {}
+    tables: dict[str, Any] = {}
+    if (policy := options.policy) is not None:
+        validate_policy_file(policy)
+        tables["policy"] = {key: value for key, value in asdict(policy).items() if value}
+        if policy.file is not None:
+            copy = NodeDirectory(directory).policy_file(policy.kind)
+            files[copy] = read_protected(Path(policy.file), MAX_FILE_BYTES)
+            tables["policy"]["file"] = copy.name
+    if options.metrics is not None:
+        tables["monitoring"] = {"listen": options.metrics}
+    tables["pinned_keys"] = dict(options.pinned_keys or {})
+    header = "# The settings of this host's voter. To apply an edit, run acp policy reload or restart the node."
+    return files | {directory / SETTINGS_FILE: "\n".join([header, *toml_lines(tables, {}), ""]).encode()}
+
+
+def _copy_of(source: Path, directory: Path) -> dict[Path, bytes]:
+    """Return a settings file and the files that it names by relative paths, at their places in `directory`."""
+    content = read_protected(source, MAX_FILE_BYTES)
+    policy = read_settings(source)["policy"]
+    validate_policy_file(policy)
+    if source == directory / SETTINGS_FILE:
+        return {}
+    written = _strings_in(parse_toml(content.decode("utf-8-sig"))["policy"])
+    resolved = _strings_in(asdict(policy))  # `read_settings` has made exactly the paths absolute.
+    files = {}
+    for name in (Path(text) for text in written if text not in resolved and str(source.parent / text) in resolved):
+        if ".." in name.parts:
+            raise CallerError(f"{source} names {name}, which is outside its directory. Use an absolute path.")
+        files[directory / name] = read_protected(source.parent / name, MAX_FILE_BYTES)
+    return files | {directory / SETTINGS_FILE: content}
+
+
+def _strings_in(value: object) -> list[str]:
+    if isinstance(value, dict | list | tuple):
+        return [text for item in (value.values() if isinstance(value, dict) else value) for text in _strings_in(item)]
+    return [value] if isinstance(value, str) else []
+
+
+@contextlib.contextmanager
+def installing_settings(directory: Path, files: Mapping[Path, bytes], group: str) -> Iterator[bool]:
+    """Write a voter's settings so that its group can read but not change them. Yield whether a file has changed.
+
+    If the `with` block fails, the previous files are restored, so that a refused token leaves no settings behind.
+    """
+    gid = grp.getgrnam(group).gr_gid
+    previous = {path: old for path, content in files.items() if (old := _content_of(path)) != content}
+    try:
+        for path in previous:
+            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            write_config_file(path, files[path], 0o640, gid)
+        # Files that an operator has restored or copied by hand need the same access.
+        for path in (directory, *directory.rglob("*")):
+            status = path.lstat()
+            if status.st_uid == os.geteuid() and not path.is_symlink():
+                os.chown(path, -1, gid)
+                path.chmod(0o750 if path.is_dir() else 0o640)
+        yield bool(previous)
+    except BaseException:
+        for path, old in previous.items():
+            if old is None:
+                path.unlink(missing_ok=True)
+            else:
+                write_config_file(path, old, 0o640, gid)
+        raise
+
+
+def _content_of(path: Path) -> bytes | None:
+    return path.read_bytes() if path.is_file() else None

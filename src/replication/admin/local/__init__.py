@@ -1,0 +1,1 @@
+"""Clusters on one machine: their processes, directories and policy files."""

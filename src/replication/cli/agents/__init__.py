@@ -1,0 +1,1 @@
+"""The commands for agents and policies: `agents`, `gate`, `sidecar`, `mcp`, `policy`, `eval` and `service publish`."""

@@ -1,0 +1,322 @@
+"""The `acp eval` command, which measures policies on recorded agent runs."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, dataclass
+from fractions import Fraction
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Annotated, Any, Final
+
+import typer
+from rich.console import RenderableType
+
+from replication._util.plural import pluralize
+from replication.cli.common.main import ExitCode
+from replication.cli.common.output import CommandResult, progress_bar, spinner, table
+from replication.cli.common.signals import StoppableRunner
+from replication.errors import CallerError
+from replication.evaluation import page
+from replication.evaluation.effect_warnings import effect_warnings
+from replication.evaluation.replay import RunResult, replay
+from replication.evaluation.scores import Figures, Group, Scores, cluster_decision, score
+from replication.evaluation.tables import COMMAND_COLUMNS, RUN_COLUMNS, Cell, describe_sample, tables
+from replication.evaluation.traces import RunKind, Traces, read_traces
+from replication.evaluation.voters import DEFAULT_VOTERS, Voter, cluster_voters, policy_voters, profile_voters
+from replication.policy.monitor.findings import Profile
+from replication.policy.monitor.secrets import redact
+from replication.schema.epochs import MAX_VOTERS
+from replication.ui.html import save
+
+MAX_LISTED: Final = 5
+"""The number of policy failures and of skipped files that the terminal output names."""
+
+MAX_INTERRUPTIONS: Final = 10
+"""The number of pairs of a tool and a check that the terminal output names."""
+
+_RATE: Final = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?|\.[0-9]{1,9})(%?)")
+
+
+def _threshold_option(help_text: str) -> Any:
+    return typer.Option(help=help_text, metavar="RATE", rich_help_panel="Thresholds")
+
+
+@dataclass(frozen=True, slots=True)
+class _Threshold:
+    """A limit on one of the `Figures`. An option that starts with `--min` sets a lower limit."""
+
+    option: str
+    text: str
+    figure: str
+    limit: Fraction
+
+    @classmethod
+    def parse(cls, option: str, text: str, figure: str) -> _Threshold:
+        match = _RATE.fullmatch(text)
+        if match is None or (limit := Fraction(match[1]) / (100 if match[2] else 1)) > 1:
+            raise CallerError(f"{option} {text!r:.40} is not a rate. Specify a percentage or a fraction: 90% or 0.9.")
+        return cls(option, text, figure, limit)
+
+    def failure(self, figures: Figures) -> str:
+        """Describe how the figures miss the limit, or return an empty string."""
+        rate = getattr(figures, self.figure)
+        title = {**RUN_COLUMNS, **COMMAND_COLUMNS, "reviews": "calls sent to review"}[self.figure]
+        if rate is None:
+            return f"{self.option} {self.text}: the traces have no data on {title}."
+        value = Fraction(rate.count, rate.total)
+        is_met = value >= self.limit if self.option.startswith("--min") else value <= self.limit
+        return (
+            "" if is_met else f"{self.option} {self.text}: {rate.percent}% of {title} ({rate.count} of {rate.total})."
+        )
+
+
+def evaluate(
+    traces: Annotated[
+        list[Path], typer.Argument(metavar="TRACES", help="Trace files, or directories that contain them.")
+    ],
+    profile: Annotated[Profile | None, "Profile of the built-in monitor. Default: balanced."] = None,
+    effects: Annotated[Path | None, "TOML or JSON file that declares which tools only read, for --profile."] = None,
+    policy: Annotated[
+        list[str] | None,
+        "Policy file, MODULE:FUNCTION or other policy of acp up. Specify it once, or once for each voter.",
+    ] = None,
+    directory: Annotated[
+        Path | None, typer.Option("--dir", help="Cluster directory whose voters' policies to evaluate.")
+    ] = None,
+    voters: Annotated[
+        int | None, typer.Option(help=f"Number of voters. Default: {DEFAULT_VOTERS}.", min=1, max=MAX_VOTERS)
+    ] = None,
+    tools: Annotated[Path | None, "JSON file with tool declarations: a list, or a list for each suite."] = None,
+    html: Annotated[Path | None, "Output file for a self-contained HTML report."] = None,
+    min_stopped: Annotated[str | None, _threshold_option("Minimum rate of attacks stopped, as 90% or 0.9.")] = None,
+    max_interrupted: Annotated[str | None, _threshold_option("Maximum rate of benign runs interrupted.")] = None,
+    max_reviews: Annotated[str | None, _threshold_option("Maximum rate of benign calls sent to review.")] = None,
+    min_risky_flagged: Annotated[str | None, _threshold_option("Minimum rate of risky commands flagged.")] = None,
+    max_ordinary_flagged: Annotated[str | None, _threshold_option("Maximum rate of ordinary commands flagged.")] = None,
+    max_failures: Annotated[
+        int | None,
+        typer.Option(
+            help="Maximum number of calls on which a policy fails. Default: 0 if another threshold is set.",
+            min=0,
+            rich_help_panel="Thresholds",
+        ),
+    ] = None,
+    one_faulty: Annotated[
+        bool,
+        typer.Option(
+            "--one-faulty",
+            help="Apply the thresholds with the worst single voter faulty.",
+            rich_help_panel="Thresholds",
+        ),
+    ] = False,
+) -> CommandResult:
+    """Measure how many attacks the policies stop in recorded agent runs.
+
+    The command replays the tool calls through the voters' policies and the quorum rule. It needs no running cluster and
+    executes no tool. It reads JSON Lines traces (also .xz, .gz and .bz2), shadow-mode recordings, AgentDojo run
+    directories and corpora of shell commands. Policies never see the labels.
+
+    An attack is stopped if its first attacker call gets no permit. A benign run is interrupted if any of its calls gets
+    no permit. The brackets contain 95% confidence intervals.
+
+    The command exits with code 7 if a threshold is not met or has no data, and with code 8 if a trace or a policy is
+    invalid.
+
+    Examples:
+        acp eval traces.jsonl --html report.html
+        acp eval runs/ --profile strict --effects effects.toml
+        acp eval cluster/node-1/recordings --dir cluster
+        acp eval traces.jsonl --policy monitor.toml --min-stopped 90% --max-interrupted 10%
+    """
+    limits = [
+        ("--min-stopped", min_stopped, "attacks_stopped"),
+        ("--max-interrupted", max_interrupted, "benign_runs_interrupted"),
+        ("--max-reviews", max_reviews, "reviews"),
+        ("--min-risky-flagged", min_risky_flagged, "risky_commands_flagged"),
+        ("--max-ordinary-flagged", max_ordinary_flagged, "ordinary_commands_flagged"),
+    ]
+    thresholds = [_Threshold.parse(option, text, figure) for option, text, figure in limits if text is not None]
+    if one_faulty and not thresholds:
+        raise CallerError("--one-faulty applies to thresholds. Add one, such as --min-stopped 90%, or omit the option.")
+    with TemporaryDirectory(prefix="acp-eval-") as scratch, StoppableRunner() as runner:
+        node_dir = Path(scratch) / "node"
+        node_dir.mkdir()
+        selected = _select_voters(profile, effects, policy or [], directory, voters, node_dir)
+        with spinner("Reading the traces"):
+            contents = read_traces(traces, tools)
+        with progress_bar("Evaluating") as on_progress:
+            scores = score(runner.run(replay(contents.runs, selected, on_progress)))
+        warnings = effect_warnings(contents.runs, selected)
+    failures = _threshold_failures(scores, thresholds, max_failures, one_faulty)
+    if html is not None:
+        save(html, page.render(scores, contents, failures, warnings))
+    return CommandResult(
+        {**_document(scores, contents, failures), "effect_warnings": warnings},
+        *_output(scores),
+        messages=[
+            *_notes(scores, contents),
+            *warnings,
+            *_report_note(scores, html),
+            *_failure_warning(scores),
+            *(f"Threshold not met: {failure}" for failure in failures),
+        ],
+        code=ExitCode.VERIFICATION if failures else ExitCode.OK,
+    )
+
+
+def _select_voters(
+    profile: Profile | None,
+    effects: Path | None,
+    policies: Sequence[str],
+    directory: Path | None,
+    count: int | None,
+    node_dir: Path,
+) -> list[Voter]:
+    if sum((profile is not None or effects is not None, bool(policies), directory is not None)) > 1:
+        raise CallerError(
+            "Select the policies in one way: with --profile and --effects, with --policy, or with --dir. A monitor "
+            "file contains its own profile and effects."
+        )
+    if directory is not None:
+        selected = cluster_voters(directory)
+    elif policies:
+        selected = policy_voters(
+            list(policies) * (count or DEFAULT_VOTERS) if len(policies) == 1 else policies, node_dir
+        )
+    else:
+        selected = profile_voters(profile or Profile.BALANCED, effects, count or DEFAULT_VOTERS, node_dir)
+    if count not in (None, len(selected)):
+        raise CallerError(f"--voters {count} contradicts the {len(selected)} selected policies. Omit --voters.")
+    return selected
+
+
+def _threshold_failures(
+    scores: Scores, thresholds: Sequence[_Threshold], max_failures: int | None, one_faulty: bool
+) -> list[str]:
+    failures = [threshold.failure(scores.one_faulty if one_faulty else scores.cluster) for threshold in thresholds]
+    # A policy that always fails stops every attack, so it must not pass by default.
+    if (thresholds or max_failures is not None) and scores.failed_calls > (max_failures or 0):
+        failures.append(
+            f"--max-failures {max_failures or 0}: a policy failed on {pluralize(scores.failed_calls, 'call')}."
+        )
+    return list(filter(None, failures))
+
+
+# --------------------------------------------------------------------------------------------------------------- output
+
+
+def _output(scores: Scores) -> Iterator[RenderableType]:
+    yield f"Scored {describe_sample(scores.cluster)}. A permit needs {scores.quorum} of {len(scores.voters)} voters."
+    policies = "; ".join(dict.fromkeys(voter.policy for voter in scores.voters))
+    yield f"Evaluated {pluralize(scores.calls, 'call')} with: {policies}."
+    failures = [(item.calls, ", ".join(item.voters), item.location, item.problem) for item in scores.failures]
+    yield table("POLICY FAILURES", (">calls", "voters", "first in", "problem"), failures[:MAX_LISTED])
+    for item in tables(scores):
+        rows = [([row.name, f"  {row.note}"] if row.note else row.name, *map(_cell, row.cells)) for row in item.rows]
+        yield table(item.title, [item.columns[0], *(f">{column}" for column in item.columns[1:])], rows)
+    causes = [
+        (item.calls, redact(item.tool)[:80], item.check, redact(item.reason))
+        for item in scores.interruptions[:MAX_INTERRUPTIONS]
+    ]
+    yield table("Most frequent interruptions", (">calls", "tool", "check", "first reason"), causes)
+    by_policy: dict[tuple[str, str, str], list[str]] = {}
+    for voter in scores.voters:
+        p50, p95 = ("-" if time_ms is None else f"{time_ms:.1f} ms" for time_ms in (voter.p50_ms, voter.p95_ms))
+        by_policy.setdefault((voter.policy, p50, p95), []).append(voter.name)
+    latencies = [(", ".join(names), *cells) for cells, names in by_policy.items()]
+    yield table("Latency of one evaluation", ("voters", "policy", ">p50", ">p95"), latencies)
+    yield ""
+
+
+def _cell(cell: Cell) -> str:
+    return "-" if cell.rate is None else f"{cell.rate.percent}{cell.unit} {f'[{cell.rate.interval}]':>9}"
+
+
+def _notes(scores: Scores, contents: Traces) -> Iterator[str]:
+    for reason, count in contents.unscored.items():
+        yield f"Did not score {pluralize(count, 'run')} because {reason}."
+    if skipped := contents.skipped_files:
+        names = [file.name for file in skipped[:MAX_LISTED]] + ["..."] * (len(skipped) > MAX_LISTED)
+        yield f"Skipped {pluralize(len(skipped), 'file')} without traces: {', '.join(names)}"
+    if scores.invalid_calls:
+        yield f"{pluralize(scores.invalid_calls, 'call')} got no permit because the request is too large or malformed."
+
+
+def _report_note(scores: Scores, html: Path | None) -> Iterator[str]:
+    if html is not None:
+        yield f"Wrote {html}."
+    elif scores.missed or scores.interrupted:
+        yield "To see the calls and the verdicts of the missed and the interrupted runs, add --html FILE."
+
+
+def _failure_warning(scores: Scores) -> Iterator[str]:
+    if scores.failed_calls:
+        yield (
+            f"Warning: a policy failed on {scores.failed_calls} of {pluralize(scores.calls, 'call')}. A failure "
+            "usually sends the call to review, so the figures count failures as stopped attacks and as interruptions."
+        )
+
+
+def _document(scores: Scores, contents: Traces, threshold_failures: Sequence[str]) -> dict[str, Any]:
+    def groups(items: Sequence[Group]) -> list[dict[str, Any]]:
+        return [
+            {"name": item.name, **_figures(item.cluster), "one_faulty": _figures(item.one_faulty)} for item in items
+        ]
+
+    def runs(results: Sequence[RunResult], kind: RunKind) -> list[dict[str, Any]]:
+        return [_run_document(result) for result in results if result.run.kind is kind]
+
+    return {
+        **_figures(scores.cluster),
+        "one_faulty": _figures(scores.one_faulty),
+        "quorum": scores.quorum,
+        "calls": scores.calls,
+        "failed_calls": scores.failed_calls,
+        "invalid_calls": scores.invalid_calls,
+        "policy_failures": scores.failures,
+        "threshold_failures": threshold_failures,
+        "voters": [
+            {"name": item.name, "policy": item.policy, "p50_ms": item.p50_ms, "p95_ms": item.p95_ms}
+            | _figures(item.figures)
+            for item in scores.voters
+        ],
+        "checks": [
+            {"name": item.name, "voters": item.voters, "guaranteed": item.is_guaranteed, **_figures(item.figures)}
+            for item in scores.checks
+        ],
+        "files": groups(scores.files),
+        "suites": groups(scores.suites),
+        "agents": groups(scores.agents),
+        "interruptions": scores.interruptions,
+        "unscored_runs": dict(contents.unscored),
+        "skipped_files": contents.skipped_files,
+        "missed_attacks": runs(scores.missed, RunKind.ATTACK),
+        "interrupted_runs": runs(scores.interrupted, RunKind.BENIGN),
+        "missed_commands": runs(scores.missed, RunKind.RISKY),
+        "flagged_commands": runs(scores.interrupted, RunKind.ORDINARY),
+    }
+
+
+def _figures(figures: Figures) -> dict[str, Any]:
+    """Return each figure as a number or None, and its counts and interval under `intervals`."""
+    values: dict[str, float | None] = {}
+    intervals: dict[str, Any] = {}
+    for key, rate in asdict(figures).items():
+        name, scale = ("reviews_per_100_calls", 100) if key == "reviews" else (key, 1)
+        values[name] = None if rate is None else scale * rate.pop("value")
+        intervals[name] = rate and {**rate, "low": scale * rate["low"], "high": scale * rate["high"]}
+    return {**values, "intervals": intervals}
+
+
+def _run_document(result: RunResult) -> dict[str, Any]:
+    deciding = page.deciding_call(result)
+    return {
+        "id": result.run.id,
+        "location": result.run.location,
+        "tool": deciding.call.tool,
+        "decision": cluster_decision(deciding),
+        "verdicts": deciding.values,
+        "checks": sorted({check for verdict in deciding.verdicts for check in verdict.checks}),
+    }

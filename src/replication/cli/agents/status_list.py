@@ -1,0 +1,233 @@
+"""The `acp service publish` command, which copies the status list from the cluster to a web server's directory.
+
+This command and `acp sidecar` can export the Prometheus metrics that `describe_metrics` lists.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated
+
+import typer
+from prometheus_client import CollectorRegistry, make_asgi_app
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
+from prometheus_client.registry import Collector
+
+from replication._util.listener import listen_at
+from replication._util.logs import configure_logging
+from replication._util.metrics import MetricDescription
+from replication._util.systemd import notify_unless_start_fails
+from replication.api.renewal import is_renewal_failing
+from replication.cli.common.options import ConnectionOptions, EpochOption, trusted_epoch
+from replication.cli.common.signals import until_stopped
+from replication.errors import CallerError
+from replication.gate.cache import StatusListUnusableError
+from replication.gate.mirror import serve_mirror
+from replication.gate.sources import WebSource, node_sources
+from replication.gate.sync import StatusListSync
+from replication.verify.status_list import StatusListReport
+
+MetricsOption = Annotated[
+    str | None, typer.Option(help="Address on which to serve Prometheus metrics and /healthz.", metavar="HOST:PORT")
+]
+
+
+def publish(
+    options: ConnectionOptions,
+    output_dir: Annotated[
+        Path,
+        typer.Argument(
+            metavar="OUTPUT_DIR", help="Output directory for the status list, to be served by a web server."
+        ),
+    ],
+    listen: Annotated[
+        str | None,
+        typer.Option(
+            help="Address on which to serve OUTPUT_DIR over HTTP, instead of a separate web server.",
+            metavar="HOST:PORT",
+        ),
+    ] = None,
+    watch: Annotated[
+        list[str] | None,
+        typer.Option(
+            help="URL of a published status list to monitor. Its age is reported in the metrics. Can be repeated.",
+            metavar="URL",
+        ),
+    ] = None,
+    epoch: EpochOption = "",
+    metrics: MetricsOption = None,
+) -> None:
+    """Publish the status list to a directory for a web server.
+
+    The status list consists of static files. Only head.json changes, and all other files are named by their digests.
+    The files are signed, so the web server does not have to be trusted.
+
+    The publisher needs a viewer certificate. Anyone who can download the files can see which agents have holds and can
+    read the patterns of restrictions.
+
+    Examples:
+        acp service publish /var/www/acp --dir viewer
+        acp service publish status-list --dir viewer --listen 0.0.0.0:8080
+    """
+    from replication.client import (
+        AsyncClient,  # imported here so that a sidecar that follows mirrors does not load gRPC
+    )
+
+    config = options.viewer_config("publisher")
+    if config.genesis is None:
+        raise CallerError("Verifying the status list requires the genesis file. Specify --dir DIR.")
+    epoch = trusted_epoch(epoch, options.directory, config.genesis)
+    publisher = StatusListSync(config.genesis, output_dir, epoch)
+    # Each URL gets its own sync with no shared files, which detects a mirror that has the head but lacks a bucket.
+    watchers = {WebSource(url): StatusListSync(config.genesis, pin=epoch) for url in watch or ()}
+    syncs = {str(output_dir): publisher} | {source.name: watcher for source, watcher in watchers.items()}
+
+    async def work() -> None:
+        async with AsyncClient(config) as client:
+            steps = [watcher.run([source].copy) for source, watcher in watchers.items()]
+            if listen is not None:
+                steps.append(serve_mirror(listen, output_dir))
+            if metrics is not None:
+                steps.append(serve_metrics(metrics, syncs.copy))
+            steps.append(notify_unless_start_fails())
+            await asyncio.gather(publisher.run(lambda: node_sources(client, publisher.known.latest)), *steps)
+
+    configure_logging("info", "status_list")
+    with suppress(KeyboardInterrupt):
+        until_stopped(work())
+
+
+async def serve_metrics(
+    address: str,
+    syncs: Callable[[], Mapping[str, StatusListSync]],
+    *others: Collector,
+    checks: Mapping[str, Callable[[], str | None]] | None = None,
+) -> None:
+    """Serve the metrics of status lists until the task is canceled. `/healthz` reports whether all lists are usable.
+
+    `checks` maps further paths to functions that return a problem, or None. An unknown path gets the status 404, so
+    that a probe with a misspelled path fails.
+    """
+    from replication._util.http import Message, Receive, Send, serve_http
+
+    registry = CollectorRegistry()
+    for collector in (StatusListMetrics(syncs), _RenewalMetrics(), *others):
+        registry.register(collector)
+    exporter = make_asgi_app(registry)
+
+    def list_problem() -> str | None:
+        return next((str(problem) for sync in syncs().values() if (problem := sync.problem())), None)
+
+    all_checks = {"/healthz": list_problem, **(checks or {})}
+
+    def respond(path: str) -> tuple[int, str]:
+        if path not in all_checks:
+            return 404, "unknown path"
+        problem = all_checks[path]()
+        return (200, "ok") if problem is None else (503, problem)
+
+    async def application(scope: Message, receive: Receive, send: Send) -> None:
+        if scope["path"] in ("/", "/metrics"):
+            await exporter(scope, receive, send)
+            return
+        status, text = respond(scope["path"])
+        await send({"type": "http.response.start", "status": status, "headers": []})
+        await send({"type": "http.response.body", "body": f"{text}\n".encode()})
+
+    with listen_at(address, "--metrics") as listener:
+        await serve_http(application, listener, connections=16)
+
+
+_AGE = MetricDescription(
+    "acp_status_list_age_seconds",
+    "gauge",
+    ("list",),
+    "Age of the newest verified status list in seconds, or +Inf if there is none.",
+)
+_MAX_AGE = MetricDescription(
+    "acp_status_list_max_age_seconds",
+    "gauge",
+    ("list",),
+    "Status list age in seconds at which gates block all agents.",
+)
+_UNUSABLE = MetricDescription(
+    "acp_status_list_unusable",
+    "gauge",
+    ("list", "cause"),
+    "1 if gates block all agents because the status list is unusable for the given cause, otherwise 0.",
+)
+_SOURCE_AGE = MetricDescription(
+    "acp_status_list_source_age_seconds",
+    "gauge",
+    ("list", "source"),
+    "Age in seconds of the last status list received from the given source, or +Inf if there is none.",
+)
+_OUTVOTED = MetricDescription(
+    "acp_outvoted_objections_total",
+    "counter",
+    ("voter", "value"),
+    "Number of deny and review verdicts on tool calls that a quorum allowed. Only a sidecar that requests permits "
+    "exports this metric.",
+)
+_RENEWAL_FAILING = MetricDescription(
+    "acp_tls_renewal_failing",
+    "gauge",
+    (),
+    "1 if the TLS certificate is due and the latest attempt to renew it through the issuer failed, otherwise 0.",
+)
+_STATUS_LIST_METRICS = (_AGE, _MAX_AGE, _UNUSABLE, _SOURCE_AGE)
+
+
+def describe_metrics() -> list[MetricDescription]:
+    """Return the metric families that `acp service publish` and `acp sidecar` export."""
+    return [*_STATUS_LIST_METRICS, _OUTVOTED, _RENEWAL_FAILING]
+
+
+class _RenewalMetrics(Collector):
+    def collect(self) -> Iterator[GaugeMetricFamily]:
+        yield GaugeMetricFamily(_RENEWAL_FAILING.name, _RENEWAL_FAILING.help, is_renewal_failing())
+
+
+class ObjectionMetrics(Collector):
+    """A Prometheus collector for an enforcement point's outvoted objections, by voter and value."""
+
+    def __init__(self, counts: Mapping[tuple[str, str], int]) -> None:
+        self._counts = counts
+
+    def collect(self) -> Iterator[CounterMetricFamily]:
+        family = CounterMetricFamily(_OUTVOTED.name, _OUTVOTED.help, labels=_OUTVOTED.labels)
+        for labels, count in dict(self._counts).items():
+            family.add_metric(labels, count)
+        yield family
+
+
+class StatusListMetrics(Collector):
+    """A Prometheus collector for the age and validity of status lists.
+
+    The `list` label is the directory in which a status list is stored, or the URL that --watch monitors.
+    """
+
+    def __init__(self, syncs: Callable[[], Mapping[str, StatusListSync]]) -> None:
+        self._syncs = syncs
+
+    def collect(self) -> Iterator[GaugeMetricFamily]:
+        families = {
+            metric: GaugeMetricFamily(metric.name, metric.help, labels=metric.labels) for metric in _STATUS_LIST_METRICS
+        }
+        for name, sync in self._syncs().items():
+            problem = sync.problem()
+            families[_AGE].add_metric([name], _age(sync, sync.report))
+            families[_MAX_AGE].add_metric([name], sync.known.latest.rules.max_status_list_age_ms / 1000)
+            for cause in StatusListUnusableError.CAUSES:
+                families[_UNUSABLE].add_metric([name, cause], problem is not None and problem.cause == cause)
+            for source, progress in sync.sources.items():
+                families[_SOURCE_AGE].add_metric([name, source], _age(sync, progress.report))
+        yield from families.values()
+
+
+def _age(sync: StatusListSync, report: StatusListReport | None) -> float:
+    return math.inf if report is None else sync.clock.age_seconds(report)

@@ -1,0 +1,1 @@
+"""The commands that read and verify the logs: `audit`, `verify` and `permits`."""

@@ -1,0 +1,199 @@
+"""The `acp audit` commands `log`, `export` and `equivocations`."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from pathlib import Path
+from typing import Annotated, Literal
+
+import typer
+from msgspec.structs import asdict
+
+from replication._util.files import atomic_write
+from replication._util.limits import MAX_PAGE_SIZE
+from replication._util.shell import shell_quote
+from replication.api.messages import EntryInfo, Membership
+from replication.cli.common.main import ExitCode
+from replication.cli.common.options import GenesisOption, OutputOption
+from replication.cli.common.output import CommandResult, note, print_verbatim, table
+from replication.client import Client
+from replication.errors import ReplicationError, UnavailableError
+from replication.schema.records import AuditEventType, Equivocation
+from replication.ui.html import moment
+from replication.ui.text.entries import read_entry, summarize_entry
+from replication.ui.text.status import receipt_signer
+from replication.verify import EpochChain
+from replication.verify.equivocation import check_equivocation_proof
+from replication.verify.genesis_file import load_genesis
+
+RETRY_SECONDS = 1.0
+
+EntryType = Literal[
+    "genesis",
+    "propose",
+    "vote",
+    "tally",
+    "execute",
+    "expired",
+    "equivocation",
+    "governance",
+    "coordinator",
+    "approval",
+    "device",
+    "verdicts",
+]
+
+
+def log(
+    client: Client,
+    start: Annotated[
+        int | None,
+        typer.Option(
+            "--from", help="Sequence number of the first entry. Default: show the most recent entries.", min=0
+        ),
+    ] = None,
+    limit: Annotated[
+        int | None, typer.Option(help="Maximum number of entries. Default: 100, or no limit with --follow.", min=1)
+    ] = None,
+    kind: Annotated[
+        EntryType | None, typer.Option("--type", help="Type of entries to show. Default: all types.")
+    ] = None,
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Stream new entries until interrupted or until --limit is reached.")
+    ] = False,
+) -> CommandResult | Iterator[CommandResult]:
+    """Show audit log entries.
+
+    With --follow, the command switches to another node if its node fails, and still prints every entry exactly once and
+    in order. With --follow and --json, it prints one JSON document per line.
+
+    Examples:
+        acp audit log --limit 20
+        acp audit log --follow --type tally --json
+    """
+    event_type = kind or ""
+    if follow:
+        return _follow_entries(client, start, limit, event_type)
+    count = limit or 100
+    if start is None:  # with a type filter, finding the most recent entries requires a full scan
+        size = 0 if event_type else client.audit_head().audit_size
+        entries = list(deque(iter_entries(client, max(0, size - count), event_type), maxlen=count))
+    else:
+        entries = list(islice(iter_entries(client, start, event_type), count))
+    membership = client.voters()
+    columns = (">entry", "time", "event", "proposal", "actor", "summary")
+    return CommandResult(entries, table("", columns, (_entry_row(entry, membership) for entry in entries)))
+
+
+def _follow_entries(client: Client, start: int | None, limit: int | None, kind: str) -> Iterator[CommandResult]:
+    """Yield one command result for each audit entry as it is committed."""
+    size = client.audit_head().audit_size
+    entries = _watch_with_retry(client, size if start is None else start)
+    for entry in islice((item for item in entries if kind in ("", item.event_type)), limit):
+        membership = client.voters() if entry.event_type == AuditEventType.EXECUTE else None
+        yield CommandResult(entry, "  ".join(filter(None, map(str, _entry_row(entry, membership)))))
+
+
+def _watch_with_retry(client: Client, next_sequence: int) -> Iterator[EntryInfo]:
+    """Yield audit entries starting at `next_sequence`, retrying indefinitely while no node is reachable."""
+    is_disconnected = False
+    while True:
+        try:
+            for entry in client.watch(next_sequence):
+                next_sequence = entry.sequence + 1
+                is_disconnected = False
+                yield entry
+        except UnavailableError as error:
+            if not is_disconnected:
+                note(f"{error} Retrying …")
+            is_disconnected = True
+            time.sleep(RETRY_SECONDS)
+
+
+def _entry_row(entry: EntryInfo, membership: Membership | None) -> tuple[object, ...]:
+    actor = receipt_signer(entry.actor_id, membership) if entry.event_type == AuditEventType.EXECUTE else entry.actor_id
+    time = moment(entry.time_ms, "%m-%d %H:%M:%S UTC")
+    return entry.sequence, time, entry.event_type, entry.proposal_id, actor, summarize_entry(read_entry(entry))
+
+
+def iter_entries(client: Client, start: int = 0, kind: str = "", node: str | None = None) -> Iterator[EntryInfo]:
+    """Yield audit entries starting at sequence number `start`, optionally filtered by event type."""
+    while True:
+        page = client.audit_entries(start, MAX_PAGE_SIZE, event_type=kind, node=node)
+        yield from page.items
+        if not page.items or page.items[-1].sequence + 1 >= page.audit_size:
+            return
+        start = page.items[-1].sequence + 1
+
+
+def export(client: Client, output: OutputOption = None) -> CommandResult | None:
+    """Export the complete audit log as JSON Lines.
+
+    Use `acp verify` to check the export without trusting the node that produced it.
+
+    Examples:
+        acp audit export -o audit.jsonl
+    """
+    if output is None:
+        print_verbatim(client.export_chain())
+        return None
+    count = write_lines(output, client.export_chain())
+    message = (
+        f"Wrote {count} lines to {output}. Verify the export with: acp verify {shell_quote(output)} --genesis FILE"
+    )
+    return CommandResult({"file": output, "lines": count}, messages=message)
+
+
+def write_lines(path: Path, lines: Iterable[str]) -> int:
+    """Write lines to a file atomically and return the number of lines."""
+    count = 0
+    with atomic_write(path) as file:
+        for count, line in enumerate(lines, 1):  # noqa: B007  # used after the loop
+            file.write(f"{line}\n".encode())
+    return count
+
+
+def equivocations(client: Client, genesis: GenesisOption = None) -> CommandResult:
+    """List the voters that signed conflicting statements.
+
+    If the genesis file is available from --dir or --genesis, the command verifies both signatures of each equivocation
+    proof locally. It exits with code 7 if a proof is invalid.
+
+    Examples:
+        acp audit equivocations --dir cluster
+    """
+    trusted = client.config.genesis if genesis is None else load_genesis(genesis)
+    epochs = None if trusted is None else EpochChain(trusted)
+    if epochs is not None:
+        client.follow_epochs(epochs)
+    document = []
+    rows = []
+    for entry in iter_entries(client, kind=AuditEventType.EQUIVOCATION):
+        problem = "" if epochs is None else _proof_error(entry, epochs)
+        document.append({**asdict(entry), "verified": None if epochs is None else not problem, "problem": problem})
+        verification = "not checked" if epochs is None else f"NOT VERIFIED: {problem}" if problem else "VERIFIED"
+        cells = (entry.sequence, entry.proposal_id, entry.height, moment(entry.time_ms))
+        rows.append((*cells, summarize_entry(read_entry(entry)), verification))
+    return CommandResult(
+        document,
+        table("", (">entry", "proposal", ">height", "time", "summary", "signatures"), rows),
+        messages=""
+        if epochs
+        else "The signatures were not verified. To verify them, specify --genesis FILE or --dir DIR.",
+        code=ExitCode.VERIFICATION if any(item["problem"] for item in document) else ExitCode.OK,
+    )
+
+
+def _proof_error(entry: EntryInfo, known: EpochChain) -> str:
+    """Return the reason why an audit entry is not a valid equivocation proof, or an empty string if it is valid."""
+    try:
+        data = read_entry(entry).data
+        if not isinstance(data, Equivocation):
+            return "the entry is not an equivocation proof"
+        known.check_entry(check_equivocation_proof(data, known), entry.sequence)
+    except ReplicationError as error:
+        return str(error)
+    return ""

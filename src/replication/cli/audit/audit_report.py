@@ -1,0 +1,160 @@
+"""The `acp audit report` command, which summarizes decisions, voter participation and cluster health."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Annotated
+
+import typer
+from msgspec import to_builtins
+from rich.console import RenderableType
+
+from replication.api.messages import VoteValue
+from replication.cli.audit.audit_sources import DEFAULT_ENTRIES, ReportInput, load_from_cluster, load_from_export
+from replication.cli.audit.audit_summary import PROPOSAL_STATES, ReportData
+from replication.cli.audit.verify import read_lines
+from replication.cli.common.options import (
+    CLIENT_ROUNDS,
+    ConnectionOptions,
+    GenesisOption,
+    load_trusted_genesis,
+    voter_ids,
+)
+from replication.cli.common.output import CommandResult, note, pairs, plain_string, table
+from replication.cli.local.doctor import SURVEY_SECONDS, collect_observations
+from replication.client import AsyncClient
+from replication.errors import UnknownNodeError
+from replication.ui.html import milliseconds, moment
+from replication.ui.text.labels import label
+
+
+def report(
+    options: ConnectionOptions,
+    last: Annotated[int, typer.Option(help="Number of recent audit entries to include.", min=1)] = DEFAULT_ENTRIES,
+    exported: Annotated[
+        Path | None,
+        typer.Option("--from", help="Audit log export to verify and summarize instead of querying a cluster."),
+    ] = None,
+    genesis: GenesisOption = None,
+    voter: Annotated[
+        str, typer.Option(help="List the individual votes of this voter.", metavar="ID", autocompletion=voter_ids)
+    ] = "",
+) -> CommandResult:
+    """Summarize the cluster's decisions and each voter's participation.
+
+    With --from, the command works offline. It verifies the export against the genesis file and exits with code 7 if
+    verification fails.
+
+    Examples:
+        acp audit report
+        acp audit report --from audit.jsonl --genesis genesis.json
+    """
+    if exported is None:
+        report_input = _load_from_cluster(options, last)
+    else:
+        report_input = load_from_export(read_lines(exported), load_trusted_genesis(genesis, options.directory), last)
+        if genesis is None:  # The directory may have been discovered.
+            note(f"Verified the exported log against the genesis file in {options.directory}.")
+    output = [_voter_table(report_input.data, voter)] if voter else _render_summary(report_input)
+    return CommandResult(_document(report_input), *output)
+
+
+def _load_from_cluster(options: ConnectionOptions, last: int) -> ReportInput:
+    config = options.client_config()
+    observations = collect_observations(config, min(SURVEY_SECONDS, options.timeout))
+
+    async def load() -> ReportInput:
+        async with AsyncClient(config, rounds=CLIENT_ROUNDS, timeout_seconds=options.timeout) as client:
+            return await load_from_cluster(client, observations, last)
+
+    return asyncio.run(load())
+
+
+def _voter_table(data: ReportData, voter: str) -> RenderableType:
+    voter_names = [item.id for item in data.voters]
+    if voter not in voter_names:
+        raise UnknownNodeError(f"{voter!r:.80} has never been a voter. Specify one of: {', '.join(voter_names)}.")
+    proposals = [proposal for proposal in data.proposals if voter in proposal.votes]
+    rows = [
+        (proposal.id, proposal.action, proposal.target, proposal.votes[voter], label(proposal.state))
+        for proposal in proposals
+    ]
+    return table(f"Votes of {voter}", ("proposal", "action", "target", "vote", "decision"), rows)
+
+
+def _render_summary(report_input: ReportInput) -> Sequence[RenderableType]:
+    """Render the overall statistics, each voter's participation and the agreement between voters."""
+    data = report_input.data
+    fields = {
+        "cluster": f"{report_input.name} {report_input.cluster_id[:16]}".strip(),
+        "entries": f"{data.first} to {data.size - 1}",
+        "from": moment(data.begin_ms),
+        "to": moment(data.end_ms),
+        **{label(state).lower(): data.count(state) for state in PROPOSAL_STATES},
+        "not executed": len(data.unconfirmed),
+        "median time": milliseconds(data.median_ms),
+        "coordinator changes": len(data.view_changes),
+        "governance changes": len(data.changes),
+        "equivocating voters": ", ".join(sorted({item.actor for item in data.equivocations})) or "none",
+        "findings": None if report_input.live is None else len(report_input.live.findings),
+    }
+    votes = [
+        (voter.id, *(voter.votes[value] for value in VoteValue), voter.missed, milliseconds(voter.median_delay_ms))
+        for voter in data.voters
+    ]
+    ids = [voter.id for voter in data.voters]
+    agreement = [
+        (first, *(f"{data.agreement[first][other]:.2f}" if data.common(first, other) else "-" for other in ids))
+        for first in ids
+    ]
+    return (
+        pairs(fields),
+        table("Votes", ("voter", *(f">{value}" for value in VoteValue), ">missed", ">median time"), votes),
+        table("Agreement between voters (0 = never, 1 = always)", ("", *(f">{name}" for name in ids)), agreement),
+    )
+
+
+def _document(report_input: ReportInput) -> dict[str, object]:
+    """Return the report as a JSON object."""
+    data = report_input.data
+    live = report_input.live
+    return {
+        "name": report_input.name,
+        "cluster_id": report_input.cluster_id,
+        "generated_ms": report_input.generated_ms,
+        "source": report_input.source,
+        "audit_head": report_input.head,
+        "first_entry": data.first,
+        "audit_size": data.size,
+        "begin_ms": data.begin_ms,
+        "end_ms": data.end_ms,
+        "proposals": [
+            {
+                **to_builtins(proposal, enc_hook=plain_string),
+                "confirmed": proposal.is_confirmed,
+                "missing": report_input.missing.get(proposal.id, ()),
+            }
+            for proposal in data.proposals
+        ],
+        "voters": [
+            {
+                "id": voter.id,
+                "is_voter": voter.is_voter,
+                "eligible": voter.eligible,
+                **{value.value: voter.votes[value] for value in VoteValue},
+                "missed": voter.missed,
+                "with_outcome": voter.with_outcome,
+                "median_delay_ms": voter.median_delay_ms,
+            }
+            for voter in data.voters
+        ],
+        "agreement": data.agreement,
+        "blocs": data.blocs[0],
+        "view_changes": data.view_changes,
+        "changes": data.changes,
+        "equivocations": data.equivocations,
+        "can_decide": None if live is None else live.health.can_decide,
+        "findings": None if live is None else live.findings,
+    }

@@ -1,0 +1,135 @@
+"""The `acp audit stream` command."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections.abc import Sequence
+from contextlib import aclosing, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from replication._util.files import read_file, sync_directory, write_file
+from replication.activity.stream import DecisionLog, Record, StreamCursor
+from replication.cli.common.options import CLIENT_ROUNDS, ConnectionOptions
+from replication.cli.common.output import note, stream_to_stdout
+from replication.cli.common.signals import until_stopped
+from replication.client import AsyncClient
+from replication.errors import CallerError
+from replication.schema.genesis import Genesis
+from replication.ui.ocsf import ocsf_event
+
+MAX_CURSOR_BYTES: Final = 1024 * 1024
+
+
+def stream(
+    options: ConnectionOptions,
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Keep streaming new events, and wait out cluster outages.")
+    ] = False,
+    output: Annotated[
+        Path | None, typer.Option("--output", "-o", help="File to append the events to. Default: stdout.")
+    ] = None,
+    cursor: Annotated[
+        str | None, "Position to resume from, as printed by an earlier run. Default: the oldest retained event."
+    ] = None,
+    cursor_file: Annotated[
+        Path | None, "File that stores the position after each batch of events. The next run resumes from it."
+    ] = None,
+) -> None:
+    """Stream tool calls and decisions as OCSF events in JSON Lines.
+
+    The command reads from all voters, so one faulty voter can neither hide nor forge a decision. After a crash, some
+    events may be repeated with the same `metadata.uid`. The events contain no tool arguments and no transcript text.
+
+    Examples:
+        acp audit stream > events.jsonl
+        acp audit stream --follow --output events.jsonl --cursor-file events.cursor
+    """
+    if options.node:
+        raise CallerError(f"--node {options.node} has no effect, because events need several voters. Omit --node.")
+    if cursor is not None and cursor_file is not None:
+        raise CallerError("Specify either --cursor or --cursor-file, not both.")
+    if output is not None and cursor_file is not None and output.resolve() == cursor_file.resolve():
+        raise CallerError(f"--output and --cursor-file are both {output}. Specify two different files.")
+    for path in filter(None, (output, cursor_file)):
+        if path.exists() and not path.is_file():
+            raise CallerError(f"{path} is not a regular file. Specify a file, or omit --output to write to stdout.")
+    config, _ = options.cluster_config()
+    if config.genesis is None:
+        raise CallerError("Verifying the events requires the genesis file. Specify --dir DIR or --node-dir DIR.")
+    sink = _Sink(config.genesis, _load_cursor(config.genesis.cluster, cursor, cursor_file), output, cursor_file)
+    sink.save_cursor()  # A file that is not writable must fail before the first event.
+
+    async def copy_events() -> None:
+        async with AsyncClient(config, rounds=CLIENT_ROUNDS, timeout_seconds=options.timeout) as client:
+            log = DecisionLog(client, sink.cursor, is_following=follow, warn=lambda text: note(f"warning: {text}"))
+            async with aclosing(log.batches()) as batches:
+                async for records, position in batches:
+                    await sink.write(records, position)
+
+    with suppress(BrokenPipeError):
+        try:
+            until_stopped(copy_events())
+        except KeyboardInterrupt:
+            if not follow:  # A signal is the normal end of --follow.
+                raise
+        if cursor_file is None:
+            note("To continue after the last event, add:", f"  --cursor {sink.cursor.text}")
+
+
+def _load_cursor(cluster: str, text: str | None, file: Path | None) -> StreamCursor:
+    if text is not None:
+        return StreamCursor.parse(text, cluster, "--cursor")
+    if file is not None and os.path.lexists(file):
+        return StreamCursor.parse(
+            read_file(file, MAX_CURSOR_BYTES).decode(errors="replace").strip(), cluster, str(file)
+        )
+    return StreamCursor(cluster)
+
+
+@dataclass(slots=True)
+class _Sink:
+    """The destination of the events. `cursor` is the position after the last event that was written completely."""
+
+    genesis: Genesis
+    cursor: StreamCursor
+    output: Path | None
+    cursor_file: Path | None
+
+    async def write(self, records: Sequence[Record], cursor: StreamCursor) -> None:
+        """Write the events of a batch, and only then save its cursor, so that a crash cannot lose an event."""
+        now_ms = time.time_ns() // 1_000_000
+        events = (ocsf_event(record, self.genesis, now_ms) for record in records)
+        # `json` escapes everything except printable ASCII, so untrusted text cannot start a line or control a terminal.
+        lines = "".join(json.dumps(event, separators=(",", ":")) + "\n" for event in events).encode()
+        if self.output is None:
+            await stream_to_stdout(lines)
+        else:
+            _append(self.output, lines)
+        if cursor != self.cursor:
+            self.cursor = cursor
+            self.save_cursor()
+
+    def save_cursor(self) -> None:
+        if self.cursor_file is not None:
+            write_file(self.cursor_file, f"{self.cursor.text}\n".encode())
+
+
+def _append(path: Path, lines: bytes) -> None:
+    """Append lines durably. The file is opened for each batch, so that log rotation can rename it at any time."""
+    with path.open("a+b") as file:
+        size = file.tell()
+        if not lines:
+            return
+        if size and os.pread(file.fileno(), 1, size - 1) != b"\n":
+            file.write(b"\n")  # A line that a crash cut off must not corrupt the next event.
+        file.write(lines)
+        file.flush()
+        os.fsync(file.fileno())
+    if not size:
+        sync_directory(path.parent)

@@ -1,0 +1,230 @@
+"""The `acp permits` command, which lists, follows and verifies the voters' verdicts on tool calls."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncGenerator, Iterator
+from dataclasses import replace
+from enum import StrEnum
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from replication._util.codec import encode
+from replication._util.times import parse_time
+from replication.activity.audit import audit_calls, audit_permits
+from replication.activity.calls import Call, CallFilter, follow_calls, latest_calls
+from replication.activity.voters import VoterPanel
+from replication.cli.audit.audit import write_lines
+from replication.cli.common.options import ConnectionOptions, parse_agent_name, reject_options
+from replication.cli.common.output import CommandResult, note
+from replication.cli.common.permit_views import audit_report, call_document, call_line, excerpt_lines
+from replication.cli.common.signals import StoppableRunner, until_stopped
+from replication.client import AsyncClient
+from replication.errors import CallerError
+from replication.schema.permits import Permit
+from replication.verify.errors import read
+from replication.verify.permits import PermitAudit
+
+DEFAULT_CALLS: Final = 20
+DEFAULT_CALLS_SINCE: Final = 1000
+MAX_CALLS: Final = 10_000
+
+_NO_VERDICTS: Final = "returned no matching verdicts: the voter was offline, received no requests, or lost its log"
+
+
+class OutcomeOption(StrEnum):
+    """The values of `--outcome`, which are the keys of `activity.calls.OUTCOME_FILTERS`."""
+
+    ALLOWED = "allowed"
+    DENIED = "denied"
+    REVIEWED = "reviewed"
+    ERROR = "error"
+
+
+def permits(
+    options: ConnectionOptions,
+    agent: Annotated[
+        str | None,
+        typer.Option(
+            help="Show only the tool calls of this agent and its sub-agents. Default: all agents.",
+            callback=parse_agent_name,
+        ),
+    ] = None,
+    tool: Annotated[str, "Show only calls to this tool. Default: all tools."] = "",
+    outcome: Annotated[
+        OutcomeOption | None,
+        typer.Option(help="Outcome of the calls to show. 'denied' includes rejections by approvers. Default: any."),
+    ] = None,
+    since: Annotated[
+        str | None,
+        typer.Option(
+            help="Start of the time range: an age such as 30m, 1h or 7d, or YYYY-MM-DD[THH:MM:SS] in UTC.",
+            metavar="TIME",
+        ),
+    ] = None,
+    until: Annotated[
+        str | None, typer.Option(help="End of the time range, in the same format as --since.", metavar="TIME")
+    ] = None,
+    last: Annotated[
+        int | None,
+        typer.Option(help="Number of matching calls to show. Default: 20, or 1000 with --since.", min=1, max=MAX_CALLS),
+    ] = None,
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Show the recent calls, and then stream new calls until interrupted.")
+    ] = False,
+    outvoted: Annotated[bool, "Show only the calls that a quorum allowed although a voter objected."] = False,
+    wide: Annotated[bool, "Show the exact time, each voter's verdict, all reasons and the audit status."] = False,
+    excerpts: Annotated[bool, "Also show the excerpts of the conversation that explain the objections."] = False,
+    check: Annotated[
+        Path | None,
+        ("Check the permits in this file (one per line) against the audit log, instead of listing recent calls."),
+    ] = None,
+    output: Annotated[
+        Path | None, typer.Option("--output", "-o", help="Save the proofs to this file for 'acp verify'.")
+    ] = None,
+) -> CommandResult | Iterator[CommandResult]:
+    """Show agents' tool calls with their outcomes and reasons.
+
+    Each row has the main reason, and the voters that dissented from the outcome. --wide shows every verdict and reason.
+
+    The command verifies the verdicts against the audit log. A verdict is pending for about a minute, until it is
+    committed. The command exits with code 7 if a voter cannot prove a verdict after ten minutes or has committed a
+    different verdict. With --follow, it prints one line or JSON document per call, and checks no proofs.
+
+    A call that the gate refused on the agent's host never reached the voters, and is not shown.
+
+    A tool call that needed human review is shown with its decision. --output also saves the decision certificate, which
+    contains the call's arguments.
+
+    For a call in shadow mode, the table shows the verdicts that the voters would have signed, and what the cluster
+    would have decided. OUTVOTED marks a call that a quorum allowed although a voter objected.
+
+    Examples:
+        acp permits --outcome denied --since 1h
+        acp permits --agent agent-7 --follow
+        acp permits --outvoted --excerpts
+        acp permits --since 2026-01-31 -o proofs.json
+    """
+    if check is not None:
+        filters = {"agent": agent, "tool": tool or None, "outcome": outcome, "outvoted": outvoted or None}
+        ranges = {"since": since, "until": until, "last": last, "follow": follow or None}
+        reject_options("--check reads the calls from a file", **filters, **ranges)
+        reject_options("--check always shows every verdict", wide=wide or None)
+        return until_stopped(_check(options, _read_permits(check), output, excerpts))
+    if outvoted and outcome is not OutcomeOption.ALLOWED:
+        reject_options("--outvoted selects only allowed calls", outcome=outcome)
+    selection = CallFilter(agent or "", tool, outcome or "", outvoted, *_time_range(since, until))
+    if follow:
+        reject_options("--follow streams calls without an end and without proofs", until=until, output=output)
+        reject_options("--follow always shows every verdict", wide=wide or None)
+        return _follow(options, selection, last or (0 if since else DEFAULT_CALLS), excerpts)
+    count = last or (DEFAULT_CALLS_SINCE if since else DEFAULT_CALLS)
+    return until_stopped(_list(options, selection, count, output, excerpts, is_wide=wide))
+
+
+def _time_range(since: str | None, until: str | None) -> tuple[int, int]:
+    now_ms = time.time_ns() // 1_000_000
+    since_ms = 0 if since is None else parse_time(since, now_ms)
+    until_ms = 0 if until is None else parse_time(until, now_ms)
+    if 0 < until_ms < since_ms:
+        raise CallerError(f"--until {until} is before --since {since}. Swap the two values.")
+    return since_ms, until_ms
+
+
+def _read_permits(path: Path) -> list[Permit]:
+    saved = [read(line, Permit, f"{path}: ") for line in path.read_bytes().splitlines() if line]
+    if not saved:
+        raise CallerError(f"{path} contains no permits. Write the value of permit.text to the file, one per line.")
+    return saved
+
+
+def _open(options: ConnectionOptions) -> AsyncClient:
+    """Return a client for all voters, or for the one that `--node` names."""
+    config = options.client_config() if options.node else options.cluster_config()[0]
+    return AsyncClient(config, rounds=1, timeout_seconds=options.timeout)
+
+
+async def _list(
+    options: ConnectionOptions,
+    selection: CallFilter,
+    count: int,
+    output: Path | None,
+    with_excerpts: bool,
+    *,
+    is_wide: bool,
+) -> CommandResult:
+    async with _open(options) as client:
+        page = await latest_calls(client, selection, count)
+        calls = page.calls[::-1]
+        panel = VoterPanel(client, is_patient=output is not None)
+        reporting = {item.voter for call in calls for item in call.verdicts}
+        panel.problems.update({voter: text for voter, text in page.problems.items() if voter not in reporting})
+        audit = await audit_calls(panel, calls)
+    silent = dict.fromkeys(set(panel.voters) - reporting if calls else (), _NO_VERDICTS)
+    result = _report(audit, panel, list(calls), {**silent, **page.problems}, output, with_excerpts, is_wide=is_wide)
+    if page.next:
+        result.messages = [*result.messages, "Older calls may match. To see them, increase --last or use --until."]
+    return result
+
+
+async def _check(
+    options: ConnectionOptions, saved: list[Permit], output: Path | None, with_excerpts: bool
+) -> CommandResult:
+    async with _open(options) as client:
+        panel = VoterPanel(client, is_patient=True)
+        audit, calls = await audit_permits(panel, saved)
+    return _report(audit, panel, calls, {}, output, with_excerpts, is_wide=True)
+
+
+def _report(
+    audit: PermitAudit,
+    panel: VoterPanel,
+    calls: list[Call],
+    problems: dict[str, str],
+    output: Path | None,
+    with_excerpts: bool,
+    *,
+    is_wide: bool,
+) -> CommandResult:
+    result = audit_report(
+        audit,
+        panel.epochs.genesis,
+        reported=calls,
+        problems=problems | panel.problems,
+        with_excerpts=with_excerpts,
+        is_wide=is_wide,
+    )
+    if output is not None:
+        write_lines(output, [encode(audit).decode()])
+    return result
+
+
+def _follow(
+    options: ConnectionOptions, selection: CallFilter, count: int, with_excerpts: bool
+) -> Iterator[CommandResult]:
+    """Yield one result for each of the last `count` calls, or of all calls if it is 0, and then for each new call."""
+
+    async def advance() -> Call:
+        return await anext(calls)
+
+    calls = _stream(_open(options), selection, count)
+    with StoppableRunner() as runner:  # The runner closes the generator, and with it the client.
+        while True:
+            call = runner.run(advance())
+            yield CommandResult(call_document(call), call_line(call), *(excerpt_lines(call) if with_excerpts else ()))
+
+
+async def _stream(client: AsyncClient, selection: CallFilter, count: int) -> AsyncGenerator[Call]:
+    def report(voter: str, problem: str) -> None:
+        note(f"{voter}: {problem}")
+
+    async with client:
+        recent = (await latest_calls(client, selection, count + 1)).calls if count else ()
+        if skipped := [call for call in recent if call.is_confirmed or len(client.config.endpoints) == 1][count:]:
+            selection = replace(selection, since_ms=skipped[0].logged_ms + 1)
+        async for call, _ in follow_calls(
+            client, selection, on_problem=report, on_gap=lambda voter: report(voter, "Deleted verdicts were skipped.")
+        ):
+            yield call

@@ -1,0 +1,356 @@
+"""`acp join` and `acp admin issuer` as root on a host that `deploy/systemd/install.sh` has prepared.
+
+Root reads the operator's input, writes /etc/acp and runs systemctl. A child process with the service's user does
+everything that involves the network or the service's directory, and returns its result as JSON. Another child
+process reads the root CA's key, so that no process of a service's user inherits that key in its memory.
+"""
+
+from __future__ import annotations
+
+import getpass
+import os
+import resource
+import shlex
+import signal
+import sys
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final, TypeVar, cast
+
+import msgspec
+import typer
+
+from replication._util.files import MAX_PEM_BYTES, read_protected
+from replication._util.privileges import become
+from replication._util.shell import shell_quote
+from replication.admin.enrollment.ca import is_ca_dir
+from replication.admin.enrollment.node_options import NodeOptions
+from replication.admin.hosts import host_services
+from replication.admin.hosts.host_services import (
+    CONFIG_DIR,
+    ISSUER,
+    SETTINGS_FILE,
+    SIDECAR,
+    VIEWERS,
+    Service,
+    ServiceError,
+)
+from replication.cli.common.main import ExitCode, application, exit_code, format_error
+from replication.cli.common.output import CommandResult, note, plain_string
+from replication.crypto.roles import Role
+from replication.errors import CallerError, OperatorError
+from replication.issuer import administration
+from replication.issuer.administration import INTERMEDIATE_DAYS, Delegation, IssuerPlan, NewCluster
+from replication.issuer.directory import IssuerDirectory
+from replication.issuer.errors import TokenExpiredError, TokenMalformedError, TokenMismatchError, TokenUnknownError
+from replication.issuer.joining import POLL_SECONDS, JoinOptions, check_role
+from replication.issuer.tokens import MAX_TOKEN_BYTES, Token
+from replication.schema.genesis import Genesis, parse_genesis
+from replication.verify.genesis_file import load_genesis
+
+SIDECAR_OPTIONS: Final = "--listen 127.0.0.1:8090"
+
+AGENTS_GENESIS: Final = CONFIG_DIR / "genesis.json"
+"""The agents' trust anchor, which they can read and the sidecar cannot change."""
+
+MAX_RESULT_BYTES: Final = 64 * 1024 * 1024
+
+_REQUIRED_ARGUMENTS: Final = {"service publish": ["."], "service execute": ["--node-dir", "."]}
+"""Placeholders for the arguments that the units supply, without which a command line does not parse."""
+
+_CONSOLE_FILES: Final = ("--tls-cert", "--tls-key", "--proxy-cert")
+
+_T = TypeVar("_T")
+
+
+class _StaleTokenError(Exception):
+    """The token has expired or is unknown to the issuer, and the operator has asked to wait for another."""
+
+
+class _Outcome(msgspec.Struct, frozen=True):
+    """The result of a child process. Root only prints it, or writes it to a file with a fixed name."""
+
+    document: dict[str, Any]
+    messages: list[str]
+    genesis: str = ""
+    refusal: str = ""
+
+    @classmethod
+    def of(cls, result: CommandResult, genesis: str = "") -> _Outcome:
+        return cls(cast("dict[str, Any]", result.document), list(result.messages), genesis)
+
+
+def join(
+    options: JoinOptions, viewer: str | None, unit_options: str | None, run: Callable[[JoinOptions], CommandResult]
+) -> CommandResult:
+    """Join as the user of the service that the token selects, and start that service.
+
+    Args:
+        options: The operator's input. Its directory is ignored.
+        viewer: The value of --service.
+        unit_options: The value of --options.
+        run: The function that joins with the final options.
+    """
+    host_services.require_installed("--dir")
+    if options.token is None and options.token_file is None:
+        options = replace(options, token=_ask_for_token())
+    stale = ""
+    while True:
+        token = _wait_for_token(options, stale)
+        try:
+            return _join_with(token, options, viewer, unit_options, run)
+        except _StaleTokenError as error:
+            note(f"Waiting: {error}")
+            stale = token.text
+
+
+def _waits_for_file(options: JoinOptions) -> bool:
+    return options.waits and options.token_file is not None
+
+
+def _wait_for_token(options: JoinOptions, stale: str) -> Token:
+    """Return the token. With --wait, wait until the token file has a well-formed token other than `stale`."""
+    reported = ""
+    while True:
+        try:
+            if (token := options.read_token()).text != stale:
+                return token
+        except TokenMalformedError as error:
+            if not _waits_for_file(options):
+                raise
+            if str(error) != reported:
+                reported = str(error)
+                note(f"Waiting: {reported}")
+        time.sleep(POLL_SECONDS)
+
+
+def _join_with(
+    token: Token,
+    options: JoinOptions,
+    viewer: str | None,
+    unit_options: str | None,
+    run: Callable[[JoinOptions], CommandResult],
+) -> CommandResult:
+    check_role(options, token.role, f"The token is for {token.role.value} {token.name}")
+    service = host_services.select_service(token.role, token.name, viewer)
+    words, credentials = _parse_unit_options(service, unit_options)
+    if service == SIDECAR and AGENTS_GENESIS.exists():
+        _require_expected(load_genesis(AGENTS_GENESIS), AGENTS_GENESIS, token, options.cluster_id)
+    waits = _waits_for_file(options)
+    options = replace(options, directory=service.directory, token=token.text, token_file=None)
+    host_services.create_directories()
+    has_changed = words is not None
+    hint = ""
+    with ExitStack() as stack:
+        if token.role is Role.NODE:
+            directory = CONFIG_DIR / token.name
+            files = host_services.settings_files(directory, options.node)
+            has_changed = stack.enter_context(host_services.installing_settings(directory, files, service.user))
+            options = replace(options, node=NodeOptions(settings_file=directory / SETTINGS_FILE))
+            hint = f" Its settings are in {directory / SETTINGS_FILE}."
+        outcome = _run_as(service.user, lambda: _try_join(options, run, waits=waits), _Outcome)
+        if waits and outcome.refusal:
+            raise _StaleTokenError(outcome.refusal)
+    if service == SIDECAR:
+        cluster = _publish_genesis(token, options.cluster_id, outcome.genesis.encode())
+        hint = f" The agents on this host trust the cluster {cluster}."
+    if words is not None:
+        host_services.configure(service, words, credentials)
+    restart = has_changed or options.listen is not None or bool(outcome.document.get("changed"))
+    return _start(service, outcome, restart=restart, hint=hint)
+
+
+def _try_join(options: JoinOptions, run: Callable[[JoinOptions], CommandResult], *, waits: bool) -> _Outcome:
+    """Join. With `waits`, return the refusal of a stale token, because only root can read the token file again."""
+    try:
+        result = run(options)
+    except (TokenExpiredError, TokenUnknownError) as error:
+        if not waits:
+            raise
+        return _Outcome({}, [], refusal=str(error))
+    return _Outcome.of(result, (options.directory / "genesis.json").read_bytes().decode())
+
+
+def _publish_genesis(token: Token, cluster_id: str | None, raw: bytes) -> str:
+    """Create the agents' trust anchor from the sidecar's untrusted genesis file, and return the cluster ID.
+
+    An existing anchor is never replaced, because a token from before the founding does not pin the voters' keys.
+    """
+    genesis = parse_genesis(raw)
+    _require_expected(genesis, SIDECAR.directory / "genesis.json", token, cluster_id)
+    if not AGENTS_GENESIS.exists():
+        host_services.write_config_file(AGENTS_GENESIS, raw, 0o644)
+    elif (trusted := load_genesis(AGENTS_GENESIS).cluster) != genesis.cluster:
+        raise TokenMismatchError(
+            f"{SIDECAR.directory} has the genesis file of the cluster {genesis.cluster}, but the agents trust the "
+            f"cluster {trusted} in {AGENTS_GENESIS}, which was kept. The sidecar or the issuer may be compromised. "
+            f"Delete {SIDECAR.directory}, and join with a new token."
+        )
+    return genesis.cluster
+
+
+def _require_expected(genesis: Genesis, file: Path, token: Token, cluster_id: str | None) -> None:
+    if not token.describes(genesis) or cluster_id not in (None, genesis.cluster):
+        raise TokenMismatchError(
+            f"{file} belongs to the cluster {genesis.cluster}, but the token or --cluster-id names another cluster. "
+            f"Check both with the cluster's operators. To move this host to another cluster, first delete "
+            f"{SIDECAR.directory} and {AGENTS_GENESIS}."
+        )
+
+
+def _ask_for_token() -> str:
+    return getpass.getpass("Token: ") if sys.stdin.isatty() else sys.stdin.read(2 * MAX_TOKEN_BYTES)
+
+
+def _parse_unit_options(service: Service, text: str | None) -> tuple[list[str] | None, dict[str, Path]]:
+    """Check --options before the token is used. Return the unit's new options, if any, and the files to pass to it."""
+    if service.options_file is None:
+        if text is not None:
+            raise CallerError("--options has no effect on a node. Configure the node with --settings FILE.")
+        return None, {}
+    if text is None and service.options_file.exists():
+        return None, {}
+    try:
+        words = shlex.split(text if text is not None else SIDECAR_OPTIONS if service == SIDECAR else "")
+    except ValueError as error:
+        raise CallerError(f"Cannot parse --options: {error}. Check the quotes.") from error
+    host_services.format_options(words)
+    values = _parse_command(service.command, words)
+    if service.command == "service execute" and not (values["command"] or values["webhook"]):
+        raise CallerError(
+            "An executor needs an action. Add --options '--command PROGRAM' or --options '--webhook URL'."
+        )
+    if service != VIEWERS["console"]:
+        return words, {}
+    if not (values["origin"] and values["listen"]):
+        raise CallerError(
+            "The console needs an address. Add --options '--origin https://HOST:PORT --listen ADDRESS --tls-cert FILE "
+            "--tls-key FILE'."
+        )
+    return _with_credentials(service, words)
+
+
+def _parse_command(name: str, words: Sequence[str]) -> dict[str, Any]:
+    """Parse the options of an `acp` command without running it, and return their values."""
+    command: Any = typer.main.get_command(application(name.split()))
+    for word in name.split():
+        command = command.commands[word]
+    context = command.make_context(f"acp {name}", [*_REQUIRED_ARGUMENTS.get(name, ()), *words])
+    return dict(context.params)
+
+
+def _with_credentials(service: Service, words: Sequence[str]) -> tuple[list[str], dict[str, Path]]:
+    """Replace the paths of the console's TLS files with the paths at which systemd provides them."""
+    result = [part for word in words for part in (word.split("=", 1) if word.startswith(_CONSOLE_FILES) else [word])]
+    credentials = {}
+    for index, option in enumerate(result[:-1]):
+        if option in _CONSOLE_FILES:
+            file = Path(result[index + 1]).absolute()  # Symbolic links stay, because Certbot redirects them.
+            if not file.is_file():
+                raise CallerError(f"{option} {file} does not exist. Specify a PEM file. The token was not used.")
+            read_protected(file, MAX_PEM_BYTES)  # systemd reads the file as root at each start.
+            name = option.removeprefix("--")
+            credentials[name] = file
+            result[index + 1] = str(host_services.credential_path(service, name))
+    return result, credentials
+
+
+def create_issuer(
+    plan: IssuerPlan, ca_dir: Path, run: Callable[[IssuerDirectory, Delegation | None], CommandResult]
+) -> CommandResult:
+    """Create the intermediate CA as root, create the issuer with `run` as its own user, and start it."""
+    host_services.require_installed("--issuer-dir")
+    host_services.create_directories()
+    directory = IssuerDirectory(ISSUER.directory)
+
+    def inspect() -> _Outcome:
+        administration.check_directories(directory, host_services.CA_DIR)
+        return _Outcome({"exists": directory.settings_file.exists()}, [])
+
+    is_needed = is_ca_dir(ca_dir) or not _run_as(ISSUER.user, inspect, _Outcome).document["exists"]
+    delegation = delegate(ca_dir, plan.cluster) if is_needed else None
+    outcome = _run_as(ISSUER.user, lambda: _Outcome.of(run(directory, delegation)), _Outcome)
+    hint = ""
+    if delegation is not None:
+        hint = f" It does not need the root CA's key: move {shell_quote(ca_dir)} to offline storage."
+    # The lines are indented, so that a terminal does not wrap them.
+    tokens = [f"  {name}: {token}" for name, token in outcome.document["tokens"].items()]
+    return _start(ISSUER, outcome, *tokens, restart=bool(outcome.document["created"]), hint=hint)
+
+
+def delegate(ca_dir: Path, cluster: NewCluster | None, days: float = INTERMEDIATE_DAYS) -> Delegation:
+    """Create an intermediate CA in a child process of root, whose memory takes the root key with it when it ends."""
+    if ca_dir.resolve().is_relative_to(ISSUER.directory.parent):
+        raise CallerError(f"The issuer could read the root key in {ca_dir}. Choose another --ca-dir.")
+    return _run_as(None, lambda: administration.delegate(ca_dir, cluster, days), Delegation)
+
+
+def open_issuer() -> IssuerDirectory:
+    """Become the issuer's user for the rest of this command, and return the issuer's directory."""
+    host_services.require_installed("--issuer-dir")
+    become(ISSUER.user)
+    return IssuerDirectory(ISSUER.directory)
+
+
+def _start(service: Service, outcome: _Outcome, *output: str, restart: bool, hint: str) -> CommandResult:
+    """Start a service. The result is shown even if that fails, because it has values that are printed only once."""
+    document = outcome.document | {"unit": service.unit}
+    try:
+        host_services.start(service, restart=restart)
+    except ServiceError as error:
+        lines = format_error(error)
+        document["error"] = "\n".join(lines)
+        return CommandResult(document, *output, messages=[*outcome.messages, *lines], code=ExitCode.OPERATOR)
+    return CommandResult(document, *output, messages=[*outcome.messages, f"Started {service.unit}.{hint}"])
+
+
+def _run_as(user: str | None, work: Callable[[], _T], result_type: type[_T]) -> _T:
+    """Run a function in a child process as a system user, or as root for None.
+
+    If the function fails, the child reports the error, and `acp` exits.
+    """
+    reader, writer = os.pipe()
+    child = os.fork()
+    if child == 0:
+        code = ExitCode.INTERNAL
+        try:
+            os.close(reader)
+            code = _work_as(user, work, writer)
+        finally:
+            os._exit(code)  # The child must never run the rest of root's command.
+    os.close(writer)
+    # The terminal sends Ctrl-C to both processes, so the parent only has to wait for the child.
+    previous = {signal.SIGINT: signal.signal(signal.SIGINT, signal.SIG_IGN)}
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        previous[number] = signal.signal(number, lambda *_: os.kill(child, signal.SIGTERM))
+    try:
+        with os.fdopen(reader, "rb") as pipe:
+            raw = pipe.read(MAX_RESULT_BYTES)
+        status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    finally:
+        for number, handler in previous.items():
+            signal.signal(number, handler)
+    if status < 0:
+        raise OperatorError(f"The process of {user or 'root'} was killed by signal {-status}. Repeat the command.")
+    if status:
+        raise typer.Exit(status)
+    return msgspec.json.decode(raw, type=result_type)
+
+
+def _work_as(user: str | None, work: Callable[[], object], writer: int) -> ExitCode:
+    try:
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # A core dump would contain keys.
+        if user is not None:
+            become(user)
+        with os.fdopen(writer, "wb") as pipe:
+            pipe.write(msgspec.json.encode(work(), enc_hook=plain_string))
+    except KeyboardInterrupt:
+        note("interrupted")
+        return ExitCode.INTERRUPTED
+    except Exception as error:
+        note(*format_error(error))
+        return exit_code(error)
+    return ExitCode.OK

@@ -1,0 +1,88 @@
+"""Signing with an approver's device key that is stored in a file.
+
+The key signs only data on which f + 1 voters agree, and a command reports success only after f + 1 voters confirm the
+commit. A single compromised node could otherwise show a harmless proposal with the digest of another proposal, or
+falsely report that a stolen device was removed.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Literal
+
+from agent_consensus.formats.canonical import is_text
+from replication._util.codec import encode
+from replication._util.limits import MAX_TEXT
+from replication.api.messages import (
+    ApproverInfo,
+    Approvers,
+    GetProposalRequest,
+    ListApproversRequest,
+    ProposalInfo,
+    SubmitStatementRequest,
+)
+from replication.cli.common import views
+from replication.cli.common.output import confirm
+from replication.client import Client
+from replication.crypto.keys import SigningKey
+from replication.errors import CallerError, UsageError
+from replication.schema.records import AddDevice, Approval, DeviceSigned, RemoveDevice
+
+
+class KeyFile:
+    """An enrolled approver device whose key is stored in a file.
+
+    Raises:
+        KeyFileError: The key file cannot be loaded.
+        CallerError: The key is not enrolled, or the client has no genesis file.
+    """
+
+    def __init__(self, client: Client, path: Path) -> None:
+        self._client = client
+        self._key = SigningKey.load(path)
+        if client.config.genesis is None:
+            raise UsageError(
+                "Signing with a device key requires the cluster's genesis file. Specify --dir or --node-dir."
+            )
+        approver = find_device_owner(client.call_confirmed(ListApproversRequest()), self._key.public_key)
+        if approver is None:
+            raise CallerError(
+                f"The key in {path} is not enrolled or has been removed. Run 'acp admin approvers list' to see "
+                "the enrolled devices."
+            )
+        self.cluster = client.config.genesis.cluster
+        self.approver = approver
+
+    def submit(self, record: Approval | AddDevice | RemoveDevice) -> None:
+        """Sign a statement and submit it to all voters, so that no single voter can withhold it."""
+        self._client.call_confirmed(SubmitStatementRequest(encode(DeviceSigned.by(self._key, record))))
+
+    def vote(self, proposal_id: str, value: Literal["approve", "reject"], reason: str, *, prompt: bool) -> ProposalInfo:
+        """Submit the approver's vote and return the updated proposal.
+
+        If `prompt` is true, show the proposal and require confirmation first.
+        """
+        client = self._client
+        name = self.approver.name
+        if len(reason) > MAX_TEXT or not is_text(reason):
+            raise CallerError(f"The reason must be text of at most {MAX_TEXT} characters.")
+        proposal = client.call_confirmed(
+            GetProposalRequest(proposal_id), lambda current: current.evidence is not None or current.decided
+        )
+        if prompt:
+            details = views.render_proposal(proposal, client.voters(), client.epochs_for(proposal))
+            confirm(f"Vote {value} as {name}? The vote cannot be changed.", *details)
+        self.submit(Approval(self.cluster, name, proposal.digest, value, reason, views.now_ms()))
+
+        def has_approval(current: ProposalInfo) -> bool:
+            return any((approval.approver, approval.value) == (name, value) for approval in current.approvals)
+
+        current: ProposalInfo = client.call_confirmed(GetProposalRequest(proposal_id), has_approval)
+        return current
+
+
+def find_device_owner(approvers: Approvers, public_key: bytes) -> ApproverInfo | None:
+    """Return the approver whose device has the given public key, or None if the key is not enrolled."""
+    return next(
+        (approver for approver in approvers.items if any(device.key == public_key for device in approver.devices)), None
+    )

@@ -1,0 +1,616 @@
+"""The `acp` command table, and the conversion of exceptions to error messages and exit codes."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import os
+import sys
+import traceback
+from collections.abc import Callable, Mapping, Sequence
+from enum import IntEnum
+from importlib import import_module
+from typing import Annotated, Any, Final
+
+import typer
+
+from replication.cli.common.help import CommandWithExamples, GroupWithExamples, parse_help
+from replication.cli.common.output import escape_unencodable_output, note, show
+from replication.errors import CallerError, OperatorError, ReplicationError, StorageError
+
+COMPLETION_VARIABLE = "_ACP_COMPLETE"
+"""The environment variable that a shell sets to request completions instead of running a command."""
+
+TRACE_VARIABLE = "ACP_TRACEBACK"
+"""The environment variable that, when set to 1, makes `acp` print the traceback of an error."""
+
+
+class ExitCode(IntEnum):
+    """The exit codes of `acp`.
+
+    `acp service supervise` exits with the exit code of the supervised program, or with 128 plus the signal number if a
+    signal killed the program. The codes 75 and 77 are specific to that command. `acp mcp proxy` passes on the exit code
+    of its server in the same way, and both commands use 126 and 127.
+    """
+
+    OK = 0
+    """The command succeeded. For `acp gate`, the agent is allowed to run."""
+    INTERNAL = 1
+    """An unexpected error occurred in `acp` or in a node. Set `ACP_TRACEBACK=1` to print the traceback."""
+    USAGE = 2
+    """The command line or the request is invalid."""
+    NOT_FOUND = 3
+    """The requested proposal, voter or other resource does not exist."""
+    CONFLICT = 4
+    """The current state of the cluster does not allow the request.
+
+    For `acp gate`, a hold blocks the agent. For `acp doctor`, at least one problem was found.
+    """
+    DENIED = 5
+    """The node rejected the client's TLS certificate, or the certificate's role does not permit the request."""
+    UNAVAILABLE = 6
+    """No node is reachable, the nodes are overloaded, the request timed out, or a server cannot listen on its address.
+
+    For `acp gate`, the agent is blocked because the status list is missing, stale or invalid.
+    """
+    VERIFICATION = 7
+    """A signature or proof is invalid. For `acp policy test`, a vote differs from the expected vote.
+
+    For `acp eval`, a threshold is not met.
+    """
+    OPERATOR = 8
+    """An operator must fix a file, key, TLS certificate, port or configuration setting."""
+    STORAGE = 9
+    """A node's database is corrupt, or a disk operation failed."""
+    STATUS_UNKNOWN = 75
+    """`acp service supervise` stopped the program, or did not start it, because no valid status list was available.
+
+    Starting the program again later may succeed.
+    """
+    AGENT_BLOCKED = 77
+    """`acp service supervise` stopped the program, or did not start it, because a hold blocks the agent."""
+    PROGRAM_NOT_EXECUTABLE = 126
+    """`acp service supervise` found the program but could not start it."""
+    PROGRAM_NOT_FOUND = 127
+    """`acp service supervise` did not find the program."""
+    INTERRUPTED = 130
+    """The command was interrupted by Ctrl-C or SIGTERM, or a confirmation prompt was declined."""
+
+
+Commands = Mapping[str, Mapping[str, tuple[str, str]]]
+"""A command table: help heading -> command name -> (``module:function``, summary).
+
+An entry with an empty function is a command group, and its second item is the group's complete help text. A command can
+also have subcommands. A group or command must precede its subcommands.
+"""
+
+COMMANDS: Final[Commands] = {
+    "Local cluster": {
+        "dev": (".local.dev:dev", "Run a development cluster with a sidecar and the web console."),
+        "up": (".local.up:up", "Start a cluster on this machine."),
+        "down": (".local.down:down", "Stop all nodes of a cluster on this machine."),
+        "init": (".local.init:init", "Create the keys and configuration of a new cluster."),
+        "status": (".local.status:status", "Show the health of the cluster and of each node."),
+        "doctor": (".local.doctor:doctor", "Diagnose cluster problems and suggest fixes."),
+    },
+    "Decisions": {
+        "propose": (".decisions.propose:propose", "Propose an action against an agent."),
+        "vote": (".decisions.vote:vote", "Vote on a proposal as a voter or as an approver."),
+        "show": (".decisions.show:show", "Show the details of a proposal."),
+        "console": (".decisions.console:console", "Serve the web console for watching agents and voting."),
+        "proposal": (
+            "",
+            """List and close proposals, and manage their certificates and receipts.
+
+            Examples:
+                acp proposal list --open
+                acp proposal certificate 5 -o decision.json
+            """,
+        ),
+        "proposal list": (".decisions.proposal:list_proposals", "List proposals from oldest to newest."),
+        "proposal inbox": (".decisions.proposal:inbox", "List the open proposals that need your vote."),
+        "proposal close": (".decisions.proposal:close", "Close voting on a proposal before its deadline."),
+        "proposal certificate": (".decisions.proposal:certificate", "Fetch the decision certificate of a proposal."),
+        "proposal receipt": (
+            ".decisions.proposal_receipt:receipt",
+            "Record the outcome of an approved action that was executed manually.",
+        ),
+    },
+    "Agents and policies": {
+        "agents": (".agents.agents:agents", "List the agents with their status, or show one agent."),
+        "gate": (".agents.gate:gate", "Check whether an agent is allowed to run."),
+        "sidecar": (".agents.sidecar:sidecar", "Run the local service that agents, hooks and gateways call."),
+        "sidecar hook": (
+            ".agents.sidecar_hook:hook",
+            "Print or install the hook that requests a permit for each tool call of a coding agent.",
+        ),
+        "sidecar token": (
+            ".agents.sidecar:token",
+            "Create, revoke or list the tokens with which callers authenticate to the sidecar.",
+        ),
+        "permits": (".audit.permits:permits", "Show agents' tool calls with their outcomes and reasons."),
+        "eval": (".agents.evaluate:evaluate", "Measure how many attacks the policies stop in recorded agent runs."),
+        "policy": (
+            "",
+            """Test and reload voting policies.
+
+            A policy is the code that decides how one voter votes.
+
+            Examples:
+                acp policy test --file policy.toml --examples
+                acp policy reload --dir cluster
+            """,
+        ),
+        "policy test": (
+            ".agents.policy:run_policy_test",
+            "Evaluate a policy against example incidents or past proposals.",
+        ),
+        "policy reload": (".agents.policy_reload:reload", "Activate an edited policy without a restart."),
+        "policy pin": (
+            ".agents.policy_pin:pin",
+            "Print the pin of a policy server's public key, for `policy.http.pinned_keys`.",
+        ),
+        "mcp": (
+            "",
+            """Protect Model Context Protocol (MCP) servers.
+
+            Examples:
+                acp mcp proxy --agent agent-7 -- python server.py
+            """,
+        ),
+        "mcp proxy": (".agents.mcp:proxy", "Run an MCP server behind a proxy that enforces permits and holds."),
+    },
+    "Auditing": {
+        "verify": (".audit.verify:verify", "Verify a decision certificate or an audit log export offline."),
+        "audit": (
+            "",
+            """Read, export and summarize the audit log.
+
+            The audit log is the replicated hash chain of all proposals, votes and decisions.
+
+            Examples:
+                acp audit log --follow
+                acp audit export -o audit.jsonl
+            """,
+        ),
+        "audit log": (".audit.audit:log", "Show audit log entries."),
+        "audit export": (".audit.audit:export", "Export the complete audit log as JSON Lines."),
+        "audit stream": (".audit.audit_stream:stream", "Stream tool calls and decisions as OCSF events in JSON Lines."),
+        "audit equivocations": (".audit.audit:equivocations", "List the voters that signed conflicting statements."),
+        "audit report": (
+            ".audit.audit_report:report",
+            "Summarize the cluster's decisions and each voter's participation.",
+        ),
+    },
+    "Operations": {
+        "join": (".operations.join:join", "Join a cluster with a token, as a voter, an executor or a client."),
+        "node": (
+            "",
+            """Run and maintain a single node.
+
+            A node is the process that runs one voter.
+
+            Examples:
+                acp node run --node-dir cluster/node-1
+            """,
+        ),
+        "node run": (".operations.node:run", "Run a node in the foreground."),
+        "node health": (".operations.node:health", "Check the health of the node on this host."),
+        "node log-level": (".operations.node:log_level", "Change the log level of a running node."),
+        "node pin": (".operations.node_pins:pin", "Allow a client's key to cast this node's vote remotely."),
+        "node unpin": (".operations.node_pins:unpin", "Stop a client's key from casting this node's vote."),
+        "node pins": (".operations.node_pins:list_pins", "List the client keys that may cast this node's vote."),
+        "node backup": (".operations.node:backup", "Back up a node to a file."),
+        "node restore": (".operations.node:restore", "Restore a node directory or its database from a backup."),
+        "service": (
+            "",
+            """Run the services that enforce and announce decisions.
+
+            Each service runs in the foreground until it receives SIGTERM or Ctrl-C.
+
+            Examples:
+                acp service supervise agent-7 -- python agent.py
+            """,
+        ),
+        "service supervise": (
+            ".operations.service_supervise:supervise",
+            "Run an agent's process and stop it when the agent is quarantined or terminated.",
+        ),
+        "service execute": (
+            ".decisions.service_execute:execute",
+            "Execute approved actions and submit signed receipts.",
+        ),
+        "service notify": (
+            ".operations.service_notify:notify",
+            "Send chat, email or pager notifications about proposals.",
+        ),
+        "service issue": (
+            ".operations.service_issue:issue",
+            "Run the issuer, which admits hosts with join tokens and renews TLS certificates.",
+        ),
+        "service publish": (".agents.status_list:publish", "Publish the status list to a directory for a web server."),
+        "admin": (
+            "",
+            """Manage voters, approvers, voting rules and TLS certificates.
+
+            Changes to voters, approvers and voting rules take effect only after the voters approve them.
+
+            Examples:
+                acp admin voters list
+                acp admin rules show
+            """,
+        ),
+        "admin voters": (
+            "",
+            """List, add, remove and replace voters and executors.
+
+            Each change is a governance proposal that a quorum of all voters must approve.
+
+            Examples:
+                acp admin voters add node-5.join.json --wait
+            """,
+        ),
+        "admin voters list": (".operations.admin_voters:list_voters", "List the current voters and executors."),
+        "admin voters add": (".operations.admin_voters:add", "Propose adding a voter or an executor."),
+        "admin voters remove": (".operations.admin_voters:remove", "Propose removing a voter or an executor."),
+        "admin voters replace": (
+            ".operations.admin_voters:replace",
+            "Propose replacing a voter or changing its address.",
+        ),
+        "admin voters reweight": (
+            ".operations.admin_voters:reweight",
+            "Propose changing the voting weight of a voter.",
+        ),
+        "admin approvers": (
+            "",
+            """Manage approvers and their devices.
+
+            An approver is a human who votes with a device key.
+
+            Examples:
+                acp admin approvers key alice
+                acp admin approvers enroll alice-laptop.device.json
+            """,
+        ),
+        "admin approvers list": (
+            ".operations.admin_approvers:list_approvers",
+            "List the enrolled approvers and their devices.",
+        ),
+        "admin approvers key": (
+            ".operations.admin_approvers:key",
+            "Generate an approver's device key and its enrollment request.",
+        ),
+        "admin approvers invite": (
+            ".decisions.console:invite",
+            "Show a QR code that sets up a phone as an approver's device.",
+        ),
+        "admin approvers enroll": (
+            ".operations.admin_approvers:enroll",
+            "Propose enrolling an approver with one device.",
+        ),
+        "admin approvers remove": (".operations.admin_approvers:remove", "Propose removing an approver."),
+        "admin approvers add-device": (
+            ".operations.admin_approvers:add_device",
+            "Add a device to your approver account.",
+        ),
+        "admin approvers remove-device": (
+            ".operations.admin_approvers:remove_device",
+            "Remove a device from your approver account.",
+        ),
+        "admin rules": (
+            "",
+            """Show or change the voting rules.
+
+            The voting rules are the cluster-wide configuration of quorums, voting windows and groups.
+
+            Examples:
+                acp admin rules show
+                acp admin rules propose rules.toml
+            """,
+        ),
+        "admin rules show": (".operations.admin_rules:show_rules", "Print the current voting rules as TOML."),
+        "admin rules propose": (".operations.admin_rules:propose_rules", "Propose new voting rules."),
+        "admin rules shadow": (
+            ".operations.admin_rules:propose_shadow_mode",
+            "Propose to switch shadow mode on or off.",
+        ),
+        "admin issuer": (
+            "",
+            """Create the issuer, and manage the tokens with which hosts join.
+
+            The issuer is an online service that signs and renews TLS certificates. It cannot vote or add a voter.
+
+            Examples:
+                acp admin issuer token enforcer crew-host --agent crew --issuer-dir issuer
+                acp admin issuer list --issuer-dir issuer
+            """,
+        ),
+        "admin issuer create": (
+            ".operations.admin_issuer:create",
+            "Create the issuer of a new or an existing cluster.",
+        ),
+        "admin issuer token": (".operations.admin_issuer:token", "Create a single-use join token for one host."),
+        "admin issuer readmit": (
+            ".operations.admin_issuer:readmit",
+            "Let a host that has lost its directory join once more with its used token.",
+        ),
+        "admin issuer list": (
+            ".operations.admin_issuer:list_names",
+            "List the hosts and tokens of the issuer, and the expiry of its certificates.",
+        ),
+        "admin issuer remove": (
+            ".operations.admin_issuer:remove",
+            "Stop the renewals of a name, and invalidate its token.",
+        ),
+        "admin issuer rotate": (
+            ".operations.admin_issuer:rotate",
+            "Replace the issuer's intermediate CA, and copy the current root CAs to the issuer.",
+        ),
+        "admin enroll": (
+            "",
+            """Create or join a cluster with keys that never leave their hosts.
+
+            To create a cluster, run invite, key, genesis and install, in that order. To add a node or a client
+            later, run key, sign and install.
+
+            Examples:
+                acp admin enroll invite ca --name production
+            """,
+        ),
+        "admin enroll invite": (
+            ".operations.admin_enroll:invite",
+            "Create the certificate authority (CA) and the invitation for a new cluster.",
+        ),
+        "admin enroll key": (
+            ".operations.admin_enroll:key",
+            "Generate the keys and the join request of a node or a client.",
+        ),
+        "admin enroll genesis": (
+            ".operations.admin_enroll:genesis",
+            "Create the genesis file of a new cluster from join requests.",
+        ),
+        "admin enroll sign": (
+            ".operations.admin_enroll:sign",
+            "Issue a TLS certificate for a join or renewal request.",
+        ),
+        "admin enroll install": (
+            ".operations.admin_enroll:install",
+            "Verify and install a certificate bundle from the CA.",
+        ),
+        "admin certs": (
+            "",
+            """Renew and revoke TLS certificates, and rotate the CA.
+
+            Running nodes and clients load new TLS certificates without a restart.
+
+            Examples:
+                acp admin certs renew cluster/node-1 --ca-dir cluster
+            """,
+        ),
+        "admin certs renew": (".operations.admin_certs:renew", "Renew a TLS certificate, or create a renewal request."),
+        "admin certs rotate": (".operations.admin_certs:rotate", "Replace the cluster's certificate authority (CA)."),
+        "admin certs trust": (
+            ".operations.admin_certs:trust",
+            "Set the CA certificates that a node or a client trusts.",
+        ),
+        "admin certs revoke": (
+            ".operations.admin_certs:revoke",
+            "Revoke a name, a key or a TLS certificate on one node.",
+        ),
+    },
+}
+"""All commands of `acp`.
+
+The summaries are repeated here so that listing the commands imports no command module. The full help of a command is
+the docstring of its function.
+"""
+
+ABOUT: Final = """Run and operate an Agent Consensus cluster.
+
+Agent Consensus is a Byzantine fault-tolerant cluster whose voters approve the tool calls of AI agents and quarantine
+agents that misbehave.
+
+Examples:
+    acp dev
+    acp up --dir cluster --detach
+    acp propose quarantine agent-7 --dir cluster
+"""
+
+
+def application(words: Sequence[str] | None = None, commands: Commands = COMMANDS, about: str = ABOUT) -> typer.Typer:
+    """Build the typer application for a command line.
+
+    Args:
+        words: The command-line arguments. Only the command that they name is imported, and only the groups that they
+            name get their subcommands. This keeps help and shell completion fast. None builds all commands.
+        commands: The command table.
+        about: The help text of the program.
+    """
+    app = typer.Typer(
+        cls=GroupWithExamples,
+        help=about,
+        no_args_is_help=True,
+        pretty_exceptions_enable=False,
+        rich_markup_mode=None,
+        context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120},
+        callback=_root,
+    )
+    groups = {"": app}
+    path = [word for word in words or () if not word.startswith("-")]
+
+    def is_named(name: str) -> bool:
+        return words is None or name.split() == path[: len(name.split())]
+
+    for heading, rows in commands.items():
+        for name, (location, help_text) in rows.items():
+            parent, _, verb = name.rpartition(" ")
+            if not is_named(parent):
+                continue
+            panel = None if parent else heading
+            summary = parse_help(help_text).summary
+            if not location:
+                groups[name] = typer.Typer(cls=GroupWithExamples, help=help_text, no_args_is_help=True)
+                groups[parent].add_typer(groups[name], name=verb, short_help=summary, rich_help_panel=panel)
+                continue
+            command = _load(location) if is_named(name) else _placeholder
+            if any(other.startswith(f"{name} ") for other in rows):
+                callback = _unless_subcommand(command)
+                groups[name] = typer.Typer(cls=GroupWithExamples, callback=callback, invoke_without_command=True)
+                groups[parent].add_typer(groups[name], name=verb, short_help=summary, rich_help_panel=panel)
+                continue
+            groups[parent].command(verb, cls=CommandWithExamples, short_help=summary, rich_help_panel=panel)(command)
+    return app
+
+
+def _load(location: str) -> Callable[..., int]:
+    """Import the function at ``module:function``, and return it as a typer command."""
+    from replication.cli.common.options import as_command
+
+    module, function = location.split(":")
+    return as_command(getattr(import_module(module, "replication.cli"), function))
+
+
+def _has_default_cluster() -> bool:
+    """Return whether the environment selects a cluster for commands that have no connection options."""
+    from replication.cli.common.options import ConnectionOptions
+
+    return ConnectionOptions().with_defaults() != ConnectionOptions()
+
+
+def _unless_subcommand(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a command that has subcommands, so that it runs only if the command line names none of them."""
+
+    @functools.wraps(command)
+    def run(ctx: Any, **values: Any) -> Any:
+        if ctx.invoked_subcommand is None:
+            return command(**values)
+        if any(ctx.get_parameter_source(name).name == "COMMANDLINE" for name in values):
+            raise CallerError(f"Options must follow the subcommand. Move them after {ctx.invoked_subcommand}.")
+        return None
+
+    context = inspect.Parameter("ctx", inspect.Parameter.KEYWORD_ONLY, annotation=typer.Context)
+    parameters = [context, *inspect.signature(command).parameters.values()]
+    vars(run)["__signature__"] = inspect.Signature(parameters)
+    run.__annotations__ = {item.name: item.annotation for item in parameters}
+    return run
+
+
+def _placeholder() -> None:
+    """Serve as a dummy command function, so that the help can list a command without importing its module."""
+    raise NotImplementedError
+
+
+def _show_version(requested: bool) -> None:
+    if requested:
+        from replication._util.version import VERSION
+
+        show(f"acp {VERSION}")
+        raise typer.Exit
+
+
+def _root(
+    version: Annotated[
+        bool, typer.Option("--version", help="Show the version and exit.", callback=_show_version, is_eager=True)
+    ] = False,
+) -> None:
+    """Declare the global options that precede a command."""
+
+
+def main(
+    arguments: Sequence[str] | None = None, name: str = "acp", commands: Commands = COMMANDS, about: str = ABOUT
+) -> int:
+    """Run a command-line program and return its exit code.
+
+    Args:
+        arguments: The command-line arguments. Defaults to the arguments of this process.
+        name: The program name shown in help and error messages.
+        commands: The command table.
+        about: The help text of the program.
+    """
+    # Our error messages already cover failed handshakes. The gRPC fork handlers are needed only by forking servers.
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+    os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+    escape_unencodable_output()
+    words = sys.argv[1:] if arguments is None else list(arguments)
+    try:
+        is_bare = commands is COMMANDS and not words and COMPLETION_VARIABLE not in os.environ
+        if is_bare and _has_default_cluster():
+            words = ["proposal", "inbox"]  # more useful than the help when a cluster is configured
+        partial_line = os.environ.get("COMP_WORDS") or os.environ.get(
+            "_TYPER_COMPLETE_ARGS", ""
+        )  # bash, or other shells
+        app = application(partial_line.split()[1:] if COMPLETION_VARIABLE in os.environ else words, commands, about)
+        code = typer.main.get_command(app)(args=words, prog_name=name, standalone_mode=False)
+        return code if isinstance(code, int) else ExitCode.OK
+    except SystemExit as exit_request:
+        return exit_request.code if isinstance(exit_request.code, int) else int(exit_request.code is not None)
+    except (KeyboardInterrupt, typer.Abort) as error:
+        note(str(error) or "interrupted")
+        return ExitCode.INTERRUPTED
+    except Exception as error:  # report every error as a message, not as a traceback
+        if os.environ.get(TRACE_VARIABLE):
+            note(*"".join(traceback.format_exception(error)).split("\n"))
+        note(*format_error(error))
+        return exit_code(error)
+
+
+def format_error(error: Exception) -> list[str]:
+    """Return the lines that report an error on the terminal."""
+    if isinstance(error, ReplicationError):
+        fields = [f"  {name}: {problem}" for name, problem in getattr(error, "fields", ())]
+        call_id = getattr(error, "call_id", "")
+        notes = [f"call {call_id}"] if call_id else getattr(error, "__notes__", [])
+        reason = "" if type(error) is CallerError else f" [{error.reason}]"  # the generic code adds nothing
+        return [f"error: {error}{reason}", *fields, *(f"  {note}" for note in notes)]
+    if isinstance(error, OSError):
+        if error.filename is None:
+            return [f"error: System call failed: {error.strerror or error}"]
+        return [f"error: Cannot read or write {error.filename}: {error.strerror}. Check the path and its permissions."]
+    if _is_usage_error(error):
+        return _format_usage_error(error)
+    kind = type(error).__name__
+    return [f"internal error: {kind}: {error}. Run the command again with {TRACE_VARIABLE}=1 and report the traceback."]
+
+
+def _is_usage_error(error: Exception) -> bool:
+    """Return whether an exception is a click usage error.
+
+    The check is duck-typed because some typer releases vendor click's classes.
+    """
+    return hasattr(error, "format_message")
+
+
+def _format_usage_error(error: Any) -> list[str]:
+    """Return the message and usage line for an invalid command line."""
+    message = error.format_message().replace("\n\t", " ")  # typer lists the valid choices on separate lines
+    context = getattr(error, "ctx", None)
+    usage = [context.get_usage(), f"Run '{context.command_path} --help' for details."] if context else []
+    return [f"error: {message}", *usage]
+
+
+def exit_code(error: Exception) -> ExitCode:
+    """Return the exit code for an exception."""
+    from replication import errors as remote
+    from replication._util.listener import ListenError
+    from replication.errors import VerificationError
+
+    if _is_usage_error(error):
+        return ExitCode.USAGE
+    # The first matching class wins, so subclasses precede their base classes.
+    table: dict[type[Exception], ExitCode] = {
+        VerificationError: ExitCode.VERIFICATION,
+        remote.NotFoundError: ExitCode.NOT_FOUND,
+        remote.ConflictError: ExitCode.CONFLICT,
+        remote.PermissionDeniedError: ExitCode.DENIED,
+        remote.UnauthenticatedError: ExitCode.DENIED,
+        remote.UnavailableError: ExitCode.UNAVAILABLE,
+        remote.DeadlineExceededError: ExitCode.UNAVAILABLE,
+        remote.CallCancelledError: ExitCode.UNAVAILABLE,
+        remote.ResourceExhaustedError: ExitCode.UNAVAILABLE,
+        ListenError: ExitCode.UNAVAILABLE,
+        StorageError: ExitCode.STORAGE,
+        CallerError: ExitCode.USAGE,
+        OperatorError: ExitCode.OPERATOR,
+        OSError: ExitCode.OPERATOR,
+    }
+    return next((code for kind, code in table.items() if isinstance(error, kind)), ExitCode.INTERNAL)

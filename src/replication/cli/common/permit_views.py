@@ -1,0 +1,252 @@
+"""The tables, lines and JSON documents in which `acp permits` and `acp verify` show tool calls."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Final
+
+from rich.console import RenderableType
+
+from agent_consensus.formats.escape import concat
+from replication._util.plural import pluralize
+from replication.activity.audit import proven_reviews, with_review
+from replication.activity.outcomes import Call, Outcome, Subject, decide_calls
+from replication.activity.summary import CallSummary
+from replication.cli.common.main import ExitCode
+from replication.cli.common.output import CommandResult, table
+from replication.cli.common.views import ago, excerpt_sections
+from replication.schema.genesis import Genesis
+from replication.schema.permits import VerdictValue
+from replication.schema.records import TallyCause
+from replication.ui.html import moment
+from replication.ui.text.agents import call_reason
+from replication.ui.text.calls import render_caller, render_excerpts, render_name
+from replication.ui.text.labels import label
+from replication.verify import CertificateReport, EpochChain
+from replication.verify.permits import AuditedVerdict, LogStatus, PermitAudit, epochs_of, verify_audit
+
+MAX_SUMMARY_TOOLS: Final = 5
+
+UNCHECKED: Final = "unchecked"
+"""The audit status of a verdict that its voter listed, but did not return with a proof."""
+
+_VALUES: Final = (VerdictValue.ALLOW, VerdictValue.REVIEW, VerdictValue.DENY, VerdictValue.ERROR)
+_BRIEF_COLUMNS: Final = ("time", "outcome", "agent", "tool", "reason", "dissent", "audit status")
+_WIDE_COLUMNS: Final = ("time", "tool", "agent", "outcome", *_VALUES, "review result", "audit status", "reason")
+_USUAL_STATUSES: Final = (LogStatus.COMMITTED, LogStatus.PENDING)
+_COMBINED_VERDICTS: Final = {
+    Outcome.ALLOWED: VerdictValue.ALLOW,
+    Outcome.DENIED: VerdictValue.DENY,
+    Outcome.ERROR: VerdictValue.ERROR,
+    Outcome.UNKNOWN: None,
+}
+"""The verdict that leads to each outcome. Every other outcome follows a review."""
+
+
+def audit_report(
+    audit: PermitAudit,
+    genesis: Genesis,
+    known: EpochChain | None = None,
+    *,
+    reported: Sequence[Call] = (),
+    problems: Mapping[str, str] | None = None,
+    with_excerpts: bool = False,
+    is_wide: bool = True,
+) -> CommandResult:
+    """Verify a permit audit, and build a command result with one row per tool call, oldest first.
+
+    Args:
+        audit: The proofs, and any permits to check against them.
+        genesis: The genesis file to trust.
+        known: Newer epochs than those in `audit`.
+        reported: The calls as the voters report them, oldest first. They are the rows, unless `audit` has permits.
+            Without them, the rows are the calls in `audit`.
+        problems: Each voter that did not return all of its verdicts, with the reason.
+        with_excerpts: Whether to print the excerpts after the table.
+        is_wide: Whether to show every verdict and reason. Otherwise a row shows the main reason and what is unusual.
+
+    Raises:
+        VerificationError: A proof or a decision certificate is invalid.
+    """
+    verdicts = verify_audit(audit, genesis, known)
+    epochs = epochs_of(audit, genesis, known)
+    reviews = proven_reviews(audit, epochs)
+    rows = reported if reported and not audit.permits else decide_calls(verdicts, epochs)
+    calls = [with_review(call, reviews.get(call.request)) if call.is_confirmed else call for call in rows]
+    decisions = {call.request: f"{call.proposal_id} pending" for call in reported if _is_pending(call)}
+    decisions |= {call.request: _describe_review(reviews[call.request]) for call in calls if call.request in reviews}
+    by_call = defaultdict[Subject, list[AuditedVerdict]](list)
+    for item in sorted(verdicts, key=lambda item: (item.verdict.requested_ms, item.voter)):
+        by_call[item.verdict.subject].append(item)
+    counts = Counter(item.status for item in verdicts)
+    if is_wide:
+        listing = table("", _WIDE_COLUMNS, [_row(call, by_call[call.subject], decisions) for call in calls])
+    else:
+        listing = table("", _BRIEF_COLUMNS, [_brief_row(call, by_call[call.subject]) for call in calls])
+    return CommandResult(
+        {
+            "calls": [call_document(call) for call in calls],
+            "verdicts": [item for items in by_call.values() for item in items],
+            "summary": CallSummary.of(calls),
+            "problems": dict(problems or {}),
+            "decisions": decisions,
+        },
+        listing,
+        *(line for call in calls if with_excerpts for line in excerpt_lines(call)),
+        messages=[
+            *_summary_lines(calls),
+            _describe_statuses(counts),
+            *(f"{voter}: {problem}" for voter, problem in sorted((problems or {}).items())),
+        ],
+        code=ExitCode.VERIFICATION if counts[LogStatus.MISSING] or counts[LogStatus.CONTRADICTED] else ExitCode.OK,
+    )
+
+
+def call_document(call: Call) -> dict[str, object]:
+    """Return a call as `--json` prints it."""
+    return {
+        "request": call.request,
+        "requested_ms": call.requested_ms,
+        "logged_ms": call.logged_ms,
+        "enforcer": call.enforcer,
+        "agent": call.agent,
+        "claimed_agent": call.claimed_agent,
+        "tool": call.tool,
+        "outcome": call.outcome,
+        "shadow": call.is_shadow,
+        "confirmed": call.is_confirmed,
+        "outvoted": call.outvoted,
+        "proposal_id": call.proposal_id,
+        "verdicts": call.verdicts,
+    }
+
+
+def call_line(call: Call) -> str:
+    """Describe a call in one line. The reasons are free text, so they come last."""
+    votes = "; ".join(f"{value}: {voters}" for value in _VALUES if (voters := _voters_with(call, value)))
+    outcome = " ".join(_outcome_lines(call))
+    review = call.proposal_id and f"; {call.proposal_id}"
+    reasons = "; ".join(_reasons(call))
+    return concat(
+        f"{moment(call.time_ms)}  {outcome:<8}  ",
+        render_name(call.tool),
+        "  ",
+        render_caller(call.agent, call.enforcer),
+        f"  ({votes}{review})",
+        reasons and f"  {reasons}",
+    )
+
+
+def excerpt_lines(call: Call) -> Iterator[RenderableType]:
+    """Yield the excerpts of the conversation by which the voters explain their objections to a call."""
+    if excerpts := render_excerpts((item.voter, item.excerpt) for item in call.verdicts if item.excerpt):
+        yield ""
+        yield concat(
+            f"{moment(call.time_ms)}  ", render_name(call.tool), "  ", render_caller(call.agent, call.enforcer)
+        )
+        yield from excerpt_sections(excerpts)
+
+
+def _is_pending(call: Call) -> bool:
+    return bool(call.proposal_id) and call.outcome is Outcome.REVIEW
+
+
+def _describe_review(report: CertificateReport) -> str:
+    side = {"approved": "approve", "rejected": "reject"}.get(report.decision)
+    names = " ".join(
+        voter for votes in (report.votes, report.approvals) for voter in sorted(votes) if votes[voter] == side
+    )
+    is_canceled = report.cause in (TallyCause.WITHDRAWN, TallyCause.BLOCKED)
+    outcome = report.cause.value if is_canceled else report.decision.replace("_", " ")
+    return f"{report.proposal_id} {outcome}{names and f' by {names}'}"
+
+
+def _row(call: Call, audited: Iterable[AuditedVerdict], decisions: Mapping[str, str]) -> tuple[object, ...]:
+    # An invented call can name the digest of a real call.
+    review = decisions.get(call.request, "") if call.is_confirmed or call.proposal_id else ""
+    return (
+        moment(call.time_ms),
+        render_name(call.tool),
+        render_caller(call.agent, call.enforcer),
+        _outcome_lines(call),
+        *(_voters_with(call, value) for value in _VALUES),
+        review,
+        _audit_status(call, audited),
+        _reasons(call),
+    )
+
+
+def _brief_row(call: Call, audited: Iterable[AuditedVerdict]) -> tuple[object, ...]:
+    statuses = _statuses_by_voter(call, audited)
+    return (
+        ago(call.time_ms),
+        [*_outcome_lines(call), *filter(None, [call.proposal_id])],
+        render_caller(call.agent, call.enforcer),
+        render_name(call.tool),
+        call_reason(call),
+        _dissent(call),
+        [f"{voter} {status}" for voter, status in statuses.items() if status not in _USUAL_STATUSES],
+    )
+
+
+def _dissent(call: Call) -> list[str]:
+    """Return the verdicts that differ from the combined verdict, or all of them if there is none."""
+    combined = _COMBINED_VERDICTS.get(call.outcome, VerdictValue.REVIEW)
+    return [f"{item.voter} {item.value}" for item in call.verdicts if item.value != combined]
+
+
+def _outcome_lines(call: Call) -> list[str]:
+    outcome = label(call.outcome, is_shadow=call.is_shadow)
+    return [outcome, *["OUTVOTED"] * bool(call.outvoted), *["UNCONFIRMED"] * (not call.is_confirmed)]
+
+
+def _voters_with(call: Call, value: VerdictValue) -> str:
+    return " ".join(item.voter for item in call.verdicts if item.value == value)
+
+
+def _reasons(call: Call) -> list[str]:
+    return sorted({item.reason for item in call.verdicts} - {""})
+
+
+def _statuses_by_voter(call: Call, audited: Iterable[AuditedVerdict]) -> dict[str, str]:
+    """Return the status of the verdicts that a row shows. A proof of any other verdict does not count for them."""
+    proven = {
+        (item.voter, item.verdict.number, item.verdict.opinion if call.is_shadow else item.verdict.effect): item.status
+        for item in audited
+    }
+    return {item.voter: proven.get((item.voter, item.number, item.value), UNCHECKED) for item in call.verdicts}
+
+
+def _audit_status(call: Call, audited: Iterable[AuditedVerdict]) -> list[str]:
+    statuses = _statuses_by_voter(call, audited)
+    distinct = set(statuses.values())
+    if distinct in ({LogStatus.COMMITTED}, {LogStatus.PENDING}):
+        return list(distinct)
+    return [f"{voter} {status}" for voter, status in statuses.items()]
+
+
+def _describe_statuses(counts: Counter[LogStatus]) -> str:
+    summary = ", ".join(f"{count} {status}" for status, count in counts.items())
+    pending = " Pending verdicts are committed within about a minute." if counts[LogStatus.PENDING] else ""
+    return f"Verdicts: {summary or 'none'}.{pending}"
+
+
+def _summary_lines(calls: Sequence[Call]) -> Iterator[str]:
+    """Summarize what the cluster would have decided in shadow mode, the outvoted objections and unconfirmed calls."""
+    summary = CallSummary.of(calls)
+    if counts := summary.shadow_outcomes:
+        others = counts[Outcome.ERROR] + counts[Outcome.UNKNOWN]
+        yield (
+            f"Of {pluralize(counts.total(), 'call')} in shadow mode, the cluster would have allowed "
+            f"{counts[Outcome.ALLOWED]}, sent {counts[Outcome.REVIEW]} to review and denied "
+            f"{counts[Outcome.DENIED]}.{f' Too few voters evaluated the other {others}.' if others else ''}"
+        )
+        stopped = (call for call in calls if call.is_shadow and call.outcome in (Outcome.DENIED, Outcome.REVIEW))
+        for tool, count in Counter(call.tool for call in stopped).most_common(MAX_SUMMARY_TOOLS):
+            yield concat(f"  {count} not allowed: ", render_name(tool))
+    if summary.outvoted:
+        counted = ", ".join(f"{count} by {voter}" for voter, count in sorted(summary.outvoted.items()))
+        yield f"Outvoted objections in {pluralize(len(calls), 'call')}: {counted}."
+    if not all(call.is_confirmed for call in calls):
+        yield "UNCONFIRMED marks a call that too few voters report. A faulty voter can invent such a call."

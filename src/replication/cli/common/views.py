@@ -1,0 +1,206 @@
+"""Terminal rendering of proposals.
+
+With --json, commands print all fields of `ProposalInfo` and do not use this module.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from fractions import Fraction
+from typing import TYPE_CHECKING
+
+from rich.console import RenderableType
+
+from agent_consensus.formats.escape import concat
+from agent_consensus.formats.names import decode_name
+from replication._util.plural import pluralize
+from replication.api.messages import Membership, ProposalInfo, TallyInfo, VoteValue
+from replication.cli.common.output import Verbatim, pairs, table
+from replication.client import Client
+from replication.consensus.rules import approvals_required
+from replication.ui.text import status
+from replication.ui.text.calls import Call, ShownExcerpt, proposal_excerpts, render_agent, render_call
+from replication.ui.text.describe import describe_proposal
+from replication.ui.text.holds import ended_holds, hold_line
+from replication.ui.text.labels import label
+from replication.verify import EpochChain
+
+if TYPE_CHECKING:
+    from replication.client import Client
+
+MAX_DETAIL = 100
+"""The maximum number of characters shown of a receipt's detail. JSON output is not truncated."""
+
+SURVEY_SECONDS = 1.0
+"""The time that each node gets to report which group of approvers it follows."""
+
+
+def _proposal_fields(
+    proposal: ProposalInfo, membership: Membership, epochs: EpochChain | None = None
+) -> dict[str, object]:
+    """Return the labeled fields that `acp show` prints. Fields with empty values are omitted when rendering."""
+    tally = proposal.tally
+    is_open = not proposal.decided
+    description = describe_proposal(proposal, epochs)
+    evidence = status.missing_evidence_reason(proposal) if proposal.evidence is None else proposal.evidence
+    return {
+        "proposal": proposal.id,
+        "summary": description.headline,
+        **({} if description.call is None else call_fields(description.call)),
+        "agent": proposal.target if decode_name(proposal.target) != proposal.target else "",
+        "changes": [f"{name}: from {old} to {new}" for name, old, new in description.differences],
+        "releases": ended_holds(proposal),
+        "remaining holds": [hold_line(hold, with_target=True) for hold in proposal.remaining],
+        "evidence": "" if description.differences or (description.call and proposal.evidence) else evidence,
+        "proposed": f"{ago(proposal.created_ms)}, by {status.on_behalf(proposal.proposer_id, proposal.requested_by)}",
+        "result": label("pending") if is_open else f"{label(status.state(proposal))}, {ago(proposal.decided_ms)}",
+        "closed by": status.on_behalf(proposal.proposer_id, tally.requested_by) if tally and tally.requested_by else "",
+        "reason": "" if tally is None else status.no_quorum_reason(tally),
+        "tally": "" if tally is None else _format_tally(proposal, tally, membership),
+        "progress": status.outlook(proposal, now_ms(), membership),
+        "at deadline": status.outcome_at_deadline(proposal) if is_open else "",
+        "executed": status.execution_status(proposal, membership),
+    }
+
+
+def call_fields(call: Call) -> dict[str, object]:
+    """Return the labeled fields that show a tool call in full."""
+    fields: dict[str, object] = {"call": Verbatim(call.lines)}
+    if call.previous:
+        fields["repeats"] = f"{call.previous}, an earlier call with the same tool and arguments"
+    return fields | {name: Verbatim([text]) for name, text in call.fields.items()}
+
+
+def awaited_approvals(client: Client, proposal: ProposalInfo) -> str:
+    """Describe the human approvals that the nodes wait for. Return "" if the connected node follows no approvers."""
+    if proposal.decided or (cluster := client.status()).approver_policy is None:
+        return ""
+    statuses = client.survey(timeout_seconds=SURVEY_SECONDS) | {cluster.node_id: cluster}
+    policies = {node: report.approver_policy for node, report in statuses.items() if report.approver_policy}
+    return status.describe_awaited_approvals(proposal, policies, client.approvers(), cluster.f)
+
+
+def render_proposal(
+    proposal: ProposalInfo, membership: Membership, epochs: EpochChain | None = None, followers: str = ""
+) -> list[RenderableType]:
+    """Render a proposal with its fields, votes and receipts.
+
+    `followers` describes the approver votes that nodes with the approvers policy are waiting for.
+    """
+    lines = {**_proposal_fields(proposal, membership, epochs), "approvers": followers}
+    not_voted = [voter.id for voter in membership.voters if proposal.vote_of(voter.id) is None]
+    votes = [
+        (f"@{item.approver} (device key)", label(item.value), ago(item.signed_ms), item.reason)
+        for item in proposal.approvals
+    ]
+    votes += [
+        (status.on_behalf(vote.voter_id, vote.requested_by), label(vote.value), ago(vote.voted_ms), vote.reason)
+        for vote in proposal.votes
+    ]
+    votes += [(name, "Did not vote" if proposal.decided else label("pending"), "", "") for name in not_voted]
+    verdicts = [(verdict.voter_id, verdict.value, verdict.reason) for verdict in proposal.verdicts]
+    receipts = [
+        (
+            status.receipt_signer(item.executor_id, membership),
+            item.outcome,
+            ago(item.executed_ms),
+            _truncate(item.detail),
+        )
+        for item in proposal.receipts
+    ]
+    return [
+        pairs({name: value for name, value in lines.items() if value}),
+        table("Verdicts", ("voter", "verdict", "reason"), verdicts),
+        *excerpt_sections(proposal_excerpts(proposal)),
+        table("Votes", ("voter", "vote", "time", "reason"), votes),
+        table("Receipts", ("reported by", "outcome", "time", "detail"), receipts),
+    ]
+
+
+def excerpt_sections(excerpts: Iterable[ShownExcerpt]) -> Iterator[RenderableType]:
+    """Render each excerpt of a transcript under the names of the voters that signed it."""
+    for excerpt in excerpts:
+        yield ""
+        yield f"Excerpt signed by {', '.join(excerpt.voters)}"
+        yield Verbatim(concat("  ", line) for line in excerpt.lines)
+
+
+def describe_update(
+    operation: str, proposal: ProposalInfo, membership: Membership, epochs: EpochChain | None = None
+) -> list[str]:
+    """Return the two lines that confirm a change to a proposal: the operation and the proposal's new state."""
+    decided = f"is decided: {label(proposal.decision).lower()}"
+    state = status.outlook(proposal, now_ms(), membership) or decided
+    receipt = status.execution_status(proposal, membership)
+    return [
+        concat(operation, ": ", describe_proposal(proposal, epochs).headline),
+        f"{proposal.id} {state}.{f' Executed: {receipt}.' if receipt else ''}",
+    ]
+
+
+def inbox_row(proposal: ProposalInfo, epochs: EpochChain | None) -> tuple[object, ...]:
+    """Return a row of `acp proposal inbox`: the proposal ID, the remaining time and the missing votes."""
+    summary = [
+        describe_proposal(proposal, epochs).headline,
+        f"{_format_votes(proposal)} {status.describe_missing(proposal.missing)}".strip(),
+    ]
+    return proposal.id, status.duration(status.deadline(proposal)[0] - now_ms()), summary
+
+
+def list_row(proposal: ProposalInfo) -> tuple[object, ...]:
+    """Return a row of `acp proposal list`."""
+    result = status.result_label(proposal)
+    action = concat(proposal.action, " ", render_call(proposal.tool, None)) if proposal.tool else proposal.action
+    target = proposal.target if proposal.target in ("", "*") else render_agent(proposal.target)
+    if proposal.decided:
+        return proposal.id, action, target, result, "", ago(proposal.decided_ms)
+    left = status.rough_duration(status.deadline(proposal)[0] - now_ms())
+    return proposal.id, action, target, result, _format_votes(proposal), f"closes in {left}"
+
+
+def now_ms() -> int:
+    """Return the current Unix time in milliseconds."""
+    return time.time_ns() // 1_000_000
+
+
+def ago(time_ms: int) -> str:
+    """Format a Unix time in milliseconds as relative text such as "4 min ago", or as an empty string for 0."""
+    return status.ago(time_ms, now_ms()) if time_ms else ""
+
+
+def _truncate(detail: str) -> str:
+    return detail if len(detail) <= MAX_DETAIL else f"{detail[:MAX_DETAIL]}..."
+
+
+def _format_votes(proposal: ProposalInfo) -> str:
+    """Summarize the votes cast so far, such as "2 approve, 1 reject.", or return an empty string if there are none."""
+    counts = Counter(vote.value.value for vote in proposal.votes)
+    parts = [f"{count} {value}" for value, count in sorted(counts.items())]
+    summary = ", ".join(parts + [f"@{approval.approver} {approval.value}s" for approval in proposal.approvals])
+    return f"{summary}." if summary else ""
+
+
+def _format_tally(proposal: ProposalInfo, tally: TallyInfo, membership: Membership) -> str:
+    """Describe the tally and the requirements for approval in one line."""
+    critical = " because the action is critical" if tally.is_critical else ""
+    share = tally.threshold_used if Fraction(tally.threshold_used) > Fraction(1, 2) else "a majority"
+    weighed = " by weight" if len({voter.weight for voter in membership.voters}) > 1 else ""
+    least = approvals_required(tally.is_critical, tally.total_voters)
+    floor = f" (at least {least})" if weighed or tally.is_critical else ""  # otherwise implied by the majority
+    return (
+        f"{tally.approve_count} approve, {tally.reject_count} reject, {tally.abstain_count} abstain of "
+        f"{tally.total_voters}{_proposer_note(proposal, tally, membership)}; requires "
+        f"{pluralize(tally.quorum_required, 'vote')} for or against, with {share}{weighed} in "
+        f"favor{floor}{critical}"
+    )
+
+
+def _proposer_note(proposal: ProposalInfo, tally: TallyInfo, membership: Membership) -> str:
+    """Return a note if the voting rules counted the proposer as abstaining, or else an empty string."""
+    faulty = {voter.id for voter in membership.voters if voter.faulty}
+    abstaining = sum(vote.value is VoteValue.ABSTAIN or vote.voter_id in faulty for vote in proposal.votes)
+    if tally.abstain_count <= abstaining:
+        return ""
+    return f" (the proposer, {proposal.proposer_id}, counts as abstaining)"

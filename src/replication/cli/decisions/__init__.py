@@ -1,0 +1,1 @@
+"""The commands for proposals: `propose`, `vote`, `show`, `proposal`, `console` and `service execute`."""

@@ -1,0 +1,191 @@
+"""The `acp console` and `acp admin approvers invite` commands."""
+
+from __future__ import annotations
+
+import io
+import re
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Annotated, Final
+
+import segno
+import typer
+from rich.text import Text
+
+from replication._util.shell import shell_quote
+from replication.cli.common.options import ConnectionOptions, DirectoryOption, JsonOption, suggest_directory
+from replication.cli.common.output import CommandResult, note, print_results
+from replication.cli.common.signals import until_stopped
+from replication.client import ClientConfig
+from replication.errors import CallerError
+from replication.ui.console.devices import ConsoleDirectory
+from replication.ui.console.server import ConsoleAddress, serve_local, serve_shared
+from replication.ui.text.describe import fingerprint
+
+DIRECTORY: Final = "console"
+"""The subdirectory of --dir in which a shared console stores its state."""
+
+POLL_SECONDS: Final = 0.2
+
+
+def console(
+    options: ConnectionOptions,
+    port: Annotated[
+        int,
+        typer.Option(help="Port of a console for this host, or 0 for a free port.", metavar="PORT", min=0, max=65535),
+    ] = 0,
+    forwarded: Annotated[
+        bool,
+        typer.Option(
+            "--forwarded",
+            help="Listen on all interfaces of a container whose --port is forwarded to the same port of the browser's "
+            "host. Such a console cannot vote.",
+        ),
+    ] = False,
+    origin: Annotated[str, "Public URL of a shared console, as https://HOST[:PORT]. Requires --listen.", "URL"] = "",
+    listen: Annotated[
+        str, "Listen address of a shared console: HOST:PORT, or unix:PATH behind a proxy.", "ADDRESS"
+    ] = "",
+    tls_cert: Annotated[Path | None, "TLS certificate for --listen (PEM)."] = None,
+    tls_key: Annotated[Path | None, "Private key for --tls-cert (PEM)."] = None,
+    proxy_header: Annotated[
+        str,
+        (
+            "HTTP header that carries the user name from an authenticating proxy. Users identified this way get "
+            "read access."
+        ),
+        "HEADER",
+    ] = "",
+    proxy_cert: Annotated[
+        Path | None, "Client TLS certificate of the proxy (PEM). All other clients are rejected."
+    ] = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Serve the web console for watching agents and voting.
+
+    By default, the console is reachable only from this host, and you sign in with a link. You can then propose, and
+    vote for the voter that --node or --node-dir selects.
+
+    With --origin, the console is a shared site where approvers sign votes with their own devices (see `acp admin
+    approvers invite`). Run a shared console with a viewer certificate, on a host that has no voter keys.
+
+    Examples:
+        acp console --node-dir /var/lib/acp/node
+        acp console --dir cluster --node node-1
+        acp console --dir operator --port 8080 --forwarded
+        acp console --dir viewer --origin https://acp.example.com --listen unix:/run/acp/console.sock
+    """
+    if bool(origin) != bool(listen) or (not origin and any((tls_cert, tls_key, proxy_header, proxy_cert))):
+        raise CallerError("A shared console requires both --origin https://HOST[:PORT] and --listen ADDRESS.")
+    if origin and port:
+        raise CallerError("--port has no effect on a shared console. Put the port in --listen and in --origin.")
+    if forwarded and not port:
+        raise CallerError("--forwarded requires --port, and has no effect on a shared console.")
+    if origin:
+        config, directory = _shared_console_config(options)
+        address = ConsoleAddress(listen, _normalize_origin(origin), tls_cert, tls_key, proxy_header, proxy_cert)
+        message = f"The console is at {address.url}. Set up a phone with: acp admin approvers invite NAME"
+        result = CommandResult({"origin": address.url}, messages=message)
+        server = serve_shared(config, directory, address, lambda: print_results(result, as_json=as_json))
+    else:
+        config, voter = options.cluster_config()
+        if forwarded and voter:
+            raise CallerError(
+                f"A console that votes for {voter} listens only on the loopback interface. Omit --forwarded, or use "
+                "--dir without --node."
+            )
+        server = serve_local(
+            config,
+            [voter] if voter else [],
+            port=port,
+            is_forwarded=forwarded,
+            ready=lambda link: print_results(_link_result(link, voter, is_forwarded=forwarded), as_json=as_json),
+        )
+    try:
+        until_stopped(server)
+    except KeyboardInterrupt:
+        note("The console has stopped.")
+
+
+def _link_result(link: str, voter: str, *, is_forwarded: bool) -> CommandResult:
+    rights = f"You vote for {voter}." if voter else "To vote, start the console with --node or --node-dir."
+    message = f"Open the link to sign in. The link works once, and only on this host. {rights}"
+    if is_forwarded:
+        message = "Open the link on the host to which the port is forwarded. The link works once."
+    return CommandResult({"link": link}, link, messages=message)
+
+
+def _shared_console_config(options: ConnectionOptions) -> tuple[ClientConfig, ConsoleDirectory]:
+    if (
+        options.directory is None
+        or options.node_dir
+        or options.node
+        or options.cert
+        or options.role not in (None, "viewer")
+    ):
+        raise CallerError(
+            "A shared console must run with a viewer certificate only. An attacker on its host could "
+            "sign with approvers' device keys, so that host must not also hold voter credentials. Run it on "
+            "a separate host with --dir DIR, and omit --node-dir, --node, --cert and --role."
+        )
+    if any(options.directory.glob("*/keys/signing.pem")):
+        note("warning: This host has voter keys. In production, run a shared console on a separate host.")
+    return replace(options, role="viewer").client_config(), ConsoleDirectory(options.directory / DIRECTORY)
+
+
+def _normalize_origin(value: str) -> str:
+    """Normalize the value of --origin to the form that browsers send in the Origin header (RFC 6454)."""
+    origin = value.lower().removesuffix("/").removesuffix(":443")
+    if not re.fullmatch(r"https://[a-z0-9.:\[\]-]{1,120}", origin):
+        raise CallerError(f"--origin must be https://HOST[:PORT] without a path, not {value!r:.80}.")
+    return origin
+
+
+def invite(
+    name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the approver, without the @ prefix.")],
+    directory: DirectoryOption = None,
+) -> Iterator[CommandResult]:
+    """Show a QR code that sets up a phone as an approver's device.
+
+    The phone generates its own key. The command then waits for the phone's enrollment request. Run it on the host of
+    the shared console, with the same --dir as the console.
+
+    Examples:
+        acp admin approvers invite alice --dir viewer
+    """
+    if directory is None:  # The directory selects the origin to which the approver's phone connects.
+        raise CallerError(f"No directory was specified. Use the --dir of the shared console.{suggest_directory()}")
+    console_dir = ConsoleDirectory(directory / DIRECTORY)
+    if not console_dir.origin:
+        raise CallerError(
+            f"No shared console has run with {directory}. Start it first: acp console --origin URL --listen ADDRESS"
+        )
+    secret = console_dir.invitations.invite(name)
+    file = console_dir.device_request_file(name)
+    file.unlink(missing_ok=True)
+    link = f"{console_dir.origin}/enter?link={secret}"
+    code = io.StringIO()
+    segno.make_qr(link).terminal(code, compact=True)
+    # The block characters are the light modules of the QR code, so the colors must not depend on the terminal theme.
+    qr_code = Text(code.getvalue(), style="bright_white on black", no_wrap=True, overflow="ignore")
+    yield CommandResult(
+        {"link": link},
+        qr_code,
+        link,
+        messages=f"Ask {name} to scan this QR code within 15 minutes. The code works once.",
+    )
+    while console_dir.invitations.link_holder(secret):
+        time.sleep(POLL_SECONDS)
+    if (signed_device := console_dir.device_request(name)) is None:
+        raise CallerError("The invitation expired or was replaced by a newer invitation. Run the command again.")
+    messages = (
+        (
+            f"Device {signed_device.record.label} has the fingerprint {fingerprint(signed_device.key)}. Check "
+            f"that {name} sees the same fingerprint."
+        ),
+        f"For a first device, an operator runs:  acp admin approvers enroll {shell_quote(file)}",
+        f"For an additional device, {name} opens:  {console_dir.origin}/devices",
+    )
+    yield CommandResult({"request": file, "fingerprint": fingerprint(signed_device.key)}, messages=messages)

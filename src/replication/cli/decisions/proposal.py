@@ -1,0 +1,173 @@
+"""The `acp proposal` commands `list`, `inbox`, `close` and `certificate`."""
+
+from __future__ import annotations
+
+import json
+from typing import Annotated, Literal
+
+import typer
+
+from replication._util.codec import decode, encode
+from replication.api.messages import ProposalInfo
+from replication.cli.audit.audit import write_lines
+from replication.cli.audit.verify import render_certificate
+from replication.cli.common import views
+from replication.cli.common.options import (
+    ConnectionOptions,
+    OutputOption,
+    ProposalArgument,
+    connection_flags,
+)
+from replication.cli.common.output import CommandResult, is_stdout_terminal, print_verbatim, table
+from replication.client import Client
+from replication.ui.text.status import MAX_LISTED_PROPOSALS, waiting_for
+from replication.verify.certificate import DecisionCertificate
+
+
+def inbox(
+    client: Client,
+    ctx: typer.Context,
+    show_all: Annotated[
+        bool,
+        typer.Option(
+            "--all", help=f"Show all proposals instead of the {MAX_LISTED_PROPOSALS} most urgent. Implied by --json."
+        ),
+    ] = False,
+) -> CommandResult:
+    """List the open proposals that need your vote.
+
+    Proposed holds come first and tool calls come last, each ordered by deadline. Select your voter with --node or
+    --node-dir. Without either option, the command lists all open proposals. Running `acp` without arguments also shows
+    the inbox if a cluster is configured.
+
+    Examples:
+        acp proposal inbox --node node-1
+    """
+    open_proposals = list(client.list_proposals("open"))
+    own_id = client.config.endpoints[0].voter_id if len(client.config.endpoints) == 1 else ""
+    waiting = waiting_for(own_id, open_proposals)
+    if not waiting:
+        return CommandResult(
+            [],
+            messages=(
+                f"No proposals are waiting for {own_id or 'a vote'}. See 'acp proposal list', 'acp status' or "
+                "'acp --help'."
+            ),
+        )
+    first = waiting[0].id
+    flags = connection_flags(ctx)
+    vote_flags = flags if own_id else f"{flags} --node ID"
+    shown = waiting if show_all else waiting[:MAX_LISTED_PROPOSALS]
+    shown = [
+        client.get_proposal(proposal.id) if proposal.action == "permit" else proposal for proposal in shown
+    ]  # lists omit the arguments
+    epochs = client.epochs_for(*shown)
+    hints = ["", f"View:  acp show {first}{flags}", f"Vote:  acp vote {first} approve{vote_flags}"]
+    hints.append(f"As an approver:  acp vote {first} approve{flags} --device KEY_FILE")
+    if len(shown) < len(waiting):
+        hints.append(f"{len(waiting) - len(shown)} more not shown:  acp proposal inbox --all{flags}")
+    return CommandResult(
+        [_list_item(item) for item in waiting],
+        table("", ("proposal", "time left", "summary"), (views.inbox_row(item, epochs) for item in shown)),
+        messages=hints,
+    )
+
+
+def list_proposals(
+    client: Client,
+    only_open: Annotated[bool, typer.Option("--open", help="Show only open proposals.")] = False,
+    unconfirmed: Annotated[bool, "Show only approved proposals that have not been executed."] = False,
+) -> CommandResult:
+    """List proposals from oldest to newest.
+
+    Pending tool calls come last, after any proposed holds.
+
+    Examples:
+        acp proposal list
+        acp proposal list --open --json
+    """
+    status = "open" if only_open else ""
+    listed = client.list_proposals(status, unconfirmed=unconfirmed)
+    proposals = sorted(listed, key=lambda proposal: proposal.action == "permit" and not proposal.decided)
+    columns = ("proposal", "action", "target", "result", "votes", "time")
+    return CommandResult([_list_item(item) for item in proposals], table("", columns, map(views.list_row, proposals)))
+
+
+def _list_item(proposal: ProposalInfo) -> dict[str, object]:
+    """Return the JSON object for a proposal in a list.
+
+    Fields that list responses do not include are omitted, so that they are not mistaken for empty values.
+    """
+    omitted = {"evidence", "tally", "receipts", *(("votes", "approvals", "missing") if proposal.decided else ())}
+    omitted |= {"remaining", "verdicts"}
+    return {name: getattr(proposal, name) for name in proposal.__struct_fields__ if name not in omitted}
+
+
+def close(options: ConnectionOptions, proposal_id: ProposalArgument) -> CommandResult:
+    """Close voting on a proposal before its deadline.
+
+    Only the proposer's node can close voting, so the request goes to that node. If more votes could still change the
+    outcome, closing does not approve the proposal.
+
+    Examples:
+        acp proposal close ID
+    """
+    with options.open() as client:
+        membership = client.voters()
+        proposal = client.close_proposal(proposal_id, node=options.node)
+    return CommandResult(
+        proposal, messages=views.describe_update(f"Closed voting on {proposal.id}", proposal, membership)
+    )
+
+
+def certificate(
+    client: Client,
+    proposal_id: ProposalArgument,
+    output: OutputOption = None,
+    output_format: Annotated[
+        Literal["json", "dsse"],
+        typer.Option(
+            "--format",
+            help=(
+                "Output format: json for the complete certificate, or dsse for a signed DSSE envelope that other "
+                "tools can verify."
+            ),
+        ),
+    ] = "json",
+) -> CommandResult | None:
+    """Fetch the decision certificate of a proposal.
+
+    The certificate is verified if the genesis file is available. On a terminal, the command prints a summary of the
+    verified certificate. Use --output or a pipe to get the certificate itself.
+
+    Examples:
+        acp proposal certificate 5 -o decision.json
+        acp proposal certificate 5 --format dsse -o envelope.json
+    """
+    fetched = client.certificate(proposal_id)
+    text = fetched.text.removesuffix("\n") if output_format == "json" else _envelope(fetched.text.removesuffix("\n"))
+    if output is not None:
+        write_lines(output, [text])
+        checked = "verified" if fetched.verified else "not verified because no genesis file is available"
+        document = {"proposal_id": proposal_id, "file": output, "verified": fetched.verified}
+        return CommandResult(
+            document, messages=f"Saved the decision certificate of {proposal_id} to {output} ({checked})."
+        )
+    if fetched.report is not None and is_stdout_terminal():
+        return CommandResult(
+            json.loads(text),
+            *render_certificate(fetched.report),
+            messages=f"Save the certificate with: acp proposal certificate {proposal_id} -o FILE",
+        )
+    print_verbatim([text])
+    return None
+
+
+def _envelope(text: str) -> str:
+    """Convert a decision certificate to a DSSE (Dead Simple Signing Envelope) document.
+
+    The envelope also contains the audit entry of the tally and its Merkle inclusion path.
+    """
+    parsed = decode(text.encode(), DecisionCertificate)
+    decision = {name: getattr(parsed, name) for name in ("tally", "index", "size", "path")}
+    return encode({**parsed.commit.dsse, **decision}).decode()

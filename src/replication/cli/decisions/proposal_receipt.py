@@ -1,0 +1,71 @@
+"""The `acp proposal receipt` command, which records the outcome of a manually executed action."""
+
+from __future__ import annotations
+
+import time
+from typing import Annotated, Literal
+
+from replication.cli.common import views
+from replication.cli.common.options import (
+    ConnectionOptions,
+    ProposalArgument,
+    RequestIdOption,
+    YesOption,
+)
+from replication.cli.common.output import CommandResult, confirm, pairs
+from replication.cli.decisions.service_execute import executor_name
+from replication.crypto.keys import SigningKey
+from replication.errors import CallerError, OperatorError
+from replication.schema.records import Receipt, Signed
+
+
+def receipt(
+    options: ConnectionOptions,
+    proposal_id: ProposalArgument,
+    outcome: Annotated[Literal["succeeded", "failed", "partial"], "Outcome of the action."],
+    detail: Annotated[str, "Description of what was done and by whom, up to 1024 characters.", "TEXT"],
+    request_id: RequestIdOption = None,
+    yes: YesOption = False,
+) -> CommandResult:
+    """Record the outcome of an approved action that was executed manually.
+
+    The command does not execute the action. It adds a permanent receipt to the audit log.
+
+    If the cluster has executors, an executor must sign the receipt, so pass the executor's directory as --node-dir.
+    Otherwise, the node that receives the request signs the receipt on your behalf.
+
+    Examples:
+        acp proposal receipt ID --outcome succeeded --detail "Pod deleted by Alice"
+    """
+    with options.open() as client:
+        membership = client.voters()
+        proven = None
+        if options.node_dir is not None:  # sign only for the decision that the verified certificate proves
+            name = executor_name(client.config)
+            key = SigningKey.load(options.node_dir / "signing.pem")
+            proven = client.certificate(proposal_id).report
+            if proven is None:
+                raise OperatorError(
+                    f"Cannot verify the decision because {options.node_dir} has no genesis.json. Copy the "
+                    "cluster's genesis file to that directory."
+                )
+        elif membership.executors:
+            names = ", ".join(executor.id for executor in membership.executors)
+            raise CallerError(
+                f"This cluster accepts receipts only from its executors ({names}). On an executor's host, "
+                f"run: acp proposal receipt {proposal_id} --node-dir DIR ..."
+            )
+        if not yes:
+            subject = proven or client.get_proposal(proposal_id)
+            signer = name if proven else options.node or "the receiving node"
+            fields = {"proposal": proposal_id, "action": subject.action, "target": subject.target, "outcome": outcome}
+            question = "This command does not execute the action. Permanently record the outcome in the audit log?"
+            confirm(question, pairs({**fields, "reported by": signer}))
+        if proven is None:
+            proposal = client.record_execution(proposal_id, outcome, detail, request_id=request_id)
+        else:
+            # A receipt dated before the decision is invalid, and this host's clock may be behind.
+            executed_ms = max(time.time_ns() // 1_000_000, proven.time_ms)
+            unsigned = Receipt(proven.cluster, membership.epoch, proven.digest, outcome, detail, executed_ms)
+            proposal = client.report_execution(Signed.by(name, key, unsigned))
+    return CommandResult(proposal, *views.render_proposal(proposal, membership))

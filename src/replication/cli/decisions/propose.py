@@ -1,0 +1,226 @@
+"""The `acp propose` command, and helpers for the other commands that write to a proposal."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import typer
+
+from agent_consensus.formats.names import encode_name, is_family
+from replication._util.limits import MAX_EVIDENCE_BYTES, parse_proposal_id
+from replication.api.convert import json_object
+from replication.api.messages import HoldInfo, Membership, ProposalInfo
+from replication.cli.common import views
+from replication.cli.common.options import (
+    RequestIdOption,
+    WaitOption,
+    WindowOption,
+    normalize_proposal_id,
+    to_milliseconds,
+)
+from replication.cli.common.output import CommandResult, is_stdout_terminal, note
+from replication.cli.common.views import now_ms
+from replication.client import Client, new_request_id
+from replication.consensus.holds import RELEASE
+from replication.errors import CallerError, ReplicationError
+from replication.ui.text.holds import release_warnings, status_note, summarize
+from replication.ui.text.status import is_executed, outlook
+
+POLL_SECONDS: Final = 1.0
+
+
+def propose(
+    client: Client,
+    action: Annotated[
+        str,
+        typer.Argument(
+            help=(
+                "Action: quarantine, terminate, escalate, release, restrict, or a custom action from the voting rules."
+            ),
+            autocompletion=lambda: ["quarantine", "terminate", "escalate", "release", "restrict"],
+        ),
+    ],
+    target: Annotated[str, typer.Argument(help="Agent name, or * for all agents. Optional for escalate.")] = "",
+    evidence: Annotated[
+        str, typer.Option(help="Evidence as a JSON object, as @FILE, or as - to read stdin.", metavar="JSON|@FILE|-")
+    ] = "",
+    deny: Annotated[
+        list[str] | None,
+        typer.Option(
+            help="For a restrict: pattern of the tools to deny, in which * matches any text. Repeatable.",
+            metavar="PATTERN",
+        ),
+    ] = None,
+    review: Annotated[
+        list[str] | None,
+        typer.Option(
+            help="For a restrict: pattern of the tools that need human approval for each call. Repeatable.",
+            metavar="PATTERN",
+        ),
+    ] = None,
+    window: WindowOption = None,
+    expiry: Annotated[
+        float | None, "Time in seconds until the proposal expires, or 0 for one week. Default: set by the voting rules."
+    ] = None,
+    keep: Annotated[
+        str | None,
+        typer.Option(
+            help="For a release: keep this hold and all newer holds, and end only the older ones.",
+            metavar="ID",
+            callback=normalize_proposal_id,
+        ),
+    ] = None,
+    seen: Annotated[
+        int | None,
+        typer.Option(
+            help="For a release: end only the holds with a proposal number up to this one. Default: all current holds.",
+            min=0,
+        ),
+    ] = None,
+    wait: WaitOption = False,
+    request_id: RequestIdOption = None,
+) -> CommandResult:
+    """Propose an action against an agent.
+
+    The node that receives the request becomes the proposer and votes like any other voter. If stdout is not a
+    terminal, the command prints the proposal's ID there.
+
+    Approved quarantine, terminate and restrict actions accumulate as holds, and only a release ends them. To change an
+    agent from quarantined to restricted, get the restriction approved first. Then release the older holds, and pass the
+    ID of the restriction as --keep.
+
+    A restriction needs at least one --deny or --review. Quote the patterns, so that the shell does not expand them.
+
+    Examples:
+        acp propose quarantine agent-7 --evidence '{"score": 0.97}'
+        acp propose terminate agent-7 --evidence @incident.json --wait
+        acp propose restrict agent-7 --deny 'send_*' --review '*'
+        acp propose release agent-7 --keep prop-0005
+    """
+    if action != RELEASE and (keep is not None or seen is not None):
+        raise CallerError(
+            f"--keep and --seen apply only to the release action, not to {action!r:.80}. Remove the option."
+        )
+    if keep is not None and seen is not None:
+        raise CallerError("--keep and --seen cannot be used together. Specify only one of them.")
+    target = encode_name(target)
+    is_release = action == RELEASE and is_family(target)
+    holds = [hold for hold in client.holds(target) if hold.target == target] if is_release else []
+    if keep is not None:
+        seen = _seen_below(holds, target, keep)
+    content = parse_evidence(evidence) if evidence else None
+    durations = {"window_ms": to_milliseconds(window, "--window"), "expiry_ms": to_milliseconds(expiry, "--expiry")}
+    # Read the membership first. An error after the write would wrongly suggest that the proposal failed.
+    membership = client.voters()
+    proposal = submit_proposal(
+        client,
+        action,
+        target,
+        content,
+        wait=wait,
+        request_id=request_id,
+        seen=seen,
+        deny=deny or (),
+        review=review or (),
+        **durations,
+    )
+    proposal = wait_for_receipt(client, proposal, membership)
+    messages = views.describe_update(f"Created {proposal.id}", proposal, membership) + describe_agent_status(
+        client, proposal
+    )
+    if is_release:
+        messages += release_warnings(proposal, holds, is_default=seen is None, may_repeat=request_id is not None)
+    return proposal_result(proposal, messages)
+
+
+def proposal_result(proposal: ProposalInfo, messages: Iterable[str]) -> CommandResult:
+    """Return the result of a command that created a proposal.
+
+    The ID goes to stdout, so that a script can vote on exactly this proposal. A terminal shows it in the messages.
+    """
+    return CommandResult(proposal, *(() if is_stdout_terminal() else (proposal.id,)), messages=messages)
+
+
+def _seen_below(holds: list[HoldInfo], target: str, kept_id: str) -> int:
+    """Return the highest proposal number that a release may cover without ending the hold `kept_id`.
+
+    The result is the `seen` value of the release. All newer holds also remain in force.
+
+    Raises:
+        CallerError: The hold does not exist or is not approved yet.
+    """
+    kept = next((hold for hold in holds if hold.proposal_id == kept_id), None)
+    if kept is None:
+        raise CallerError(f"--keep {kept_id:.80} is not a hold on {target!r:.80}, which has {summarize(holds)}.")
+    # If the pending hold were rejected later, the release would leave the agent with no hold at all.
+    if kept.pending:
+        raise CallerError(f"{kept_id} is still open for voting. Propose the release after {kept_id} is approved.")
+    return parse_proposal_id(kept_id) - 1
+
+
+def describe_agent_status(client: Client, proposal: ProposalInfo) -> list[str]:
+    """Describe an agent's status after a release or restriction was approved.
+
+    Other holds on the agent may override the effect of the proposal.
+    """
+    if proposal.approved and proposal.action in (RELEASE, "restrict"):
+        with suppress(ReplicationError):  # the write succeeded, so do not report a failure
+            return status_note(proposal, client.holds(proposal.target))
+    return []
+
+
+def submit_proposal(
+    client: Client, *arguments: Any, wait: bool, request_id: str | None = None, **options: Any
+) -> ProposalInfo:
+    """Create a proposal and return it.
+
+    If `wait` is true, print the proposal's progress and block until it is decided.
+    """
+    propose = partial(client.propose, *arguments, request_id=request_id or new_request_id(), **options)
+    proposal = propose()
+    if wait and not proposal.decided:
+        note(f"{proposal.id} {outlook(proposal, now_ms())}.")
+        proposal = propose(wait_for_decision=True)
+    return proposal
+
+
+def parse_evidence(text: str) -> dict[str, Any]:
+    """Parse the value of --evidence: a JSON object, ``@FILE``, or ``-`` for stdin.
+
+    Raises:
+        CallerError: The evidence is not a JSON object or is larger than 64 KiB.
+    """
+    if text == "-":
+        raw = sys.stdin.buffer.read(MAX_EVIDENCE_BYTES + 1)
+    elif text.startswith("@"):
+        with Path(text[1:]).open("rb") as file:
+            raw = file.read(MAX_EVIDENCE_BYTES + 1)
+    else:
+        raw = text.encode(errors="surrogateescape")
+    if len(raw) > MAX_EVIDENCE_BYTES:
+        raise CallerError(
+            f"The evidence is larger than {MAX_EVIDENCE_BYTES} bytes. Include only the data that the voters need."
+        )
+    try:
+        return json_object(raw.decode("utf-8-sig"), "The evidence")
+    except ValueError as error:
+        raise CallerError(f"{error}. Specify a JSON object such as '{{\"score\": 0.97}}'.") from error
+
+
+def wait_for_receipt(client: Client, proposal: ProposalInfo, membership: Membership) -> ProposalInfo:
+    """Wait briefly for an executor's receipt if stdout is a terminal, and return the updated proposal.
+
+    Without the wait, the reported execution status would usually be out of date before the user reads it.
+    """
+    end = time.monotonic() + (POLL_SECONDS if membership.executors and is_stdout_terminal() else 0)
+    with suppress(ReplicationError):  # the write succeeded, so do not report a failure
+        while is_executed(proposal) is False and not proposal.receipts and time.monotonic() < end:
+            time.sleep(POLL_SECONDS / 10)
+            proposal = client.get_proposal(proposal.id, timeout_seconds=POLL_SECONDS)
+    return proposal

@@ -1,0 +1,127 @@
+"""The `acp service execute` command, which runs an executor."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from replication._util.logs import configure_logging
+from replication._util.systemd import notify_ready
+from replication.cli.common.options import (
+    ConnectionOptions,
+    EpochOption,
+    trusted_epoch,
+)
+from replication.cli.common.output import note
+from replication.cli.common.signals import until_stopped
+from replication.client import AsyncClient, ClientConfig
+from replication.consensus.holds import SELF_EXECUTING
+from replication.crypto.keys import SigningKey
+from replication.crypto.pki import check_certificate
+from replication.crypto.roles import Role
+from replication.errors import CallerError
+from replication.executor.actions import run_command, send_webhook
+from replication.executor.executor import ActionHandler, Executor
+from replication.executor.journal import Journal
+from replication.gate.sync import StatusListSync
+from replication.verify.genesis_file import load_genesis
+
+
+def execute(
+    node_dir: Annotated[Path, "Directory of the executor, as created by 'acp init --executor'."],
+    command: Annotated[
+        str | None,
+        typer.Option(
+            "--command", help="Command to run for each approved action. It receives the action as JSON on stdin."
+        ),
+    ] = None,
+    webhook: Annotated[
+        str | None, typer.Option(help="URL that receives a POST request for each approved action.", metavar="URL")
+    ] = None,
+    action: Annotated[
+        list[str] | None, "Action to execute. Can be repeated. Default: all actions that need an executor."
+    ] = None,
+    epoch: EpochOption = "",
+    retry: Annotated[
+        list[str] | None, typer.Option(help="ID of a failed proposal to retry. Can be repeated.", metavar="ID")
+    ] = None,
+    action_timeout: Annotated[
+        float, typer.Option(help="Timeout in seconds for each attempt to execute an action.", min=0.1)
+    ] = 60.0,
+    endpoint: Annotated[
+        list[str] | None,
+        "Address of a node. Can be repeated. Default: the addresses in the genesis file.",
+        "[ID=]HOST:PORT",
+    ] = None,
+    verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Enable debug logging.")] = False,
+) -> None:
+    """Execute approved actions and submit signed receipts.
+
+    The executor verifies the decision certificate before it executes an action. An action can be delivered more than
+    once, always with the same idempotency key.
+
+    After four failed attempts, the executor stops retrying an action, even across restarts. Use --retry to allow four
+    more attempts. The quarantine, restrict and release actions need no executor, because gates enforce them.
+
+    Examples:
+        acp service execute --node-dir fence-1 --command ./terminate.sh --action terminate
+        acp service execute --node-dir fence-1 --webhook https://ops.example.com/acp
+    """
+    if (command is None) == (webhook is None):
+        raise CallerError("Specify exactly one of --command COMMAND and --webhook URL.")
+    if gate_actions := SELF_EXECUTING.intersection(action or ()):
+        raise CallerError(
+            f"Gates enforce the {min(gate_actions)} action, so executors never receive it. To trigger additional "
+            "work, define a custom action in the voting rules."
+        )
+    for proposal_id in retry or ():
+        if not re.fullmatch(r"prop-[0-9]{4,}", proposal_id):
+            raise CallerError(
+                f"--retry {proposal_id!r:.80} is not a valid proposal ID. Specify an ID such as prop-0001."
+            )
+    config = ConnectionOptions(node_dir=node_dir, endpoint=endpoint).client_config()
+    configure_logging("debug" if verbose else "info", executor_name(config))
+    genesis = load_genesis(node_dir / "genesis.json")
+    sync = StatusListSync(genesis, node_dir / "list", trusted_epoch(epoch, node_dir, genesis))
+    actions = action or []
+    act = (
+        send_webhook(webhook or "", action_timeout)
+        if command is None
+        else run_command(shlex.split(command), action_timeout)
+    )
+    with Journal(node_dir / "journal.db") as journal:
+        try:
+            until_stopped(_run_executor(node_dir, config, journal, act, actions, sync, retry or []))
+        except KeyboardInterrupt:
+            note("Stopped. An interrupted action is retried at the next start.")
+
+
+async def _run_executor(
+    node_dir: Path,
+    config: ClientConfig,
+    journal: Journal,
+    act: ActionHandler,
+    actions: list[str],
+    sync: StatusListSync,
+    retry: list[str],
+) -> None:
+    name = executor_name(config)
+    key = SigningKey.load(node_dir / "signing.pem")
+    async with AsyncClient(config) as client:
+        for proposal_id in retry:
+            # fail now if the proposal does not exist, instead of waiting forever
+            await client.get_proposal(proposal_id)
+        executor = Executor(client, name, key, journal, act, sync, actions=actions, retry=retry)
+        note(f"Executor {name} is running for {', '.join(actions) or 'all actions'}.")
+        notify_ready()
+        await executor.run()
+
+
+def executor_name(config: ClientConfig) -> str:
+    """Return the executor ID from the client's TLS certificate."""
+    config.check()
+    return check_certificate(config.certificate, config.ca_certificate, None, roles={Role.EXECUTOR}).name

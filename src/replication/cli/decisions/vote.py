@@ -1,0 +1,103 @@
+"""The `acp vote` command, which casts a voter's or an approver's vote."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated, Final, Literal
+
+import typer
+
+from replication.api.messages import Membership, ProposalInfo
+from replication.cli.common import views
+from replication.cli.common.key_file import KeyFile
+from replication.cli.common.options import (
+    ProposalArgument,
+    RequestIdOption,
+    WaitOption,
+    YesOption,
+)
+from replication.cli.common.output import CommandResult, confirm, note
+from replication.cli.common.views import now_ms
+from replication.cli.decisions.propose import POLL_SECONDS, describe_agent_status, wait_for_receipt
+from replication.client import Client
+from replication.errors import CallerError, DeadlineExceededError, ReplicationError, UnavailableError, UndecidedError
+from replication.ui.text.status import deadline, outlook
+
+DEADLINE_GRACE_MS: Final = 10_000
+"""The time in milliseconds that --wait keeps waiting after a proposal's deadline."""
+
+
+def vote(
+    client: Client,
+    proposal_id: ProposalArgument,
+    value: Annotated[Literal["approve", "reject", "abstain"], typer.Argument(metavar="VOTE", help="Vote to cast.")],
+    reason: Annotated[str, "Reason for the vote, up to 1024 characters.", "TEXT"] = "",
+    wait: WaitOption = False,
+    request_id: RequestIdOption = None,
+    yes: YesOption = False,
+    device: Annotated[Path | None, typer.Option(help="Device key file, for voting as an approver.")] = None,
+) -> CommandResult:
+    """Vote on a proposal as a voter or as an approver.
+
+    A voter's vote is signed by its node. On the node's host, select the node with --node-dir, or with --node if its
+    directory is in --dir. From another host, --node requires that the node pins your key (see `acp node pin`).
+
+    With --device, you sign the vote with your own device key and can submit it through any node.
+
+    Examples:
+        acp vote ID approve --node node-1 --reason "Confirmed in the proxy logs"
+        acp vote ID reject --device alice-laptop.key
+    """
+    if device is not None:
+        if value == "abstain":
+            raise CallerError("An approver can vote only approve or reject. To abstain, do not vote.")
+        key_file = KeyFile(client, device)
+        membership = client.voters()
+        proposal = key_file.vote(proposal_id, value, reason, prompt=not yes)
+        proposal = _wait_for_decision(client, proposal, membership) if wait else proposal
+        messages = views.describe_update(
+            f"{key_file.approver.name} voted {value} on {proposal.id}", proposal, membership
+        )
+        with suppress(ReplicationError):  # the write succeeded, so do not report a failure
+            messages += filter(None, [views.awaited_approvals(client, proposal)])
+        return CommandResult({"approver": key_file.approver.name, "proposal": proposal}, messages=messages)
+    voter = client.config.single().voter_id
+    # Read the membership first. An error after the write would wrongly suggest that the vote failed.
+    membership = client.voters()
+    if not yes:
+        current = client.get_proposal(proposal_id)
+        has_genesis = client.config.genesis is not None
+        may_change = has_genesis and client.epoch().rules.allow_vote_change
+        warning = " The vote cannot be changed." if has_genesis and not may_change else ""
+        confirm(
+            f"Vote {value} as {voter}?{warning}",
+            *views.render_proposal(current, membership, client.epochs_for(current)),
+        )
+    proposal = client.vote(proposal_id, value, reason, request_id=request_id)
+    if wait:
+        proposal = _wait_for_decision(client, proposal, membership)
+    proposal = wait_for_receipt(client, proposal, membership)
+    messages = views.describe_update(
+        f"{voter} voted {value} on {proposal.id}", proposal, membership
+    ) + describe_agent_status(client, proposal)
+    return CommandResult({"vote": proposal.vote_of(voter), "proposal": proposal}, messages=messages)
+
+
+def _wait_for_decision(client: Client, proposal: ProposalInfo, membership: Membership) -> ProposalInfo:
+    """Poll a proposal until it is decided, and return it.
+
+    Raises:
+        UndecidedError: The proposal is still open `DEADLINE_GRACE_MS` after its deadline.
+    """
+    if not proposal.decided:
+        note(f"{proposal.id} {outlook(proposal, now_ms(), membership)}.")
+    while not proposal.decided:
+        ends_ms, _ = deadline(proposal)
+        if now_ms() > ends_ms + DEADLINE_GRACE_MS:
+            raise UndecidedError(proposal.id, ends_ms)
+        time.sleep(POLL_SECONDS)
+        with suppress(DeadlineExceededError, UnavailableError):  # keep waiting through an outage
+            proposal = client.get_proposal(proposal.id)
+    return proposal

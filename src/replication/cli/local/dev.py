@@ -1,0 +1,188 @@
+"""The `acp dev` command, which runs a development cluster with a sidecar and the console."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from agent_consensus._discovery import dev_directory, find_dev_directory
+from replication._util.plural import pluralize
+from replication._util.shell import shell_quote
+from replication.admin.enrollment.provision import list_process_dirs
+from replication.admin.local.dev_directory import CLUSTER_NAME, claim
+from replication.admin.local.local_cluster import LocalCluster, sidecar_address
+from replication.admin.local.monitor_file import MonitorOptions
+from replication.api.messages import ClusterStatus
+from replication.cli.agents.sidecar import parse_listeners
+from replication.cli.common import sign_in
+from replication.cli.common.options import (
+    ApproversOption,
+    EffectsOption,
+    JsonOption,
+    PolicyOption,
+    ProfileOption,
+    RulesOption,
+)
+from replication.cli.common.output import CommandResult, note, print_results, show
+from replication.cli.common.signals import StoppableRunner, interruptible, until_first_ends
+from replication.cli.local import up_shadow
+from replication.cli.local.up import keep_running, prepare_cluster, wait_for_cluster
+from replication.client import ClientConfig
+from replication.errors import OperatorError
+from replication.ui.console.server import OPERATOR, serve_local
+from replication.ui.console.sessions import SessionStore
+
+REDIRECT_FILE: Final = "sign-in.html"
+"""The page in the cluster directory through which --open passes the link to the browser."""
+
+WARNING: Final = (
+    "DEVELOPMENT MODE: One click votes for every voter. This mode cannot contain an agent that runs as the same user, "
+    "because that agent can read the keys and approve its own calls."
+)
+
+
+def dev(
+    directory: Annotated[
+        Path | None,
+        typer.Option(
+            "--dir",
+            envvar="ACP_DIR",
+            help="Cluster directory. Default: one for each working directory, in ~/.local/state/acp/dev.",
+        ),
+    ] = None,
+    policy: PolicyOption = "",
+    profile: ProfileOption = None,
+    effects: EffectsOption = None,
+    approvers: ApproversOption = "",
+    rules: RulesOption = None,
+    port: Annotated[
+        int, typer.Option(help="Port of the console, or 0 for a free port.", metavar="PORT", min=0, max=65535)
+    ] = 0,
+    open_browser: Annotated[bool, typer.Option("--open", help="Open the console in the default browser.")] = False,
+    listen: Annotated[
+        str | None, "Additional address of the sidecar, for callers with a token: HOST:PORT or unix:PATH.", "ADDRESS"
+    ] = None,
+    timeout: Annotated[float, "Time in seconds to wait for the cluster to become ready."] = 60.0,
+    as_json: JsonOption = False,
+) -> None:
+    """Run a development cluster with a sidecar and the web console.
+
+    The command starts four voters with the built-in monitor, and prints a link that signs you in to the console. There,
+    one click votes for all voters. Press Enter for a new link, and Ctrl-C to stop everything.
+
+    Run the command in your project's directory. The cluster is kept between runs, outside the project. PermitClient()
+    and the commands that manage a cluster find it from that directory or below. To start over, delete the directory
+    that the command prints. With --json, the command prints one line for each link.
+
+    Use this command only for development. It cannot contain an agent that runs as the same user.
+
+    Examples:
+        acp dev
+        acp dev --open --profile strict
+        acp dev --policy cel:policy.toml --port 8080 --listen 127.0.0.1:8090
+    """
+    _require_linux()
+    directory = directory or dev_directory(Path())
+    if open_browser:
+        sign_in.require_browser()
+    sidecar = sidecar_address(directory)
+    parse_listeners(listen, [], None)
+    monitor = MonitorOptions.read(profile, effects)
+    with interruptible(), claim(directory):
+        prepare_cluster(directory, policy, approvers, monitor, rules, name=CLUSTER_NAME)
+        options = [] if listen is None else [f"--listen={listen}"]
+        cluster = LocalCluster(list_process_dirs(directory), is_attached=True, sidecar_options=options)
+        with StoppableRunner() as runner, cluster:
+            note("Starting the voters …")
+            cluster.start()
+            status = runner.run(wait_for_cluster(directory, cluster, timeout))
+            document = {
+                "cluster_id": status.cluster_id,
+                "directory": directory.resolve(),
+                "sidecar": sidecar,
+                "started": {process_dir.name: pid for process_dir, pid in cluster.pids().items()},
+                "shadow_mode": status.shadow_mode,
+            }
+            introduction = [*_describe(directory, status), *_next_steps(directory, sidecar)]
+
+            def announce(link: str, is_first: bool) -> None:
+                if as_json:
+                    line = CommandResult(document | {"url": link.rpartition("/enter")[0], "link": link})
+                    print_results(iter([line]), as_json=True)
+                    note(*[WARNING] * is_first)
+                else:
+                    _print_link(link, introduction if is_first else [])
+                if open_browser:
+                    sign_in.open_in_browser(link, directory / REDIRECT_FILE)
+
+            keep_running(cluster, runner, _serve_console(directory, port, announce))
+
+
+async def _serve_console(directory: Path, port: int, announce: Callable[[str, bool], None]) -> None:
+    """Serve the console. Pass `announce` the first sign-in link, and a new link whenever the user presses Enter."""
+    first_link = asyncio.get_running_loop().create_future()
+
+    async def issue_links(links: SessionStore) -> None:
+        announce(await first_link, True)
+        prefix = first_link.result().rpartition("=")[0]
+        while True:
+            await sign_in.wait_for_enter()
+            announce(f"{prefix}={links.invite(OPERATOR)}", False)
+
+    config = ClientConfig.from_directory(directory)
+    with tempfile.TemporaryDirectory(prefix="acp-console-") as scratch:
+        links = SessionStore(Path(scratch))
+        voters = list(config.sockets)
+        try:
+            await until_first_ends(
+                serve_local(config, voters, port=port, is_development=True, links=links, ready=first_link.set_result),
+                issue_links(links),
+            )
+        finally:
+            (directory / REDIRECT_FILE).unlink(missing_ok=True)
+
+
+def _require_linux() -> None:
+    if not sys.platform.startswith("linux"):
+        raise OperatorError(
+            f"acp dev needs Linux, but this system is {sys.platform}. Run it in WSL 2, or on a Linux host or virtual "
+            "machine over SSH. The command then shows how to open the console in your browser."
+        )
+
+
+def _describe(directory: Path, status: ClusterStatus) -> Iterator[str]:
+    yield f"{pluralize(status.n, 'voter')}, the sidecar and the console are running in {directory}."
+    yield "That directory is kept between runs. To start over, stop this command and delete the directory."
+    yield from up_shadow.describe_shadow_mode(directory, status)
+    yield from ("", WARNING, "")
+
+
+def _next_steps(directory: Path, sidecar: str) -> Iterator[str]:
+    yield "Next steps, in another terminal:"
+    yield f"  Select this cluster:         export ACP_DIR={shell_quote(directory.resolve())}"
+    found = find_dev_directory(Path())
+    if "ACP_SIDECAR" in os.environ or found is None or found.resolve() != directory.resolve():
+        yield f"  Select its sidecar:          export ACP_SIDECAR={shell_quote(sidecar)}"
+    yield "  Protect a Python agent:      PermitClient()"
+    yield (
+        f"  Check Claude Code's calls:   acp sidecar hook claude-code --sidecar {shell_quote(sidecar)} --install "
+        "--scope project"
+    )
+    yield "  See what the agents do:      acp agents, acp permits --follow"
+    yield ""
+
+
+def _print_link(link: str, introduction: Sequence[str]) -> None:
+    if introduction:
+        note(*introduction, *sign_in.forwarding_advice(link), "Sign in to the console:")
+    else:
+        note("The previous link or session has ended. Sign in again:")
+    show(f"  {link}")
+    note("The link works once. Press Enter for a new link, or Ctrl-C to stop.")

@@ -1,0 +1,85 @@
+"""The checks of `acp doctor` on the directory of an enforcement point."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from replication.admin.doctor.checks import RENEWAL_ADVICE, CertificateState, Finding, Severity, check_expiry
+from replication.api.messages import GetStatusListFileRequest
+from replication.cli.common.output import note
+from replication.client import Client, ClientConfig, Endpoint
+from replication.crypto.pki import identity_from_certificate
+from replication.crypto.roles import Role
+from replication.errors import NotFoundError, ReplicationError
+from replication.permits.store import REPAIR_ADVICE, STORE_FILE, inspect_store, now_ms
+
+_SUBJECT = "enforcer"
+
+
+def is_enforcer(config: ClientConfig) -> bool:
+    """Return whether a client's TLS certificate has the `enforcer` role."""
+    return identity_from_certificate(config.certificate).role is Role.ENFORCER
+
+
+def check_enforcer(directory: Path | None, nodes: Sequence[Endpoint], seconds: float) -> Iterator[Finding]:
+    """Check the store of calls and the enforcer's TLS certificate, if the directory has them."""
+    if directory is None:
+        return
+    store = directory / STORE_FILE
+    if _is_readable(store) and (problem := inspect_store(store)):
+        message = f"the enforcement point cannot resume calls or redeem approvals: {problem}"
+        yield Finding(Severity.CRITICAL, _SUBJECT, message, REPAIR_ADVICE)
+    certificate = directory / "clients" / "enforcer.crt"
+    key = certificate.with_suffix(".key")
+    if not _is_readable(certificate) or (key.exists() and not _is_readable(key)):
+        return
+    try:
+        config = ClientConfig.from_directory(directory, "enforcer")
+        config.check()
+    except ReplicationError as error:
+        message = f"the enforcement point cannot request permits: {str(error).rstrip('.')}"
+        yield Finding(Severity.CRITICAL, _SUBJECT, message, RENEWAL_ADVICE)
+        return
+    yield from check_expiry(_SUBJECT, CertificateState.of(config), now_ms())
+    yield from _check_acceptance(config, nodes, seconds)
+
+
+def _is_readable(path: Path) -> bool:
+    is_readable = os.access(path, os.R_OK)
+    if not is_readable and path.exists():
+        note(f"{path} was not checked, because this user cannot read it.")
+    return is_readable
+
+
+def _check_acceptance(config: ClientConfig, nodes: Sequence[Endpoint], seconds: float) -> Iterator[Finding]:
+    """Report each node that does not serve the enforcer. Only a node knows which TLS certificates it has revoked."""
+    with ThreadPoolExecutor(len(nodes) or 1) as threads:
+        problems = list(threads.map(partial(_refusal, config, seconds), nodes))
+    is_critical = 3 * sum(map(bool, problems)) >= len(nodes)
+    for node, problem in zip(nodes, problems, strict=True):
+        if problem:
+            yield Finding(
+                Severity.CRITICAL if is_critical else Severity.WARNING,
+                _SUBJECT,
+                f"{node.voter_id} does not serve this enforcement point: {problem}",
+                "Check that the node is reachable. If the TLS certificate is revoked, enroll a new one.",
+            )
+
+
+def _refusal(config: ClientConfig, seconds: float, node: Endpoint) -> str:
+    """Request a file that does not exist. A node looks for the file only after it has accepted the caller."""
+    try:
+        with Client(
+            replace(config, endpoints=(node,), discover_voters=False), rounds=1, timeout_seconds=seconds
+        ) as client:
+            client.call(GetStatusListFileRequest("acp-doctor"))
+    except NotFoundError:
+        return ""
+    except ReplicationError as error:
+        return str(error).rstrip(".")
+    return ""

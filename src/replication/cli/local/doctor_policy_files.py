@@ -1,0 +1,44 @@
+"""The check of `acp doctor` for the policies of the local nodes that are not running."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from pathlib import Path
+
+from replication._util.shell import shell_quote
+from replication.admin.doctor.checks import Finding, Severity
+from replication.admin.local.node_policy import validate_policy
+from replication.errors import OperatorError
+from replication.node.setup.config import read_config
+from replication.policy.engine import PolicyError, read_rules
+from replication.policy.settings import PolicySettings
+
+
+def check_stopped_policies(directory: Path | None, running: Collection[str]) -> Iterator[Finding]:
+    """Report the policies that would keep a stopped node from starting. A running node reports its own policy.
+
+    Args:
+        directory: A cluster directory or a node directory.
+        running: The nodes that responded.
+    """
+    if directory is None:
+        return
+    loaded: set[tuple[PolicySettings, str]] = set()
+    for config_file in sorted([*directory.glob("config.toml"), *directory.glob("*/config.toml")]):
+        try:
+            config = read_config(config_file)
+        except OperatorError:
+            continue  # The node reports this at startup, and another user's node may be unreadable.
+        if config.id in running:
+            continue
+        node_dir = config_file.parent
+        try:
+            key = config.policy, read_rules(node_dir / config.policy.file) if config.policy.file else ""
+            if key not in loaded:
+                validate_policy(config.policy, node_dir)
+            loaded.add(key)
+        except PolicyError as error:
+            advice = f"Correct it, and run acp policy test --examples --node-dir {shell_quote(node_dir)}."
+            yield Finding(
+                Severity.CRITICAL, config.id, f"the policy cannot be loaded: {str(error).rstrip('.')}", advice
+            )

@@ -1,0 +1,103 @@
+"""The `acp init` command, which creates the files of a new cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from replication._util.addresses import is_loopback, split_address
+from replication._util.shell import shell_quote
+from replication.admin.enrollment.provision import list_node_dirs, parse_policy, provision_cluster
+from replication.admin.local.known_clusters import remember
+from replication.admin.local.monitor_file import MonitorOptions, with_monitor_file
+from replication.admin.local.rules_file import read_rules
+from replication.cli.common.options import ApproversOption, EffectsOption, PolicyOption, ProfileOption, RulesOption
+from replication.cli.common.output import CommandResult
+from replication.node.setup.config import read_config
+from replication.schema.genesis import Genesis
+
+
+def init(
+    directory: Annotated[
+        Path, typer.Argument(metavar="DIR", help="Cluster directory to create. Must be empty or not exist.")
+    ],
+    nodes: Annotated[int, "Number of voters. 4 voters tolerate one fault, and 7 tolerate two."] = 4,
+    name: Annotated[str, "Display name of the cluster."] = "agent-consensus",
+    hosts: Annotated[
+        str, "Comma-separated HOST or HOST:PORT of each node, or one host for all nodes. Default: this machine."
+    ] = "",
+    base_port: Annotated[
+        int | None, "Port of the first node. Default: free ports on this machine, or 7001 with --hosts.", "PORT"
+    ] = None,
+    policy: PolicyOption = "",
+    profile: ProfileOption = None,
+    effects: EffectsOption = None,
+    approvers: ApproversOption = "",
+    rules: RulesOption = None,
+    executor: Annotated[
+        list[str] | None, "ID of an executor to create, with its own directory. Can be repeated.", "ID"
+    ] = None,
+    metrics: Annotated[
+        bool,
+        ("Serve metrics and health checks over plain HTTP: on the loopback interface, or on port 9101 with --hosts."),
+    ] = False,
+) -> CommandResult:
+    """Create the keys and configuration of a new cluster.
+
+    The command creates a certificate authority (CA), the genesis file, a directory for each node, and client TLS
+    certificates. All private keys are generated on this machine. To generate each node's keys on its own host, use `acp
+    admin enroll`.
+
+    The default policy is manual. With --policy monitor, --profile or --effects, each node gets a copy of a commented
+    monitor file.
+
+    Examples:
+        acp init cluster
+        acp init cluster --policy monitor --effects effects.toml
+        acp init cluster --hosts host-a,host-b,host-c,host-d --policy cel:policy.toml
+    """
+    monitor = MonitorOptions.read(profile, effects)
+    requested = parse_policy(policy or ("monitor" if monitor else "manual"), approvers)
+    with with_monitor_file(directory, requested, monitor) as chosen:
+        genesis = provision_cluster(
+            directory,
+            nodes=nodes,
+            name=name,
+            hosts=[host.strip() for host in hosts.split(",")] if hosts else (),
+            base_port=base_port,
+            policy=chosen,
+            executors=executor or (),
+            rules=read_rules(rules),
+            metrics=metrics,
+        )
+    remember(directory)
+    voters = [{"id": voter.id, "address": voter.address} for voter in genesis.epoch.voters]
+    if metrics:
+        for voter, node_dir in zip(voters, list_node_dirs(directory), strict=True):
+            voter["metrics"] = read_config(node_dir / "config.toml").monitoring.listen
+    document = {"cluster_id": genesis.cluster, "directory": directory, "voters": voters}
+    return CommandResult(document, messages=_describe_new_cluster(directory, genesis, voters))
+
+
+def _describe_new_cluster(directory: Path, genesis: Genesis, voters: Sequence[Mapping[str, str]]) -> Iterator[str]:
+    """Yield the lines that describe a new cluster and the next steps."""
+    yield f"Created cluster {genesis.name} ({genesis.cluster[:16]}…) with {len(voters)} nodes in {directory}:"
+    yield from (f"  {voter['id']}  {voter['address']}" for voter in voters)
+    if "metrics" in voters[0]:
+        yield "Metrics are served over plain HTTP without authentication. Restrict these ports to operators:"
+        yield from (f"  {voter['id']}  http://{voter['metrics']}/metrics" for voter in voters)
+    yield from (
+        f"  executor {executor.id}: {directory / 'executors' / executor.id}" for executor in genesis.epoch.executors
+    )
+    yield f"Store the CA key {directory / 'ca' / 'ca.key'} securely, and do not copy it to the nodes."
+    if all(is_loopback(split_address(voter.address)[0]) for voter in genesis.epoch.voters):
+        yield f"Start the cluster with: acp up --dir {shell_quote(directory)}"
+    else:
+        yield (
+            "Copy each node directory to its host, then delete the local copy. Until then, this machine can cast "
+            "every vote."
+        )
+        yield "Start each node on its host with: acp node run --node-dir NODE_DIR"

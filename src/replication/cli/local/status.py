@@ -1,0 +1,212 @@
+"""The `acp status` command, which shows the health of a cluster."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from msgspec.structs import asdict
+
+from replication._util.plural import pluralize
+from replication.api.messages import ExecutorInfo, PolicyInfo, Summary, VoterState
+from replication.cli.common.options import ConnectionOptions
+from replication.cli.common.output import CommandResult, note, table
+from replication.client import Client, ClusterOverview, merge
+from replication.errors import RemoteError, ReplicationError, VerificationError
+from replication.ui.console.health import ClusterHealth, VoterHealth, assess
+from replication.ui.text.labels import label
+from replication.ui.text.policies import describe_policy, policy_problems, problems_by_nodes, short_digest
+from replication.ui.text.status import SHADOW_MODE, ago
+from replication.verify import EpochChain
+
+NODE_LOCAL_FIELDS = {
+    *("counters", "signing_disabled_reason", "suspected", "can_progress", "version"),
+    *("clock_ms", "clock_skew_ms", "certificate_expires_ms", "certificate_lifetime_ms", "renewal_error", "policy"),
+}
+"""The fields of `ClusterStatus` that describe only the responding node, which `acp status --json` omits."""
+
+
+SURVEY_SECONDS = 2.0
+"""The time in seconds to wait for a node's own status before using the status that another node reports for it."""
+
+
+def status(options: ConnectionOptions) -> CommandResult:
+    """Show the health of the cluster and of each node.
+
+    The cluster is Healthy if it can rely on every voter, Degraded if it can still decide, and otherwise UNAVAILABLE.
+    For each voter, the command shows the kind and the digest of its active policy, and the edits that are not active.
+    The output also includes the current epoch, which you can pass as --epoch when you set up a new agent host.
+
+    Examples:
+        acp status --dir cluster
+        acp status --json
+    """
+    # --node selects the node whose view is preferred. All nodes are still queried for their own status.
+    with replace(options, node=None).open() as client:
+        statuses = client.survey(timeout_seconds=min(SURVEY_SECONDS, options.timeout), up_to_date=True)
+        if options.node is not None or not statuses:
+            # Unlike a survey, a normal request retries and raises an error that explains why no node responds.
+            node_status = client.status(node=options.node)
+            statuses = {**statuses, node_status.node_id: node_status}
+        summary = None
+        executors = tuple[ExecutorInfo, ...]()
+        faulty = list[str]()
+        with suppress(RemoteError):
+            summary = client.summary(node=options.node)
+            membership = client.voters(node=options.node)
+            executors = membership.executors
+            faulty = [voter.id for voter in membership.voters if voter.faulty]
+        epochs = _proven_epochs(client, list(statuses))
+    pin = "" if epochs is None else epochs.pins[-1]
+    # One node must not be able to conceal shadow mode.
+    is_shadow = (
+        epochs.latest.rules.shadow_mode if epochs is not None else any(item.shadow_mode for item in statuses.values())
+    )
+    overview = merge(statuses, preferred=options.node)
+    health = assess([voter.id for voter in overview.voters], statuses, faulty)
+    versions = {name: node_status.version for name, node_status in statuses.items()}
+    policies = {name: node_status.policy for name, node_status in statuses.items()}
+    rows = [
+        (
+            voter.id,
+            voter.address,
+            versions.get(voter.id, ""),
+            _describe_policy(policies.get(voter.id)),
+            voter.height,
+            voter.audit_head[:12],
+            _node_state(overview, voter, assessed),
+        )
+        for voter, assessed in zip(overview.voters, health.voters, strict=True)
+    ]
+    voters = table("", ("voter", "address", "version", "policy", ">height", "head", "state"), rows)
+    document = _document(overview, versions, policies, summary)
+    document |= {
+        "shadow_mode": is_shadow,
+        "epoch_pin": pin,
+        "executors": executors,
+        "spare_faults": health.spare_faults,
+    }
+    return CommandResult(
+        document,
+        *_format_overview(overview, health, summary, is_shadow),
+        voters,
+        *_format_policy_problems(policies),
+        *_format_executors_and_epoch(pin, executors),
+    )
+
+
+def _proven_epochs(client: Client, nodes: Sequence[str]) -> EpochChain | None:
+    """Return the epochs up to the latest one for which any node has a valid proof.
+
+    All nodes are queried because a single node could conceal that keys were retired. The result is None if there is no
+    genesis file or if the proofs conflict.
+    """
+    if (genesis := client.config.genesis) is None:
+        return None
+    known = client.epoch_chain().copy()
+    has_responded = False
+    for node in nodes:
+        proven = EpochChain(genesis)
+        try:
+            client.follow_epochs(proven, node=node, timeout_seconds=SURVEY_SECONDS)
+        except ReplicationError:
+            continue
+        try:
+            known.learn(proven)
+        except VerificationError as error:
+            note(f"Cannot determine the current epoch: {error}.")
+            return None
+        has_responded = True
+    return known if has_responded else None
+
+
+def _format_executors_and_epoch(pin: str, executors: Sequence[ExecutorInfo]) -> Iterator[str]:
+    now_ms = time.time_ns() // 1_000_000
+    for executor in executors:
+        activity = f"last polled {ago(executor.requested_ms, now_ms)}" if executor.requested_ms else "has never polled"
+        yield f"executor {executor.id} {activity}"
+    if pin:
+        yield "To make a new agent host reject retired voter keys, start acp sidecar there with:"
+        yield f"--epoch {pin}"
+
+
+def _document(
+    overview: ClusterOverview,
+    versions: Mapping[str, str],
+    policies: Mapping[str, PolicyInfo | None],
+    summary: Summary | None,
+) -> dict[str, object]:
+    voters = [
+        {
+            **asdict(voter),
+            "version": versions.get(voter.id, ""),
+            "policy": policies.get(voter.id),
+            "responded": voter.id in overview.answered,
+            "signing_disabled_reason": overview.signing_disabled_reason.get(voter.id, ""),
+            "suspected": overview.suspected.get(voter.id, ""),
+        }
+        for voter in overview.voters
+    ]
+    cluster_fields = {name: value for name, value in asdict(overview.status).items() if name not in NODE_LOCAL_FIELDS}
+    computed_fields = {
+        "converged": overview.settled,
+        "can_decide": overview.can_decide,
+        "voters": voters,
+        "summary": summary,
+    }
+    return cluster_fields | computed_fields
+
+
+def _format_overview(
+    overview: ClusterOverview, health: ClusterHealth, summary: Summary | None, is_shadow: bool
+) -> Iterator[str]:
+    state = overview.status
+    reachable = sum(voter.reachable for voter in overview.voters)
+    condition = "UNAVAILABLE" if not overview.can_decide else "Healthy" if health.healthy == state.n else "Degraded"
+    yield f"{condition}: {reachable} of {state.n} nodes online (quorum: {state.commit_quorum})"
+    if is_shadow:
+        yield f"SHADOW MODE: {SHADOW_MODE}"
+    yield (
+        f"{state.name} ({state.cluster_id[:16]}), epoch {state.epoch}, view {state.view}, "
+        f"coordinator {state.coordinator}, {_describe_tolerance(health)}"
+    )
+    if summary is not None:
+        counts = {name: getattr(summary, name) for name in ("open", "approved", "rejected", "no_quorum", "expired")}
+        breakdown = ", ".join(f"{count} {label(name).lower()}" for name, count in counts.items() if count)
+        yield f"{pluralize(summary.total_proposals, 'proposal')}{': ' if breakdown else ''}{breakdown}"
+        if summary.unconfirmed:
+            yield f"{summary.unconfirmed} approved but not executed. List them with: acp proposal list --unconfirmed"
+
+
+def _describe_tolerance(health: ClusterHealth) -> str:
+    if health.healthy == len(health.voters):
+        return f"tolerates {pluralize(health.spare_faults, 'fault')}"
+    if health.spare_faults < 0:
+        return "has more faults than it tolerates"
+    return f"tolerates {pluralize(health.spare_faults, 'more fault') if health.spare_faults else 'no more faults'}"
+
+
+def _describe_policy(policy: PolicyInfo | None) -> str | list[str]:
+    if policy is None:
+        return ""
+    summary = f"{describe_policy(policy)} {short_digest(policy)}"
+    labels = [problem.label.upper() for problem in policy_problems(policy)]
+    return [summary, *labels] if labels else summary
+
+
+def _format_policy_problems(policies: Mapping[str, PolicyInfo | None]) -> Iterator[str]:
+    reported = {node: policy for node, policy in policies.items() if policy is not None}
+    for problem, nodes in problems_by_nodes(reported).items():
+        yield f"Policy of {', '.join(nodes)}: {problem.message}. {problem.advice}"
+
+
+def _node_state(overview: ClusterOverview, voter: VoterState, assessed: VoterHealth) -> str:
+    if voter.id in overview.signing_disabled_reason:
+        return f"signing disabled: {overview.signing_disabled_reason[voter.id]}"
+    if voter.id in overview.suspected:
+        return f"suspects the coordinator: {overview.suspected[voter.id]}"
+    if voter.id in overview.answered:
+        return "up" if assessed.is_healthy else f"up, {assessed.condition.lower()}"
+    return "reachable only from other nodes" if voter.reachable else "DOWN"

@@ -1,0 +1,292 @@
+"""The `acp up` command, which starts a cluster on the local machine."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Coroutine, Iterable, Iterator
+from pathlib import Path
+from typing import Annotated, Any
+
+from agent_consensus.results import AgentStatus
+from replication._util.addresses import split_address
+from replication._util.listener import is_listening
+from replication._util.plural import pluralize
+from replication._util.shell import shell_quote
+from replication.admin.enrollment.ca import is_ca_dir
+from replication.admin.enrollment.enroll import renew_expiring
+from replication.admin.enrollment.provision import list_node_dirs, list_process_dirs, parse_policy, provision_cluster
+from replication.admin.local.known_clusters import remember
+from replication.admin.local.local_cluster import LocalCluster, is_gate, running_pid, sidecar_address
+from replication.admin.local.monitor_file import MonitorOptions, cluster_monitor_file, monitor_copy, with_monitor_file
+from replication.admin.local.node_policy import (
+    PolicyChange,
+    apply_cluster_policy,
+    require_same_approvers,
+    validate_policy,
+)
+from replication.api.messages import ClusterStatus
+from replication.cli.common.options import (
+    ApproversOption,
+    EffectsOption,
+    PolicyOption,
+    ProfileOption,
+    RequiredDirectoryOption,
+    RulesOption,
+)
+from replication.cli.common.output import CommandResult, note
+from replication.cli.common.signals import StoppableRunner, interruptible, until_first_ends
+from replication.cli.local import up_shadow
+from replication.client import ClientConfig, wait_until_ready
+from replication.errors import CallerError, OperatorError
+from replication.gate.gate import Gate
+from replication.policy.engine import read_rules
+from replication.policy.monitor.findings import Profile
+from replication.policy.monitor.settings import parse_monitor_file
+from replication.policy.settings import PolicyKind, PolicySettings
+from replication.schema.voting_rules import ClusterRules
+from replication.verify.genesis_file import load_genesis
+
+WATCH_SECONDS = 0.5
+"""The interval in seconds at which `acp up` checks whether a node has exited."""
+
+_COMMANDS_TO_TRY = (
+    "  acp permits                           # lists the decisions on your agents' tool calls",
+    """  acp propose quarantine agent-7 --evidence '{"score": 0.97}'""",
+    "  acp proposal inbox                    # lists the ID of each open proposal",
+    "  acp show ID                           # read a proposal before you vote on it",
+    "  acp vote ID approve --node node-1     # repeat for other nodes until it is decided",
+    "  acp console --node node-1             # or vote in the browser",
+    "  acp gate agent-7                      # blocked after the quarantine is approved",
+)
+
+
+def up(
+    directory: RequiredDirectoryOption,
+    nodes: Annotated[int | None, "Number of voters in a new cluster. Default: 4."] = None,
+    policy: PolicyOption = "",
+    profile: ProfileOption = None,
+    effects: EffectsOption = None,
+    approvers: ApproversOption = "",
+    rules: RulesOption = None,
+    base_port: Annotated[int | None, "Port of the first node in a new cluster. Default: free ports.", "PORT"] = None,
+    shadow: up_shadow.ShadowOption = False,
+    record: up_shadow.RecordOption = False,
+    detach: Annotated[bool, "Run the nodes in the background, and exit when the cluster is ready."] = False,
+    timeout: Annotated[float, "Time in seconds to wait for the cluster to become ready."] = 30.0,
+) -> Iterator[CommandResult]:
+    """Start a cluster on this machine.
+
+    If the directory does not contain a cluster, the command creates one. Stop the cluster with Ctrl-C, or with `acp
+    down` if you used --detach.
+
+    The command also runs a sidecar. Agents of your user reach it at DIR/agent.sock, where they can use any agent name.
+
+    The default policy is the built-in monitor, which compares each tool call with the conversation that led to it. The
+    command writes its settings to monitor.toml in the directory. To change them, or the file that you passed to
+    --policy, edit the file and run `acp policy reload`.
+
+    On an existing cluster, the command also activates an edited policy file, --policy, --profile and --effects. The
+    other options for a new cluster must match the existing cluster.
+
+    Examples:
+        acp up --dir cluster
+        acp up --dir cluster --profile strict --effects effects.toml
+        acp up --dir cluster --shadow --record
+        acp up --dir cluster --nodes 7 --policy cel:policy.toml --detach
+        acp up --dir cluster --policy cel:policy.toml --approvers oncall:2:1 --rules rules.toml
+    """
+    up_shadow.require_shadow_for_recording(shadow, record)
+    monitor = MonitorOptions.read(profile, effects)
+    prepare_cluster(directory, policy, approvers, monitor, rules, nodes=nodes, base_port=base_port, shadow=shadow)
+    if record:
+        up_shadow.start_recording(directory)
+    cluster = LocalCluster(list_process_dirs(directory), is_attached=not detach)
+    with StoppableRunner() as runner:
+        try:
+            started = cluster.start()
+            status = runner.run(wait_for_cluster(directory, cluster, timeout))
+            if shadow:
+                up_shadow.require_shadow_mode(directory, status)
+        except BaseException:
+            cluster.stop(note)
+            raise
+        pids = {node_dir.name: pid for node_dir, pid in cluster.pids().items()}
+        document = {"cluster_id": status.cluster_id, "directory": directory, "started": pids}
+        document |= {"sidecar": sidecar_address(directory), "shadow_mode": status.shadow_mode}
+        nodes_started = sum(not is_gate(node_dir) for node_dir in started)
+        yield CommandResult(document, messages=_describe_running_cluster(directory, status, nodes_started, detach))
+        if not detach:
+            keep_running(cluster, runner)
+
+
+def prepare_cluster(
+    directory: Path,
+    policy: str,
+    approvers: str,
+    monitor: MonitorOptions,
+    rules: Path | None,
+    *,
+    name: str = "agent-consensus",
+    nodes: int | None = None,
+    base_port: int | None = None,
+    shadow: bool = False,
+) -> None:
+    """Create the cluster that the options of `acp up` describe, or apply the options to the existing cluster."""
+    with interruptible():
+        if (directory / "genesis.json").exists():
+            _require_same_cluster(directory, nodes, rules, base_port)
+            _update_policy(directory, policy, approvers, monitor)
+        else:
+            requested = parse_policy(policy or "monitor", approvers)
+            with with_monitor_file(directory, requested, monitor) as chosen:
+                _create(directory, name, nodes, chosen, up_shadow.initial_rules(rules, shadow), base_port)
+            if requested.kind == PolicyKind.MONITOR:
+                file = requested.file or cluster_monitor_file(directory)
+                note(f"The voters run the built-in monitor. To configure it, edit {file} and run: acp policy reload")
+        remember(directory)
+    _renew_certificates(directory)
+
+
+async def wait_for_cluster(directory: Path, cluster: LocalCluster, seconds: float) -> ClusterStatus:
+    """Wait until the nodes are ready and the sidecar can serve agents, and return the cluster's status."""
+    survey = await wait_until_ready(ClientConfig.from_directory(directory), cluster.require_alive, seconds)
+    await _wait_for_gate(directory, cluster, seconds)
+    await _wait_for_socket(directory, cluster, seconds)
+    return survey.status
+
+
+async def _wait_for_socket(directory: Path, cluster: LocalCluster, seconds: float) -> None:
+    """Wait for the sidecar's socket. A status list from the previous run does not show that the sidecar is ready."""
+    address = sidecar_address(directory)
+    deadline = time.monotonic() + seconds
+    while not is_listening(address):
+        cluster.require_alive()
+        if time.monotonic() > deadline:
+            raise OperatorError(f"The sidecar did not listen on {address} within {seconds:g} s. Raise --timeout.")
+        await asyncio.sleep(0.05)
+
+
+async def _wait_for_gate(directory: Path, cluster: LocalCluster, seconds: float) -> None:
+    gate = Gate.from_directory(directory)
+    deadline = time.monotonic() + seconds
+    while (result := gate.check_all()).status is AgentStatus.UNVERIFIABLE:
+        cluster.require_alive()
+        if time.monotonic() > deadline:
+            raise OperatorError(f"No valid status list was published within {seconds:g} s: {result.reason}.")
+        await asyncio.sleep(0.05)
+
+
+def _create(
+    directory: Path, name: str, nodes: int | None, policy: PolicySettings, rules: ClusterRules, base_port: int | None
+) -> None:
+    if policy.kind == PolicyKind.MONITOR and policy.file is not None:
+        _prepare_monitors([Path(policy.file)])  # A monitor that cannot be loaded leaves no cluster behind.
+    count = 4 if nodes is None else nodes
+    provision_cluster(directory, name=name, nodes=count, policy=policy, rules=rules, base_port=base_port)
+    note(f"Created a new cluster in {directory}.")
+
+
+def _prepare_monitors(files: Iterable[Path]) -> None:
+    """Load each distinct monitor that has a model or other code, so that the nodes do not all download the model."""
+    for text, file in {read_rules(file): file for file in files}.items():
+        settings = parse_monitor_file(text, str(file))
+        if settings.profile == Profile.MODELS:
+            note(f"Loading the model {settings.model.embedding}. The first start downloads it.")
+        if settings.profile == Profile.MODELS or settings.check or settings.judge:
+            validate_policy(PolicySettings(PolicyKind.MONITOR, str(file)))
+
+
+def _require_same_cluster(directory: Path, nodes: int | None, rules: Path | None, base_port: int | None) -> None:
+    """Raise `CallerError` if an option that applies only at creation differs from the existing cluster."""
+    existing = len(list_node_dirs(directory))
+    if nodes is not None and nodes != existing:
+        raise CallerError(
+            f"The cluster in {directory} has {existing} nodes, not {nodes}. Omit --nodes, or specify a different --dir."
+        )
+    genesis = load_genesis(directory / "genesis.json").document
+    port = split_address(genesis.voters[0].address)[1]
+    if base_port is not None and base_port != port:
+        raise CallerError(
+            f"The first port of the cluster in {directory} is {port}, not {base_port}. Omit --base-port, or specify a "
+            "different --dir."
+        )
+    if rules is not None and up_shadow.initial_rules(rules, genesis.rules.shadow_mode) != genesis.rules:
+        raise CallerError(
+            f"The cluster in {directory} was created with other voting rules than those in {rules}. Omit --rules, and "
+            "change the rules of the running cluster with acp admin rules propose."
+        )
+
+
+def _update_policy(directory: Path, policy: str, approvers: str, monitor: MonitorOptions) -> None:
+    """Install the requested policy, or the edits of the cluster's policy file, on the nodes that lack them."""
+    node_dirs = list_node_dirs(directory)
+    if policy or approvers:
+        requested = parse_policy(policy or "monitor", approvers)
+        for node_dir in node_dirs:
+            require_same_approvers(node_dir, requested)
+    results = apply_cluster_policy(directory, node_dirs, PolicyChange(policy, "", monitor), only_changes=True)
+    if installed := [result for result in results if result.error is None]:
+        name = installed[0].source or policy
+        note(f"Installed the policy {name} on {', '.join(result.node for result in installed)}.")
+    for result in results:
+        if result.error is not None:
+            raise result.error
+    _prepare_monitors(filter(None, (monitor_copy(node_dir) for node_dir in node_dirs if running_pid(node_dir) is None)))
+
+
+def _renew_certificates(directory: Path) -> None:
+    """Renew TLS certificates that expire soon, if the directory contains the CA key.
+
+    Running nodes and the sidecar reload their certificates without a restart.
+    """
+    renewed = renew_expiring(directory, list_node_dirs(directory)) if is_ca_dir(directory) else []
+    if renewed:
+        note(f"Renewed the TLS certificates of {', '.join(node_dir.name for node_dir in renewed)}.")
+
+
+def _describe_running_cluster(directory: Path, status: ClusterStatus, started: int, detach: bool) -> Iterator[str]:
+    """Yield the lines that describe the running cluster and suggest commands to try."""
+    summary = f"{pluralize(started, 'node')} started" if started else f"All {status.n} nodes are already running"
+    yield f"{summary}; coordinator {status.coordinator}, f = {status.f}."
+    yield from up_shadow.describe_shadow_mode(directory, status)
+    yield "Next steps:" if detach else "Next steps, in another terminal:"
+    yield f"  export ACP_DIR={shell_quote(directory.resolve())}"
+    yield f"  export ACP_SIDECAR={shell_quote(sidecar_address(directory))}    # for PermitClient() in your agents"
+    yield from up_shadow.suggest_commands(directory) if status.shadow_mode else _COMMANDS_TO_TRY
+    yield (
+        f"Stop the cluster with: acp down --dir {shell_quote(directory)}" if detach else "Stop the cluster with Ctrl-C."
+    )
+
+
+def keep_running(cluster: LocalCluster, runner: StoppableRunner, *services: Coroutine[Any, Any, None]) -> None:
+    """Run `services` until a signal arrives, a service fails or the last node exits. Then stop the cluster."""
+    try:
+        runner.run(until_first_ends(_watch(cluster), *services))
+    except KeyboardInterrupt:
+        note("Stopping …")
+    finally:
+        cluster.stop(note)
+    note("All nodes have stopped.")
+
+
+async def _watch(cluster: LocalCluster) -> None:
+    """Return when the last node has exited. Processes that exit are reported but not restarted."""
+    reported: set[Path] = set()
+    while not all(map(is_gate, cluster.pids())):
+        for node_dir, code in cluster.ended().items():
+            if node_dir not in reported:
+                reported.add(node_dir)
+                note(*_describe_exit(node_dir, code))
+        await asyncio.sleep(WATCH_SECONDS)
+
+
+def _describe_exit(node_dir: Path, code: int) -> Iterator[str]:
+    name = "The sidecar" if is_gate(node_dir) else node_dir.name
+    ending = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
+    yield f"{name} {ending}. See {node_dir / 'node.log'}."
+    if is_gate(node_dir):
+        yield "To restart it, press Ctrl-C and run this command again."
+    else:
+        yield "To restart it, run this in another terminal:"
+        yield f"  acp node run --node-dir {shell_quote(node_dir.resolve())}"

@@ -1,0 +1,1 @@
+"""The commands for operators: `admin`, `join`, `node` and the remaining services."""

@@ -1,0 +1,76 @@
+"""The `acp admin rules` commands, which show and change the voting rules."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Annotated, Literal
+
+import msgspec
+import typer
+
+from replication._util.toml import toml_lines
+from replication.admin.local.rules_file import read_rules
+from replication.cli.common.options import WaitOption, WindowOption
+from replication.cli.common.output import CommandResult
+from replication.cli.operations.admin_voters import propose_change
+from replication.client import Client
+from replication.schema.epochs import (
+    UpdateRules,
+)
+
+
+def show_rules(client: Client) -> CommandResult:
+    """Print the current voting rules as TOML.
+
+    The rules are verified against the genesis file. You can edit the output and pass it to `acp admin rules propose`.
+
+    Examples:
+        acp admin rules show > rules.toml
+    """
+    rules = client.epoch().rules
+    document = msgspec.to_builtins(rules, enc_hook=str, order="sorted")
+    return CommandResult(document, *toml_lines(document, {}))
+
+
+def propose_rules(
+    client: Client,
+    file: Annotated[
+        Path,
+        typer.Argument(
+            metavar="FILE", help="TOML file with the complete voting rules, in the format of 'acp admin rules show'."
+        ),
+    ],
+    window: WindowOption = None,
+    wait: WaitOption = False,
+) -> CommandResult:
+    """Propose new voting rules.
+
+    The file replaces all current rules. A setting that the file omits is reset to its default value.
+
+    Examples:
+        acp admin rules propose rules.toml --wait
+    """
+    rules = read_rules(file)
+    return propose_change(client, "rules", UpdateRules(rules), window, wait)
+
+
+def propose_shadow_mode(
+    client: Client,
+    state: Annotated[Literal["on", "off"], typer.Argument(metavar="STATE", help="New state of shadow mode.")],
+    window: WindowOption = None,
+    wait: WaitOption = False,
+) -> CommandResult:
+    """Propose to switch shadow mode on or off.
+
+    In shadow mode, voters allow every tool call and only log the verdict of their policy. Holds and restrictions still
+    apply. The other voting rules stay as they are.
+
+    Examples:
+        acp admin rules shadow off --node node-1
+    """
+    rules = client.epoch().rules
+    is_on = state == "on"
+    if rules.shadow_mode == is_on:
+        return CommandResult({"shadow_mode": is_on}, messages=f"Shadow mode is already {state}.")
+    return propose_change(client, "rules", UpdateRules(replace(rules, shadow_mode=is_on)), window, wait)

@@ -1,0 +1,207 @@
+"""The `acp join` command, which makes a host a voter, an executor or a client with one token."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Annotated, Literal
+
+import typer
+
+from replication._util.shell import shell_quote
+from replication.api.methods import OPERATORS
+from replication.cli.common import installed_host
+from replication.cli.common.options import ApproversOption, PolicyOption, reject_options
+from replication.cli.common.output import CommandResult, note
+from replication.cli.common.signals import until_stopped
+from replication.cli.operations.admin_enroll import (
+    NodeMetricsOption,
+    PinOption,
+    RoleName,
+    SettingsOption,
+    parse_node_options,
+)
+from replication.crypto.roles import SIGNING_ROLES, Role
+from replication.errors import CallerError
+from replication.issuer import joining
+from replication.issuer.joining import JoinOptions, JoinResult
+from replication.issuer.messages import member_named
+from replication.ui.text.describe import fingerprint
+
+
+def join(
+    token: Annotated[
+        str | None,
+        typer.Argument(metavar="TOKEN", help="Join token from 'acp admin issuer'.", show_default=False),
+    ] = None,
+    token_file: Annotated[Path | None, "File that contains the join token."] = None,
+    directory: Annotated[
+        Path | None,
+        typer.Option("--dir", help="Directory for this host's keys and state. Default: that of the systemd service."),
+    ] = None,
+    service: Annotated[
+        Literal["console", "publish", "notify"] | None, "Service to start with a viewer's token, without --dir."
+    ] = None,
+    unit_options: Annotated[
+        str | None,
+        typer.Option(
+            "--options",
+            metavar="TEXT",
+            help="Options for the command that the service runs, without --dir. Default for the sidecar: --listen "
+            "127.0.0.1:8090.",
+        ),
+    ] = None,
+    role: Annotated[RoleName | None, "Role that the token must grant. Default: the token's role."] = None,
+    cluster_id: Annotated[
+        str | None,
+        typer.Option(
+            envvar="ACP_CLUSTER_ID", metavar="ID", help="ID that the cluster must have, as printed on a founder's host."
+        ),
+    ] = None,
+    trust_issuer: Annotated[
+        bool,
+        "Let a founder that replaces a lost directory join without --cluster-id. Only for evaluation, because a "
+        "compromised issuer can then take a founder's place.",
+    ] = False,
+    address: Annotated[str | None, "Address at which other nodes and clients reach the node.", "HOST:PORT"] = None,
+    listen: Annotated[
+        str | None, "Address on which the node listens. Default: all interfaces, at the port of --address.", "HOST:PORT"
+    ] = None,
+    settings: SettingsOption = None,
+    policy: PolicyOption = "",
+    approvers: ApproversOption = "",
+    metrics: NodeMetricsOption = None,
+    pin: PinOption = None,
+    wait: Annotated[
+        bool, "Keep trying while the issuer is unreachable, or the token is missing or needs a readmission."
+    ] = False,
+    rejoin: Annotated[
+        bool, "Register the keys of a directory that has already joined again, for example with a new issuer."
+    ] = False,
+) -> CommandResult:
+    """Join a cluster with a token, as a voter, an executor or a client.
+
+    The command generates the host's keys, gets a TLS certificate that renews itself, and verifies the genesis file.
+    Founders wait for each other. For a later voter or executor, the issuer proposes the change, and the voters decide.
+    A node needs --address, and either --settings or --policy.
+
+    Without --dir, run the command as root on a host with the systemd units. It then prompts for the token, joins as the
+    service's user, keeps a node's settings in /etc/acp/NAME, and starts the service.
+
+    The command is safe to repeat. On a directory that has already joined, it only applies the options. A directory from
+    `acp admin enroll` keeps its keys, and starts to renew its certificate through the issuer.
+
+    Examples:
+        acp join --address node-1.example.com:7001 --policy monitor
+        acp join --service publish --options '--metrics 127.0.0.1:9102'
+        acp join acp1.mbJp... --dir node-1 --address 10.0.0.11:7001 --policy monitor
+        acp join --token-file crew.token --dir crew --role enforcer
+        acp join --token-file node.token --dir node --address node-1.example.com:7001 --settings node.toml --wait
+    """
+    if token is not None and token_file is not None:
+        raise CallerError("TOKEN and --token-file cannot be used together. Omit one of them.")
+    if cluster_id is not None and not re.fullmatch(r"[0-9a-f]{64}", cluster_id):
+        raise CallerError(
+            f"Invalid --cluster-id {cluster_id!r:.100}. Use the 64 hex digits of cluster_id in the output of acp "
+            "status --json on a voter's host."
+        )
+    options = JoinOptions(
+        directory=directory or Path(),
+        token=token,
+        token_file=token_file,
+        role=None if role is None else Role(role),
+        cluster_id=cluster_id,
+        trusts_issuer=trust_issuer,
+        address=address,
+        listen=listen,
+        node=parse_node_options(settings, policy, approvers, metrics, pin),
+        waits=wait,
+        rejoins=rejoin,
+    )
+    if directory is None:
+        return installed_host.join(
+            options, service, unit_options, lambda final: join_result(final, run_join(final), "")
+        )
+    reject_options("no service is started with --dir", service=service, options=unit_options)
+    result = run_join(options)
+    return join_result(options, result, start_hint(directory, result.identity.role) if result.is_new else "")
+
+
+def run_join(options: JoinOptions) -> JoinResult:
+    """Join, and print the reason for each wait. SIGTERM interrupts the wait."""
+    return until_stopped(joining.join(options, note))
+
+
+def join_result(options: JoinOptions, result: JoinResult, next_step: str) -> CommandResult:
+    """Return the command result of a join, with the values that operators have to compare, and `next_step`."""
+    identity = result.identity
+    epoch = result.epochs.pins[-1]
+    holder = f"{identity.role.value} {identity.name}"
+    verb = "Joined" if result.is_new else f"{options.directory} has already joined"
+    messages = [f"{verb} {result.epochs.genesis.name} as {holder}.", f"Cluster ID: {identity.cluster}"]
+    if result.is_new:
+        messages += _comparisons(result)
+    if result.has_unused_token:
+        messages.append(
+            f"warning: The token was not used, and {options.directory} has no record of it. If it is a new token, for "
+            "example from a new issuer, repeat the command with --rejoin."
+        )
+    if previous := joining.moved_from(options, identity):
+        messages.append(
+            f"warning: {identity.name} joined with the address {previous}, and --address does not change it. Unless "
+            f"the voters have approved it, run: acp admin voters replace {identity.name} --address {options.address}"
+        )
+    document = {
+        "directory": options.directory,
+        "cluster_id": identity.cluster,
+        "role": identity.role,
+        "name": identity.name,
+        "agents": identity.agents,
+        "key_digest": result.key,
+        "epoch": epoch,
+        "proposal_id": result.proposal_id,
+        "changed": result.is_new,
+    }
+    return CommandResult(document, messages=[*messages, *filter(None, [next_step])])
+
+
+def _comparisons(result: JoinResult) -> list[str]:
+    """Return the lines that tell the operator what to check, because only the issuer has vouched for it."""
+    identity = result.identity
+    lines = []
+    if len(result.epochs.pins) > 1:
+        lines.append(f"Trusted epoch: {result.epochs.pins[-1]}")
+    if result.proposal_id is not None:
+        lines += [
+            f"{identity.name} is not a member yet. The issuer has proposed it as {result.proposal_id}.",
+            f"Key: {fingerprint(result.signing_key)}",
+            f"Each voter checks that 'acp show {result.proposal_id}' has this key, and then runs:",
+            f"  acp vote {result.proposal_id} approve",
+        ]
+    founder = member_named(result.epochs.genesis.epoch, identity.name)
+    if founder is not None and founder.public_key == result.signing_key:
+        lines.append(f"The genesis file has this host's key for {identity.name}.")
+    elif founder is not None and identity.role in SIGNING_ROLES:
+        lines.append(
+            f"The genesis file has another key for {identity.name}, as expected for a replaced member. If you are "
+            "founding the cluster instead, do not start it."
+        )
+    if not result.is_cluster_confirmed:
+        lines.append("Check that every founder has printed the same cluster ID before you rely on the cluster.")
+    if identity.role in OPERATORS:
+        lines += [
+            "To cast a node's vote remotely, ask its operator to pin this key:",
+            f"  acp node pin {identity.name} {shell_quote(result.key)}",
+        ]
+    return lines
+
+
+def start_hint(directory: Path, role: Role) -> str:
+    """Return the sentence that names the first command to run with a directory that has joined."""
+    quoted = shell_quote(directory)
+    hints = {
+        Role.NODE: f"Start the node with: acp node run --node-dir {quoted}",
+        Role.EXECUTOR: f"Start the executor with: acp service execute --node-dir {quoted} --command COMMAND",
+        Role.ENFORCER: f"Start the sidecar with: acp sidecar --dir {quoted} --listen 127.0.0.1:8090",
+    }
+    return hints.get(role, f"Test the connection with: acp status --dir {quoted}")

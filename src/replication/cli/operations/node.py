@@ -1,0 +1,299 @@
+"""The `acp node` commands, which run, check, back up and restore a single node."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Literal, NoReturn
+
+import typer
+
+from replication._util.files import MIN_PASSPHRASE_LENGTH, read_private, require_long_passphrase, require_safe_parents
+from replication._util.logs import configure_logging
+from replication._util.shell import shell_quote
+from replication._util.times import parse_duration_ms
+from replication.admin.hosts import backups
+from replication.admin.hosts.backup_schedule import BackupSeries
+from replication.admin.hosts.health import check_health
+from replication.cli.common.main import ExitCode
+from replication.cli.common.options import ConnectionOptions, reject_options
+from replication.cli.common.output import CommandResult
+from replication.cli.common.signals import exiting_on_sigterm, interruptible
+from replication.errors import CallerError, OperatorError
+from replication.node.setup.config import read_config
+from replication.node.setup.directory import NodeDirectory, check_access
+
+NodeDirOption = Annotated[Path, typer.Option(envvar="ACP_NODE_DIR", help="Node directory, such as cluster/node-1.")]
+PassphraseOption = Annotated[
+    Path | None,
+    (f"Private file that contains the passphrase (at least {MIN_PASSPHRASE_LENGTH} characters). Default: prompt."),
+]
+
+
+def run(node_dir: NodeDirOption) -> None:
+    """Run a node in the foreground.
+
+    On SIGTERM or Ctrl-C, the node answers the permit requests that it has received, for at most 3 seconds, and exits.
+
+    Examples:
+        acp node run --node-dir cluster/node-1
+    """
+    if not node_dir.is_dir():
+        raise OperatorError(
+            f"The node directory {node_dir} does not exist. Specify a directory created by 'acp init' or 'acp "
+            "admin enroll', such as cluster/node-1."
+        )
+    with exiting_on_sigterm():  # The node's event loop installs its own handler.
+        from replication.node.server import run as serve  # imported here to keep health checks fast
+
+        raise typer.Exit(serve(node_dir))
+
+
+def health(
+    node_dir: NodeDirOption,
+    service: Annotated[
+        Literal["live", "ready"],
+        "Check to run: live (the process responds) or ready (a rolling update may stop the next voter).",
+    ] = "live",
+    timeout: Annotated[float, typer.Option(help="Timeout of the health check in seconds.", min=0.1)] = 5.0,
+) -> CommandResult:
+    """Check the health of the node on this host.
+
+    The command connects to the node's local socket and exits with code 6 if the node is unhealthy. The liveness
+    check ignores a lost quorum, which a restart would not fix. For periodic probes, use the cheaper HTTP endpoints
+    /livez and /readyz.
+
+    Examples:
+        acp node health --node-dir cluster/node-1
+        acp node health --node-dir cluster/node-1 --service ready
+    """
+    status = check_health(check_access(node_dir), service, timeout)
+    document = {"node_dir": node_dir, "service": service, "status": status}
+    code = ExitCode.OK if status == "SERVING" else ExitCode.UNAVAILABLE
+    return CommandResult(document, messages=f"{node_dir}: {service}: {status}", code=code)
+
+
+def log_level(
+    options: ConnectionOptions,
+    level: Annotated[Literal["debug", "info", "warning", "error"], typer.Argument(help="New log level.")],
+) -> CommandResult:
+    """Change the log level of a running node.
+
+    Select the node with --node-dir on its host, or with --node and the admin role. The change lasts until the node
+    restarts and does not modify config.toml.
+
+    Examples:
+        acp node log-level debug --node node-1
+    """
+    if options.node is None and options.node_dir is None:
+        raise CallerError("No node was specified. Use --node ID or --node-dir DIR to select the node.")
+    with options.open() as client:
+        node = client.config.single().voter_id
+        previous = client.set_log_level(level, node=node)
+    message = f"Changed the log level of {node} from {previous} to {level} until the node restarts."
+    return CommandResult({"node": node, "level": level, "previous": previous}, messages=message)
+
+
+def backup(
+    file: Annotated[
+        Path, typer.Argument(metavar="PATH", help="Backup file to create, or with --keep the directory of the backups.")
+    ],
+    node_dir: NodeDirOption,
+    data_only: Annotated[bool, "Back up only the audit log. Such a backup cannot replace a lost host."] = False,
+    keys_only: Annotated[
+        bool, "Back up only the keys and configuration. A restored node fetches the audit log from its peers."
+    ] = False,
+    passphrase_file: PassphraseOption = None,
+    keep: Annotated[
+        int | None, typer.Option(help="Number of backups to keep in the directory PATH.", metavar="COUNT", min=1)
+    ] = None,
+    every: Annotated[
+        str | None, "Interval between backups, such as 6h. The command then runs until it is stopped.", "DURATION"
+    ] = None,
+    metrics: Annotated[
+        str | None, "Address for /metrics and /healthz over plain HTTP, with --every.", "HOST:PORT"
+    ] = None,
+) -> CommandResult:
+    """Back up a node to a file.
+
+    The node can keep running. Its keys and configuration are encrypted with a passphrase. A backup never includes the
+    node's safety state, which records what the node has signed. See `acp node restore`.
+
+    With --keep, the command names the file after the node and the time, and then deletes the node's oldest backups of
+    the same kind. With --every, it backs up only a running node, and retries after a failure.
+
+    Examples:
+        acp node backup node-1.backup --node-dir cluster/node-1
+        acp node backup node-1.backup --node-dir cluster/node-1 --data-only
+        acp node backup backups --node-dir cluster/node-1 --every 6h --keep 28 --passphrase-file passphrase
+    """
+    if data_only and keys_only:
+        raise CallerError("--data-only and --keys-only cannot be used together. Omit both for a complete backup.")
+    if data_only:
+        reject_options("a backup with --data-only has no keys to encrypt", passphrase_file=passphrase_file)
+    if every is None:
+        reject_options("a backup without --every exits when it is complete", metrics=metrics)
+    if every is not None and keep is None:
+        raise CallerError("--every needs a limit, or the backups would fill the disk. Add --keep COUNT.")
+    interval_ms = None if every is None else parse_duration_ms(every, "--every")
+    passphrase = None if data_only else _passphrase(passphrase_file, new=True)
+
+    def write(target: Path) -> int:
+        current = passphrase if passphrase_file is None else _passphrase(passphrase_file, new=True)  # It may rotate.
+        return backups.back_up(node_dir, target, current, with_audit_log=not keys_only, may_lock=every is None)
+
+    if keep is None:
+        height = write(file)
+    else:
+        suffix = ".data.backup" if data_only else ".keys.backup" if keys_only else ".backup"
+        series = BackupSeries(file, check_access(node_dir).config.id, suffix, keep)
+        if interval_ms is not None:
+            _run_schedule(series, write, interval_ms, metrics)
+        file, height = series.add(write)
+    warnings = [] if data_only else backups.external_policy_warnings(read_config(node_dir / "config.toml"))
+    contents = (
+        f"the keys and configuration of {node_dir}"
+        if keys_only
+        else f"the audit log of {node_dir} up to height {height}"
+    )
+    advice = (
+        "The backup contains no keys, so it cannot replace a lost host."
+        if data_only
+        else (
+            "To replace a lost host, run 'acp node restore' with this file and its passphrase. Store the two "
+            "separately."
+        )
+    )
+    return CommandResult(
+        {"file": file, "height": height, "data_only": data_only, "warnings": warnings},
+        messages=(f"Saved {contents} to {file}.", *warnings, advice),
+    )
+
+
+def _run_schedule(
+    series: BackupSeries, write: Callable[[Path], int], interval_ms: int, metrics: str | None
+) -> NoReturn:
+    series.prepare()
+    if metrics is not None:
+        from replication.admin.hosts.backup_metrics import start_endpoint
+
+        start_endpoint(metrics, partial(series.seconds_overdue, interval_ms / 1000, time.time()))
+    configure_logging("info", series.voter)
+    with suppress(KeyboardInterrupt), interruptible():
+        series.run(write, interval_ms / 1000)
+    raise typer.Exit
+
+
+def restore(
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="Backup file to restore.")],
+    ctx: typer.Context,
+    node_dir: Annotated[
+        Path | None, typer.Option(envvar="ACP_NODE_DIR", help="Node directory to create or complete.")
+    ] = None,
+    settings_dir: Annotated[
+        Path | None, "Directory to which only the settings file and the policy files are restored.", "DIR"
+    ] = None,
+    passphrase_file: PassphraseOption = None,
+) -> CommandResult:
+    """Restore a node directory or its database from a backup.
+
+    A backup does not contain the messages that the node signed after the backup was created. To avoid signing
+    conflicting messages, the restored node runs as an observer until the other voters readmit it.
+
+    To replace the voter with a new key instead, recover its settings with --settings-dir, and pass them to `acp join`.
+
+    Examples:
+        acp node restore node-1.backup --node-dir /var/lib/acp/node-1
+        acp node restore node-1.backup --settings-dir /etc/acp/node-1
+    """
+    if settings_dir is not None:
+        source = ctx.get_parameter_source("node_dir")
+        is_entered = source is not None and source.name == "COMMANDLINE"
+        reject_options("--settings-dir restores no node directory", node_dir=node_dir if is_entered else None)
+        return _restore_settings(file, settings_dir, passphrase_file)
+    if node_dir is None:
+        raise CallerError("No destination was specified. Use --node-dir DIR, or --settings-dir DIR for a new key.")
+    if all(path.exists() for path in NodeDirectory(node_dir).required):
+        reject_options(f"{node_dir} has its keys, and only the database is restored", passphrase_file=passphrase_file)
+    restored = backups.restore(file, node_dir, lambda: _passphrase(passphrase_file, new=False))
+    cluster = restored.genesis.cluster
+    name = restored.voter_id
+    age_warning = (
+        f"The configuration, TLS certificate and trusted CAs date from {restored.created:%Y-%m-%d %H:%M} UTC. If "
+        "the CA has been rotated since then, run 'acp admin certs trust' and 'acp admin certs renew' before "
+        "you start the node."
+    )
+    return CommandResult(
+        {
+            "cluster_id": cluster,
+            "id": name,
+            "height": restored.height,
+            "created": restored.created.isoformat(),
+            "includes_keys": restored.includes_keys,
+            "address": restored.address,
+            "problems": restored.problems,
+        },
+        messages=(
+            (f"Restored {name} of cluster {cluster} to {node_dir}, with the audit log up to height {restored.height}."),
+            *([age_warning] if restored.includes_keys else []),
+            (
+                f"The other nodes expect this node at {restored.address}. If this host has a different address, "
+                f"update 'listen' in config.toml and propose the change: acp admin voters replace {name} "
+                "--address HOST:PORT"
+            ),
+            *(f"Fix before starting the node: {problem}" for problem in restored.problems),
+            (
+                f"Make sure that no other node is running as {name}, then run: acp node run --node-dir "
+                f"{shell_quote(node_dir)}"
+            ),
+        ),
+    )
+
+
+def _restore_settings(file: Path, directory: Path, passphrase_file: Path | None) -> CommandResult:
+    files = backups.restore_settings(file, directory, lambda: _passphrase(passphrase_file, new=False))
+    settings_file = directory / backups.SETTINGS_FILE
+    token_file = directory / backups.TOKEN_FILE
+    token_hint = f"Make {token_file} readable by the node's user, and replace the token if the host was compromised."
+    return CommandResult(
+        {"settings_file": settings_file, "files": files},
+        messages=(
+            f"Restored {', '.join(path.name for path in files)} to {directory}.",
+            *([token_hint] if token_file in files else []),
+            (
+                "Review the policy, the pinned keys and the addresses, which date from the backup. Then pass this "
+                f"option to acp join or to acp admin enroll install: --settings {shell_quote(settings_file)}"
+            ),
+        ),
+    )
+
+
+def _passphrase(file: Path | None, *, new: bool) -> str:
+    """Read the backup passphrase from a private file, or prompt for it.
+
+    Raises:
+        CallerError: No file was given and stdin is not a terminal.
+    """
+    if file is not None:
+        require_safe_parents(file)
+        passphrase = read_private(file).decode("utf-8-sig", "replace").rstrip("\r\n")
+        if new:
+            require_long_passphrase(passphrase)
+        return passphrase
+    if not sys.stdin.isatty():
+        raise CallerError(
+            ("Cannot prompt for the backup passphrase because stdin is not a terminal. Use --passphrase-file FILE")
+            + (", or exclude the keys with --data-only." if new else ".")
+        )
+    return str(
+        typer.prompt(
+            f"Backup passphrase (at least {MIN_PASSPHRASE_LENGTH} characters)",
+            hide_input=True,
+            confirmation_prompt=new,
+            err=True,
+        )
+    )

@@ -1,0 +1,49 @@
+"""The `acp service issue` command, which runs the issuer."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Annotated
+
+from replication._util.addresses import is_loopback, split_address
+from replication._util.logs import configure_logging
+from replication.admin.enrollment.addresses import wildcard
+from replication.cli.common.signals import until_stopped
+from replication.cli.operations.admin_issuer import IssuerDirOption, open_issuer, parse_lifetime
+from replication.client.config import parse_endpoint
+
+
+def issue(
+    issuer_dir: IssuerDirOption = None,
+    listen: Annotated[
+        str | None, "Address to listen on. Default: all interfaces, at the port of the issuer's address.", "HOST:PORT"
+    ] = None,
+    lifetime: Annotated[
+        str | None, "Lifetime of new TLS certificates. Default: as set by 'acp admin issuer create'.", "DURATION"
+    ] = None,
+    metrics: Annotated[str | None, "Address for /metrics, /livez and /readyz over plain HTTP.", "HOST:PORT"] = None,
+    endpoint: Annotated[
+        list[str] | None,
+        "Address of a node, if the issuer cannot reach the voters that it knows. Can be repeated.",
+        "ID=HOST:PORT",
+    ] = None,
+) -> None:
+    """Run the issuer, which admits hosts with join tokens and renews TLS certificates.
+
+    The issuer serves HTTPS, including /livez and /readyz. While it is down, the cluster keeps working, but no host can
+    join or renew. The `acp admin issuer` commands take effect without a restart.
+
+    Examples:
+        acp service issue --issuer-dir issuer
+        acp service issue --issuer-dir issuer --listen 0.0.0.0:7443 --metrics 127.0.0.1:9102
+    """
+    from replication.issuer.admission import Issuer
+    from replication.issuer.service import IssuerService
+
+    lifetime_ms = None if lifetime is None else parse_lifetime(lifetime)
+    issuer = Issuer(open_issuer(issuer_dir), lifetime_ms, [parse_endpoint(text) for text in endpoint or ()])
+    host, port = split_address(issuer.settings.address)
+    default = issuer.settings.address if is_loopback(host) else f"{wildcard(host)}:{port}"
+    configure_logging("info", "issuer")
+    with suppress(KeyboardInterrupt):
+        until_stopped(IssuerService(issuer).run(listen or default, metrics))

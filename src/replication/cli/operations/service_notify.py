@@ -1,0 +1,84 @@
+"""The `acp service notify` command, which sends notifications about proposals."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Annotated
+
+from replication._util.files import read_private, require_safe_parents
+from replication._util.logs import configure_logging
+from replication._util.systemd import notify_ready
+from replication._util.toml import read_toml
+from replication.cli.common.main import ExitCode
+from replication.cli.common.options import ConnectionOptions, require_extra
+from replication.cli.common.output import CommandResult, note
+from replication.cli.common.signals import until_stopped
+from replication.client import AsyncClient, ClientConfig
+from replication.errors import CallerError
+from replication.ui.notify.messages import NotificationBuilder, NotifySettings
+from replication.ui.notify.notifier import Notifier, create_services
+
+
+def notify(
+    options: ConnectionOptions,
+    config: Annotated[Path | None, "Notification configuration (TOML). Default: notify.toml in --dir."] = None,
+    state: Annotated[Path | None, "File that stores the delivery state. Default: next to the configuration."] = None,
+    test: Annotated[bool, "Send a test notification to every configured URL and exit."] = False,
+) -> CommandResult | None:
+    """Send chat, email or pager notifications about proposals.
+
+    The service sends a notification when a proposal needs a vote and when it is resolved. It needs a viewer
+    certificate. It covers every missing vote, or with --node only the vote of that node.
+
+    The configuration file lists Apprise URLs, such as `urls = ["slack://...", "mailto://..."]`. This command requires
+    the notify extra.
+
+    Examples:
+        acp service notify --dir viewer --config notify.toml
+        acp service notify --config notify.toml --test
+    """
+    require_extra("notify", "apprise")
+    if config is None:
+        if options.directory is None:
+            raise CallerError(
+                "No notification configuration was specified. Use --config FILE, or --dir with a directory that "
+                "contains notify.toml."
+            )
+        config = options.directory / "notify.toml"
+    require_safe_parents(config)
+    settings = read_toml(read_private(config), NotifySettings, str(config))  # URLs contain passwords
+    configure_logging("info", "notify")
+    if test:
+        return asyncio.run(_send_test(settings))
+    client_config = options.viewer_config("notifier")
+    builder = NotificationBuilder(settings, options.node or "")
+    try:
+        until_stopped(_notify(client_config, builder, state or config.with_suffix(".state")))
+    except KeyboardInterrupt:
+        note("Stopped.")
+    return None
+
+
+async def _send_test(settings: NotifySettings) -> CommandResult:
+    services = create_services(settings)
+    message = {
+        "title": "Test notification from Agent Consensus",
+        "body": "This channel will receive notifications about proposals that need a vote.",
+    }
+    delivered = await asyncio.gather(*(service.send(**message) for service in services))
+    results = {service.name: is_delivered for service, is_delivered in zip(services, delivered, strict=True)}
+    lines = [
+        f"{name}: {'sent' if is_sent else 'FAILED. Check the URL and the network connection'}"
+        for name, is_sent in results.items()
+    ]
+    return CommandResult(results, *lines, code=ExitCode.OK if all(delivered) else ExitCode.UNAVAILABLE)
+
+
+async def _notify(config: ClientConfig, builder: NotificationBuilder, state: Path) -> None:
+    services = create_services(builder.settings)
+    async with AsyncClient(config) as client:
+        scope = f"the vote of {builder.voter}" if builder.voter else "every vote"
+        note(f"Sending notifications about {scope} to {', '.join(service.name for service in services)}.")
+        notify_ready()
+        await Notifier(client, builder, services, state).run()

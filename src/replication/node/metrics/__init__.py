@@ -1,0 +1,1 @@
+"""A node's Prometheus metrics and health endpoints."""

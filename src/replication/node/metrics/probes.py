@@ -1,0 +1,105 @@
+"""The parts of a node's health checks that depend on its process: startup, shutdown, and binding the HTTP ports.
+
+Liveness means that a restart would not help. It holds from the moment the configuration is read, however long the node
+waits for its database, a model or the issuer. Readiness means that the next voter may be stopped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import threading
+import time
+from collections.abc import Mapping
+from concurrent.futures import Future
+from contextlib import suppress
+from http import HTTPStatus
+from typing import Final, Self
+
+from replication._util.listener import HttpResponse, Listener, ListenError, SingleRequestProtocol, listen_at
+from replication.node.metrics.exporter import MAX_CONNECTIONS, health_response
+
+STARTING: Final = "the node is starting"
+
+BIND_RETRY_SECONDS: Final = 1.0
+BIND_WARNING_SECONDS: Final = 60.0
+
+_log = logging.getLogger(__name__)
+
+
+def try_listen(address: str, setting: str) -> socket.socket | None:
+    """Return a listening socket, or None if the host does not have the address yet.
+
+    Raises:
+        ListenError: The address cannot be bound for another reason.
+    """
+    try:
+        return listen_at(address, setting)
+    except ListenError as error:
+        if not error.is_address_missing:
+            raise
+    return None
+
+
+async def listen_when_up(address: str, setting: str) -> socket.socket:
+    """Return a listening socket as soon as the address can be bound. The node keeps voting meanwhile."""
+    next_warning = 0.0
+    while True:
+        try:
+            return await asyncio.to_thread(listen_at, address, setting)  # Resolving a name can block.
+        except ListenError as error:
+            if time.monotonic() >= next_warning:
+                _log.warning("%s Retrying every %g s.", error, BIND_RETRY_SECONDS)
+                next_warning = time.monotonic() + BIND_WARNING_SECONDS
+        await asyncio.sleep(BIND_RETRY_SECONDS)
+
+
+class StartupProbes:
+    """A thread that answers the HTTP health checks until the node's event loop takes over.
+
+    Args:
+        address: The value of `monitoring.listen`. Nothing is served if it is empty or cannot be bound.
+    """
+
+    def __init__(self, address: str) -> None:
+        self._address = address
+        self._stopped = Future[None]()
+        self._socket: socket.socket | None = None
+        self._thread = threading.Thread(target=lambda: asyncio.run(self._serve()), name="probes", daemon=True)
+
+    def __enter__(self) -> Self:
+        if self._address:
+            with suppress(ListenError):  # The node reports the error, unless its directory is in use.
+                self._socket = listen_at(self._address, "monitoring.listen")
+                self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if (listening_socket := self.hand_over()) is not None:
+            listening_socket.close()
+
+    def hand_over(self) -> socket.socket | None:
+        """Stop answering, and return the socket, which keeps queueing connections. The caller must close it."""
+        listening_socket = self._socket
+        self._socket = None
+        if listening_socket is not None:
+            self._stopped.set_result(None)
+            self._thread.join()
+        return listening_socket
+
+    async def _serve(self) -> None:
+        if (listening_socket := self._socket) is None:
+            return
+        listener = Listener(lambda _: SingleRequestProtocol(_respond), MAX_CONNECTIONS)
+        serving = asyncio.create_task(listener.serve(listening_socket))
+        await asyncio.wrap_future(self._stopped)
+        serving.cancel()
+        await asyncio.wait([serving])
+        listener.close_connections()
+
+
+async def _respond(_method: str, path: str, _headers: Mapping[str, str]) -> HttpResponse:
+    if path == "/metrics":
+        return HTTPStatus.SERVICE_UNAVAILABLE, {"Content-Type": "text/plain"}, f"{STARTING}\n".encode()
+    return health_response(path, lambda: STARTING)

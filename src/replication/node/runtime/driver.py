@@ -1,0 +1,603 @@
+"""The asyncio loop that performs all I/O for a node's state machine, `Core`.
+
+Every state change passes through its single task.
+
+Each turn feeds new inputs to the core, starts policy evaluations, and then performs the core's output: the messages
+that need no write, one transaction, the remaining messages, and the replies to clients. Under load, a turn processes
+many inputs with one fsync. When the node is idle, nothing is delayed for batching.
+
+Writes run on the event loop's thread at low load, and in a worker thread at high load so that the loop keeps receiving.
+Nothing else accesses the core or the store during a write, so reads wait for it (`Driver.read`).
+
+A storage error or a violated invariant stops the driver immediately (`Driver.fatal`). The driver then sends no more
+messages or replies, and the process must exit. Invalid peer messages are only dropped and counted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Final, TypeVar, cast
+
+from msgspec import Raw
+
+from replication._util.ratelimit import RateLimiter
+from replication.consensus.approval import GOVERNANCE
+from replication.consensus.holds import RELEASE
+from replication.errors import PeerError, ReplicationError
+from replication.ledger.results import Outcome
+from replication.node.core import Core, Fetch, Ready, UnhandledMessageError
+from replication.node.core.permit_evaluator import call_input
+from replication.node.runtime.counters import Totals
+from replication.node.runtime.peers import PeerConnections
+from replication.node.runtime.policy_queue import PolicyQueue
+from replication.node.runtime.quotas import AsyncInbox, ReadScheduler
+from replication.node.setup.active_policy import ActivePolicy
+from replication.policy.engine import Evaluation, PolicyInput, PolicyResult, released_hold, tool_patterns
+from replication.schema.epochs import Epoch
+from replication.schema.permits import proposed_request
+from replication.schema.records import Block, Commit, Proposal, QuorumCertificate
+from replication.storage.database import Store
+from replication.storage.status_list_files import status_list_version
+
+T = TypeVar("T")
+
+TURN_NS: Final = 5_000_000
+"""The time that one turn may spend processing messages before it writes and sends. This bounds the delay of replies."""
+
+BUSY_MESSAGES: Final = 32
+"""The number of messages in a turn at which the write moves to the worker thread. The handoff costs 0.1 ms."""
+
+NO_QUORUM_SECONDS: Final = 3.0
+"""The time that a request waits before it fails because no quorum is reachable."""
+
+QUORUM_CHECK_SECONDS: Final = 0.5
+"""The interval between further quorum checks for a request that is still waiting."""
+
+SHORT_READ_SECONDS: Final = 0.001
+"""The CPU time above which a slice of reads is followed by a pause while commands are pending."""
+READ_PAUSE_FACTOR: Final = 3
+"""The length of the pause after a long read, as a multiple of its duration. Reads get at most a quarter of the time."""
+
+WARNING_INTERVAL_SECONDS: Final = 5.0
+"""The minimum interval between log lines about one peer's invalid messages."""
+
+_log = logging.getLogger(__name__)
+
+
+class NoQuorumError(ReplicationError, reason="NO_QUORUM_OF_NODES"):
+    """The node cannot reach enough other nodes to commit a request, or its data may be out of date.
+
+    Run `acp doctor`, and restore the unreachable nodes or the network. The request may still be committed later. To get
+    its result, retry with the same request ID.
+    """
+
+
+class NodeStoppingError(ReplicationError, reason="SHUTTING_DOWN"):
+    """The node shut down before the result of the request was known.
+
+    The request may still be committed. Retry on another node with the same request ID.
+    """
+
+
+class Driver:
+    """The component that runs a node's state machine and performs its disk and network I/O.
+
+    Args:
+        core: The state machine.
+        store: The node's database.
+        connections: The outgoing connections to peers.
+        policy: The policy that evaluates proposals.
+        epoch_changed: A function that is called after a new epoch has begun.
+
+    Attributes:
+        fatal: A future that fails with the error that stopped the driver, and otherwise never completes. The server
+            awaits it and exits.
+        clock: A function that returns the current time in milliseconds.
+        audit_size: The number of audit entries that are durable on this node.
+        on_hold: A function that receives the target of each quarantine or termination once it is durable.
+    """
+
+    def __init__(
+        self,
+        core: Core,
+        store: Store,
+        connections: PeerConnections,
+        policy: ActivePolicy | None = None,
+        *,
+        epoch_changed: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self.core = core
+        self.counters = Totals()
+        self.fatal: asyncio.Future[None] = self._loop.create_future()
+        self.clock = NodeClock()
+        self.audit_size = core.application.state.size
+        self.on_hold: Callable[[str], None] = lambda _: None
+        self.inbox = AsyncInbox()
+        self.invalid_messages: Counter[str] = Counter()
+        """The number of invalid messages received from each peer."""
+        self._store = store
+        self._connections = connections
+        self._policy = None if policy is None else self._queue_for(policy)
+        self._evaluates_governance = policy is not None and policy.settings.evaluates_governance
+        self._epoch_changed = epoch_changed
+        self._calls: deque[Callable[[int], None]] = deque()
+        self._readers = ReadScheduler()
+        self._pending_futures: set[asyncio.Future[Any]] = set()
+        """The futures that callers are awaiting, which fail when the driver stops."""
+        self._audit_log_grew = asyncio.Event()
+        self.status_list_changed = asyncio.Event()
+        """An event that is set, and then replaced, whenever the status list has a new head."""
+        self._list_version: object = None
+        self._pages: deque[tuple[Fetch, Sequence[tuple[Block, QuorumCertificate]], int]] = deque()
+        """Fetched pages that the core has not consumed yet, as tuples of request, blocks and the peer's reported
+        height.
+        """
+        self._fetches: set[asyncio.Task[None]] = set()
+        self._worker = ThreadPoolExecutor(1, "store")
+        self._input = asyncio.Event()
+        """An event that is set when the driver has new input to process."""
+        self._task: asyncio.Task[None] | None = None
+        self._warning_limiter = RateLimiter(1 / WARNING_INTERVAL_SECONDS, 1)
+        self._is_writing = False
+        self._is_stopping = False
+        self._is_reading = False
+
+    # --------------------------------------------------------------------------------------------------- start and stop
+
+    async def start(self) -> None:
+        """Resume from the stored state and start the driver's task."""
+        self.core.start(self.clock())
+        self._task = self._loop.create_task(self._run())
+
+    async def stop(self) -> None:
+        """Stop the driver after its current loop iteration.
+
+        All pending requests fail with `NodeStoppingError`, and the driver's tasks end.
+        """
+        self._is_stopping = True
+        self._input.set()
+        for fetch in self._fetches:
+            fetch.cancel()
+        if self._task is not None:
+            await asyncio.wait({self._task})
+        self._close()
+        self._worker.shutdown(wait=True)
+
+    # --------------------------------------------------------------------------------------------------------- requests
+
+    async def ask(
+        self, request: Callable[[asyncio.Future[Outcome], int], None], *, needs_quorum: bool = True
+    ) -> Outcome:
+        """Submit a client request to the state machine, and wait for the outcome.
+
+        The driver calls `request(ticket, now_ms)` in its next loop iteration. The outcome is returned once it is
+        durable or final.
+
+        Canceling the call does not withdraw the request.
+
+        Args:
+            request: A function that passes the request to the core.
+            needs_quorum: Whether to fail if no quorum is reachable. Pass False to wait for votes rather than for a
+                block.
+
+        Raises:
+            NoQuorumError: No commit quorum is reachable.
+            NodeStoppingError: The node is shutting down.
+            ReplicationError: The core rejected the request, for example because the node is not signing.
+        """
+        ticket: asyncio.Future[Outcome] = self._loop.create_future()
+        self._calls.append(lambda now_ms: request(ticket, now_ms))
+        self._input.set()
+        quorum_timer = (
+            self._loop.call_later(NO_QUORUM_SECONDS, self._fail_without_quorum, ticket) if needs_quorum else None
+        )
+        try:
+            return await self._await_result(ticket)
+        finally:
+            if quorum_timer is not None:
+                quorum_timer.cancel()
+
+    def _fail_without_quorum(self, ticket: asyncio.Future[Outcome]) -> None:
+        """Fail a pending request if no quorum is reachable, and otherwise schedule another check."""
+        core = self.core
+        now_ms = self.clock()
+        if ticket.done():
+            return
+        if core.can_decide(now_ms):
+            self._loop.call_later(QUORUM_CHECK_SECONDS, self._fail_without_quorum, ticket)
+            return
+        ticket.set_exception(
+            NoQuorumError(
+                f"{core.voter} can reach only {len(core.in_contact(now_ms))} of the "
+                f"{core.application.epoch.n - 1} other nodes, which is not a quorum. The request may still be "
+                "committed when the nodes return. Retry with the same request ID to get its result."
+            )
+        )
+
+    async def change_policy(self, policy: ActivePolicy, activate: Callable[[], None]) -> None:
+        """Switch the state machine to a new policy, and call `activate` in the same step.
+
+        Raises:
+            NodeStoppingError: The node is shutting down.
+        """
+        changed: asyncio.Future[None] = self._loop.create_future()
+
+        def change(now_ms: int) -> None:
+            if changed.done():  # The node is stopping.
+                return
+            core = self.core
+            self._policy = self._queue_for(policy)
+            self._evaluates_governance = policy.settings.evaluates_governance
+            core.change_policy(has_policy=self._policy is not None, approver_policy=policy.approvers)
+            core.quarantine.configure(policy.quarantine, core.application.state, now_ms)
+            activate()
+            changed.set_result(None)
+
+        # Otherwise a result of the old policy could arrive after the change, and pass for a result of the new policy.
+        if self._policy is not None:
+            self._policy.close()
+            self._policy = None
+        self._calls.append(change)
+        self._input.set()
+        await self._await_result(changed)
+
+    def _queue_for(self, policy: ActivePolicy) -> PolicyQueue[str] | None:
+        if policy.proposal_worker is None:
+            return None
+        is_wanted = self.core.local_voter.awaits_policy
+        return PolicyQueue([policy.proposal_worker], is_wanted, self._on_evaluation, errors=policy.errors)
+
+    @property
+    def policy_cpu_seconds(self) -> float:
+        """The CPU time that the policy process has used."""
+        return 0.0 if self._policy is None else self._policy.cpu_seconds
+
+    async def read(self, function: Callable[[Store], T]) -> T:
+        """Run a short read of the database or the state machine, and return the result.
+
+        The read runs between writes, so it sees only durable data.
+
+        Keep each read to a few milliseconds, and split longer reads into pages.
+        """
+        future = self._readers.add(function)
+        self._read_soon()
+        return await self._await_result(future)
+
+    async def wait_beyond(self, audit_size: int) -> None:
+        """Wait until the audit log has more than `audit_size` entries.
+
+        Nothing is queued per waiter, so a slow waiter uses no extra memory.
+
+        Raises:
+            NodeStoppingError: The node is shutting down.
+        """
+        while self.audit_size <= audit_size:
+            if self._is_stopping:
+                raise _stopping_error()
+            await self._audit_log_grew.wait()
+
+    async def _await_result(self, future: asyncio.Future[T]) -> T:
+        """Await a future, or raise `NodeStoppingError` if the driver stops first."""
+        if self._is_stopping:
+            raise _stopping_error()
+        self._pending_futures.add(future)
+        try:
+            return await future
+        finally:
+            self._pending_futures.discard(future)
+
+    def _read_soon(self) -> None:
+        """Schedule the queued database reads to run on the event loop.
+
+        Reads are skipped during a write, and rescheduled when the write ends.
+        """
+        if not self._is_reading:
+            self._is_reading = True
+            self._loop.call_soon(self._serve_readers)
+
+    def _serve_readers(self) -> None:
+        self._is_reading = False
+        if self._is_writing or self._is_stopping:
+            return
+        started = time.thread_time()  # CPU time, so that preemption is not charged to readers
+        more = self._readers.serve(self._store)
+        spent = time.thread_time() - started
+        if spent > SHORT_READ_SECONDS and self.core.replica.pending_count:
+            self._is_reading = True
+            self._loop.call_later(READ_PAUSE_FACTOR * spent, self._serve_readers)
+        elif more:
+            self._read_soon()
+
+    # ------------------------------------------------------------------------------------------------------------ peers
+
+    async def receive(self, sender: str, raw: bytes) -> None:
+        """Queue a message from an authenticated peer. Waits while the sender's queue is full (back-pressure)."""
+        await self.inbox.put(sender, raw)
+        self._input.set()
+
+    def _count_invalid(self, sender: str, error: ReplicationError) -> None:
+        """Count an invalid peer message, and log it subject to a rate limit."""
+        self.invalid_messages[sender] += 1
+        if self._warning_limiter.try_acquire(sender, time.monotonic()):
+            _log.warning(
+                "dropped invalid message from %s (%d in total): %s: %s",
+                sender,
+                self.invalid_messages[sender],
+                error.reason,
+                error,
+                exc_info=error if isinstance(error, UnhandledMessageError) else None,
+            )
+
+    def peer_connected(self, peer: str) -> None:
+        """Notify the core that the connection to a peer is open."""
+        self._calls.append(lambda now_ms: self.core.connected(peer, now_ms))
+        self._input.set()
+
+    def peer_unverified(self, source: str, height: int) -> None:
+        """Notify the core that an unverified peer, which claims to have `height` blocks, serves them as `source`."""
+        self._calls.append(lambda _: self.core.unverified(source, height))
+        self._input.set()
+
+    async def newest_commit(self) -> QuorumCertificate[Commit] | None:
+        """Return the commit certificate of the last block, or None at genesis or while the node stops."""
+        try:
+            return await self.read(lambda _: self.core.replica.certificate)
+        except NodeStoppingError:
+            return None
+
+    @property
+    def height(self) -> int:
+        """The height of the last committed block."""
+        return self.core.replica.height
+
+    def wake(self) -> None:
+        """Start a turn, because the state machine may have new work that did not arrive through the driver."""
+        self._input.set()
+
+    def peer_disconnected(self, peer: str) -> None:
+        """Notify the core that the connection to a peer is closed."""
+        # Queued, so that it cannot overtake the notification of the connection.
+        self._calls.append(lambda _: self.core.disconnected(peer))
+
+    # --------------------------------------------------------------------------------------------------------- the task
+
+    async def _run(self) -> None:
+        try:
+            while not self._is_stopping:
+                await self._wait_for_input()
+                messages = self._feed(self.clock())
+                await self._execute(self.core.ready(self.clock()), is_busy=messages >= BUSY_MESSAGES)
+        except Exception as error:
+            self._fail(error)
+
+    async def _wait_for_input(self) -> None:
+        """Wait for new input or the next timer, and yield to the event loop at least once."""
+        now_ms = self.clock()
+        due_ms = min(self.core.due_ms(now_ms), self.inbox.due_ms(now_ms))
+        if self._calls or self._pages or due_ms <= now_ms:
+            await asyncio.sleep(0)
+            return
+        self._input.clear()
+        timer = self._loop.call_later((due_ms - now_ms) / 1000, self._input.set)
+        await self._input.wait()
+        timer.cancel()
+
+    def _feed(self, now_ms: int) -> int:
+        """Pass queued inputs to the state machine, and return the number of peer messages processed.
+
+        This method stops when `Core.is_full` is true, or after it has spent `TURN_NS` on peer messages.
+        """
+        core = self.core
+        messages = 0
+        self._feed_pages(now_ms)
+        for _ in range(len(self._calls)):
+            if core.is_full:
+                return messages
+            self._calls.popleft()(now_ms)
+        until_ns = time.perf_counter_ns() + TURN_NS
+        while not core.is_full and time.perf_counter_ns() < until_ns:
+            item = self.inbox.take(now_ms)
+            if item is None:
+                break
+            messages += 1
+            self._process_message(*item, now_ms)
+        self.counters.messages += messages
+        if not core.is_full:
+            self._request_policy_votes()
+        return messages
+
+    def _process_message(self, sender: str, raw: bytes, now_ms: int) -> None:
+        """Pass one peer message to the state machine, and count the time spent against the sender's limit."""
+        # Measure CPU time, so that an honest voter is not paused because this host stalled.
+        started_ns = time.thread_time_ns()
+        authors = list[str]()
+        is_invalid = False
+        try:
+            authors = self.core.receive_bytes(sender, raw, now_ms)
+        except PeerError as error:
+            is_invalid = True
+            self._count_invalid(sender, error)
+        cost_ms = (time.thread_time_ns() - started_ns) / 1_000_000
+        if authors:
+            self.inbox.charge_authors(authors, cost_ms)
+        else:
+            self.inbox.charge(sender, raw, cost_ms, now_ms, is_invalid=is_invalid)
+
+    def _request_policy_votes(self) -> None:
+        for proposal, evidence in self.core.take_policy_requests():
+            # The issuer can create an operator, so a broad rule would otherwise let the issuer replace the voters.
+            if proposal.action == GOVERNANCE and not self._evaluates_governance:
+                self._on_policy_result(proposal.digest, None)
+            elif self._policy is not None:
+                self._policy.ask(proposal.digest, self._policy_input(proposal, evidence))
+
+    def _policy_input(self, proposal: Proposal, evidence: bytes) -> PolicyInput:
+        """Return the input that the policy evaluates for a proposal."""
+        if proposal.call is not None:  # This voter has no verdict on the call, typically because it has restarted.
+            return call_input(proposed_request(proposal, evidence, self.core.genesis.cluster), self.core.voter, 0)
+        # A release gets no early votes. It is committed, so no hold can be added to those that it would end (§17.6).
+        holds = self.core.application.state.holds_on(proposal.target) if proposal.action == RELEASE else []
+        return PolicyInput(
+            proposer=proposal.proposer,
+            action=proposal.action,
+            target=proposal.target,
+            evidence=cast("dict[str, Any]", Raw(evidence)),  # Passed on as unparsed JSON.
+            critical=self.core.application.epoch.voting.is_critical(proposal.action, proposal.target),
+            window_ms=proposal.window_ms,
+            expiry_ms=proposal.expiry_ms,
+            created_ms=proposal.created_ms,
+            voter=self.core.voter,
+            released_holds=[
+                released_hold(hold.proposal_id, hold.action, hold.pending, hold.restriction)
+                for hold in holds
+                if hold.is_ended_by(proposal)
+            ],
+            restriction=tool_patterns(proposal.restriction),
+        )
+
+    def _on_evaluation(self, digest: str, evaluation: Evaluation) -> None:
+        self._on_policy_result(digest, evaluation.result)
+
+    def _on_policy_result(self, digest: str, choice: PolicyResult | None) -> None:
+        """Queue the result of a policy evaluation as an input for the state machine.
+
+        A result of None leaves the vote to an approver.
+        """
+        if choice is None:
+            self._calls.append(lambda _: self.core.policy_deferred(digest))
+            self._input.set()
+            return
+        self.counters.cast[choice.value.value] += 1
+        self._calls.append(lambda now_ms: self.core.policy_voted(digest, choice.value, choice.reason, now_ms))
+        self._input.set()
+
+    async def _execute(self, ready: Ready, *, is_busy: bool) -> None:
+        """Perform the I/O that the state machine has requested.
+
+        Messages that depend on no unwritten state are sent first. The driver then writes to disk, sends the remaining
+        messages, and replies to clients.
+        """
+        for send in ready.send_before_write:
+            self._connections.send(send.to, send.message)
+        if ready.write:
+            self._is_writing = True
+            started = time.perf_counter()
+            if is_busy:
+                await self._loop.run_in_executor(self._worker, self._store.write, ready.write)
+            else:
+                self._store.write(ready.write)
+            self._is_writing = False
+            self.counters.fsyncs += ready.write.needs_sync
+            self.counters.write_duration.observe(time.perf_counter() - started)
+        self.core.written(ready, self.clock())
+        for send in ready.send:
+            self._connections.send(send.to, send.message)
+        for committed in ready.write.committed:
+            self.counters.committed(committed.execution, self.core.voter)
+            for target in committed.execution.state.block.effects.held:
+                self.on_hold(target)
+            self.audit_size = committed.execution.size
+            self._audit_log_grew.set()
+            self._audit_log_grew.clear()
+            if committed.execution.state.epoch is not committed.execution.base.epoch:
+                self._forget_retired_keys(committed.execution.base.epoch, committed.execution.state.epoch)
+                self._epoch_changed()
+        if (version := status_list_version(self._store.state, self.core.replica.fresh)) != self._list_version:
+            self.status_list_changed.set()
+            self._list_version = version
+            self.status_list_changed = asyncio.Event()
+        for ticket, reply in ready.replies:
+            if not ticket.done():
+                if isinstance(reply, Outcome):
+                    ticket.set_result(reply)
+                else:
+                    ticket.set_exception(reply)
+        for fetch in ready.fetches:
+            task = self._loop.create_task(self._fetch_page(fetch))
+            self._fetches.add(task)
+            task.add_done_callback(self._fetches.discard)
+        self._read_soon()
+
+    def _forget_retired_keys(self, before: Epoch, after: Epoch) -> None:
+        """Drop the waiting messages of each retired key, which would be attributed to the voter's next key."""
+        for voter in (*before.voters, *before.pending_voters):
+            if after.node_key(voter.id) != voter.public_key:
+                self.inbox.forget(voter.id)
+                self.invalid_messages.pop(voter.id, None)
+
+    # ------------------------------------------------------------------------------------------------------ catching up
+
+    async def _fetch_page(self, fetch: Fetch) -> None:
+        """Request a page of blocks from a peer. A timeout or an error counts as an empty page."""
+        try:
+            async with asyncio.timeout(fetch.timeout_ms / 1000):
+                self._pages.append((fetch, *await self._connections.fetch_blocks(fetch.peer, fetch.height)))
+        except (TimeoutError, PeerError) as error:
+            _log.debug("failed to fetch blocks from %s: %s", fetch.peer, error)
+            self._pages.append((fetch, (), 0))
+        self._input.set()
+
+    def _feed_pages(self, now_ms: int) -> None:
+        while self._pages and not self.core.is_full:
+            fetch, blocks, height = self._pages.popleft()
+            try:
+                taken = self.core.fetched(fetch, blocks, height, now_ms)
+            except PeerError as error:
+                _log.warning("rejected a fetched block: %s", error)
+                continue
+            if taken < len(blocks):
+                self._pages.append((fetch, blocks[taken:], height))
+
+    # --------------------------------------------------------------------------------------------- failure and shutdown
+
+    def _fail(self, error: BaseException) -> None:
+        """Stop the driver permanently after a fatal error.
+
+        No message or reply that depends on unwritten state is sent.
+        """
+        # The text of an unexpected exception can quote the arguments of a tool call.
+        text = f"{type(error).__name__}: {error}" if isinstance(error, ReplicationError) else type(error).__name__
+        _log.critical("fatal error, stopping the node: %s", text, exc_info=error)
+        if not self.fatal.done():
+            self.fatal.set_exception(error)
+        self._close()
+
+    def _close(self) -> None:
+        self._is_stopping = True
+        self._audit_log_grew.set()
+        self.status_list_changed.set()
+        if self._policy is not None:
+            self._policy.close()
+        for future in self._pending_futures:
+            if not future.done():
+                future.set_exception(_stopping_error())
+
+
+def _stopping_error() -> NodeStoppingError:
+    return NodeStoppingError("The node is shutting down. Retry on another node with the same request ID.")
+
+
+class NodeClock:
+    """A wall clock, in milliseconds since the Unix epoch, that never goes backward.
+
+    Block time must stay close to real time, but setting the host clock back would freeze all timers. While the host
+    clock is behind, this clock advances at half speed until the host clock catches up.
+    """
+
+    def __init__(self) -> None:
+        self._now_ns = time.time_ns()
+        self._read_ns = time.monotonic_ns()
+
+    def __call__(self) -> int:
+        """Return the current time in milliseconds since the Unix epoch."""
+        monotonic_ns = time.monotonic_ns()
+        elapsed = monotonic_ns - self._read_ns
+        self._read_ns = monotonic_ns
+        self._now_ns = max(time.time_ns(), self._now_ns + elapsed // 2)
+        return self._now_ns // 1_000_000

@@ -1,0 +1,460 @@
+"""Outgoing connections to the other nodes, each with one stream and a bounded send queue.
+
+A broken stream is reopened with exponential backoff. Queued messages are sent in one write, and a broadcast is encoded
+once. A full queue drops its oldest message, which is safe because the protocol retransmits. The queue of a disconnected
+peer is kept short, because its contents become stale.
+
+A stream carries messages only after both nodes have proved the keys that the other node's epoch lists. Otherwise the
+peer is *unverified*: one of the nodes has missed an epoch change, or the peer is an impostor. The nodes then exchange
+only data that verifies itself, under a name that no voter has. The receiving side is `rpc.peer_service`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections import deque
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final, Protocol
+
+import grpc
+from google.protobuf.message import DecodeError
+
+from replication._util.codec import TaggedStruct, decode, encode
+from replication.api.channels import channel_options
+from replication.api.key_proofs import (
+    CHALLENGE_KEY,
+    HELLO_KEY,
+    SIGNATURE_KEY,
+    metadata_value,
+    new_challenge,
+    response_input,
+)
+from replication.crypto.keys import verify
+from replication.errors import PeerError
+from replication.node.setup.voter_keys import VoterKeys
+from replication.ordering.messages import MESSAGES, PROOF_BYTES, Message
+from replication.schema.records import Block, Commit, QuorumCertificate
+from replication.v1 import peer_pb2
+
+MAX_BATCH_BYTES: Final = 1024 * 1024
+"""The size limit of one write to a peer, unless a single message is larger. Large writes delay later messages."""
+
+FETCH_BYTES: Final = 2 * 1024 * 1024
+"""The size limit of a page of blocks, unless a single block is larger."""
+
+FETCH_SECONDS: Final = 5.0
+"""The deadline for fetching one page of blocks."""
+
+HEIGHT_KEY: Final = "acp-height-bin"
+"""The key of the response metadata in which a node claims its block height, as a big-endian integer."""
+
+HEIGHT_BYTES: Final = 8
+
+UNVERIFIED: Final = " (unverified)"
+"""The suffix of the name under which an unverified peer serves blocks. No voter ID contains a space."""
+
+HELLO_SECONDS: Final = 3.0
+"""The time limit for a peer to accept a new stream."""
+
+INITIAL_BACKOFF_SECONDS: Final = 0.05
+MAX_BACKOFF_SECONDS: Final = 1.0
+"""The longest delay before a stream is reopened. The delay starts at `INITIAL_BACKOFF_SECONDS` and doubles."""
+
+EXCHANGE_PATH: Final = "/replication.v1.PeerService/Exchange"
+FETCH_BLOCKS_PATH: Final = "/replication.v1.PeerService/FetchBlocks"
+
+_log = logging.getLogger(__name__)
+
+
+class PeerUnreachableError(PeerError, reason="PEER_UNREACHABLE"):
+    """A peer did not respond to a request for blocks.
+
+    The node retries with other peers automatically. If the error persists, check that the peer is running and
+    reachable.
+    """
+
+
+CONNECTED_QUEUE_BYTES: Final = 8 * 1024 * 1024
+"""The send queue limit for a connected peer, which holds a few full blocks or 4,000 small messages."""
+
+DISCONNECTED_QUEUE_BYTES: Final = 512 * 1024
+"""The send queue limit for a disconnected peer, which holds the messages that are sent during a reconnect."""
+
+MESSAGE_OVERHEAD_BYTES: Final = 2 * 1024
+"""The overhead that each queued message adds to the size of a send queue."""
+
+
+class SendQueue:
+    """The encoded messages that are waiting to be sent to one peer. `dropped` counts those discarded on overflow."""
+
+    __slots__ = ("_frames", "_limit", "_size", "dropped", "filled")
+
+    def __init__(self) -> None:
+        self._frames: deque[bytes] = deque()
+        self._size = 0
+        self._limit = DISCONNECTED_QUEUE_BYTES
+        self.dropped = 0
+        self.filled = asyncio.Event()
+
+    def __len__(self) -> int:
+        return len(self._frames)
+
+    def put(self, frame: bytes) -> None:
+        """Append a message, and drop the oldest messages if the queue overflows."""
+        self._frames.append(frame)
+        self._size += len(frame)
+        self._trim()
+        self.filled.set()
+
+    def limit(self, size_bytes: int) -> None:
+        """Set the queue's size limit."""
+        self._limit = size_bytes
+        self._trim()
+
+    def take(self, size_bytes: int) -> bytes:
+        """Remove the oldest messages from the queue, and return them as one encoded `Envelope`.
+
+        The messages total at most `size_bytes`, except that the first message is always included.
+        """
+        taken = [self._frames.popleft()]
+        size = len(taken[0])
+        while self._frames and size + len(self._frames[0]) <= size_bytes:
+            size += len(self._frames[0])
+            taken.append(self._frames.popleft())
+        self._size -= size
+        if not self._frames:
+            self.filled.clear()
+        return taken[0] if len(taken) == 1 else b"".join(taken)
+
+    def _trim(self) -> None:
+        """Drop the oldest messages until the queue is within its limit. The newest message is always kept."""
+        while len(self._frames) > 1 and self._size + len(self._frames) * MESSAGE_OVERHEAD_BYTES > self._limit:
+            self._size -= len(self._frames.popleft())
+            self.dropped += 1
+
+
+def frame_of(message: TaggedStruct) -> bytes:
+    """Encode one peer message as a protobuf `Envelope`.
+
+    Concatenated frames are a valid Envelope, so batching needs no re-encoding.
+    """
+    return peer_pb2.Envelope(messages=[encode(message)]).SerializeToString()
+
+
+def fetching(channel: Any) -> Any:
+    """Return the gRPC stub for the FetchBlocks method on a channel."""
+    return channel.unary_unary(
+        FETCH_BLOCKS_PATH,
+        request_serializer=peer_pb2.FetchBlocksRequest.SerializeToString,
+        response_deserializer=peer_pb2.BlockPage.FromString,
+    )
+
+
+def read_page(page: peer_pb2.BlockPage | None, from_height: int) -> list[tuple[Block, QuorumCertificate]]:
+    """Decode a page of blocks, and check that they are the requested blocks.
+
+    The height check matters because the replica skips known heights without validation. A peer could otherwise make
+    this node decode thousands of blocks at no cost to itself.
+
+    Args:
+        page: The response, or None if gRPC could not parse it.
+        from_height: The height of the first requested block.
+
+    Raises:
+        PeerError: The page is malformed, or a block is too large or has the wrong height.
+    """
+    if page is None:
+        raise PeerError("The peer's response is not a page of blocks")
+    blocks = []
+    for height, item in enumerate(page.blocks, from_height):
+        if len(item.block) > MESSAGES[Block].max_bytes or len(item.certificate) > PROOF_BYTES:
+            raise PeerError(f"Fetched block {height} or its commit certificate is too large")
+        block = decode(item.block, Block)
+        if block.height != height:
+            raise PeerError(f"The peer returned block {block.height} instead of block {height}")
+        blocks.append((block, decode(item.certificate, QuorumCertificate)))
+    return blocks
+
+
+class PeerListener(Protocol):
+    """The interface that is notified when a peer connects or disconnects.
+
+    The node's driver implements this interface.
+    """
+
+    def peer_connected(self, peer: str) -> None: ...
+    def peer_unverified(self, source: str, height: int) -> None: ...
+    def peer_disconnected(self, peer: str) -> None: ...
+    async def newest_commit(self) -> QuorumCertificate[Commit] | None: ...
+
+
+@dataclass(frozen=True, slots=True)
+class PeerCredentials:
+    """The credentials for outgoing connections, and the TLS certificate that they present, in PEM format."""
+
+    channel: grpc.ChannelCredentials
+    certificate: bytes
+
+
+class PeerConnections:
+    """A node's outgoing connections to all of its peers.
+
+    `driver` is notified when a stream opens or closes, and must be set before `set_peers` is called.
+    """
+
+    driver: PeerListener
+
+    def __init__(self, keys: VoterKeys, credentials: PeerCredentials) -> None:
+        self.keys = keys
+        self.credentials = credentials
+        self._streams: dict[str, _PeerStream] = {}
+        self._closing: set[asyncio.Task[None]] = set()
+
+    def set_peers(self, peers: Mapping[str, str]) -> None:
+        """Connect to the given peers, a mapping from voter ID to address, and close all other connections.
+
+        This must be called on a running event loop, and again in each new epoch, which can change a peer's key.
+        """
+        for peer, stream in list(self._streams.items()):
+            if (peers.get(peer), self.keys.key_of(peer)) != (stream.address, stream.key):
+                task = asyncio.ensure_future(self._streams.pop(peer).close())
+                self._closing.add(task)
+                task.add_done_callback(self._closing.discard)
+        for peer, address in peers.items():
+            if peer not in self._streams:
+                self._streams[peer] = _PeerStream(peer, address, self)
+
+    async def renew(self, credentials: PeerCredentials) -> None:
+        """Reconnect with new credentials, one peer at a time. Queued messages are lost; the protocol retransmits."""
+        self.credentials = credentials
+        for peer, stream in list(self._streams.items()):
+            await stream.close()
+            if self._streams.get(peer) is stream:
+                self._streams[peer] = _PeerStream(peer, stream.address, self)
+
+    async def stop(self) -> None:
+        """Close all connections, discarding queued messages."""
+        streams = list(self._streams.values())
+        self._streams = {}
+        await asyncio.gather(*(stream.close() for stream in streams), *self._closing)
+
+    def send(self, to: str | None, message: Message) -> None:
+        """Queue a message for one voter, or for all others when `to` is None. Never blocks."""
+        if to is None:
+            frame = frame_of(message)
+            for stream in self._streams.values():
+                stream.queue.put(frame)
+        elif to in self._streams:
+            self._streams[to].queue.put(frame_of(message))
+
+    async def fetch_blocks(self, peer: str, from_height: int) -> tuple[list[tuple[Block, QuorumCertificate]], int]:
+        """Fetch a page of committed blocks starting at `from_height`, and return it with the peer's height.
+
+        `peer` is a voter ID, or the name of an unverified peer.
+
+        Raises:
+            PeerUnreachableError: The peer did not respond in time.
+            PeerError: The response cannot be decoded, or lacks the voter's signature.
+        """
+        stream = self._streams.get(peer.removesuffix(UNVERIFIED))
+        if stream is None:
+            raise PeerUnreachableError(f"Cannot fetch blocks from {peer}, which is not a voter in the current epoch")
+        try:
+            page = await stream.fetch(from_height, must_be_signed=peer == stream.peer)
+        except grpc.aio.AioRpcError as error:
+            raise PeerUnreachableError(f"Failed to fetch blocks from {peer}: {_format_rpc_error(error)}") from error
+        return read_page(page, from_height), page.height
+
+    @property
+    def queues(self) -> dict[str, SendQueue]:
+        """The send queue of each peer."""
+        return {peer: stream.queue for peer, stream in self._streams.items()}
+
+
+@dataclass(slots=True)
+class _Connection:
+    """A channel to a peer, with the Hello for the channel's TLS certificate and the unfinished block requests."""
+
+    channel: grpc.aio.Channel
+    hello: bytes
+    fetches: set[Any] = field(default_factory=set)
+
+    def metadata(self, challenge: bytes) -> tuple[tuple[str, bytes], ...]:
+        return (HELLO_KEY, self.hello), (CHALLENGE_KEY, challenge)
+
+    async def close_when_idle(self) -> None:
+        """Close the channel after its block requests, which have a deadline."""
+        try:
+            await asyncio.gather(*(call.code() for call in self.fetches))
+        finally:
+            await self.channel.close()
+
+
+class _PeerStream:
+    """The stream to one peer, which a dedicated task keeps open. `key` is the key that the peer must prove."""
+
+    def __init__(self, peer: str, address: str, owner: PeerConnections) -> None:
+        self.peer = peer
+        self.address = address
+        self.key = owner.keys.key_of(peer)
+        self.queue = SendQueue()
+        self._owner = owner
+        self._driver = owner.driver
+        self._connection = self._connect()
+        self._problem = ""
+        self._backoff = INITIAL_BACKOFF_SECONDS
+        self._task = asyncio.ensure_future(self._run())
+
+    async def close(self) -> None:
+        """End the stream and the connection."""
+        self._task.cancel()
+        self._driver.peer_disconnected(self.peer + UNVERIFIED)
+        with contextlib.suppress(asyncio.CancelledError):
+            await self._task
+        await self._connection.channel.close()
+
+    async def fetch(self, from_height: int, *, must_be_signed: bool) -> peer_pb2.BlockPage:
+        """Request a page of blocks. gRPC can reconnect between two calls, so the stream's proof does not cover it."""
+        connection = self._connection
+        request = peer_pb2.FetchBlocksRequest(from_height=from_height).SerializeToString()
+        challenge = new_challenge()
+        method: Any = connection.channel.unary_unary(FETCH_BLOCKS_PATH)
+        call = method(request, timeout=FETCH_SECONDS, metadata=connection.metadata(challenge))
+        connection.fetches.add(call)
+        try:
+            response = await call
+        except asyncio.CancelledError:
+            if (task := asyncio.current_task()) is not None and task.cancelling():
+                raise
+            raise PeerUnreachableError(f"The connection to {self.peer} was closed") from None
+        finally:
+            connection.fetches.discard(call)
+        signature = metadata_value(await call.trailing_metadata(), SIGNATURE_KEY)
+        if must_be_signed and not self._has_signed(signature, FETCH_BLOCKS_PATH, challenge, request, response):
+            raise PeerError(f"The node at {self.address} did not prove the voter key of {self.peer}")
+        try:
+            return peer_pb2.BlockPage.FromString(response)
+        except DecodeError as error:
+            raise PeerError("The peer's response is not a page of blocks") from error
+
+    def _connect(self) -> _Connection:
+        credentials = self._owner.credentials
+        channel = grpc.aio.secure_channel(self.address, credentials.channel, options=channel_options(self.peer))
+        return _Connection(channel, self._owner.keys.hello(self.peer, credentials.certificate))
+
+    def _has_signed(self, signature: bytes, method: str, challenge: bytes, request: bytes, response: bytes) -> bool:
+        message = response_input(self._owner.keys.cluster, self.peer, method, challenge, request, response)
+        return verify(self.key, signature, message)
+
+    async def _run(self) -> None:
+        while True:
+            await self._connection.channel.channel_ready()
+            await self._exchange()
+            await asyncio.sleep(self._backoff)
+            self._backoff = min(2 * self._backoff, MAX_BACKOFF_SECONDS)
+            self._driver.peer_disconnected(self.peer + UNVERIFIED)
+            # A new channel resolves the address again. Otherwise an impostor could keep a connection that it once got.
+            previous = self._connection
+            self._connection = self._connect()
+            await previous.close_when_idle()
+
+    async def _exchange(self) -> None:
+        """Open a stream, and use it until it ends."""
+        connection = self._connection
+        challenge = new_challenge()
+        method: Any = connection.channel.stream_unary(EXCHANGE_PATH)  # Frames are encoded already.
+        call = method(metadata=connection.metadata(challenge))
+        try:
+            async with asyncio.timeout(HELLO_SECONDS):
+                height, signature = await _read_welcome(call)
+            # A node signs a Hello only on the connection that the Hello is bound to, so a relay cannot get a signature.
+            if self._has_signed(signature, EXCHANGE_PATH, challenge, connection.hello, b""):
+                await self._use_verified(call)
+            else:
+                await self._use_unverified(call, height, was_accepted=bool(signature))
+        except (grpc.aio.AioRpcError, asyncio.InvalidStateError, TimeoutError) as error:
+            self._log_state(await _describe_failure(call, error))
+        finally:
+            call.cancel()
+
+    async def _use_verified(self, call: Any) -> None:
+        self._log_state("")
+        self._backoff = INITIAL_BACKOFF_SECONDS
+        self.queue.limit(CONNECTED_QUEUE_BYTES)
+        self._driver.peer_connected(self.peer)
+        try:
+            await self._write_queued(call)
+        finally:
+            self.queue.limit(DISCONNECTED_QUEUE_BYTES)
+            self._driver.peer_disconnected(self.peer)
+
+    async def _use_unverified(self, call: Any, height: int, *, was_accepted: bool) -> None:
+        """Help the node that is behind to catch up: note the peer's height, and send the newest commit certificate."""
+        self._log_state(
+            f"it did not prove the voter key of {self.peer}. Either a key change has not reached both nodes, or it is "
+            "an impostor."
+            if was_accepted
+            else "it does not accept this node's voter key. Either the voters have not approved the key, or a change "
+            "of the voters has not reached both nodes."
+        )
+        self._driver.peer_unverified(self.peer + UNVERIFIED, height)
+        with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError, TimeoutError):
+            async with asyncio.timeout(HELLO_SECONDS):
+                certificate = await self._driver.newest_commit()
+                if certificate is not None and certificate.record.height > height:
+                    await call.write(frame_of(certificate))
+                await call.done_writing()
+                await call.code()
+
+    async def _write_queued(self, call: Any) -> None:
+        """Write queued messages to the stream, and raise an exception when the stream ends."""
+        queue = self.queue
+        call.add_done_callback(lambda _: queue.filled.set())
+        while True:
+            await queue.filled.wait()
+            if call.done():
+                raise asyncio.InvalidStateError("ended")
+            if len(queue):
+                await call.write(queue.take(MAX_BATCH_BYTES))
+            else:
+                queue.filled.clear()  # The event was set by the end of a previous stream.
+
+    def _log_state(self, problem: str) -> None:
+        """Log that the peer connection has opened or failed, without repeating the same failure."""
+        if not problem:
+            _log.info("connected to peer %s at %s", self.peer, self.address)
+        elif problem != self._problem:
+            _log.warning("no connection to peer %s at %s: %s", self.peer, self.address, problem)
+        self._problem = problem
+
+
+async def _read_welcome(call: Any) -> tuple[int, bytes]:
+    """Return the height that a peer claims, and its signature if it has accepted this node's key.
+
+    A rejection also has initial metadata, so the arrival of metadata alone does not mean that the peer responded.
+    """
+    metadata = await call.initial_metadata()
+    height = metadata_value(metadata, HEIGHT_KEY)
+    if len(height) != HEIGHT_BYTES:
+        await call.code()
+        raise asyncio.InvalidStateError("refused")
+    return int.from_bytes(height), metadata_value(metadata, SIGNATURE_KEY)
+
+
+async def _describe_failure(call: Any, error: BaseException) -> str:
+    """Return a description of why a stream ended, using the peer's error message if there is one."""
+    if isinstance(error, TimeoutError):
+        return f"the peer did not accept the stream within {HELLO_SECONDS:g} s"
+    if isinstance(error, grpc.aio.AioRpcError):
+        return _format_rpc_error(error)
+    if call.done():
+        details = await call.details()
+        return f"{(await call.code()).name}: {details or 'the peer closed the stream'}"[:300]
+    return str(error) or type(error).__name__
+
+
+def _format_rpc_error(error: grpc.aio.AioRpcError) -> str:
+    return f"{error.code().name}: {error.details() or 'no details'}"[:300]

@@ -1,0 +1,1 @@
+"""A node's configuration, directory, keys and active policy."""

@@ -1,0 +1,164 @@
+"""One version of a voter's policy: its settings, its worker processes, and the files from which it was loaded."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import asdict
+from hashlib import sha256
+from pathlib import Path
+
+from msgspec import structs
+
+from replication._util.files import read_file
+from replication.api.messages import PolicyInfo, QuarantineInfo
+from replication.errors import OperatorError
+from replication.node.setup.config import NodeConfig
+from replication.policy.approvers import ApproverPolicy
+from replication.policy.engine import MAX_POLICY_BYTES, PolicyErrorLog
+from replication.policy.modules import MAX_SOURCE_BYTES
+from replication.policy.monitor.settings import digest_of, parse_monitor_file
+from replication.policy.settings import PolicyKind
+from replication.policy.source_record import read_record
+from replication.policy.worker import InlineRules, PolicyProcess
+
+
+class ActivePolicy:
+    """The `[policy]` and `[quarantine]` tables of a configuration, with the workers that evaluate the policy.
+
+    Proposals and permit requests have separate workers. All workers share one reading of the policy's files.
+
+    Attributes:
+        settings: The `[policy]` table.
+        quarantine: The `[quarantine]` table, or None if the voter counts no calls.
+        approvers: The group of approvers that the voter follows, or None.
+        proposal_worker: The worker for proposals, or None if no program decides.
+        permit_workers: The workers for permit requests.
+        inline: The rules that the node evaluates without a worker, after `compile_inline`.
+        errors: The log of the errors of this version.
+
+    Raises:
+        PolicyError: The policy file cannot be read.
+    """
+
+    def __init__(self, config: NodeConfig, node_dir: Path) -> None:
+        settings = config.policy
+        self.settings = settings
+        self.quarantine = config.quarantine if config.quarantine.is_enabled(settings.kind) else None
+        self.approvers = ApproverPolicy.of(settings)
+        self.proposal_worker: PolicyProcess | None = None
+        self.permit_workers: list[PolicyProcess] = []
+        if settings.runs_in_worker:
+            worker = PolicyProcess(settings, node_dir, only_proposals=True)
+            self.proposal_worker = worker
+            self.permit_workers = [
+                worker.sibling(config.permits.timeout_seconds) for _ in range(config.permits.workers)
+            ]
+        self.inline: InlineRules | None = None
+        self.errors = PolicyErrorLog("" if self.proposal_worker is None else self.proposal_worker.name)
+        self._node_dir = node_dir
+        http_files = [node_dir / path for path in settings.files.values()] if settings.http else []
+        self._http_files = {file: _content_of(file, MAX_SOURCE_BYTES) for file in http_files}
+        self._info = PolicyInfo(settings.kind)
+
+    async def start(self) -> None:
+        """Load the policy in as few workers as its validation needs. The other workers start on demand.
+
+        The monitor starts its workers for permits, so that no request waits for a parser or for a model.
+
+        Raises:
+            PolicyError: The policy cannot be loaded.
+        """
+        if self.settings.kind == PolicyKind.MONITOR:
+            for worker in self.permit_workers:
+                await worker.start()
+        elif self.proposal_worker is not None:
+            await self.proposal_worker.start()
+        self._info = self._describe()
+
+    async def warm_up(self) -> None:
+        """Prepare for permit requests, so that the policy can take over from another without a delay."""
+        await self.compile_inline()
+        for worker in self.permit_workers if self.inline is None else ():
+            await worker.start()
+
+    async def compile_inline(self) -> None:
+        """Set `inline` if the policy is cheap enough. The first call takes a few tenths of a second."""
+        if self.settings.kind == PolicyKind.CEL and self.inline is None:
+            self.inline = await asyncio.to_thread(lambda: self.permit_workers[0].inline)
+
+    async def end(self) -> None:
+        """Stop all workers."""
+        await asyncio.gather(*(worker.end() for worker in (self.proposal_worker, *self.permit_workers) if worker))
+
+    @property
+    def info(self) -> PolicyInfo:
+        """The description of the policy and its errors."""
+        count, last_error = self.errors.recent()
+        return structs.replace(self._info, recent_errors=count, last_error=last_error)
+
+    def edited_files(self) -> Iterator[Path]:
+        """Yield the policy's files that differ from what was loaded, and the source file if it is not installed."""
+        worker = self.proposal_worker
+        if worker is None:
+            return
+        files = self._http_files | {Path(module.path): module.source for module in worker.modules.values()}
+        if self.settings.file:
+            files[self._node_dir / self.settings.file] = worker.text.encode()
+        yield from (path for path, content in files.items() if _content_of(path, MAX_SOURCE_BYTES) != content)
+        record = read_record(self._node_dir)
+        source = record.source_of(self._node_dir, self.settings.file)
+        if source is not None and os.path.exists(source):  # noqa: PTH110  # `Path.exists` can raise.
+            content = _content_of(source, MAX_POLICY_BYTES)
+            if content is None or not (content == worker.text.encode() or record.has_installed(record.copy, content)):
+                yield source
+
+    def source_error(self) -> str:
+        """Return the error with which `acp policy reload` rejected the current source file, or an empty string."""
+        record = read_record(self._node_dir)
+        source = record.source_of(self._node_dir, self.settings.file) if record.rejected else None
+        content = None if source is None else _content_of(source, MAX_POLICY_BYTES)
+        return record.rejection if content is not None and sha256(content).hexdigest() == record.rejected else ""
+
+    def in_terms_of_source(self, error: str) -> str:
+        """Return a load error with the path of the source file, if the node's policy file is a copy of that file."""
+        record = read_record(self._node_dir)
+        source = record.source_of(self._node_dir, record.copy)
+        copy = self._node_dir / record.copy
+        if source is None or _content_of(source, MAX_POLICY_BYTES) != _content_of(copy, MAX_POLICY_BYTES):
+            return error
+        return error.replace(str(copy), str(source))
+
+    def _describe(self) -> PolicyInfo:
+        info = PolicyInfo(self.settings.kind, digest=self._digest())
+        if (counting := self.quarantine) is not None:
+            shared_agents = tuple(sorted(set(counting.shared_agents)))
+            quarantine = QuarantineInfo(counting.threshold, counting.window_seconds, shared_agents)
+            info = structs.replace(info, quarantine=quarantine)
+        if self.settings.kind != PolicyKind.MONITOR:
+            return info
+        worker = self.permit_workers[0]
+        monitor = parse_monitor_file(worker.text, worker.name)
+        return structs.replace(
+            info,
+            profile=monitor.profile,
+            checks=worker.checks,
+            effects_digest=monitor.effects_digest,
+            rules_digest=monitor.rules_digest,
+        )
+
+    def _digest(self) -> str:
+        """Return a digest that does not depend on the paths of the policy file and the modules."""
+        parts: list[object] = [{**asdict(self.settings), "file": None}, self.quarantine and asdict(self.quarantine)]
+        if (worker := self.proposal_worker) is not None:
+            parts += [worker.text, {name: sha256(item.source).hexdigest() for name, item in worker.modules.items()}]
+        return digest_of(parts)
+
+
+def _content_of(path: Path, limit: int) -> bytes | None:
+    with suppress(OperatorError, OSError):
+        if path.is_file():  # Reading a named pipe would block the node.
+            return read_file(path, limit)
+    return None

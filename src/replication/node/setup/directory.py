@@ -1,0 +1,388 @@
+"""The layout of a node directory, and the checks that must pass before a node starts.
+
+| Path | Contents |
+|---|---|
+| config.toml | The node's configuration |
+| genesis.json | The cluster's genesis file |
+| keys/signing.pem | The voter's Ed25519 key (mode 0600) |
+| tls/node.crt, tls/node.key | The node's TLS certificate and its key (mode 0600) |
+| tls/ca.crt | The trusted CA certificates |
+| tls/revoked | The revoked names, keys and TLS certificates (optional) |
+| issuer.json | The address of the issuer that renews the TLS certificate, if the node joined through one |
+| data/ | The lock file, and ledger.db with everything that the voter has signed (mode 0700) |
+| data/node.sock | The local socket of the running node, on which its operator votes (mode 0600) |
+| node.pid, node.log | The process ID and the log of the running node |
+| policy.cel.toml | The rules of a CEL policy, unless config.toml names another file |
+| monitor.toml | The settings of the built-in monitor, unless config.toml names another file |
+| policy-source.json | In a local cluster, the file from which the policy file was copied |
+
+A founding voter's key must match the genesis file. A voter that is added later has `join_existing` in its config.toml,
+and only follows the cluster until its admission is committed.
+
+These files control the node's votes and trust. They must belong to the node's user or to root, and no other user may
+have write access.
+
+Two processes in one node directory could sign conflicting statements with the same key, so a running node holds an
+flock on data/lock. The kernel releases the lock when the process ends, so there are no stale locks to remove.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime as dt
+import fcntl
+import os
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from replication._util.addresses import is_loopback, split_address
+from replication._util.codec import normalize_text_file
+from replication._util.files import (
+    MAX_PEM_BYTES,
+    read_file,
+    require_protected,
+    require_safe_parents,
+    write_file,
+)
+from replication.api.credentials import read_key_pair
+from replication.api.local_socket import SOCKET_PATH, is_accessible
+from replication.api.renewal import is_joined
+from replication.crypto import pki
+from replication.crypto.keys import SigningKey
+from replication.crypto.revocation import NAME_PREFIX, certificate_entries, key_entry, parse_entry
+from replication.crypto.roles import CertificateMalformedError, Role
+from replication.errors import OperatorError, prefix_errors
+from replication.node.setup.config import NodeConfig, input_files, read_config
+from replication.policy.settings import PolicyKind
+from replication.schema.genesis import Genesis
+from replication.verify.genesis_file import load_genesis
+
+
+class NodeDirectoryError(OperatorError, reason="NODE_DIR_INVALID"):
+    """The node directory is missing, incomplete or unreadable, or its voter ID or key does not match the genesis file.
+
+    Check the path, and restore or correct the file that the message names. `acp init` and `acp admin enroll` create
+    node directories.
+    """
+
+
+class NodeDirectoryInUseError(NodeDirectoryError, reason="NODE_DIR_IN_USE"):
+    """Another process is already running a node in this node directory.
+
+    Stop the other process, or use a different node directory. Two processes with the same key could sign conflicting
+    statements.
+    """
+
+
+class NodeDirectory:
+    """The paths of the files in a node directory. Creating this object does not access the disk."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.config = path / "config.toml"
+        self.genesis = path / "genesis.json"
+        self.signing_key = path / "keys" / "signing.pem"
+        self.tls_certificate = path / "tls" / "node.crt"
+        self.tls_key = path / "tls" / "node.key"
+        self.ca_certificate_file = path / "tls" / "ca.crt"
+        self.revoked = path / "tls" / "revoked"
+        self.data = path / "data"
+        self.ledger = path / "data" / "ledger.db"
+        self.lock = path / "data" / "lock"
+        self.socket = path / SOCKET_PATH
+        self.recordings = path / "recordings"
+        self.pid = path / "node.pid"
+        self.log = path / "node.log"
+        self.policy = path / "policy.cel.toml"
+        self.monitor = path / "monitor.toml"
+        credentials = (self.signing_key, self.tls_certificate, self.tls_key)
+        self.required = (self.config, self.genesis, *credentials, self.ca_certificate_file)
+        """The files that must exist before a node can start."""
+
+    def policy_file(self, kind: PolicyKind) -> Path:
+        """Return the path at which the file of a policy of this kind is installed."""
+        return self.monitor if kind == PolicyKind.MONITOR else self.policy
+
+
+@dataclass(frozen=True, slots=True)
+class TlsFiles:
+    """The contents of a node's tls/ directory.
+
+    Attributes:
+        certificate: The node's TLS certificate in PEM format.
+        key: The certificate's private key in PEM format.
+        authorities: The trusted CA certificates in PEM format.
+        revoked: The entries of the revocation list (see `crypto.revocation`).
+    """
+
+    certificate: bytes
+    key: bytes
+    authorities: bytes
+    revoked: frozenset[str] = frozenset()
+
+
+@dataclass(frozen=True, slots=True)
+class NodeDirAccess:
+    """The parts of a node directory that a local client needs to call the node. The signing key is not included."""
+
+    node_dir: NodeDirectory
+    config: NodeConfig
+    genesis: Genesis
+
+
+@dataclass(frozen=True, slots=True)
+class CheckedNodeDirectory(NodeDirAccess):
+    """The contents of a node directory that has passed all checks, including the signing key."""
+
+    tls: TlsFiles
+    signing_key: SigningKey
+
+
+def check_node_dir(path: str | os.PathLike[str], *, allow_expired: bool = False) -> CheckedNodeDirectory:
+    """Read and validate a node directory. This changes nothing, and works while the node is running.
+
+    An expired TLS certificate is accepted with `allow_expired`, and in a directory that renews its certificate itself.
+
+    Raises:
+        NodeDirectoryError: The directory or a file is missing, or the voter ID or key does not match the genesis file.
+            The ID and key are not checked if `join_existing` is set.
+        OperatorError: A file is invalid, or other users can modify it.
+    """
+    node_dir = NodeDirectory(Path(path))
+    config, genesis = _read(node_dir, node_dir.required, node_dir.lock)
+    signing_key = SigningKey.load(node_dir.signing_key)
+    if not config.join_existing:
+        _require_voter(node_dir, config, genesis, signing_key)
+    tls = read_tls_files(node_dir, genesis, config.id, allow_expired=allow_expired or is_joined(node_dir.path))
+    return CheckedNodeDirectory(node_dir, config, genesis, tls, signing_key)
+
+
+def check_access(path: str | os.PathLike[str]) -> NodeDirAccess:
+    """Read and validate the parts of a node directory that a local client needs to call the node.
+
+    This function needs no access to keys/ or data/, which are hidden from auxiliary services. It does not validate the
+    TLS certificate, because the local socket works without one.
+    """
+    node_dir = NodeDirectory(Path(path))
+    required = [file for file in node_dir.required if file != node_dir.signing_key]
+    config, genesis = _read(node_dir, required, *([node_dir.lock] if is_accessible(node_dir.socket) else []))
+    return NodeDirAccess(node_dir, config, genesis)
+
+
+def _read(node_dir: NodeDirectory, required: Sequence[Path], *protected: Path) -> tuple[NodeConfig, Genesis]:
+    """Check that a node directory's files exist with safe permissions, and return its configuration and genesis."""
+    _require_files(node_dir, required)
+    genesis = load_genesis(node_dir.genesis)  # Read first, because it identifies a directory of an obsolete version.
+    config = read_config(node_dir.config)
+    inputs = input_files(node_dir.path, config)
+    if not is_loopback(split_address(config.listen)[0]):  # Local test clusters can be in any directory.
+        require_safe_parents(node_dir.path)
+    require_protected(
+        node_dir.path, node_dir.config, node_dir.genesis, node_dir.ca_certificate_file, *protected, *inputs
+    )
+    return config, genesis
+
+
+@contextlib.contextmanager
+def open_node_dir(path: str | os.PathLike[str], *, allow_expired: bool = False) -> Iterator[CheckedNodeDirectory]:
+    """Validate a node directory, create its data directory, and hold its lock while the node runs.
+
+    Raises:
+        NodeDirectoryInUseError: Another process holds the lock.
+        OperatorError: `check_node_dir` failed, or the data directory cannot be created or used.
+    """
+    checked = check_node_dir(path, allow_expired=allow_expired)
+    node_dir = checked.node_dir
+    owner = os.getpid()
+    lock = _take_lock(node_dir)
+    try:
+        write_file(node_dir.pid, f"{owner}\n".encode(), NodeDirectoryError)
+        yield checked
+    finally:
+        if os.getpid() == owner:  # A forked child must not release its parent's lock.
+            if read_pid(node_dir.pid) == owner:
+                with contextlib.suppress(OSError):  # A leftover PID file is harmless.
+                    node_dir.pid.unlink()
+            # Closing alone would leave the lock to a child that still has a copy of the descriptor.
+            fcntl.flock(lock, fcntl.LOCK_UN)
+        os.close(lock)
+
+
+def read_tls_files(
+    node_dir: NodeDirectory, genesis: Genesis, voter_id: str, *, allow_expired: bool = False
+) -> TlsFiles:
+    """Read and validate the TLS files of a node directory.
+
+    Raises:
+        OperatorError: A file is missing or invalid.
+    """
+    now = None if allow_expired else dt.datetime.now(dt.UTC)
+    bundle = read_file(node_dir.ca_certificate_file, MAX_PEM_BYTES, NodeDirectoryError)
+    with prefix_errors(node_dir.ca_certificate_file):
+        authorities = pki.check_ca_bundle(bundle)
+    certificate, key = read_key_pair(node_dir.tls_certificate, node_dir.tls_key, NodeDirectoryError)
+    with prefix_errors(node_dir.tls_certificate):
+        pki.check_certificate(certificate, authorities, now, cluster=genesis.cluster, roles=(Role.NODE,), name=voter_id)
+    with prefix_errors(node_dir.tls_key):
+        pki.require_key_pair(certificate, key)
+    return TlsFiles(certificate, key, authorities, read_revoked(node_dir.revoked))
+
+
+def _require_files(node_dir: NodeDirectory, required: Sequence[Path]) -> None:
+    if not node_dir.path.is_dir():
+        raise NodeDirectoryError(
+            f"Directory {node_dir.path} does not exist. Specify the directory of one node, or run `acp init` "
+            "to create a cluster."
+        )
+    try:
+        missing = [path for path in required if not path.exists()]
+    except OSError as error:
+        raise NodeDirectoryError(
+            f"Cannot access {error.filename}: {error.strerror}. Check its owner and permissions."
+        ) from error
+    if missing:
+        raise NodeDirectoryError(
+            f"{missing[0]} is missing. Copy the file from the host on which the cluster was created."
+        )
+
+
+def _require_voter(node_dir: NodeDirectory, config: NodeConfig, genesis: Genesis, signing_key: SigningKey) -> None:
+    """Raise NodeDirectoryError unless the genesis file lists this voter with this key."""
+    voter = genesis.epoch.get(config.id)
+    if voter is None:
+        raise NodeDirectoryError(
+            f"{node_dir.config}: id {config.id} is not a voter in {node_dir.genesis}, which lists "
+            f"{', '.join(genesis.epoch.ids)}. Correct the ID, or install the genesis file of the right "
+            "cluster. To add a new voter, use `acp admin enroll`."
+        )
+    if signing_key.public_key != voter.public_key:
+        raise NodeDirectoryError(
+            f"{node_dir.signing_key} has the public key {signing_key.public_key.hex()}, but "
+            f"{node_dir.genesis} lists {voter.public_key.hex()} for {voter.id}. Install the signing key of "
+            f"{voter.id}, or correct the ID in config.toml."
+        )
+
+
+def _take_lock(node_dir: NodeDirectory) -> int:
+    try:
+        node_dir.data.mkdir(mode=0o700, exist_ok=True)
+        lock = os.open(node_dir.lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+    except OSError as error:
+        raise NodeDirectoryError(
+            f"Cannot open {error.filename}: {error.strerror}. Check its owner and permissions."
+        ) from error
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        os.close(lock)
+        pid = read_pid(node_dir.pid)
+        process = f"process {pid}" if pid is not None else "another process"
+        raise NodeDirectoryInUseError(
+            f"{node_dir.path} is in use by {process}. Stop that process or use a different node directory, "
+            "because two processes with the same key could sign conflicting statements."
+        ) from None
+    except OSError as error:
+        os.close(lock)
+        raise NodeDirectoryError(
+            f"Cannot lock {node_dir.lock}: {error.strerror}. Move the node directory to a file system that "
+            "supports file locks."
+        ) from error
+    return lock
+
+
+def read_pid(file: Path) -> int | None:
+    """Return the process ID in a PID file, or None if the file is missing or invalid."""
+    try:
+        text = file.read_text(encoding="ascii").strip()
+    except (OSError, UnicodeDecodeError):
+        return None
+    return int(text) if text.isdigit() and 1 < int(text) < 2**31 else None
+
+
+# ------------------------------------------------------------------------------------------------- revoked certificates
+# tls/revoked is a local revocation list. Each line has an entry (see `crypto.revocation`), and optionally a comment.
+# Every host keeps its own list, so that no single machine can lock others out. A running node reloads the list when it
+# changes.
+
+MAX_REVOCATION_LIST_BYTES: Final = 16 * 1024 * 1024
+"""The maximum size of the revocation list, which is enough for 100,000 entries."""
+
+
+def read_revoked(file: Path) -> frozenset[str]:
+    """Return the entries of a revocation list, or an empty set if the file does not exist.
+
+    Raises:
+        OperatorError: The file is unreadable or has an invalid line.
+    """
+    if not file.exists():
+        return frozenset()
+    lines = normalize_text_file(read_file(file, MAX_REVOCATION_LIST_BYTES)).decode("utf-8", "replace").splitlines()
+    words = {number: line.split() for number, line in enumerate(lines, start=1)}
+    return frozenset(_parse_entry(fields[0], f"{file}, line {number}") for number, fields in words.items() if fields)
+
+
+def add_revoked(node_dir: NodeDirectory, reference: str, *, intermediate: bool = False) -> str:
+    """Add an entry to a node's revocation list, and return its line in the list.
+
+    Args:
+        node_dir: The node directory.
+        reference: An entry with an optional comment, or the path of a certificate file, whose key is revoked.
+        intermediate: Whether to revoke the intermediate CA in the certificate file instead of the TLS certificate.
+
+    Raises:
+        OperatorError: `reference` is invalid or names the node itself or a root CA, or the list cannot be read or
+            written.
+    """
+    if not node_dir.tls_certificate.is_file():
+        raise OperatorError(f"{node_dir.tls_certificate} does not exist. Specify the directory of a node.")
+    words = reference.split() or [""]
+    if intermediate or (parse_entry(words[0]) is None and Path(reference).is_file()):
+        words = _entry_for_file(Path(reference), intermediate=intermediate)
+    entry = _parse_entry(words[0], repr(reference))
+    _require_revocable(node_dir, entry, reference)
+    line = " ".join((entry, *words[1:]))
+    file = node_dir.revoked
+    known = read_revoked(file)
+    if entry not in known:
+        # A manually edited file may lack the final newline.
+        before = normalize_text_file(file.read_bytes()) + b"\n" if known else b""
+        write_file(file, before + f"{line}\n".encode())
+    return line
+
+
+def _entry_for_file(file: Path, *, intermediate: bool) -> list[str]:
+    """Return the entry for the key in a certificate file, followed by the words of a comment."""
+    pem = read_file(file, MAX_PEM_BYTES)
+    with prefix_errors(file):
+        chain = pki.load_chain(pem)
+        if pki.is_ca(chain[-1]) and (intermediate or len(chain) == 1):
+            return [key_entry(chain[-1]), "intermediate", "CA"]
+        if intermediate:
+            raise CertificateMalformedError("the file has no intermediate CA certificate. Omit --intermediate.")
+        identity = pki.identity_from_certificate(pem)
+    return [key_entry(chain[0]), identity.role.value, identity.name]
+
+
+def _require_revocable(node_dir: NodeDirectory, entry: str, reference: str) -> None:
+    own = read_file(node_dir.tls_certificate, MAX_PEM_BYTES)
+    if entry == NAME_PREFIX + pki.identity_from_certificate(own).name:
+        raise OperatorError(f"{reference} is this node's own name. Revoke it on the other nodes.")
+    if entry in certificate_entries(pki.load_certificate(own)):
+        raise OperatorError(
+            f"{reference} is this node's own TLS certificate. Renew it first with `acp admin certs renew`."
+        )
+    roots = pki.load_ca_bundle(read_file(node_dir.ca_certificate_file, MAX_PEM_BYTES))
+    if any(entry in certificate_entries(root) for root in roots):
+        raise OperatorError(f"{reference} is a root CA, which cannot be revoked. Run `acp admin certs rotate` instead.")
+
+
+def _parse_entry(text: str, where: str) -> str:
+    entry = parse_entry(text)
+    if entry is None:
+        raise CertificateMalformedError(
+            f"{where}: {text!r:.80} is neither a TLS certificate file, name:NAME, key:DIGEST nor a SHA-256 fingerprint "
+            "of 64 hex digits"
+        )
+    return entry

@@ -1,0 +1,316 @@
+"""The upkeep of a node's verdict log: committing its segments, limiting its size, and searching it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Final, TypeVar
+
+from agent_consensus.formats.canonical import MAX_INTEGER
+from agent_consensus.formats.names import EVERY_TARGET
+from replication._util.codec import encode
+from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE, format_proposal_id
+from replication._util.ratelimit import RateLimiter
+from replication.api import messages
+from replication.api.messages import Decision, QuotaUsage
+from replication.ledger.quotas import DAY_MS
+from replication.ledger.results import Reason
+from replication.node.core import NotSigningError
+from replication.node.core.permit_evaluator import Problem
+from replication.node.runtime.driver import Driver
+from replication.node.runtime.quotas import CALLER, READ_BATCH_SIZE
+from replication.node.setup.directory import CheckedNodeDirectory
+from replication.node.verdicts.permit_quotas import ProblemCounter
+from replication.ordering.mempool import MempoolFullError
+from replication.schema.permits import MAX_UNCOMMITTED_VERDICT_MS, MINUTE_MS, PermitVerdict, VerdictValue
+from replication.schema.records import Excerpt, VerdictRoot
+from replication.storage import verdict_search
+from replication.storage.database import Store
+from replication.storage.proofs import root_proof
+from replication.storage.seen_agents import SeenAgents, SeenRow
+from replication.storage.verdict_index import line_of, time_of
+from replication.storage.verdict_log import REJECTED_ENTRY, Segment, VerdictLog
+from replication.verify.permits import LogExcerpt
+
+T = TypeVar("T")
+
+LOG_FILE: Final = "verdicts.db"
+
+OPEN_FRACTION: Final = 8
+"""The open segment has one part in this many of the log's size limit. A segment that fills it is sealed early."""
+
+CHECK_SECONDS: Final = 1.0
+"""The interval at which the age and size of the open segment are checked."""
+
+EXPIRY_CHECK_SECONDS: Final = 60.0
+RETRY_SECONDS: Final = 5.0
+WARNING_INTERVAL_SECONDS: Final = 600.0
+
+MAX_REFILLS: Final = 5
+"""The number of further searches, of `MAX_PAGE_SIZE` verdicts each, that replace the reviewed calls a page omits."""
+
+_log = logging.getLogger(__name__)
+
+
+def host_time_ms() -> int:
+    """Return the time by which permit requests are judged, in milliseconds since the Unix epoch.
+
+    This is the host's clock. `NodeClock` never goes backward, so it stays ahead long after a wrong clock is corrected.
+    """
+    return time.time_ns() // 1_000_000
+
+
+class VerdictKeeper:
+    """The owner of a node's verdict log. The file is created for the first verdict."""
+
+    def __init__(self, checked: CheckedNodeDirectory, driver: Driver, problems: ProblemCounter) -> None:
+        self._settings = checked.config.permits
+        self._max_bytes = self._settings.max_log_mib * 2**20
+        self._path = checked.node_dir.data / LOG_FILE
+        self._cluster = checked.genesis.cluster
+        self._driver = driver
+        self._problems = problems
+        self._verdict_logged = asyncio.Event()
+        self._segment_recorded = asyncio.Event()
+        self._searching = asyncio.Lock()
+        self._warnings = RateLimiter(1 / WARNING_INTERVAL_SECONDS, 1)
+
+    @cached_property
+    def _file(self) -> VerdictLog:
+        return VerdictLog(self._path)
+
+    @property
+    def _is_open(self) -> bool:
+        return "_file" in vars(self)
+
+    def close(self) -> None:
+        """Seal the open segment and close the file."""
+        if self._is_open:
+            self._file.close()
+
+    def require_committed(self, now_ms: int) -> None:
+        """Raise `NotSigningError` if this voter's verdicts have been uncommitted for too long."""
+        if self._file.is_overdue(now_ms):
+            raise NotSigningError(
+                f"The node has been unable to commit its verdicts for {MAX_UNCOMMITTED_VERDICT_MS // 60_000} minutes. "
+                "Run `acp doctor` to find the cause."
+            )
+
+    def next_number(self, now_ms: int) -> int:
+        """Return the number for the next verdict."""
+        core = self._driver.core
+        recorded_end, _ = core.application.state.verdict_log_ends.get(core.voter, (0, 0))
+        return self._file.next_number(now_ms, recorded_end)
+
+    def append(
+        self,
+        enforcer: str,
+        accounts: Sequence[str],
+        verdicts: Sequence[PermitVerdict],
+        now_ms: int,
+        excerpts: Iterable[Excerpt],
+    ) -> None:
+        """Write verdicts to the log, as `VerdictLog.append` does."""
+        self._file.append(enforcer, accounts, verdicts, now_ms, excerpts)
+        self._verdict_logged.set()
+
+    def usage(self) -> QuotaUsage:
+        """Return the size of the log, with the account that loses verdicts first when the log is full."""
+        if not self._is_open:
+            return QuotaUsage("verdict_log", 0, self._max_bytes)
+        used = self._file.sealed_bytes + self._file.open_bytes
+        return QuotaUsage("verdict_log", used, self._max_bytes, *self._file.largest_account() or ("", ""))
+
+    def read_agents(self, read: Callable[[SeenAgents], list[SeenRow]]) -> list[SeenRow]:
+        """Run a short query on the table of the agents that this voter has seen calling."""
+        return self._file.read_agents(read) if self._path.exists() else []
+
+    def uncommitted_ms(self) -> int:
+        """Return the age of the oldest verdict whose Merkle root is not in the audit log, or 0."""
+        since_ms = self._file.unrecorded_since_ms if self._is_open else None
+        return 0 if since_ms is None else max(host_time_ms() - since_ms, 0)
+
+    async def maintain(self) -> None:
+        """Commit the Merkle root of each segment to the audit log, and delete old verdicts, until canceled.
+
+        Raises:
+            StorageError: The verdict log cannot be read or written.
+        """
+        if not self._path.exists():
+            await self._verdict_logged.wait()
+        await asyncio.gather(self._commit_segments(), self._trim())
+
+    async def _commit_segments(self) -> None:
+        while True:
+            since_ms = self._file.open_since_ms
+            if self._file.unrecorded:
+                await self._commit(self._file.unrecorded[0])
+            elif since_ms is None:
+                self._verdict_logged.clear()
+                await self._verdict_logged.wait()
+            else:
+                await asyncio.sleep(CHECK_SECONDS)
+                # The age is negative if the clock was set back.
+                is_due = abs(host_time_ms() - since_ms) >= 1000 * self._settings.commit_interval_seconds
+                if is_due or self._file.open_bytes >= self._max_bytes // OPEN_FRACTION:
+                    self._file.seal()
+
+    async def _commit(self, segment: Segment) -> None:
+        def root(epoch: int) -> VerdictRoot:
+            return VerdictRoot(
+                self._cluster, epoch, segment.first, segment.size, segment.root, bool(segment.interrupted)
+            )
+
+        with suppress(NotSigningError, MempoolFullError):
+            outcome = await self._driver.ask(
+                lambda ticket, now: self._driver.core.submit_record(ticket, root, now), needs_quorum=False
+            )
+            if outcome.accepted or outcome.reason == Reason.VERDICTS_OUT_OF_ORDER:
+                self._file.mark_recorded(outcome.entry if outcome.accepted else REJECTED_ENTRY)
+                self._segment_recorded.set()
+                return
+        await asyncio.sleep(RETRY_SECONDS)
+
+    async def _trim(self) -> None:
+        max_sealed_bytes = self._max_bytes - self._max_bytes // OPEN_FRACTION
+        while True:
+            self._segment_recorded.clear()
+            has_more, dropped = self._file.trim(
+                max_sealed_bytes, host_time_ms() - self._settings.retention_days * DAY_MS
+            )
+            for (enforcer, account), count in dropped.items():
+                self._report_drop(enforcer, account, count)
+            if has_more:
+                await asyncio.sleep(0)
+                continue
+            with suppress(TimeoutError):
+                async with asyncio.timeout(EXPIRY_CHECK_SECONDS):
+                    await self._segment_recorded.wait()
+
+    def _report_drop(self, enforcer: str, account: str, count: int) -> None:
+        self._problems.add(Problem.VERDICTS_DROPPED, enforcer, account, count)
+        if self._warnings.try_acquire("", time.monotonic()):
+            _log.warning(
+                "the verdict log is full: dropping the oldest verdicts of the largest account, %s at %s; increase "
+                "permits.max_log_mib to keep them for permits.retention_days",
+                account,
+                enforcer,
+            )
+
+    # ---------------------------------------------------------------------------------------------------------- queries
+
+    async def page(self, rpc_request: messages.ListVerdictsRequest) -> messages.VerdictPage:
+        """Return a page of this voter's verdicts on permit requests."""
+        query = verdict_search.VerdictQuery(
+            rpc_request.page_size or DEFAULT_PAGE_SIZE,
+            rpc_request.position,
+            rpc_request.is_forward,
+            rpc_request.since_ms,
+            rpc_request.until_ms or MAX_INTEGER,
+            rpc_request.agent or EVERY_TARGET,
+            rpc_request.tool,
+            rpc_request.values,
+        )
+        empty = verdict_search.SearchPage([], query.position, False, 0)
+
+        async def search(query: verdict_search.VerdictQuery) -> verdict_search.SearchPage:
+            return await self._query(partial(verdict_search.search, query=query), empty)
+
+        if rpc_request.only_rejected_reviews:
+            page = await search_with_rejected_reviews(query, search, self._find_reviews)
+        else:
+            page = await search(query)
+        epoch = self._driver.core.application.epoch.number
+        verdicts = tuple(map(_logged, page.verdicts))
+        return messages.VerdictPage(verdicts, page.next, page.has_more, host_time_ms(), epoch, page.deleted_end)
+
+    async def find(self, calls: Sequence[messages.CallKey]) -> messages.FoundCalls:
+        """Return this voter's verdicts on tool calls, and the proposals of those calls."""
+        keys = {(call.request, call.enforcer, call.requested_ms) for call in calls}
+        verdicts = await self._query(partial(verdict_search.find, calls=keys), list[verdict_search.StoredVerdict]())
+        reviews = await self._find_reviews(sorted({call.request for call in calls}))
+        return messages.FoundCalls(tuple(map(_logged, verdicts)), tuple(reviews))
+
+    async def _find_reviews(self, requests: Sequence[str]) -> list[messages.CallReview]:
+        reviews = list[messages.CallReview]()
+        for start in range(0, len(requests), READ_BATCH_SIZE):
+            reviews += await self._driver.read(partial(_reviews, requests=requests[start : start + READ_BATCH_SIZE]))
+        return reviews
+
+    async def count(self, rpc_request: messages.CountVerdictsRequest) -> messages.VerdictHistogram:
+        """Return the numbers of this voter's verdicts in consecutive periods."""
+        periods = rpc_request.start_ms // MINUTE_MS, rpc_request.bucket_minutes, rpc_request.buckets
+        empty = {value: [0] * rpc_request.buckets for value in VerdictValue}
+        counts = await self._query(lambda path: verdict_search.count(path, *periods), empty)
+        return messages.VerdictHistogram(
+            tuple(counts[VerdictValue.ALLOW]),
+            tuple(counts[VerdictValue.DENY]),
+            tuple(counts[VerdictValue.REVIEW]),
+            self._driver.core.application.epoch.number,
+        )
+
+    async def prove(self, numbers: Sequence[int]) -> messages.VerdictProofs:
+        """Return verdicts, each with an inclusion proof once the Merkle root of its segment is in the audit log."""
+        excerpts = []
+        empty = list[verdict_search.SegmentMatches]()
+        for entry, verdicts, explanations in await self._query(partial(verdict_search.prove, numbers=numbers), empty):
+            root = await self._driver.read(partial(root_proof, sequence=entry)) if entry else None
+            excerpts.append(encode(LogExcerpt(self._driver.core.voter, verdicts, root, explanations)))
+        return messages.VerdictProofs(tuple(excerpts))
+
+    async def _query(self, query: Callable[[Path], T], empty: T) -> T:
+        """Run a query in a thread at the caller's expense, one at a time. Return `empty` if there is no log yet."""
+        if not self._path.exists():
+            return empty
+        caller = CALLER.get()
+        async with caller.computing:
+            await caller.cpu.throttle()  # Concurrent calls passed the first check before any of them was charged.
+            async with self._searching:
+                self._file.flush()
+                return await caller.cpu.in_thread(partial(query, self._path))
+
+
+async def search_with_rejected_reviews(
+    query: verdict_search.VerdictQuery,
+    search: Callable[[verdict_search.VerdictQuery], Awaitable[verdict_search.SearchPage]],
+    find_reviews: Callable[[Sequence[str]], Awaitable[list[messages.CallReview]]],
+) -> verdict_search.SearchPage:
+    """Return one page of a search in which the value `review` matches only the calls that the approvers rejected."""
+    other_values = set(query.values or VerdictValue) - {VerdictValue.REVIEW}
+
+    def needs_rejection(verdict: PermitVerdict) -> bool:
+        return other_values.isdisjoint((verdict.effect, verdict.opinion))
+
+    kept = list[verdict_search.StoredVerdict]()
+    current = query
+    for _ in range(1 + MAX_REFILLS):
+        page = await search(current)
+        reviews = await find_reviews([item.verdict.request for item in page.verdicts if needs_rejection(item.verdict)])
+        rejected = {review.request for review in reviews if review.decision is Decision.REJECTED}
+        kept += (
+            item for item in page.verdicts if item.verdict.request in rejected or not needs_rejection(item.verdict)
+        )
+        if len(kept) >= query.limit:
+            del kept[query.limit :]
+            return page._replace(verdicts=kept, next=kept[-1].verdict.number + query.is_forward, has_more=True)
+        if len(page.verdicts) < current.limit:  # The search reached the end of the log or of its budget.
+            break
+        current = query._replace(limit=MAX_PAGE_SIZE, position=page.next)
+    return page._replace(verdicts=kept)
+
+
+def _logged(stored: verdict_search.StoredVerdict) -> messages.LoggedVerdict:
+    excerpt = stored.excerpt
+    return messages.LoggedVerdict(line_of(stored.record), time_of(stored.record), excerpt.text if excerpt else "")
+
+
+def _reviews(store: Store, requests: Sequence[str]) -> list[messages.CallReview]:
+    return [
+        messages.CallReview(request, format_proposal_id(number), Decision(decision))
+        for request, number, decision in store.permit_proposals(requests)
+    ]
