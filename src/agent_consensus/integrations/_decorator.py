@@ -45,13 +45,11 @@ def protect(
         ```python
         from agent_consensus import PermitClient, protect
 
-        with PermitClient() as permits:
+        @protect(PermitClient(), "agent-7")
+        def transfer_funds(amount: int) -> str:
+            return f"sent {amount}"
 
-            @protect(permits, "agent-7")
-            def transfer_funds(amount: int) -> str:
-                return f"sent {amount}"
-
-            print(transfer_funds(900))
+        print(transfer_funds(900))
         ```
 
     Args:

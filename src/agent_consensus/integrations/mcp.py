@@ -103,9 +103,8 @@ def protect_server(
         from agent_consensus.integrations.mcp import protect_server
 
         server = MCPServer("bank")
-        with PermitClient() as permits:
-            protect_server(server, permits, "agent-7")
-            server.run()
+        protect_server(server, PermitClient(), "agent-7")
+        server.run()
         ```
     """
     if any(isinstance(middleware, _Protection) for middleware in server.middleware):
