@@ -69,7 +69,7 @@ def test_log_event_with_control_characters_is_one_printable_line(log: io.StringI
     assert first.isascii()
     assert first.isprintable()
     fields = dict(part.split("=", 1) for part in shlex.split(second, posix=False) if "=" in part)
-    assert (fields["level"], fields["node"], fields["at"]) == ("error", "node-1", "node.peers")
+    assert (fields["level"], fields["node"], fields["at"]) == ("error", "node-1", "node.runtime.peers")
     assert json.loads(second.split("error=", 1)[1]).endswith("\nValueError")
 
 
