@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -86,7 +87,7 @@ def test_client_wheel_alone_protects_langgraph_agent_through_cluster_of_another_
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_client_wheel_downgrades_no_framework(clone: Path, framework: str, not_run: Callable[[str], NoReturn]) -> None:
-    uv = shutil.which("uv") or not_run("uv not found")
+    uv = os.environ.get("UV") or shutil.which("uv") or not_run("uv not found")
 
     def resolve(*requirements: str) -> list[str]:
         options = ("--quiet", "--no-config", "--python-version=3.12", "--no-annotate", "--no-header")

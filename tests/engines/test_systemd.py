@@ -438,10 +438,13 @@ def test_replacement_keeps_policy_and_settings(
     assert not re.search("attack|in transit|Do not start", joined.output + host.output("journalctl -u 'acp-*'"))
 
 
+VERSION_FILES = "pyproject.toml src/agent_consensus/__init__.py src/replication/_util/version.py"
+
+
 def test_rolling_upgrade_refuses_no_permit(deployment: Deployment, probe: PermitProbe) -> None:
     first, second, *_ = deployment.nodes
     for host in deployment.nodes:
-        host.run('sed -i \'s/^version = "\\(.*\\)"$/version = "\\1+next"/\' pyproject.toml', cwd=CLONE)
+        host.run(rf"""sed -i -E 's/^(\w*version\w*(: Final)? = ".*)"$/\1+next"/I' {VERSION_FILES}""", cwd=CLONE)
     guide = deployment.guide("upgrade.md")
 
     def upgrade(host: Host, *, check: bool = True) -> Steps:

@@ -258,7 +258,7 @@ def test_outage_withdraws_a_waiting_call_that_cannot_be_resumed(cluster: Cluster
         waiting = pool.submit(PermitClient(sidecar.address).permit, "orphan", "pay", LARGE)
         until(lambda: open_calls(cluster, "orphan"))
         link.unlink()
-        with pytest.raises(PermitUnavailableError, match="cannot be verified"):
+        with pytest.raises(PermitUnavailableError, match=r"cannot read .*head\.json"):
             waiting.result(WAIT_SECONDS)
         link.symlink_to(cluster.directory / "gate")  # The sidecar needs the list of voters to deliver the withdrawal.
         until(lambda: not open_calls(cluster, "orphan"))
