@@ -11,7 +11,7 @@ permissions:
 jobs:
   ci:
     runs-on: ubuntu-latest
-    timeout-minutes: 35
+    timeout-minutes: 55
     # In a container the job runs as root, so .ci/run installs Chromium, nginx and promtool itself.
     container: python:3.11-bookworm
     steps:

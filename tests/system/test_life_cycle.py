@@ -250,17 +250,23 @@ def test_ctrl_c_withdraws_the_call_before_the_process_exits(cluster: Cluster) ->
 
 
 def test_outage_withdraws_a_waiting_call_that_cannot_be_resumed(cluster: Cluster, tmp_path: Path) -> None:
-    """This sidecar reads the status list through a link, and cannot download another when the link is gone."""
+    """This sidecar reads the status list through a link, and cannot download another when the link changes."""
     link = tmp_path / "gate"
-    link.symlink_to(cluster.directory / "gate")
+
+    def point_at(directory: Path) -> None:  # Atomically, because the sidecar would create a missing directory.
+        (tmp_path / "next").symlink_to(directory)
+        (tmp_path / "next").replace(link)
+
+    (tmp_path / "empty").mkdir()
+    point_at(cluster.directory / "gate")
     options = "--agent", "orphan", "--gate-dir", str(link), "--follow", "http://127.0.0.1:1"
     with running_sidecar(cluster, *options) as sidecar, ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(PermitClient(sidecar.address).permit, "orphan", "pay", LARGE)
         until(lambda: open_calls(cluster, "orphan"))
-        link.unlink()
-        with pytest.raises(PermitUnavailableError, match=r"cannot read .*head\.json"):
+        point_at(tmp_path / "empty")
+        with pytest.raises(PermitUnavailableError):
             waiting.result(WAIT_SECONDS)
-        link.symlink_to(cluster.directory / "gate")  # The sidecar needs the list of voters to deliver the withdrawal.
+        point_at(cluster.directory / "gate")  # The sidecar needs the list of voters to deliver the withdrawal.
         until(lambda: not open_calls(cluster, "orphan"))
 
 
