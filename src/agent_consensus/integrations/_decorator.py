@@ -49,6 +49,7 @@ def protect(
         def transfer_funds(amount: int) -> str:
             return f"sent {amount}"
 
+
         print(transfer_funds(900))
         ```
 
