@@ -45,6 +45,7 @@ def protect(
         ```python
         from agent_consensus import PermitClient, protect
 
+
         @protect(PermitClient(), "agent-7")
         def transfer_funds(amount: int) -> str:
             return f"sent {amount}"
