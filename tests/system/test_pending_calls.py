@@ -77,9 +77,11 @@ def get(cluster: Cluster, proposal_id: str) -> ProposalInfo:
 
 
 def approvers_vote(cluster: Cluster, proposal: ProposalInfo, value: str = "approve") -> ProposalInfo:
-    """Submit both approvers' votes, and return the decided proposal."""
+    """Submit as many approvers' votes as decide the proposal, and return the decided proposal."""
+    # One rejection is a veto. A node refuses a further vote once the voters have followed it.
+    needed = 1 if value == "reject" else 2
     with cluster.client() as client:
-        for phone in phones(cluster):
+        for phone in phones(cluster)[:needed]:
             client.submit_statement(encode(phone.approval(proposal.digest, value)))
         until(lambda: client.get_proposal(proposal.id).decided)
     return get(cluster, proposal.id)
