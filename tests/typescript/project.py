@@ -85,7 +85,7 @@ class Node(NamedTuple):
         file.write_text(json.dumps(request))
         log = file.with_suffix(".log")
         command: list[str | Path] = ["node", self.project / program, file]
-        settings = {**os.environ, "ACP_SIDECAR": self.address, "ACP_SIDECAR_TOKEN": "", **variables}
+        settings = {**os.environ, "ACP_SIDECAR": self.address, "ACP_SIDECAR_TOKEN": None, **variables}
         environment = {name: value for name, value in settings.items() if value is not None}
         with (
             log.open("w") as errors,

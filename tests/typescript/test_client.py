@@ -121,6 +121,18 @@ def test_client_finds_nearest_development_cluster_even_if_stopped(
     assert attempt() == (["PERMIT_UNAVAILABLE"] * 2, 1)
 
 
+def test_client_keeps_its_sidecar_after_change_of_directory_or_environment(node: Node, agent: str) -> None:
+    socket = Path(node.address.removeprefix("unix:"))
+    request = {"agent": agent, "args": SMALL}
+    with node.start("move.js", request, socket.parent, ACP_SIDECAR=f"unix:{socket.name}") as program:
+        assert [result.get("code", "allowed") for result in program.result()] == ["allowed"] * 2
+
+
+def test_client_refuses_empty_token(node: Node, agent: str) -> None:
+    (result,) = node.result("calls.js", [call("permit", agent, SMALL)], ACP_SIDECAR_TOKEN="")
+    assert result.get("code") == "BAD_REQUEST"
+
+
 def test_call_that_only_shadow_mode_allows_logs_warning(node: Node, cluster: Cluster, agent: str) -> None:
     def log_of_permitted_call() -> str:
         with node.start("calls.js", [call("permit", agent, HUGE)]) as program:

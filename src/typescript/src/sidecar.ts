@@ -1,6 +1,7 @@
 /** Sends requests to the sidecar. Each request has its own connection, so nothing needs to be closed. */
 
 import { request, type IncomingMessage, type RequestOptions } from "node:http";
+import { resolve as absolutePath } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { findDevSocket } from "./discovery.js";
@@ -30,18 +31,22 @@ export interface Reply {
 /** The sidecar is not running, or did not send a complete response. */
 export class SidecarUnreachableError extends PermitUnavailableError {}
 
-/** The address and the token of a sidecar. Defaults are looked up for each request, so an import has no effect. */
+/** Where a sidecar listens. */
+type Address = { socketPath: string } | { host: string | undefined; port: number };
+
+/**
+ * The address and the token of a sidecar.
+ *
+ * A missing address is looked up at the first request, so that an application can create its client at import time.
+ * The address then never changes, because a tool could otherwise select another cluster by changing the directory.
+ */
 export class Sidecar {
-  readonly #address: string | undefined;
+  #address: Address | undefined;
   readonly #token: string | undefined;
   readonly #warn: (message: string) => void;
-  #devSocket: string | undefined;
 
   constructor(address: string | undefined, token: string | undefined, warn: (message: string) => void) {
-    if (address !== undefined) {
-      parseAddress(address);
-    }
-    this.#address = address;
+    this.#address = address === undefined ? undefined : parseAddress(address);
     this.#token = token;
     this.#warn = warn;
   }
@@ -54,9 +59,9 @@ export class Sidecar {
   async send({ agent, target, body, timeoutSeconds, signal }: Request): Promise<Reply> {
     signal?.throwIfAborted();
     // An empty variable is an error, because a broken deployment must not fall back to a development cluster.
-    const address = this.#address ?? process.env.ACP_SIDECAR ?? this.#devAddress();
+    const address = (this.#address ??= parseAddress(process.env.ACP_SIDECAR ?? this.#devAddress()));
     const method = body === undefined ? "GET" : "POST";
-    const options = { ...parseAddress(address), method, path: target, headers: this.#headers(agent), agent: false };
+    const options = { ...address, method, path: target, headers: this.#headers(agent), agent: false };
 
     const stop = new AbortController();
     const timer = setTimeout(() => stop.abort(new Error(`no response in ${timeoutSeconds} s`)), 1000 * timeoutSeconds);
@@ -70,8 +75,9 @@ export class Sidecar {
         throw error;
       }
       const cause: unknown = stop.signal.reason ?? error;
+      const place = "socketPath" in address ? `unix:${address.socketPath}` : `${address.host}:${address.port}`;
       throw new SidecarUnreachableError(
-        `the request to the sidecar at ${address} failed (${describe(cause)}). Check that acp dev, acp up or acp sidecar is running`,
+        `the request to the sidecar at ${place} failed (${describe(cause)}). Check that acp dev, acp up or acp sidecar is running`,
         { cause },
       );
     } finally {
@@ -81,9 +87,9 @@ export class Sidecar {
   }
 
   #headers(agent: string): Record<string, string> {
-    const token = this.#token ?? process.env.ACP_SIDECAR_TOKEN ?? "";
-    if (!/^\w*$/.test(token)) {
-      throw new CallerError("The sidecar token is malformed. Use the output of acp sidecar token AGENT.");
+    const token = this.#token ?? process.env.ACP_SIDECAR_TOKEN;
+    if (token !== undefined && !/^\w+$/.test(token)) {
+      throw new CallerError("The sidecar token is empty or malformed. Use the output of acp sidecar token AGENT.");
     }
     const headers: Record<string, string> = { Host: "localhost", "Content-Type": "application/json" };
     // A sidecar that serves several agents for one caller charges the quotas of the agent in this header. It reads a
@@ -94,20 +100,19 @@ export class Sidecar {
     return token ? { ...headers, Authorization: `Bearer ${token}` } : headers;
   }
 
-  /** Return the address of `acp dev`. It is kept, so that a change of directory cannot move a pending call. */
+  /** Return the address of `acp dev`. */
   #devAddress(): string {
-    if (this.#devSocket === undefined) {
-      try {
-        this.#devSocket = findDevSocket();
-      } catch (cause) {
-        throw new SidecarUnreachableError(`the search for a sidecar failed (${describe(cause)}). Set ACP_SIDECAR`, { cause });
-      }
-      if (this.#devSocket === undefined) {
-        throw new SidecarUnreachableError("no sidecar was found. Run acp dev in the project's directory, or set ACP_SIDECAR");
-      }
-      this.#warn(`using the development cluster at ${this.#devSocket}. In production, set ACP_SIDECAR`);
+    let socket: string | undefined;
+    try {
+      socket = findDevSocket();
+    } catch (cause) {
+      throw new SidecarUnreachableError(`the search for a sidecar failed (${describe(cause)}). Set ACP_SIDECAR`, { cause });
     }
-    return `unix:${this.#devSocket}`;
+    if (socket === undefined) {
+      throw new SidecarUnreachableError("no sidecar was found. Run acp dev in the project's directory, or set ACP_SIDECAR");
+    }
+    this.#warn(`using the development cluster at ${socket}. In production, set ACP_SIDECAR`);
+    return `unix:${socket}`;
   }
 }
 
@@ -130,10 +135,10 @@ export function parseObject(text: string): Record<string, unknown> {
   return value;
 }
 
-function parseAddress(address: string): RequestOptions {
+function parseAddress(address: string): Address {
   const [, socketPath] = /^unix:(.+)$/s.exec(address) ?? [];
   if (socketPath !== undefined) {
-    return { socketPath };
+    return { socketPath: absolutePath(socketPath) };
   }
   const [, bracketed, plain, port] = /^(?:\[([\da-f:.]+)\]|([\w.-]+)):(\d{1,5})$/i.exec(address) ?? [];
   if (!(Number(port) > 0 && Number(port) < 2 ** 16)) {
