@@ -272,7 +272,11 @@ async def _aconnect_tcp(host: str, port: int) -> socket.socket:
     """Return a nonblocking connection to the first address of `host` that accepts one."""
     loop = asyncio.get_running_loop()
     failure = OSError(f"{host} has no address")
-    for family, kind, _, _, address in await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM):
+    try:  # A look-up waits for the loop's default executor, whose threads may all be running tools.
+        addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+    except socket.gaierror:
+        addresses = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    for family, kind, _, _, address in addresses:
         try:
             with ExitStack() as on_failure:
                 connection = on_failure.enter_context(socket.socket(family, kind))

@@ -124,6 +124,15 @@ def test_client_reaches_each_kind_of_address(kind: str, request_permit: Request)
     assert (script.headers["Authorization"], script.headers["X-Agent-Id"]) == ("Bearer token_1", "agent-7")
 
 
+def test_asynchronous_request_to_ip_address_needs_no_thread() -> None:
+    async def request(address: str) -> Permit:
+        await asyncio.get_running_loop().shutdown_default_executor()
+        return await PermitClient(address).apermit("agent-7", "pay", {"amount": 1})
+
+    with serving(Script(ALLOWED), ("127.0.0.1", 0)) as address:
+        assert asyncio.run(request(address.replace("localhost", "127.0.0.1"))).text == PERMIT
+
+
 def test_client_without_sidecar_says_how_to_start_one_and_finds_it_later(project: Path) -> None:
     permits = PermitClient()
     with pytest.raises(PermitUnavailableError, match="acp dev"):
