@@ -326,6 +326,14 @@ def mcp_tool(office: Office) -> None:
     run_server(office, server)
 
 
+async def mcp_server_of_other_agent(office: Office) -> None:
+    server = MCPServer("bank", log_level="CRITICAL")
+    server.add_tool(office.pay)
+    protect_server(server, office.permits, f"other-{office.agent}")
+    async with Client(server) as client:
+        await client.call_tool(*office.call)
+
+
 class Delegation(NamedTuple):
     """A way to nest a call. `caller` is the agent that voters see, where `{}` stands for the lead agent's name."""
 

@@ -159,6 +159,19 @@ def test_approved_call_of_unrelated_agent_never_runs_after_quarantine_of_its_cal
     assert office.paid == []
 
 
+def test_approved_call_of_mcp_server_never_runs_after_quarantine_of_its_caller(
+    bank: Cluster, permits: PermitClient
+) -> None:
+    office = Office(permits, REVIEWED)
+    with ThreadPoolExecutor() as pool:
+        run = pool.submit(delegation.function_lead, office, delegation.mcp_server_of_other_agent)
+        until(lambda: open_calls(bank, f"other-{office.agent}"))
+        quarantine(bank, office)
+        approvers_decide(bank, f"other-{office.agent}")
+        run.result()  # An MCP server returns the error to its client.
+    assert (office.starts, office.paid) == (1, [])
+
+
 def test_nested_call_in_exempt_tool_waits_instead_of_repeating_the_tool(bank: Cluster, permits: PermitClient) -> None:
     office = Office(permits, REVIEWED, {"exempt": ["delegate"]})
     with ThreadPoolExecutor() as pool:

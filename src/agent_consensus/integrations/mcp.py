@@ -38,7 +38,7 @@ from agent_consensus.formats.transcripts import Transcript, TranscriptEntry
 from agent_consensus.integrations import _mcp
 from agent_consensus.integrations._collector import convert_or_gap
 from agent_consensus.integrations._common import Enforcement
-from agent_consensus.integrations._nesting import RunningTool, running
+from agent_consensus.integrations._nesting import RunningTool, running, unrelated_callers
 from agent_consensus.results import Permit
 
 __all__ = ["protect_server"]
@@ -318,6 +318,8 @@ class _Protection:
             transcript=transcript,
         )
         permit = await self._wait(self._waiter, caller, prepared.call)
+        if any(unrelated_callers(prepared.call.agent)):  # The permit says nothing about their holds.
+            await _mcp.require(caller.enforcement)
         approved = prepared.approved_values(permit)
         return {name: approved[name] for name in values}
 
