@@ -272,7 +272,8 @@ async def _aconnect_tcp(host: str, port: int) -> socket.socket:
     """Return a nonblocking connection to the first address of `host` that accepts one."""
     loop = asyncio.get_running_loop()
     failure = OSError(f"{host} has no address")
-    try:  # A look-up waits for the loop's default executor, whose threads may all be running tools.
+    # `loop.getaddrinfo` waits for a thread of the default executor, which tools may occupy. An IP address needs none.
+    try:
         addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:
         addresses = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)

@@ -128,8 +128,11 @@ def test_client_keeps_its_sidecar_after_change_of_directory_or_environment(node:
         assert [result.get("code", "allowed") for result in program.result()] == ["allowed"] * 2
 
 
-def test_client_refuses_empty_token(node: Node, agent: str) -> None:
-    (result,) = node.result("calls.js", [call("permit", agent, SMALL)], ACP_SIDECAR_TOKEN="")
+@pytest.mark.parametrize(
+    "variables", [{"ACP_SIDECAR_TOKEN": ""}, {"ACP_SIDECAR": "unix:/" + "d" * 103}], ids=["empty token", "long path"]
+)
+def test_client_refuses_unusable_setting(node: Node, agent: str, variables: dict[str, str]) -> None:
+    (result,) = node.result("calls.js", [call("permit", agent, SMALL)], **variables)
     assert result.get("code") == "BAD_REQUEST"
 
 

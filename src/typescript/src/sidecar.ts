@@ -10,6 +10,9 @@ import { isObject } from "./values.js";
 
 const MAX_RESPONSE_BYTES = 17 * 2 ** 20;
 
+/** The longest path that every system accepts as the address of a socket. Node.js 20 would truncate a longer one. */
+const MAX_SOCKET_PATH_BYTES = 103;
+
 /** The mean delay before the next attempt to connect to a Unix socket whose backlog is full. */
 const BACKLOG_RETRY_MS = 50;
 
@@ -136,9 +139,15 @@ export function parseObject(text: string): Record<string, unknown> {
 }
 
 function parseAddress(address: string): Address {
-  const [, socketPath] = /^unix:(.+)$/s.exec(address) ?? [];
-  if (socketPath !== undefined) {
-    return { socketPath: absolutePath(socketPath) };
+  const [, path] = /^unix:(.+)$/s.exec(address) ?? [];
+  if (path !== undefined) {
+    const socketPath = absolutePath(path);
+    if (Buffer.byteLength(socketPath) > MAX_SOCKET_PATH_BYTES) {
+      throw new CallerError(
+        `The socket path ${socketPath} is longer than ${MAX_SOCKET_PATH_BYTES} bytes. Use a shorter symbolic link to it.`,
+      );
+    }
+    return { socketPath };
   }
   const [, bracketed, plain, port] = /^(?:\[([\da-f:.]+)\]|([\w.-]+)):(\d{1,5})$/i.exec(address) ?? [];
   if (!(Number(port) > 0 && Number(port) < 2 ** 16)) {
