@@ -357,7 +357,7 @@ BUGS: Final = (
     _bug("message-cost-ignored", "peers are served in turn, regardless of the cost of their messages", f"{ENUMERATED}voter offers signedbatch, proposals.evidence inline",
          _return_early("node/core/inbox.py", "        cost_ms *= INVALID_COST_FACTOR if is_invalid else 1")),
     _bug("audit-log-unbounded", "a voter may add any amount of data to the audit log", f"{ENUMERATED}voter offers signedbatch, proposals.evidence of text",
-         ("ledger/validate.py", "if ahead_ms > 0:", "if False:")),
+         ("ledger/validate.py", "if size <= quotas.room(state, payer):", "if True:")),
     _bug("blocks-padded", "a block may contain commands that have no effect", f"{ENUMERATED}coordinator pads signedbatch",
          (_VALIDATION, "if len(execution.effective) != len(block.commands):", "if False:")),
     _bug("stale-blocks-mischarged", "the cost of a stale block is charged to the authors of its commands instead of its sender", f"{ENUMERATED}voter sends proposed",

@@ -44,9 +44,7 @@ def milliseconds(work: Callable[[int], object], times: int = 1) -> float:
 
 def measure_node(holds: int) -> LedgerBuilder:
     """Add holds to a ledger, and print the cost of a decision and of opening the ledger before and after."""
-    genesis = make_genesis(
-        max_active_proposals=100 * BATCH, audit_log_mib_per_day=2**20, max_status_list_age_ms=3_600_000
-    )
+    genesis = make_genesis(max_active_proposals=100 * BATCH, audit_log_mib=2**20, max_status_list_age_ms=3_600_000)
     connection = sqlite3.connect(":memory:", isolation_level=None)
     Store.format(connection, genesis, SafetyState())
     builder = LedgerBuilder(

@@ -61,8 +61,8 @@ FORMER, NEWCOMER, STRANGER, EXECUTOR = range(-4, 0)
 CLIENT_PAUSE_US: Final = 100_000
 """The pause between two rounds of client requests, in microseconds."""
 
-AUDIT_LOG_MIB: Final = 8
-"""The daily growth limit of the audit log, in MiB. The limit is low so that an attacker reaches it."""
+AUDIT_LOG_MIB: Final = 50
+"""The size of the audit log in MiB. It is the least for four voters and a pending one, so an attacker fills it."""
 
 
 class WorkMeter:
@@ -378,7 +378,7 @@ class WarmUpRun(TimedCluster):
         self._change(AddExecutor(ExecutorIdentity(*self._enrolled(EXECUTOR))))
         rules = dataclasses.replace(
             self.genesis.document.rules,
-            audit_log_mib_per_day=record_mib,
+            audit_log_mib=record_mib,
             max_active_proposals=ClusterRules().max_active_proposals,
         )
         self._change(UpdateRules(rules))
@@ -440,7 +440,7 @@ class AttackPlan:
         is_flood: Whether the attacker repeats its messages continuously. All work of the honest voters then takes
             simulated time, not only the direct processing of attack messages.
         voters: The number of voters.
-        record_mib: The daily growth limit of the audit log, in MiB.
+        record_mib: The total size of the audit log, in MiB.
     """
 
     attack_ms: int

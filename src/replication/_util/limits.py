@@ -35,6 +35,9 @@ DEFAULT_PAGE_SIZE: Final = 100
 MAX_PAGE_SIZE: Final = 500
 """The maximum number of items in one page of a list response."""
 
+LOCAL_OPERATOR: Final = "local-operator"
+"""The name that the audit log records for a caller on the local socket. No pin or TLS certificate may use it."""
+
 ERROR_DOMAIN: Final = "agent-consensus"
 """The domain of the `google.rpc.ErrorInfo` that nodes attach to errors. Clients ignore reasons of other domains."""
 

@@ -10,7 +10,8 @@ block time, and the linter bans clocks, randomness and I/O. `replication.storage
 * `results`: the outcome of a command, and the reason codes for rejections.
 * `state`: the replicated state, and the declaration of how each field is copied and saved.
 * `apply`: applies one audit entry to the state.
-* `governance`, `devices`, `quotas`: the rules for governance changes, approver devices and audit log growth.
+* `governance`, `devices`: the rules for governance changes and approver devices.
+* `charges`, `quotas`: what an audit entry costs, and who pays for it.
 * `execution`: executes a block, and selects the commands for the next block.
 * `application`: adapts the state machine to the interface that `replication.ordering` requires.
 

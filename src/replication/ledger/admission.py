@@ -53,6 +53,12 @@ from replication.schema.restrictions import restriction_error
 _ENVELOPE_BYTES: Final = 1024
 """An upper bound on the size in bytes of a batch or ballot without its items."""
 
+MAX_MIXED_BATCH_BYTES: Final = 16 * 1024
+"""The size, without evidence, up to which a correct voter puts the proposals of different clients into one batch.
+
+The first accepted proposal of a batch pays for the refused ones, so this bounds what one client can make another pay.
+"""
+
 OUTCOMES: Final = ("succeeded", "failed", "partial")
 
 _VALUES: Final = frozenset(value.value for value in VoteValue)
@@ -85,7 +91,7 @@ def require_valid_content(command: Command) -> None:
     if isinstance(body, SignedBatch | SignedBallot) and not body.matches_root:
         raise CommandError("the items of the command do not match its signed Merkle root")
     if isinstance(body, SignedBatch):
-        if body.statement.record.length != sum(proposal.length for proposal in body.proposals):
+        if body.statement.record.length != sum(len(proposal.line) for proposal in body.proposals):
             raise CommandError("the size of the batch does not match its signed length")
         # Validating a change costs as much as several signatures, and is repeated each time the batch is checked.
         if sum(map(_is_change, body.proposals)) > MAX_OPEN_CHANGES:
@@ -124,7 +130,14 @@ def count_fitting(leaves: Iterable[Leaf]) -> int:
     size = _ENVELOPE_BYTES
     changes = 0
     calls = 0
+    clients = set()
+    stored = 0
     for count, leaf in enumerate(leaves):
+        if isinstance(leaf, Proposal):
+            clients.add(leaf.requested_by)
+            stored += len(leaf.line)
+            if len(clients) > 1 and stored > MAX_MIXED_BATCH_BYTES:
+                return count
         calls += _is_call(leaf)
         if calls > MAX_CALLS_PER_BATCH or calls not in (0, count + 1):
             return count

@@ -7,7 +7,8 @@ use it. Section numbers (§) refer to `PROTOCOL.md`.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any, cast
 
@@ -15,14 +16,13 @@ from msgspec import structs
 
 from replication._util.codec import decode, digest_of
 from replication._util.limits import parse_proposal_id
-from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
+from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import BLOCKING_ACTIONS, HOLD_ACTIONS, RELEASE, SELF_EXECUTING
 from replication.consensus.model import Decision, VoteValue
 from replication.crypto.merkle import merkle_root
-from replication.ledger import devices
+from replication.ledger import charges, devices, quotas
 from replication.ledger.calls import quota_keys
 from replication.ledger.governance import REMOVAL_SUBJECT, change_bytes, change_error, subjects_of
-from replication.ledger.quotas import BYTES_PER_VOTE, charge
 from replication.ledger.state import (
     PER_VOTER_FIELDS,
     FinishedProposal,
@@ -32,6 +32,7 @@ from replication.ledger.state import (
     State,
     deadline_of,
 )
+from replication.ordering.limits import MAX_COMMAND_BYTES
 from replication.schema.epochs import (
     Approvable,
     Join,
@@ -71,6 +72,7 @@ def apply_entry(state: State, entry: Entry) -> None:
     """
     state.size = entry.sequence + 1
     state.head = entry.hash
+    _charge(state, entry)
     data = entry.data
     if isinstance(data, InclusionProof):
         _apply_proposal(state, entry, data)
@@ -82,10 +84,6 @@ def apply_entry(state: State, entry: Entry) -> None:
                 recorded = RecordedVote(data.ballot, index, entry.sequence)
                 state.writable(digest).count(recorded, is_faulty=data.ballot.signer in state.faulty)
                 state.block.touched[digest] = None
-        # §17.3: proposers have already paid for the counted votes. The voter pays for the rest of the ballot, which is
-        # stored twice: in the block and in the audit entry.
-        counted = sum(map(bool, data.proposals))
-        charge(state, data.ballot.signer, 2 * len(entry.line) - counted * BYTES_PER_VOTE)
     elif isinstance(data, Tally):
         _apply_tally(state, entry, data)
     elif isinstance(data, Equivocation):
@@ -126,6 +124,50 @@ def replay_block(state: State, header: Header, entries: Sequence[Entry]) -> Stat
     return draft
 
 
+def _charge(state: State, entry: Entry) -> None:
+    """Charge an audit entry to its payers, before the entry is applied (§17.3)."""
+    n = state.epoch.n
+    size = charges.entry_bytes(len(entry.line)) + (0 if state.block.is_paid else charges.block_bytes(n))
+    state.block.is_paid = True
+    data = entry.data
+    if isinstance(data, InclusionProof):
+        _charge_proposal(state, data.item, cast("Batch", data.signed.record), size)
+    elif isinstance(data, CommittedBallot):
+        _charge_ballot(state, data, size)
+    elif isinstance(data, Tally):
+        quotas.charge(state, state.open[data.proposal].payer, min(size, charges.prepaid_tally_bytes(n)))
+    elif isinstance(data, Signed):
+        quotas.charge(state, quotas.record_payer(state, data, size), size)
+    elif isinstance(data, Equivocation):  # The block may store a whole ballot that has no other entry.
+        quotas.charge(state, quotas.COMMON, size + MAX_COMMAND_BYTES)
+
+
+def _charge_proposal(state: State, proposal: Proposal, batch: Batch, size: int) -> None:
+    """Charge for a proposal. The block stores the whole batch, so the first proposal also pays for the refused ones."""
+    block = state.block
+    payer = quotas.payer(proposal)
+    if batch.root != block.last_batch_root:
+        block.last_batch_root = batch.root
+        block.batch_payer = payer
+        size += batch.length
+    quotas.charge(state, payer, size + charges.proposal_bytes(proposal, state.epoch.n))
+    quotas.charge(state, block.batch_payer, -len(proposal.line))
+
+
+def _charge_ballot(state: State, committed: CommittedBallot, size: int) -> None:
+    """Divide a ballot's charge among the proposals that prepaid its votes. The voter pays the rest."""
+    payers = Counter(
+        state.open[vote.proposal].payer
+        for vote, proposal_id in zip(committed.ballot.votes, committed.proposals, strict=True)
+        if proposal_id and not vote.revision and vote.proposal in state.open
+    )
+    each = min(size // max(1, payers.total()) + 1, charges.prepaid_vote_bytes(state.epoch.n))
+    for payer, count in payers.items():
+        quotas.charge(state, payer, count * each)
+    if (rest := size - payers.total() * each) > 0:
+        quotas.charge(state, quotas.ballot_payer(committed.ballot.signer), rest)
+
+
 def _apply_signed(state: State, entry: Entry, signed: Signed) -> None:
     record = signed.record
     if isinstance(record, NewView):
@@ -134,8 +176,6 @@ def _apply_signed(state: State, entry: Entry, signed: Signed) -> None:
     elif isinstance(record, Receipt):
         if record.outcome == "succeeded":
             state.status_list = state.status_list.without(PendingAction, entry.proposal_id)
-        # §17.3: a success receipt of typical size is free. Failure receipts are charged because there can be many.
-        charge(state, signed.signer, 2 * len(entry.line) - BYTES_PER_VOTE * (record.outcome == "succeeded"))
         finished = state.finished(record.proposal)
         if finished is not None:
             receipt = RecordedReceipt(signed.signer, record.outcome, digest_of(record), entry.sequence)
@@ -147,7 +187,6 @@ def _apply_signed(state: State, entry: Entry, signed: Signed) -> None:
             )
     elif isinstance(record, VerdictRoot):
         state.verdict_log_ends[signed.signer] = record.first + record.size, entry.sequence
-        charge(state, signed.signer, 2 * len(entry.line) + BYTES_PER_VOTE)  # The root may need its own block.
     elif isinstance(record, Rejoin):
         _begin_epoch(state, Join(signed.signer, record.incarnation))
     elif isinstance(record, Relay):
@@ -161,8 +200,6 @@ def _apply_device_statement(state: State, entry: Entry, statement: DeviceStateme
         item = state.writable(record.proposal)
         item.count_approvals({**item.approvals, name: CountedApproval(record.value, entry.sequence, statement.key)})
         state.block.touched[record.proposal] = None
-        # The approver pays, not the relaying voter.
-        charge(state, APPROVER + name, 2 * len(entry.line) + BYTES_PER_VOTE)
     else:
         _set_approver(state, name, devices.with_change(state.approvers[name], statement.key, record, entry.sequence))
 
@@ -185,16 +222,9 @@ def _set_approver(state: State, name: str, approver: Approver | None) -> None:
 
 
 def _apply_proposal(state: State, entry: Entry, proof: InclusionProof[Any]) -> None:
-    """Add a newly committed proposal to the open proposals, and charge its proposer's audit log quota.
-
-    The indexes of the open proposals are updated too.
-    """
+    """Add a newly committed proposal to the open proposals and to their indexes."""
     proposal = proof.item
     batch = cast("Batch", proof.signed.record)
-    # The block stores the whole batch even if only one proposal takes effect, so charge for the batch once.
-    batch_bytes = 0 if batch.root == state.block.last_batch_root else 2 * batch.length
-    state.block.last_batch_root = batch.root
-    charge(state, proposal.proposer, batch_bytes + state.epoch.n * BYTES_PER_VOTE)
     state.proposals = parse_proposal_id(entry.proposal_id)
     digest = proposal.digest
     epoch = state.epoch
@@ -210,31 +240,37 @@ def _apply_proposal(state: State, entry: Entry, proof: InclusionProof[Any]) -> N
         batch=batch.root,
         subjects=frozenset(subjects_of(proposal)),
         deadline=deadline_of(proposal, entry.time_ms, rules),
+        payer=quotas.payer(proposal),
     )
     state.open[digest] = item
     state.block.effects.opened.append(item)
     state.block.owned.add(digest)
     insort(state.deadlines, (item.deadline[0], item.number, digest))
-    _count_open(state, proposal, 1)
+    _count_open(state, item, 1)
     _lock_target(state, item)
     if proposal.action in HOLD_ACTIONS:
         state.proposed_holds[proposal.target] = (*state.proposed_holds.get(proposal.target, ()), digest)
     state.requests[proposal.request_id] = (*state.requests.get(proposal.request_id, ()), digest)
 
 
-def _count_open(state: State, proposal: Proposal, delta: int) -> None:
+def _count_open(state: State, item: OpenProposal, delta: int) -> None:
+    proposal = item.proposal
+    _count(state.deposits, item.payer, delta)
     if proposal.call is None:
-        state.open_counts[proposal.proposer, proposal.action == GOVERNANCE] += delta
-        return
-    for key in quota_keys(proposal):
-        state.pending_calls[key] += delta
-        if not state.pending_calls[key]:
-            del state.pending_calls[key]
+        _count(state.open_counts, [(key, proposal.action == GOVERNANCE) for key in item.payer], delta)
+    else:
+        _count(state.pending_calls, quota_keys(proposal), delta)
+
+
+def _count(counts: dict[Any, int], keys: Iterable[object], delta: int) -> None:
+    for key in keys:
+        if count := counts.pop(key, 0) + delta:
+            counts[key] = count
 
 
 def _lock_target(state: State, item: OpenProposal) -> None:
     proposal = item.proposal
-    key = (item.proposal.proposer, item.proposal.target)
+    key = quotas.lock_key(proposal)
     if state.epoch.rules.approval.lock_targets and proposal.target and proposal.action != PERMIT:
         state.locks[key] = (*state.locks.get(key, ()), item.id)
 
@@ -244,8 +280,8 @@ def _apply_tally(state: State, entry: Entry, tally: Tally) -> None:
     item = state.open.pop(tally.proposal)
     proposal = item.proposal
     del state.deadlines[bisect_left(state.deadlines, (item.deadline[0], item.number, tally.proposal))]
-    _count_open(state, proposal, -1)
-    _remove_from(state.locks, (proposal.proposer, proposal.target), item.id)
+    _count_open(state, item, -1)
+    _remove_from(state.locks, quotas.lock_key(proposal), item.id)
     _remove_from(state.proposed_holds, proposal.target, tally.proposal)
     finished = FinishedProposal.from_tally(proposal, item.batch, item.entry, entry, tally)
     state.block.results[tally.proposal] = finished
@@ -288,6 +324,8 @@ def _apply_approval(state: State, proposal: Proposal, tally: Entry) -> None:
         for hold in state.status_list.holds(target):
             if hold.number <= proposal.seen:
                 _end_hold(state, hold)
+        if kept := tuple(item for item in state.restrictions.pop(target, ()) if item[0] > proposal.seen):
+            state.restrictions[target] = kept
     elif action in HOLD_ACTIONS:
         if action in BLOCKING_ACTIONS:
             state.block.effects.held.append(target)
@@ -299,6 +337,8 @@ def _apply_approval(state: State, proposal: Proposal, tally: Entry) -> None:
                 return
             _end_hold(state, listed)
         state.status_list = state.status_list.with_item(hold)
+        if proposal.restriction is not None:
+            state.restrictions[target] = (*state.restrictions.get(target, ()), (hold.number, quotas.payer(proposal)))
     # Executors read pending actions from the signed status list, so that no single voter can hide or forge an action.
     if action not in SELF_EXECUTING:
         state.status_list = state.status_list.with_item(PendingAction(*decision))
@@ -314,10 +354,8 @@ def _begin_epoch(state: State, change: Approvable | Join) -> None:
     old = state.epoch
     new = apply_change(state.epoch, change, state.genesis.nonce)
     kept = {voter.id for voter in new.voters if old.key(voter.id) == voter.public_key}
-    # Executors and approvers also have quotas, and a rejoin must not reset them.
-    staying = {*kept, *(executor.id for executor in new.executors), *(APPROVER + name for name in state.approvers)}
     for name in PER_VOTER_FIELDS:
-        setattr(state, name, {author: value for author, value in getattr(state, name).items() if author in staying})
+        setattr(state, name, {author: value for author, value in getattr(state, name).items() if author in kept})
     state.keys_since |= {voter.id: new.number for voter in new.voters if voter.id not in kept}
     if isinstance(change, Join):
         state.incarnations[change.id] = change.incarnation
@@ -328,6 +366,7 @@ def _begin_epoch(state: State, change: Approvable | Join) -> None:
             former for former in (*state.former_rules, (old.number, old.rules)) if former[0] >= oldest
         )
     state.epoch = new
+    quotas.resize_shares(state)
     state.base_height = state.height
     state.recorded_view = 0
     state.locks = {}

@@ -35,9 +35,10 @@ class Reason(StrEnum):
     Try again after an open proposal is decided.
     """
     AUDIT_LOG_QUOTA_EXCEEDED = "AUDIT_LOG_QUOTA_EXCEEDED"
-    """The voter, executor or approver has used its daily quota of audit log space.
+    """The client, agent, voter, executor or approver has used its quota of audit log space.
 
-    Wait for the quota to refill, or raise `audit_log_mib_per_day` in the voting rules.
+    Free the space with `acp audit archive`, or raise `audit_log_mib` in the voting rules. A voter's operator can still
+    propose holds and governance changes on the node's host, with `--node-dir`.
     """
     CALL_TOO_OLD = "CALL_TOO_OLD"
     """A tool call was not submitted to approvers within the voting window of permits. Request a new permit."""
@@ -54,7 +55,7 @@ class Reason(StrEnum):
     REQUEST_ID_REUSED = "REQUEST_ID_REUSED"
     """The proposer already used the request ID for a proposal with different content. Use a new request ID."""
     TARGET_LOCKED = "TARGET_LOCKED"
-    """The proposer already has an open proposal on the target, and the voting rules lock targets.
+    """The client already has an open proposal on the target at this voter, and the voting rules lock targets.
 
     Wait until the open proposal is decided, or close it with `acp proposal close`.
     """

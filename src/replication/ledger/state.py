@@ -42,6 +42,9 @@ from replication.schema.voting_rules import MAX_LIFETIME_MS, ClusterRules
 CLUSTER_ACTOR: Final = "cluster"
 """The actor ID of audit entries that no voter signed, such as tallies."""
 
+Payer = tuple[str, ...]
+"""The keys of the quotas that pay for something, from a part of the audit log down to a client. See `quotas`."""
+
 
 class RecordedVote(Struct, frozen=True):
     """A reference to a committed vote.
@@ -79,6 +82,8 @@ class OpenProposal:
     """The subjects that a governance proposal changes. Another approved change to any of them supersedes it (§17.7)."""
     deadline: tuple[int, TallyCause]
     """The block time at which voting ends, and the cause of the resulting tally. See `deadline_of`."""
+    payer: Payer
+    """Who pays for the proposal, its votes and its tally."""
     votes: dict[str, RecordedVote] = field(default_factory=dict)
     """The latest vote of each voter, by voter ID."""
     approvals: Mapping[str, CountedApproval] = field(default_factory=dict)
@@ -265,6 +270,10 @@ class BlockContext:
 
     last_batch_root: str = ""
     """The Merkle root of the batch that contained the block's most recent proposal."""
+    batch_payer: Payer = ()
+    """The payer of the first accepted proposal of that batch."""
+    is_paid: bool = False
+    """Whether an audit entry has been charged for the block's header and commit certificate."""
     results: dict[str, FinishedProposal] = field(default_factory=dict)
     """The finished proposals that the block decided or changed, by digest. They override `State.history`."""
     touched: dict[str, None] = field(default_factory=dict)
@@ -293,6 +302,8 @@ class FieldKind(Enum):
     """A value that drafts share and that checkpoints omit, because the store supplies it at startup."""
     VALUE = auto()
     """An immutable value that drafts share and that checkpoints save."""
+    TABLE = auto()
+    """A dictionary that drafts copy and that is saved like a value."""
     PER_VOTER = auto()
     """A dictionary by voter ID that drafts copy and that checkpoints save.
 
@@ -306,12 +317,12 @@ class FieldKind(Enum):
     @property
     def is_copied(self) -> bool:
         """Whether `State.draft` makes a shallow copy of the field instead of sharing the field's value."""
-        return self in (FieldKind.PER_VOTER, FieldKind.OPEN_PROPOSALS)
+        return self in (FieldKind.TABLE, FieldKind.PER_VOTER, FieldKind.OPEN_PROPOSALS)
 
     @property
     def is_checkpointed(self) -> bool:
         """Whether checkpoints save the field."""
-        return self in (FieldKind.VALUE, FieldKind.PER_VOTER)
+        return self in (FieldKind.VALUE, FieldKind.TABLE, FieldKind.PER_VOTER)
 
 
 @dataclass(slots=True)
@@ -355,6 +366,13 @@ class State:
     status_list: Annotated[StatusList, FieldKind.EXTERNAL] = EMPTY
     """The holds, the approvers, and the approved decisions that await an executor."""
 
+    charged_bytes: Annotated[dict[str, int], FieldKind.TABLE] = field(default_factory=dict)
+    """The bytes of the audit log that are charged to each key of a `Payer`."""
+    share_cut: Annotated[int, FieldKind.VALUE] = 0
+    """The bytes by which each voter's share is smaller than the voting rules say. See `quotas.resize_shares`."""
+    restrictions: Annotated[dict[str, tuple[tuple[int, Payer], ...]], FieldKind.TABLE] = field(default_factory=dict)
+    """The proposal number and the payer of each approved restriction that is in force, by target."""
+
     faulty: Annotated[dict[str, int], FieldKind.PER_VOTER] = field(default_factory=dict)
     """The sequence number of the equivocation proof against each voter that is proven faulty."""
     incarnations: Annotated[dict[str, str], FieldKind.PER_VOTER] = field(default_factory=dict)
@@ -363,8 +381,6 @@ class State:
     """The block time of each voter's last rejoin."""
     keys_since: Annotated[dict[str, int], FieldKind.PER_VOTER] = field(default_factory=dict)
     """The epoch in which each voter's current key became valid. Keys from the genesis file are omitted."""
-    quota_used_until_ms: Annotated[dict[str, int], FieldKind.PER_VOTER] = field(default_factory=dict)
-    """The block time up to which each voter, executor and approver has spent its audit log quota."""
     verdict_log_ends: Annotated[dict[str, tuple[int, int]], FieldKind.PER_VOTER] = field(default_factory=dict)
     """The number after each voter's last committed verdict, and the sequence number of the entry that commits it."""
 
@@ -373,11 +389,13 @@ class State:
     deadlines: Annotated[list[tuple[int, int, str]], FieldKind.OPEN_PROPOSALS] = field(default_factory=list)
     """The deadline, number and digest of each open proposal, in ascending order."""
     open_counts: Annotated[Counter[tuple[str, bool]], FieldKind.OPEN_PROPOSALS] = field(default_factory=Counter)
-    """The number of open proposals other than permits, by proposer and by whether they are governance proposals."""
+    """The number of open proposals other than permits, by key of a `Payer` and by whether they are governance."""
+    deposits: Annotated[Counter[str], FieldKind.OPEN_PROPOSALS] = field(default_factory=Counter)
+    """The number of open proposals for whose votes and tally each key of a `Payer` keeps space free."""
     pending_calls: Annotated[Counter[tuple[str, ...]], FieldKind.OPEN_PROPOSALS] = field(default_factory=Counter)
     """The number of open permit proposals under the keys `()`, `(enforcer,)` and `(enforcer, account)`."""
-    locks: Annotated[dict[tuple[str, str], tuple[str, ...]], FieldKind.OPEN_PROPOSALS] = field(default_factory=dict)
-    """The IDs of the open proposals by proposer and target, if the voting rules lock targets.
+    locks: Annotated[dict[tuple[str, ...], tuple[str, ...]], FieldKind.OPEN_PROPOSALS] = field(default_factory=dict)
+    """The IDs of the open proposals by proposer, client and target, if the voting rules lock targets.
 
     A key has several IDs only if those proposals were made before locking was enabled.
     """

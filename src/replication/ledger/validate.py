@@ -12,15 +12,14 @@ from __future__ import annotations
 from typing import Final
 
 from agent_consensus.formats.canonical import MAX_INTEGER
-from replication._util.codec import digest_of
+from replication._util.codec import digest_of, encode
 from replication._util.limits import format_proposal_id
-from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
+from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import Decision
-from replication.ledger import devices
+from replication.ledger import charges, devices, quotas
 from replication.ledger.calls import find_call, is_withdrawal_key, quota_keys
-from replication.ledger.governance import MAX_OPEN_CHANGES, change_error
-from replication.ledger.quotas import CALL_BURST_MS, DAY_MS, is_overdrawn, quota_used_until_ms
+from replication.ledger.governance import MAX_OPEN_CHANGES, change_error, shrinking_error
 from replication.ledger.results import (
     DETERMINISTIC_ERRORS,
     TAKES_EFFECT,
@@ -30,11 +29,12 @@ from replication.ledger.results import (
     internal_error,
     refused,
 )
-from replication.ledger.state import FinishedProposal, OpenProposal, RecordedVote, State, is_withdrawn
+from replication.ledger.state import FinishedProposal, OpenProposal, Payer, RecordedVote, State, is_withdrawn
 from replication.ordering.application import Command
 from replication.schema.records import (
     AddDevice,
     Approval,
+    Batch,
     Close,
     DeviceStatement,
     Equivocation,
@@ -98,10 +98,32 @@ def check_replayed_batch(state: State, batch: SignedBatch) -> list[CheckResult]:
     return [result if result.final else replayed for result in results]
 
 
-def check_proposal(state: State, proposal: Proposal) -> CheckResult:
-    """Check whether a new proposal would be accepted in the given state."""
-    if proposal.call is not None:
-        return _check_call(state, proposal, proposal.call)
+def check_proposal(state: State, proposal: Proposal, batch: Batch | None = None) -> CheckResult:
+    """Check whether a new proposal would be accepted in the given state, in `batch` or else in a batch of its own."""
+    payer = quotas.payer(proposal)
+    call = proposal.call
+    result = _check_request(state, proposal, payer) if call is None else _check_call(state, proposal, call)
+    if result is not TAKES_EFFECT:
+        return result
+    size = charges.admission_bytes(proposal, state.epoch.n)
+    if batch is not None and batch.root != state.block.last_batch_root:
+        size += batch.length - len(proposal.line)
+    return _check_room(state, payer, size)
+
+
+def _check_room(state: State, payer: Payer, size: int) -> CheckResult:
+    """Check that a payer may add `size` bytes to the audit log (§17.3)."""
+    if size <= quotas.room(state, payer):
+        return TAKES_EFFECT
+    message = (
+        f"the audit log has no room in {quotas.describe(payer)}. Run `acp audit archive`, or raise audit_log_mib in "
+        "the voting rules. Holds and governance changes still work with --node-dir"
+    )
+    return _defer(Reason.AUDIT_LOG_QUOTA_EXCEEDED, message)
+
+
+def _check_request(state: State, proposal: Proposal, payer: Payer) -> CheckResult:
+    """Check a proposal that is not a pending call."""
     for other in state.requested(proposal.request_id):
         earlier = other.proposal if isinstance(other, OpenProposal) else other
         if earlier.action == PERMIT:  # §17.9: the request IDs of pending calls are a separate namespace.
@@ -124,7 +146,7 @@ def check_proposal(state: State, proposal: Proposal) -> CheckResult:
         actions = ", ".join(sorted(state.epoch.rules.actions))
         return _reject(Reason.UNKNOWN_ACTION, f"unknown action {proposal.action!r}. The voting rules allow: {actions}")
     rejection = _check_age(state, proposal) or _check_seen(state, proposal) or _check_restrictions(state, proposal)
-    return rejection or _check_capacity(state, proposal)
+    return rejection or _check_capacity(state, proposal, payer)
 
 
 def _check_age(state: State, proposal: Proposal) -> CheckResult | None:
@@ -168,50 +190,44 @@ def _check_restrictions(state: State, proposal: Proposal) -> CheckResult | None:
     """
     if proposal.action != "restrict":
         return None
-    proposers = [hold.proposer for hold in state.holds_on(proposal.target) if hold.action == "restrict"]
-    # Each voter has its own share. Half of the limit is reserved for the restrictions of former voters.
-    share = MAX_RESTRICTIONS // 2 // state.epoch.n
-    own = proposers.count(proposal.proposer)
-    if own < share and len(proposers) < MAX_RESTRICTIONS:
+    target = proposal.target
+    total = sum(hold.action == "restrict" for hold in state.holds_on(target))
+    proposed = (state.open[digest] for digest in state.proposed_holds.get(target, ()))
+    payers = [item.payer for item in proposed if item.proposal.action == "restrict"]
+    payers += [payer for _, payer in state.restrictions.get(target, ())]
+    # The shares have half of the slots, and the reserves a quarter. The rest is for the restrictions of former voters.
+    slots = max(1, MAX_RESTRICTIONS // (8 if proposal.reserve else 2) // state.epoch.n)
+    payer = quotas.payer(proposal)
+    has_slot = quotas.allowance(payer, slots, lambda key: sum(key in other for other in payers)) > 0
+    if has_slot and total < MAX_RESTRICTIONS:
         return None
     message = (
-        f"the target has {len(proposers)} restrictions, {own} of them proposed by {proposal.proposer}; the limits are "
-        f"{MAX_RESTRICTIONS} and {share}. Propose it at another node, or release the older restrictions"
+        f"the target has {total} restrictions, and {quotas.describe(payer)} has no slot for another. Propose it at "
+        "another node, or release the older restrictions"
     )
     return _defer(Reason.TOO_MANY_RESTRICTIONS, message)
 
 
-def _check_capacity(state: State, proposal: Proposal) -> CheckResult:
-    """Check that the proposer is within its limits for opening another proposal (§17.3).
-
-    The limits are the number of open proposals, the audit log quota, and the proposer's lock on the target.
-    """
-    proposer = proposal.proposer
-    rules = state.epoch.rules
+def _check_capacity(state: State, proposal: Proposal, payer: Payer) -> CheckResult:
+    """Check that a proposal's payer has a slot for another open proposal, and no lock on the target (§17.3)."""
     is_change = proposal.action == GOVERNANCE
     # §17.7: reject an invalid change before anyone votes on it.
-    if is_change and (error := change_error(state, proposal)):
+    if is_change and (error := change_error(state, proposal) or shrinking_error(state, proposal)):
         return CheckResult(refused(Reason.GOVERNANCE_REFUSED, error))
-    # §17.3: the limit is per voter, so that no voter can crowd out another. Governance proposals are counted
-    # separately, so that a voter at its limit can still propose to raise the limit or to remove a voter.
-    limit = MAX_OPEN_CHANGES if is_change else rules.share(state.epoch.n)
-    if state.open_counts[proposer, is_change] >= limit:
-        message = f"voter {proposer} has reached its limit of {limit} open proposals. Try again after a decision"
-        return CheckResult(refused(Reason.TOO_MANY_PROPOSALS, message))
-    # §17.3: the quota keeps one voter from filling every node's disk. A voter may spend a day's quota at once.
-    days = 2 if is_change else 1  # A governance proposal may be needed to raise the quota.
-    ahead_ms = quota_used_until_ms(state, proposal) - state.time_ms - days * DAY_MS
-    if ahead_ms > 0:
+    # §17.3: governance proposals are counted separately, so that a client at its limit can still propose to raise the
+    # limit or to remove a voter.
+    slots = MAX_OPEN_CHANGES if is_change else state.epoch.rules.share(state.epoch.n)
+    if quotas.allowance(payer, slots, lambda key: state.open_counts.get((key, is_change), 0)) <= 0:
         message = (
-            f"voter {proposer} has used its daily audit log quota. Try again in {ahead_ms // 60_000 + 1} "
-            "minutes, or raise audit_log_mib_per_day in the voting rules"
+            f"{quotas.describe(payer)} has no slot for another open proposal, and any free slots are reserved for "
+            "other callers. Try again after a decision"
         )
-        return CheckResult(refused(Reason.AUDIT_LOG_QUOTA_EXCEEDED, message))
-    # §17.3: locks are per proposer. Otherwise, one voter could shield an agent by keeping a proposal about it open.
-    if lock_holders := state.locks.get((proposer, proposal.target)):
+        return CheckResult(refused(Reason.TOO_MANY_PROPOSALS, message))
+    # §17.3: locks are per client. Otherwise, one party could shield an agent by keeping a proposal about it open.
+    if lock_holders := state.locks.get(quotas.lock_key(proposal)):
         message = (
-            f"voter {proposer} already has the open proposal {lock_holders[0]} on this target. Close it, or wait "
-            "until it is decided"
+            f"voter {proposal.proposer} already has the open proposal {lock_holders[0]} on this target. Close it, or "
+            "wait until it is decided"
         )
         return CheckResult(refused(Reason.TARGET_LOCKED, message, lock_holders[0]))
     return TAKES_EFFECT
@@ -220,8 +236,8 @@ def _check_capacity(state: State, proposal: Proposal) -> CheckResult:
 def _check_call(state: State, proposal: Proposal, call: PendingCall) -> CheckResult:
     """Check whether a pending call would be accepted. Admission has already verified its verdicts (§17.9).
 
-    Pending calls have separate limits, lock no target, and may use only half of the proposer's quota. Otherwise, an
-    agent could flood the voters with tool calls to keep them from proposing its quarantine.
+    Pending calls have separate slots and lock no target. Otherwise, an agent could flood the voters with tool calls to
+    keep them from proposing its quarantine.
     """
     if (known := find_call(state, proposal.request_id)) is not None:
         return _duplicate("this tool call", known.id, known.entry)
@@ -233,14 +249,6 @@ def _check_call(state: State, proposal: Proposal, call: PendingCall) -> CheckRes
     # A call that is already withdrawn never becomes pending, so it needs no slot.
     if not call.withdrawal_key and (rejection := _check_slots(state, proposal)) is not None:
         return rejection
-    if quota_used_until_ms(state, proposal) > state.time_ms + CALL_BURST_MS:
-        return _defer(
-            Reason.AUDIT_LOG_QUOTA_EXCEEDED,
-            (
-                f"voter {proposal.proposer} has used the half of its audit log quota that is available for permits. "
-                "Try again later, or raise audit_log_mib_per_day in the voting rules"
-            ),
-        )
     return TAKES_EFFECT
 
 
@@ -271,7 +279,17 @@ def gets_early_votes(proposal: Proposal) -> bool:
 
 def check_ballot(state: State, ballot: SignedBallot) -> list[CheckResult]:
     """Check whether each vote of a ballot would count in the given state."""
-    return [check_vote(state, ballot, index) for index in range(len(ballot.votes))]
+    results = [check_vote(state, ballot, index) for index in range(len(ballot.votes))]
+    prepaid = sum(
+        result is TAKES_EFFECT and not vote.revision for vote, result in zip(ballot.votes, results, strict=True)
+    )
+    if prepaid == len(results):
+        return results
+    # §17.3: the block stores the whole ballot, so the voter pays for whatever exceeds the prepaid votes.
+    n = state.epoch.n
+    unpaid = charges.alone_bytes(charges.ballot_length(ballot.votes), n) - prepaid * charges.prepaid_vote_bytes(n)
+    paid = _check_room(state, quotas.ballot_payer(ballot.signer), unpaid) if unpaid > 0 else TAKES_EFFECT
+    return [paid if result is TAKES_EFFECT else result for result in results]
 
 
 def check_vote(state: State, ballot: SignedBallot, index: int) -> CheckResult:
@@ -280,11 +298,6 @@ def check_vote(state: State, ballot: SignedBallot, index: int) -> CheckResult:
     voter = ballot.signer
     if (rejection := check_early_vote(state, vote)) is not None:
         return rejection
-    # §17.3: proposals are rejected at two days of quota, so proposing alone never costs a voter its vote.
-    if is_overdrawn(state, voter):
-        return _defer(
-            Reason.AUDIT_LOG_QUOTA_EXCEEDED, f"voter {voter} has exceeded its audit log quota with uncounted votes"
-        )
     item = state.open.get(vote.proposal)
     if item is None:
         return _check_late_vote(state, voter, vote)
@@ -380,6 +393,24 @@ def _not_open(finished: FinishedProposal) -> CheckResult:
 
 def check_record(state: State, signed: Signed) -> CheckResult:
     """Check whether a command that consists of one signed record would take effect in the given state."""
+    result = _check_content(state, signed)
+    if result is not TAKES_EFFECT or _needs_no_room(state, signed):
+        return result
+    size = charges.alone_bytes(len(encode(signed)) + charges.ENTRY_FIELDS_BYTES, state.epoch.n)
+    return _check_room(state, quotas.record_payer(state, signed, size), size)
+
+
+def _needs_no_room(state: State, signed: Signed) -> bool:
+    """Return whether a record is accepted even if the audit log is full, because another rule bounds it (§17.3)."""
+    record = signed.record
+    if isinstance(record, Relay):
+        return isinstance(record.statement.record, RemoveDevice)
+    if isinstance(record, Rejoin):
+        return signed.signer not in state.rejoined_ms
+    return isinstance(record, Close | NewView)
+
+
+def _check_content(state: State, signed: Signed) -> CheckResult:
     record = signed.record
     match record:
         case Close():
@@ -448,12 +479,6 @@ def _check_approval(state: State, approval: Approval) -> CheckResult:
         return _reject(
             Reason.REASON_REQUIRED,
             f"the voting rules require a reason for a vote on {known.id}. Vote again with a reason",
-            known.id,
-        )
-    if state.quota_used_until_ms.get(APPROVER + name, 0) > state.time_ms + DAY_MS:
-        return _defer(
-            Reason.AUDIT_LOG_QUOTA_EXCEEDED,
-            f"approver {name} has used the daily audit log quota. Try again later",
             known.id,
         )
     return TAKES_EFFECT
@@ -582,12 +607,6 @@ def _check_receipt(state: State, executor: str, record: Receipt) -> CheckResult:
     if record.outcome != "succeeded" and len(own) >= MAX_RECEIPTS:
         message = f"executor {executor} has reached the limit of {MAX_RECEIPTS} receipts for {known.id}"
         return _reject(Reason.TOO_MANY_RECEIPTS, message, known.id)
-    if is_overdrawn(state, executor):
-        return _defer(
-            Reason.AUDIT_LOG_QUOTA_EXCEEDED,
-            f"executor {executor} has exceeded its audit log quota with long receipts",
-            known.id,
-        )
     return TAKES_EFFECT
 
 
@@ -601,8 +620,6 @@ def _check_verdicts(state: State, voter: str, record: VerdictRoot) -> CheckResul
             Reason.VERDICTS_OUT_OF_ORDER,
             f"the verdict numbers of voter {voter} are out of range. The next segment must start at {end} or later",
         )
-    if state.quota_used_until_ms.get(voter, 0) > state.time_ms + 2 * DAY_MS:
-        return _defer(Reason.AUDIT_LOG_QUOTA_EXCEEDED, f"voter {voter} has used its audit log quota")
     return TAKES_EFFECT
 
 
@@ -642,7 +659,9 @@ def _check_items(state: State, command: Command) -> list[CheckResult]:
     if isinstance(body, Equivocation):
         return [check_equivocation(state, body)]
     if isinstance(body, SignedBatch):
-        return check_replayed_batch(state, body) or [check_proposal(state, proposal) for proposal in body.proposals]
+        return check_replayed_batch(state, body) or [
+            check_proposal(state, proposal, body.statement.record) for proposal in body.proposals
+        ]
     if isinstance(body, SignedBallot):
         return check_ballot(state, body)
     return [check_record(state, body)]

@@ -268,7 +268,8 @@ class Proposal(Leaf, frozen=True, tag="proposal"):
 
     `evidence` refers to a JSON object. A `window_ms` or `expiry_ms` of 0 sets no limit. Only a release sets `seen`: it
     ends the holds on its target whose proposal number is at most `seen` (see `consensus.holds`). Only a restrict
-    proposal has a `restriction`, and only a permit proposal has a `call`.
+    proposal has a `restriction`, and only a permit proposal has a `call`. With `reserve`, the proposer pays from one of
+    its reserves instead of its share.
     """
 
     proposer: Name
@@ -283,6 +284,7 @@ class Proposal(Leaf, frozen=True, tag="proposal"):
     seen: Number = 0
     restriction: Restriction | None = None
     call: PendingCall | None = None
+    reserve: bool = False
 
     @property
     def length(self) -> int:
@@ -461,7 +463,7 @@ class Record(TaggedStruct, frozen=True, tag="record"):
 class Batch(Record, frozen=True, tag="batch"):
     """The signed summary of a batch of proposals.
 
-    `root` is their RFC 6962 root, `size` their number, and `length` their size in bytes including disclosures.
+    `root` is their RFC 6962 root, `size` their number, and `length` their size in bytes without disclosures.
     """
 
     root: Digest
@@ -508,6 +510,7 @@ class Receipt(Record, frozen=True, tag="receipt"):
     outcome: str
     detail: Text
     executed_ms: Number
+    requested_by: RequestedBy = ""
 
 
 class Rejoin(Record, frozen=True, tag="rejoin"):
@@ -790,7 +793,7 @@ class SignedBatch(_SignedItems, frozen=True, tag="signedbatch"):
     @classmethod
     def by(cls, signer: str, key: Signer, cluster: str, epoch: int, proposals: tuple[Proposal, ...]) -> SignedBatch:
         """Sign `proposals` as one batch."""
-        length = sum(proposal.length for proposal in proposals)
+        length = sum(len(proposal.line) for proposal in proposals)
         record = Batch(cluster, epoch, _tree(proposals).root.hex(), len(proposals), length)
         return cls(Signed.by(signer, key, record), proposals)
 

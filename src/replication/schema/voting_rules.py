@@ -24,7 +24,7 @@ everything else.
 
 MAX_ACTIVE_PROPOSALS: Final = 100_000
 MAX_PENDING_CALLS: Final = 10_000
-MAX_AUDIT_LOG_MIB_PER_DAY: Final = 2**20
+MAX_AUDIT_LOG_MIB: Final = 2**24
 MAX_EVIDENCE_DAYS: Final = 36_500
 
 MAX_LIFETIME_MS: Final = 7 * 24 * 3600 * 1000
@@ -75,13 +75,13 @@ class ClusterRules:
     max_active_proposals: int = 100
     """The maximum number of open proposals, from 1 to 100,000.
 
-    The limit is divided equally among the voters, and a voter cannot use another voter's quota. `acp` sets this key to
-    10,000 when it creates a cluster.
+    The limit is divided equally among the voters, and a voter cannot use another voter's quota. Proposals from each of
+    a voter's reserves are counted separately. `acp` sets this key to 10,000 when it creates a cluster.
     """
-    audit_log_mib_per_day: int = 4096
-    """The maximum daily growth of each node's audit log through proposals and their votes, in MiB.
+    audit_log_mib: int = 6144
+    """The total size of each node's audit log in MiB, which is divided into a share and reserves for each voter.
 
-    The limit is divided equally among the voters.
+    `acp audit archive` frees space. A cluster of n voters needs at least 2 * n * n MiB.
     """
     approval: ApprovalRules = DEFAULT_APPROVAL_RULES
     """Additional approval requirements: groups, mandatory reasons and per-action overrides."""
@@ -117,15 +117,11 @@ class ClusterRules:
     Enforcement points queue further calls until a pending call ends.
     """
     max_pending_calls_per_enforcer: int = 256
-    """The maximum number of pending calls of one enforcement point. It must be below `max_pending_calls`.
-
-    An enforcement point gets the same fraction of the audit log quota that is available for pending calls.
-    """
+    """The maximum number of pending calls of one enforcement point. It must be below `max_pending_calls`."""
     max_pending_calls_per_account: int = 32
     """The maximum number of pending calls of one agent and its sub-agents at one enforcement point.
 
-    It must be at least 1 and below `max_pending_calls_per_enforcer`. The agent gets the same fraction of the audit log
-    quota that is available for pending calls.
+    It must be at least 1 and below `max_pending_calls_per_enforcer`.
     """
     evidence_retention_days: int = 184
     """The number of days after a proposal at which nodes erase its evidence (1 to 36,500).
@@ -157,7 +153,7 @@ class ClusterRules:
             if not isinstance(switch := getattr(self, field), bool):
                 raise ValueError(f"{field} must be true or false, not {switch!r:.80}")
         _require_range("max_active_proposals", self.max_active_proposals, 1, MAX_ACTIVE_PROPOSALS)
-        _require_range("audit_log_mib_per_day", self.audit_log_mib_per_day, 1, MAX_AUDIT_LOG_MIB_PER_DAY)
+        _require_range("audit_log_mib", self.audit_log_mib, 1, MAX_AUDIT_LOG_MIB)
         _require_range("evidence_retention_days", self.evidence_retention_days, 1, MAX_EVIDENCE_DAYS)
         # Not capped at this release's version: old and new nodes must agree on a proposal to raise it.
         _require_range("protocol_version", self.protocol_version, 1, 65_535)
@@ -258,6 +254,12 @@ class ClusterRules:
         if not self.approval.proposer_counts and n <= max(voting.quorum_required(n), commit_quorum(n)):
             raise ValueError(
                 f"approval.proposer_counts is false, but {n} voters cannot reach a quorum without the proposer"
+            )
+        # A reserve must fit the prepaid votes of a few proposals, and both the votes and the reserves number n.
+        if self.audit_log_mib < (least_mib := 2 * (n + pending_voters) ** 2):
+            raise ValueError(
+                f"audit_log_mib is {self.audit_log_mib}, but {n + pending_voters} voters need at least {least_mib}. "
+                "Raise audit_log_mib"
             )
         self._require_groups(frozenset(voters))
 

@@ -13,6 +13,7 @@ from tests.support.ledger_builder import Forgery, LedgerBuilder, real_key
 from acp_harness.simulation.approvers import rules_requiring_approvers
 from replication.consensus.approval import ApprovalRules
 from replication.errors import VerificationError
+from replication.ledger import quotas
 from replication.ledger.devices import MAX_ADDITIONS, MAX_DEVICES, MAX_TRUST_DOMAINS
 from replication.ledger.results import TAKES_EFFECT
 from replication.node.core.local_voter import LocalVoter
@@ -262,12 +263,17 @@ def test_device_addition_beyond_limits_is_rejected(builder: LedgerBuilder, limit
 def test_long_approval_reasons_exhaust_only_that_approvers_quota(builder: LedgerBuilder) -> None:
     anna = enrolled(builder, "anna")
     bob = enrolled(builder, "bob")
-    builder.change(UpdateRules(ClusterRules(approval=rules_requiring_approvers(2), audit_log_mib_per_day=1)))
-    digests = [builder.decide("terminate", by="m2").digest for _ in range(20)]
-    before = builder.store.state.quota_used_until_ms["m1"]
+    rules = ClusterRules(approval=rules_requiring_approvers(2), audit_log_mib=32, max_active_proposals=400)
+    builder.change(UpdateRules(rules))
+    digests = [builder.decide("terminate", by="m2").digest for _ in range(30)]
+    digests += [builder.decide("terminate", by="m3").digest for _ in range(30)]
+    state = builder.store.state
+    before = state.charged_bytes["m1 share"]
+    for share in ("m2 share",), ("m3 share",):  # Proposers cannot block approvers by filling their own shares.
+        quotas.charge(state, share, quotas.room(state, share))
     reasons = [submit(builder, anna.approval(digest, reason="\0" * 1024)) for digest in digests]
     assert (reasons[0], reasons[-1]) == ("", "AUDIT_LOG_QUOTA_EXCEEDED")
-    assert (submit(builder, bob.approval(digests[-1])), builder.store.state.quota_used_until_ms["m1"]) == ("", before)
+    assert (submit(builder, bob.approval(digests[-1])), builder.store.state.charged_bytes["m1 share"]) == ("", before)
 
 
 def test_rules_that_require_approvers_for_governance_are_rejected() -> None:
@@ -286,7 +292,7 @@ def test_restart_restores_approvers_approvals_and_rules(monkeypatch: pytest.Monk
         return (
             store.state.approvers,
             store.state.status_list.root,
-            store.state.quota_used_until_ms,
+            store.state.charged_bytes,
             store.counts.executed,
             polls,
         )

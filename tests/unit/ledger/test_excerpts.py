@@ -30,6 +30,7 @@ from replication.schema.permits import (
     select_excerpts,
 )
 from replication.schema.records import MAX_EXCERPT, MAX_ITEMS, Disclosure, Excerpt, SaltedDigest, attachment_digest
+from replication.schema.voting_rules import ClusterRules
 from replication.storage.scrubber import scrub
 from replication.storage.verdict_log import VerdictLog
 from replication.storage.verdict_search import prove
@@ -133,7 +134,7 @@ def test_excerpt_of_many_voters_is_not_displaced_by_large_excerpts_of_few() -> N
 
 @pytest.mark.parametrize("reason", ["\U0001f600" * 200, "\0" * 200])
 def test_pending_call_with_most_voters_and_largest_request_fits_into_a_command(reason: str) -> None:
-    builder = LedgerBuilder(MAX_VOTERS)
+    builder = LedgerBuilder(MAX_VOTERS, rules=ClusterRules(audit_log_mib=2 * MAX_VOTERS**2))
     room = MAX_REQUEST_BYTES - len(builder.request(arguments=Raw(b'{"a":""}')).line)
     request = builder.request(arguments=Raw(encode({"a": "x" * room})))
     texts = [f"{number}" + "\0" * MAX_EXCERPT for number in range(MAX_VOTERS)]

@@ -220,7 +220,7 @@ def test_restriction_limit_applies_per_voter_and_target(builder: LedgerBuilder) 
 def test_verifier_rejects_too_many_restrictions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replication.ledger.validate._check_restrictions", lambda *_: None)
     builder = LedgerBuilder(rules=replace(OPEN_ENDED, max_active_proposals=1_000))
-    builder.block(builder.batch(*(builder.proposal("restrict") for _ in range(SHARE + 1))))
+    builder.block(builder.batch(*(builder.proposal("restrict") for _ in range(SHARE + SHARE // 2 + 1))))
     with pytest.raises(VerificationError, match="restrictions"):
         verify_export(builder.export(), builder.genesis)
 

@@ -19,10 +19,7 @@ from replication.errors import VerificationError
 from replication.ledger import admission, validate
 from replication.ledger.admission import count_fitting
 from replication.ledger.calls import MAX_CALLS_PER_BATCH, find_call
-from replication.ledger.quotas import DAY_MS
 from replication.ledger.results import TAKES_EFFECT
-from replication.ledger.state import State
-from replication.node.core.call_quotas import CallQuotas
 from replication.ordering.application import CommandError
 from replication.schema.epochs import Replace
 from replication.schema.permits import PermitRequest, VerdictValue, withdrawal_hash
@@ -287,32 +284,12 @@ def test_voting_rules_that_give_one_owner_every_slot_are_rejected(limits: dict[s
 
 
 def test_pending_calls_leave_quota_and_targets_for_quarantines() -> None:
-    rules = ClusterRules(max_active_proposals=4, audit_log_mib_per_day=8, approval=ApprovalRules(lock_targets=True))
+    rules = ClusterRules(max_active_proposals=4, audit_log_mib=32, approval=ApprovalRules(lock_targets=True))
     builder = LedgerBuilder(rules=rules)
     large = Raw(encode({"a": "x" * 60_000}))
-    assert "AUDIT_LOG_QUOTA_EXCEEDED" in [submit(builder, arguments=large) for _ in range(10)]
+    assert "AUDIT_LOG_QUOTA_EXCEEDED" in [submit(builder, arguments=large) for _ in range(20)]
     assert reason(builder, builder.batch(builder.proposal())) == ""
     verify_export(builder.export(), builder.genesis)
-
-
-def test_call_quotas_leave_audit_log_growth_for_other_accounts_and_enforcers() -> None:
-    builder = LedgerBuilder(rules=ClusterRules(audit_log_mib_per_day=256))
-    state = builder.store.state.at(builder.now_ms)
-    quotas = CallQuotas()
-
-    def spend(agent: str, enforcer: str = "gateway", at: State = state) -> int:
-        proposal = builder.pending_call(builder.request(agent, enforcer=enforcer))
-        count = 0
-        while not quotas.shortage(at, proposal):
-            quotas.charge(at, proposal)
-            count += 1
-        return count
-
-    share = spend("evil")
-    assert (spend("evil/new-name"), spend("good")) == (0, share)
-    assert 0 in [spend(f"agent-{number}") for number in range(8)]
-    assert spend("evil", "second") == share
-    assert spend("evil", at=state.at(builder.now_ms + DAY_MS)) == share
 
 
 def test_batch_never_mixes_pending_calls_with_other_proposals(builder: LedgerBuilder) -> None:

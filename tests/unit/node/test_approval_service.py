@@ -13,6 +13,7 @@ from tests.support.ledger_builder import LedgerBuilder
 
 from replication._util.codec import encode
 from replication.api.messages import ApprovalStatus, Decision, RequestApprovalRequest
+from replication.ledger import quotas
 from replication.ledger.results import Outcome
 from replication.node.rpc.approval_service import MAX_WAITING_CALLS, ApprovalService
 from replication.node.runtime.driver import NoQuorumError
@@ -72,13 +73,25 @@ def test_call_does_not_wait_behind_the_backlog_of_another_account() -> None:
 
 
 def test_account_that_has_used_its_share_of_the_audit_log_is_queued_alone() -> None:
-    driver = LedgerDriver(ClusterRules(audit_log_mib_per_day=32))
-    large = Raw(encode({"text": "x" * 50_000}))
-    *_, last, other = driver.submit(["evil/a", "evil/b", "evil/c", "evil/d", "good"], arguments=large)
+    driver = LedgerDriver(ClusterRules(audit_log_mib=32))
+    large = Raw(encode({"text": "x" * 60_000}))
+    *_, last, other = driver.submit([*(f"evil/{number}" for number in range(16)), "good"], arguments=large)
     assert (last.decision, last.proposal_id) == (Decision.PENDING, "")
-    assert "audit log quota" in last.reason
+    assert "audit log" in last.reason
     assert other.proposal_id
     assert driver.submit(["good-2"])[0].proposal_id
+
+
+@pytest.mark.parametrize(("full_voters", "decision"), [(2, Decision.PENDING), (3, Decision.NO_QUORUM)])
+def test_call_ends_with_the_fix_once_too_few_voters_have_room(full_voters: int, decision: Decision) -> None:
+    driver = LedgerDriver(ClusterRules())
+    state = driver.builder.store.state
+    for voter in state.epoch.ids[:full_voters]:
+        account = quotas.path(voter, quotas.Part.SHARE, "gateway", "evil")
+        quotas.charge(state, account, quotas.room(state, account))
+    (status,) = driver.submit(["evil"])
+    assert status.decision is decision
+    assert "acp audit archive" in status.reason
 
 
 def test_isolated_node_does_not_report_an_unknown_call_as_expired() -> None:

@@ -222,7 +222,7 @@ def test_replayed_ballot_does_not_exhaust_the_voters_audit_log_quota() -> None:
             voter.committed(ledger.block(again.body))
     state = ledger.application.state
     assert [[*item.votes] for item in state.open.values()] == [["m2"]] * 20
-    assert state.quota_used_until_ms.get("m2", 0) < state.quota_used_until_ms["m1"]
+    assert state.charged_bytes.get("m2 share", 0) < state.charged_bytes["m1 share"]
 
 
 @pytest.mark.usefixtures("fast_signatures")

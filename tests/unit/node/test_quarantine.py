@@ -246,7 +246,7 @@ def test_faulty_coordinator_with_locked_targets_cannot_prevent_the_quarantine(at
     if attack != "pre-empts":
         rival = structs.replace(own, proposer="m1", expiry_ms=expiry_ms)
         voter.commits(builder.batch(rival), *[builder.batch(own)] if attack == "copies into the same block" else [])
-    assert builder.application.state.locks["m1", "agent-7"]
+    assert builder.application.state.locks["m1", "", "agent-7"]
     if attack in ("pre-empts", "copies"):
         voter.commits(builder.batch(own))
     if ending == "is closed":

@@ -15,7 +15,6 @@ from tests.support.small_world import SmallWorld
 from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import encode
 from replication.ledger.admission import read_command
-from replication.ledger.quotas import DAY_MS
 from replication.ledger.validate import MAX_PROPOSAL_AGE_MS, MAX_PROPOSAL_AHEAD_MS
 from replication.ordering.application import Body
 from replication.ordering.messages import CommandOffer, Message
@@ -141,19 +140,20 @@ def test_followers_do_not_blame_coordinator_for_evicted_command() -> None:
     assert not is_suspected(world, 2_500)
 
 
-def test_deferred_ballot_is_ordered_once_its_voters_quota_refills() -> None:
+def test_deferred_ballot_is_ordered_once_its_voters_quota_has_room() -> None:
     world = SmallWorld()
     world.host(3).vanish()
-    world.ask(world.host(0), "governance", "voters", encode(epochs.UpdateRules(ClusterRules(audit_log_mib_per_day=1))))
-    world.until(lambda: all(core.replica.epoch.number for core in world.cores))
     world.core(0).local_voter._has_policy = False
     world.propose()
     world.pass_ms(500)
     for core in world.cores:  # Simulate a quota that padded ballots have used up.
-        core.application.state.quota_used_until_ms["m3"] = world.host(0).local_ms() + 3 * DAY_MS + 500
-    late = ballot(world, "m3", Vote(next(iter(world.core(0).application.state.open)), "approve"))
+        core.application.state.charged_bytes["m3 share"] = 2**40
+    padding = [Vote(f"{number:064x}", "approve", "x" * 1000) for number in range(16)]
+    late = ballot(world, "m3", Vote(next(iter(world.core(0).application.state.open)), "approve"), *padding)
     world.host(0).receive("m3", late)
     world.pass_ms(1_000)
+    for core in world.cores:
+        assert core.application.state.charged_bytes.pop("m3 share") == 2**40
     report_overdue(world, "m3", late, 1, 2)
     assert not is_suspected(world, 2_500)
 

@@ -294,10 +294,10 @@ def test_verdict_log_roots_must_be_committed_in_order(
     def root(first: int, size: int = 5, by: str = "m1") -> str:
         return reason(builder, builder.sign(by, VerdictRoot, first=first, size=size, root="ab" * 32))
 
-    builder = LedgerBuilder(rules=ClusterRules(audit_log_mib_per_day=1))
+    builder = LedgerBuilder(rules=ClusterRules(audit_log_mib=32))
     late = "VERDICTS_OUT_OF_ORDER"
     assert [root(10), root(10), root(14), root(2**53 - 1), root(15)] == ["", "DUPLICATE", late, late, ""]
-    assert "AUDIT_LOG_QUOTA_EXCEEDED" in (root(first, 1, "m2") for first in range(200))
+    assert "AUDIT_LOG_QUOTA_EXCEEDED" in (root(first, 1, "m2") for first in range(1000))
     verify_export(builder.export(), builder.genesis)
     monkeypatch.setattr(validate, "_check_verdicts", lambda *_: results.TAKES_EFFECT)
     root(19)

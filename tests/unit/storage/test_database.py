@@ -120,6 +120,7 @@ def test_store_after_reopening_has_same_state(path: Path) -> None:
         "incarnations",
         "deadlines",
         "open_counts",
+        "deposits",
         "requests",
     )
     assert [getattr(after, name) for name in names] == [getattr(before, name) for name in names]
@@ -418,6 +419,6 @@ def test_restart_does_not_charge_audit_log_quota_twice(monkeypatch: pytest.Monke
     builder = LedgerBuilder()
     builder.block(builder.batch(builder.proposal()))
     assert (
-        Store.attach(builder.store._connection, builder.genesis).state.quota_used_until_ms
-        == builder.store.state.quota_used_until_ms
+        Store.attach(builder.store._connection, builder.genesis).state.charged_bytes
+        == builder.store.state.charged_bytes
     )

@@ -159,7 +159,7 @@ def _check_health(node: str, health: PermitHealth) -> Iterator[Finding]:
             node,
             f"the node has not committed its verdicts for {health.uncommitted_ms // 1000} s, and stops signing "
             f"verdicts after {MAX_UNCOMMITTED_VERDICT_MS // 1000} s",
-            "Restore the quorum, and check whether the voter has used up audit_log_mib_per_day.",
+            "Restore the quorum, or run `acp audit archive` if the voter's reserve for verdict roots is spent.",
         )
     if health.clock_lead_ms > MAX_CLOCK_LEAD_MS:
         yield Finding(

@@ -33,10 +33,18 @@ from replication.consensus.model import VoteValue
 from replication.crypto.keys import Signer
 from replication.ledger.admission import count_fitting, read_command
 from replication.ledger.application import VotingApplication
+from replication.ledger.charges import ballot_length
 from replication.ledger.execution import Execution
+from replication.ledger.quotas import longest_ballot
 from replication.ledger.results import Outcome, Reason, refused
 from replication.ledger.state import OpenProposal
-from replication.ledger.validate import MAX_PROPOSAL_AGE_MS, MAX_PROPOSAL_AHEAD_MS, check_vote, gets_early_votes
+from replication.ledger.validate import (
+    MAX_PROPOSAL_AGE_MS,
+    MAX_PROPOSAL_AHEAD_MS,
+    check_ballot,
+    check_vote,
+    gets_early_votes,
+)
 from replication.node.core.verdict_memory import STRICTNESS, VerdictMemory, voting_value
 from replication.ordering.application import Command
 from replication.ordering.limits import MAX_PENDING_PER_VOTER
@@ -172,7 +180,7 @@ class LocalVoter:
         finished = [
             ballot
             for ballot, votes in self._ballots.items()
-            if ballot in execution.outcomes or not any(map(self._can_still_count, votes))
+            if ballot in execution.outcomes or not any(map(self._can_still_count, votes)) or not self._can_afford(votes)
         ]
         for ballot in finished:
             self.requeue_ballot(ballot)
@@ -340,7 +348,7 @@ class LocalVoter:
         revision = 0 if recorded is None else recorded.vote.revision + 1
         vote = Vote(digest, value.value, reason, revision, max(now_ms, tracked.created_ms), requested_by)
         # Validate first, because a stored vote can never be taken back.
-        check = check_vote(state, self._sign_ballot((vote,)), 0)
+        (check,) = check_ballot(state, self._sign_ballot((vote,)))
         if check.outcome is None:
             tracked.requests = (*tracked.requests, request)[-MAX_REQUEST_IDS:]
             self._record_vote(vote)
@@ -358,6 +366,8 @@ class LocalVoter:
         ]
         candidates = [vote for queue in queues for vote in queue.values() if self._can_still_count(vote)]
         count = count_fitting(candidates)
+        while not self._can_afford(candidates[:count]):
+            count //= 2
         votes = tuple(candidates[:count])
         for queue in queues:
             queue.clear()
@@ -433,6 +443,13 @@ class LocalVoter:
     def _sign_ballot(self, votes: tuple[Vote, ...]) -> SignedBallot:
         state = self._application.state
         return SignedBallot.by(self._voter, self._key, state.genesis.cluster, state.epoch.number, votes)
+
+    def _can_afford(self, votes: Iterable[Vote]) -> bool:
+        """Return whether a ballot fits this voter's quota even if only one vote counts. One vote always fits (§17.3).
+
+        A faulty coordinator decides which votes count, so it could otherwise spend the quota and mute this voter.
+        """
+        return ballot_length(votes) <= longest_ballot(self._application.state, self._voter)
 
     def _request_policy(self, proposal: Proposal) -> None:
         self.policy_requests.append(proposal)

@@ -456,6 +456,7 @@ class QuarantinePolicy:
             expiry_ms=min(rules.expiry_ms(measure.action) or self._lifetime_ms, self._lifetime_ms),
             created_ms=max(now_ms, state.time_ms),
             restriction=measure.restriction,
+            reserve=True,
         )
         return proposal, disclosure
 

@@ -1,7 +1,7 @@
 """The RPCs with which an enforcement point submits a tool call to approvers, looks it up, and withdraws it.
 
 The ledger defines the life cycle of a pending call (PROTOCOL.md §17.9). This module adds what only the proposing node
-can enforce: fair turns, and each account's share of this voter's audit log quota.
+can enforce: fair turns for the accounts.
 """
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ from functools import partial
 from typing import Final
 from weakref import WeakValueDictionary
 
+from msgspec.structs import replace
+
 from replication._util.codec import decode
 from replication.api.messages import ApprovalStatus, RequestApprovalRequest, WithdrawApprovalRequest
 from replication.consensus.model import Decision
@@ -21,7 +23,6 @@ from replication.ledger.calls import call_error, find_call, proposal_for, quota_
 from replication.ledger.results import Outcome, Reason
 from replication.ledger.state import FinishedProposal, OpenProposal, State
 from replication.ledger.validate import check_proposal
-from replication.node.core.call_quotas import CallQuotas
 from replication.node.rpc.status import RequestRejectedError, RpcReason, field_error
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver, NoQuorumError
@@ -68,7 +69,6 @@ class ApprovalService:
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
         self._core = driver.core
-        self._quotas = CallQuotas()
         self._lines: WeakValueDictionary[tuple[str, ...], _Line] = WeakValueDictionary()
         self._orderings: set[asyncio.Task[ApprovalStatus]] = set()
 
@@ -138,7 +138,6 @@ class ApprovalService:
             draft = await self._driver.read(partial(self._draft, permit, key))
             if isinstance(draft, ApprovalStatus):
                 return draft
-            self._quotas.charge(self._next_state(), draft[0])
             try:
                 outcome = await self._driver.ask(
                     lambda ticket, _: self._core.propose(ticket, *draft), needs_quorum=False
@@ -157,9 +156,8 @@ class ApprovalService:
         if error := call_error(proposal, state.epoch, self._core.genesis.cluster):
             return self._ended(error)
         if (outcome := check_proposal(state, proposal).outcome) is not None:
-            return self._not_proposed(outcome)
-        if shortage := self._quotas.shortage(state, proposal):
-            return _queued(shortage)
+            is_full = outcome.reason == Reason.AUDIT_LOG_QUOTA_EXCEEDED and _needs_archive(state, proposal)
+            return self._ended(outcome.message) if is_full else self._not_proposed(outcome)
         return proposal, disclosure
 
     def _next_state(self) -> State:
@@ -193,6 +191,18 @@ def _read_permit(raw: bytes, caller: Caller) -> Permit:
             f"The TLS certificate of {caller.identity.name} cannot submit or withdraw calls of {request.enforcer}",
         )
     return permit
+
+
+def _needs_archive(state: State, proposal: Proposal) -> bool:
+    """Return whether a call that exceeds its quota would wait in vain, so that its caller must learn the reason now.
+
+    The account's open calls return their deposits when they end, and another voter may have room. Up to f voters may
+    never propose the call.
+    """
+    if state.pending_calls[quota_keys(proposal)[-1]]:
+        return False
+    results = (check_proposal(state, replace(proposal, proposer=voter)) for voter in state.epoch.ids)
+    return sum(result.has_effect for result in results) <= state.epoch.max_faulty
 
 
 def _queued(reason: str) -> ApprovalStatus:

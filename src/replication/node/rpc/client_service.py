@@ -23,7 +23,6 @@ from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, is_family
 from replication._util.codec import MalformedError, decode, encode
 from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_EVIDENCE_BYTES, parse_proposal_id
 from replication._util.logs import log_level, set_log_level
-from replication._util.ratelimit import RateLimiter
 from replication.api import messages
 from replication.api.messages import EntryInfo, ProposalInfo
 from replication.consensus.approval import PERMIT
@@ -33,7 +32,7 @@ from replication.crypto.roles import Role
 from replication.errors import VerificationError
 from replication.ledger.admission import split_evidence
 from replication.ledger.devices import statement_error
-from replication.ledger.quotas import DAY_MS, quota_used_until_ms
+from replication.ledger.quotas import from_reserve
 from replication.ledger.results import Outcome, Reason
 from replication.ledger.state import State
 from replication.ledger.validate import check_device_statement
@@ -96,14 +95,10 @@ class ClientService:
         self._status_list = StatusListService(driver)
         self._requested_ms: dict[str, int] = {}
         """The time at which each executor last requested the status list."""
-        self._callers_by_proposal: dict[str, str] = {}
-        """The URI of the caller that created each proposal that may still be open, by proposal ID."""
         self._votes = IdempotencyCache[Outcome]()
         self._receipts = IdempotencyCache[Outcome]()
         self._relaying: dict[bytes, asyncio.Task[Outcome]] = {}
         """The task that is submitting each device's pending statement, by device key."""
-        self._growth = RateLimiter(0.5, DAY_MS // 2000)
-        """Each caller's use of this voter's daily audit log quota, in seconds of quota."""
         self._computing = asyncio.Lock()
         self._check: asyncio.Task[messages.ChainVerification] | None = None
         self._tail: dict[int, EntryInfo] = {}
@@ -134,7 +129,6 @@ class ClientService:
         if error := restriction_error(request.action, request.restriction):
             raise field_error("restriction", f"is invalid: {error}", RpcReason.INVALID_RESTRICTION)
         seen = _seen(self._core.application.state, request)
-        self._check_open_proposal_quota(caller)
         rules = self._epoch.rules
         evidence, disclosure = split_evidence(request.action, _evidence(request), request.salt or secrets.token_hex(16))
         proposal = Proposal(
@@ -154,67 +148,19 @@ class ClientService:
         if request.action == RELEASE and request.seen is None:
             release = proposal
             proposal = await self._driver.read(lambda _: self._core.match_committed_release(release, disclosure))
-        return await self._propose(proposal, disclosure, caller, waits=request.wait_for_decision)
+        return await self._propose(proposal, disclosure, waits=request.wait_for_decision)
 
-    async def _propose(
-        self, proposal: Proposal, disclosure: Disclosure | None, caller: Caller, *, waits: bool
-    ) -> ProposalInfo:
-        self._charge_audit_log_quota(caller, proposal)
-        outcome = await self._order(lambda ticket, _: self._core.propose(ticket, proposal, disclosure))
-        self._callers_by_proposal.setdefault(outcome.proposal_id, caller.identity.uri)
-        info = await self._proposal(outcome.proposal_id)
+    async def _propose(self, proposal: Proposal, disclosure: Disclosure | None, *, waits: bool) -> ProposalInfo:
+        outcome = await self._driver.ask(lambda ticket, _: self._core.propose(ticket, proposal, disclosure))
+        if (reserved := from_reserve(proposal, outcome.reason)) is not None:
+            return await self._propose(reserved, disclosure, waits=waits)
+        info = await self._proposal(_accepted(outcome).proposal_id)
         if not waits or (info.decided and info.proposer_id == self._voter):
             return info  # The votes are usually in the same block.
         if not await self._await_decision(info.digest):
             # The request matched another voter's proposal, which was then withdrawn. Propose it again from this voter.
-            return await self._propose(self._core.with_current_time(proposal, now_ms()), disclosure, caller, waits=True)
+            return await self._propose(self._core.with_current_time(proposal, now_ms()), disclosure, waits=True)
         return await self._proposal(outcome.proposal_id)
-
-    def _check_open_proposal_quota(self, caller: Caller) -> None:
-        """Reject a new proposal if its caller already has too many open proposals.
-
-        Each voter has a fixed number of slots for open proposals. A caller reaches its limit when it holds three times
-        as many slots as remain free.
-
-        This keeps one caller from taking all slots (dynamic thresholds: Choudhury and Hahne, 1998).
-        """
-        share = self._epoch.rules.share(self._epoch.n)
-        identity = caller.identity
-        if 4 * len(self._callers_by_proposal) < 3 * share:
-            return  # no caller can be over the limit
-        open_ids = {item.id for item in self._core.application.state.open.values()}
-        self._callers_by_proposal = {
-            proposal_id: uri for proposal_id, uri in self._callers_by_proposal.items() if proposal_id in open_ids
-        }
-        open_count = list(self._callers_by_proposal.values()).count(identity.uri)
-        free_slots = share - len(self._callers_by_proposal)
-        if open_count and open_count >= 3 * free_slots:
-            raise RequestRejectedError(
-                Reason.TOO_MANY_PROPOSALS,
-                (
-                    f"{identity.name} has {open_count} open proposals, and the remaining {free_slots} slots "
-                    f"of {self._voter} are reserved for other callers. Retry after a proposal is decided."
-                ),
-            )
-
-    def _charge_audit_log_quota(self, caller: Caller, proposal: Proposal) -> None:
-        """Count a proposal against its caller's daily limit on audit log growth.
-
-        One caller may use at most half of this voter's daily audit log quota.
-        """
-        state = self._core.application.state
-        used_ms = quota_used_until_ms(state, proposal) - max(
-            state.time_ms, state.quota_used_until_ms.get(self._voter, 0)
-        )
-        if not self._growth.try_acquire(caller.identity.uri, time.monotonic(), used_ms / 1000):
-            raise RequestRejectedError(
-                Reason.AUDIT_LOG_QUOTA_EXCEEDED,
-                (
-                    f"{caller.identity.name} has reached the per-client limit, which is half of the daily "
-                    f"audit log quota of {self._voter}. Retry later or with less evidence, or increase "
-                    "audit_log_mib_per_day in the voting rules."
-                ),
-            )
 
     async def _await_decision(self, digest: str) -> bool:
         """Wait until a proposal is finished, and return whether its result is final.
@@ -272,7 +218,7 @@ class ClientService:
         await self._order(lambda ticket, now: self._core.submit_record(ticket, close, now))
         return await self._proposal(request.proposal_id)
 
-    async def record_execution(self, request: messages.RecordExecutionRequest, _caller: Caller) -> ProposalInfo:
+    async def record_execution(self, request: messages.RecordExecutionRequest, caller: Caller) -> ProposalInfo:
         """Record in the audit log that the caller has executed an approved action.
 
         This voter signs and submits the receipt. The request is rejected if the cluster has executors, because only
@@ -296,7 +242,13 @@ class ClientService:
 
         def receipt(epoch: int) -> Receipt:
             return Receipt(
-                self._genesis.cluster, epoch, proposal.digest, request.outcome.value, request.detail, executed_ms
+                self._genesis.cluster,
+                epoch,
+                proposal.digest,
+                request.outcome.value,
+                request.detail,
+                executed_ms,
+                caller.identity.name,
             )
 
         await self._receipts.run_once(

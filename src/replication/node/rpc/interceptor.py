@@ -37,6 +37,7 @@ from weakref import WeakValueDictionary
 import grpc
 from google.protobuf.message import DecodeError, Message
 
+from replication._util.limits import LOCAL_OPERATOR
 from replication._util.ratelimit import RateLimiter
 from replication.api.convert import FieldError
 from replication.api.key_proofs import CHALLENGE_KEY, HELLO_KEY, SIGNATURE_KEY, metadata_value
@@ -55,7 +56,6 @@ from replication.node.rpc.status import (
 from replication.node.runtime import quotas
 from replication.node.runtime.peers import EXCHANGE_PATH, FETCH_BLOCKS_PATH
 from replication.node.runtime.quotas import CALLER, NODE, Account, ConcurrencyQuota
-from replication.node.setup.config import LOCAL_OPERATOR
 from replication.node.setup.directory import TlsFiles
 
 if TYPE_CHECKING:

@@ -10,9 +10,9 @@ from typing import Any, Final
 import grpc
 
 from replication._util.files import MAX_PEM_BYTES
+from replication._util.limits import LOCAL_OPERATOR
 from replication.crypto.pki import expiry, fingerprint, identity_from_certificate, key_digest, presented_chain
 from replication.crypto.roles import CertificateMalformedError, Identity, Role
-from replication.node.setup.config import LOCAL_OPERATOR
 
 Context = grpc.aio.ServicerContext[Any, Any]
 

@@ -26,6 +26,7 @@ from typing import Any, Final
 from replication._util.addresses import split_address
 from replication._util.codec import from_builtins
 from replication._util.files import read_file, write_file
+from replication._util.limits import LOCAL_OPERATOR
 from replication._util.names import ID_MAX_LENGTH, is_voter_id
 from replication._util.toml import ConfigError, read_toml, reject_setting, require_one_of, toml_lines
 from replication.policy.quarantine_settings import QuarantineSettings
@@ -48,9 +49,6 @@ _APPLYING_CHANGES: Final = "# `acp policy reload` applies [policy] and [quaranti
 
 _OWN_KEYS: Final = ("id", "listen", "join_existing", "settings_file")
 """The keys that only config.toml may have. All other keys of `NodeConfig` are tables."""
-
-LOCAL_OPERATOR: Final = "local-operator"
-"""The name that the audit log records for a caller on the local socket. No pin or TLS certificate may use it."""
 
 
 def _require_name(key: str, value: str) -> None:

@@ -1,0 +1,45 @@
+"""Measures the charge for a reviewed call, and how many such calls of one agent fit into the default audit log.
+
+    python -m tests.benchmarks.bench_capacity
+
+Each call has 1 KB of arguments. It and each of its three votes get a block of their own, as in a quiet cluster.
+"""
+
+from __future__ import annotations
+
+from msgspec import Raw
+from tests.support.ledger_builder import LedgerBuilder
+
+from acp_harness.simulation.signatures import fast_signatures
+from replication._util.codec import encode
+from replication.ledger import quotas
+from replication.schema.records import VerdictRoot
+from replication.schema.voting_rules import ClusterRules
+
+CALLS = 500
+ARGUMENTS = Raw(encode({"text": "x" * 1000}))
+
+
+def main() -> None:
+    """Print the figures of the guide on data retention."""
+    builder = LedgerBuilder(rules=ClusterRules())
+    empty = builder.store.state
+    for _ in range(CALLS):
+        proposal = builder.pending_call(builder.request(arguments=ARGUMENTS))
+        builder.block(builder.batch(proposal))
+        for ballot in builder.votes(proposal, approve="m1 m2 m3", reason="checked with the customer"):
+            builder.block(ballot)
+    charge = quotas.usage(builder.store.state)["m1 share"] // CALLS
+    [(stored,)] = builder.store.query("SELECT page_count * page_size FROM pragma_page_count, pragma_page_size")
+    print(f"A reviewed call is charged {charge:,} bytes, and takes {stored // CALLS:,} bytes on disk.")
+    print(f"One agent can make {4 * (quotas.room(empty, quotas.payer(proposal)) // charge):,} reviewed calls.")
+    builder.block(builder.sign("m2", VerdictRoot, first=builder.now_ms, size=1000, root="0" * 64))
+    daily = 24 * 60 * quotas.usage(builder.store.state)["m2 share"]
+    for part in quotas.Part.SHARE, quotas.Part.ROOTS:
+        days = quotas.room(empty, quotas.path("m2", part)) // daily
+        print(f"One verdict root per minute fills the part `{part}` in {days} days.")
+
+
+if __name__ == "__main__":
+    with fast_signatures():
+        main()
