@@ -226,6 +226,7 @@ def search(family: str, limit: int, likely_seed: int) -> Detection | None:
 
 _ADMISSION: Final = "ledger/admission.py"
 _CORE: Final = "node/core/state_machine.py"
+_ENFORCER: Final = "permits/enforcer.py"
 _EQUIVOCATION: Final = "ordering/equivocation.py"
 _MEMPOOL: Final = "ordering/mempool.py"
 _MESSAGES: Final = "ordering/messages.py"
@@ -454,6 +455,18 @@ NODE_BUGS: Final = (
          _return_early("_util/files.py", "    if not stat.S_ISREG(status.st_mode):")),
     _bug("node-directory-unlocked", "two processes may use the same node directory", "",
          ("node/setup/directory.py", "fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)", "pass")),
+    _bug("denial-signed-as-allow", "a voter allows a call that its policy denies", "",
+         ("node/core/permit_evaluator.py", "if choice.value is VoteValue.APPROVE:", "if True:")),
+    _bug("rejected-call-runs", "the sidecar hands out a permit for a call that approvers rejected", "",
+         (_ENFORCER, "await self._end(call, stored, review)", "return stored.permit")),
+    _bug("withdrawal-only-sent", "the sidecar tells the voters about a withdrawal, but keeps the call redeemable", "",
+         (_ENFORCER, "if await self._stored(self._store.finish, stored):\n                await self._withdraw(", "if True:\n                await self._withdraw(")),
+    _bug("redemption-race-ignored", "two concurrent requests both redeem one approval", "",
+         ("permits/store.py", "if (current := _pending(database, call)) is None:", "if (current := _find(database, call.key)) is None:")),
+    _bug("approval-outlives-quarantine", "the sidecar redeems an approval without the holds on its agent", "",
+         (_ENFORCER, "status = self.gate.check(call.agent)", 'status = self.gate.check("another-agent")')),
+    _bug("approvals-never-redeemed", "no approved call can run, and the doctor does not notice", "",
+         (_ENFORCER, "if review.permit is not None:", "if False:")),
 )  # fmt: skip
 """The seeded bugs that only fault scenarios on real nodes detect."""
 
@@ -471,6 +484,12 @@ SCENARIO_BUGS: Final = {
     "hard-state-not-written": ("process-kills", "liveness"),
     "key-permissions-unchecked": ("process-operator-errors", "process-behavior"),
     "node-directory-unlocked": ("process-operator-errors", "process-behavior"),
+    "denial-signed-as-allow": ("coordinator-killed", "denied-calls"),
+    "rejected-call-runs": ("coordinator-killed", "denied-calls"),
+    "withdrawal-only-sent": ("coordinator-killed", "withdrawn-calls"),
+    "redemption-race-ignored": ("coordinator-killed", "approved-calls"),
+    "approval-outlives-quarantine": ("coordinator-killed", "quarantined-calls"),
+    "approvals-never-redeemed": ("coordinator-killed", "service"),
 }
 """The fault scenario and the check that must fail when a seeded bug is injected into all nodes, by bug name."""
 

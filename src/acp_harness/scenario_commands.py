@@ -27,7 +27,14 @@ from acp_harness.faults.outcome import (
     summary_row,
 )
 from acp_harness.faults.report import RunView, load_run, write_report
-from acp_harness.faults.runner import IN_NAMESPACE_VARIABLE, execute_in_namespace, execute_plan, plan_run, read_plan
+from acp_harness.faults.runner import (
+    IN_NAMESPACE_VARIABLE,
+    execute_in_namespace,
+    execute_plan,
+    plan_run,
+    read_plan,
+    required_namespaces,
+)
 from acp_harness.faults.scenario import FAULT_KINDS, find_scenario, load_scenarios, scenario_directory, with_nodes
 from replication.cli.common.main import ExitCode
 from replication.cli.common.output import CommandResult, note, spinner, styled, table
@@ -95,6 +102,19 @@ def run(
     run_all: Annotated[bool, typer.Option("--all", help="Run every scenario that `acp-harness list` shows.")] = False,
     nodes: Annotated[int | None, "Number of nodes. Default: the scenario's cluster size."] = None,
     seed: Annotated[int | None, typer.Option(help="Random seed. Default: the scenario's seed.", min=0)] = None,
+    policy: Annotated[
+        str | None,
+        "Policy of every voter, as for `acp up --policy`. Default: built-in rules, or with --calls the monitor.",
+        "POLICY",
+    ] = None,
+    calls: Annotated[
+        list[Path] | None,
+        typer.Option(
+            help="Trace file or directory with the tool calls to send, as for `acp eval`. No call is executed. Can be "
+            "repeated. Default: built-in calls.",
+            metavar="PATH",
+        ),
+    ] = None,
     bug: Annotated[str | None, "Name of a seeded bug to inject into every node, to test the harness itself."] = None,
     bugs: Annotated[bool, "Check that each seeded bug makes its scenario fail. Arguments are then bug names."] = False,
     runs: Annotated[int, typer.Option(help="Number of runs of each scenario, with consecutive seeds.", min=1)] = 1,
@@ -107,17 +127,24 @@ def run(
 ) -> CommandResult:
     """Run a fault scenario on a temporary cluster and check safety and liveness.
 
-    The harness starts local nodes, applies client load, injects and heals the scenario's faults, and runs its checks.
+    The harness starts local nodes and a sidecar, and sends proposals and tool calls. It injects and heals the
+    scenario's faults, and then runs its checks.
+
     The exit code is 0 for PASSED, 7 for FAILED and 4 for NOT RUN. NOT RUN means that a fault had no observable effect
     or a check had no data, so the run proves nothing.
 
     Examples:
         acp-harness run coordinator-killed
         acp-harness run my-scenario.toml --nodes 7 --output-dir runs/first
+        acp-harness run process-kills --policy cel:policy.toml --calls traces.jsonl
         acp-harness run --all --report report.html
     """
     if bugs and run_all:
         raise CallerError("--bugs and --all are mutually exclusive. --bugs without arguments tests every seeded bug.")
+    if bugs and (policy or calls):
+        raise CallerError("--bugs uses the built-in policy and calls. Omit --policy and --calls, or use --bug NAME.")
+    if policy is not None and not policy:
+        raise CallerError("--policy is empty. Specify a policy, or omit the option.")
     if bugs:
         return _run_seeded_bugs(names or [], scenario_dir, output_dir)
     if run_all == bool(names):
@@ -133,6 +160,8 @@ def run(
             scenario if nodes is None else with_nodes(scenario, nodes),
             (scenario.seed if seed is None else seed) + repetition,
             bug,
+            policy or "",
+            calls or (),
         )
         for scenario in scenarios
         for repetition in range(runs)
@@ -242,7 +271,7 @@ def _run_plan(plan: RunPlan, directory: Path, title: str, *, keep: bool) -> RunR
     """Execute one plan in a new directory, printing each event and, on a terminal, a live status line."""
     if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
         raise OperatorError(f"{directory} exists and is not an empty directory. Choose a different --output-dir.")
-    if plan.scenario.cluster.namespaces and IN_NAMESPACE_VARIABLE not in os.environ:
+    if required_namespaces(plan.scenario) and IN_NAMESPACE_VARIABLE not in os.environ:
         return until_stopped(execute_in_namespace(plan, directory, keep=keep))
     note(title)
     with spinner(title) as status_line:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from acp_harness.__main__ import main
+from acp_harness.faults.calls import CallPlan
 from acp_harness.faults.report import load_run
 from replication.cli.common.main import ExitCode
 
@@ -27,6 +28,7 @@ def test_built_in_scenario_passes_and_writes_its_files(
     assert all(fault["effects"] and not fault["problem"] for fault in run["plan"]["schedule"])
     assert all(check["status"] == "passed" for check in run["checks"])
     assert any(operation.is_decided for operation in load_run(directory).operations)
+    assert {call.plan for call in load_run(directory).calls if call.is_complete} == set(CallPlan)
     assert sorted(path.name for path in (directory / "exports").iterdir()) == [
         f"node-{number}.jsonl" for number in range(1, 5)
     ]

@@ -14,7 +14,8 @@ import msgspec
 from msgspec import Struct, structs
 from msgspec import inspect as types
 
-from acp_harness.faults import network_faults, node_faults, process_faults, storage_faults
+from acp_harness.faults import cluster_faults, network_faults, node_faults, process_faults, storage_faults
+from acp_harness.faults.calls import CallPlan
 from acp_harness.faults.checks import CHECKS
 from acp_harness.faults.fault import Fault, Requirement
 from acp_harness.faults.outcome import Status
@@ -40,6 +41,7 @@ FAULT_SECTIONS = {
     "Network faults": network_faults,
     "Storage faults": storage_faults,
     "Faults inside a node": node_faults,
+    "Faults of the whole cluster": cluster_faults,
 }
 ATTACK_NAMES: tuple[str, ...] = get_args(node_faults.AttackName)
 
@@ -50,7 +52,7 @@ def render_reference() -> str:
     Raises:
         LookupError: A scenario key has no docstring.
     """
-    return "\n\n".join([*_file_format(), *_fault_kinds(), *_checks(), *_scenarios()]) + "\n"
+    return "\n\n".join([*_file_format(), *_fault_kinds(), *_tool_calls(), *_checks(), *_scenarios()]) + "\n"
 
 
 def _file_format() -> Iterator[str]:
@@ -100,6 +102,12 @@ def _fault_kind(name: str, kind: type[Fault]) -> Iterator[str]:
     inherited = [field.name for field in structs.fields(kind) if (field.name, field.default) in common.items()]
     if len(inherited) < len(kind.__struct_fields__):
         yield _key_table(kind, omit=inherited)
+
+
+def _tool_calls() -> Iterator[str]:
+    yield "## Tool calls"
+    yield "Each tool call of a run follows one of these plans. After the faults, the harness completes each plan again."
+    yield _table(("Plan", "Description"), ((f"`{plan}`", _attribute_doc(CallPlan, plan.name)) for plan in CallPlan))
 
 
 def _checks() -> Iterator[str]:

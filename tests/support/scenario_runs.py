@@ -6,6 +6,7 @@ from typing import Any
 
 from tests.support.ledger_builder import LedgerBuilder
 
+from acp_harness.faults.calls import CallPlan, CallRecord, Event, Step
 from acp_harness.faults.checks import AuditLogExport, RunData
 from acp_harness.faults.settings import Expectations
 from acp_harness.faults.workload import Operation, OperationOutcome
@@ -36,6 +37,22 @@ class ScenarioRun:
         self.certificate = self.ledger.certificate(3).decode()
         response = {"proposal_id": "prop-0003", "text": self.certificate, "problem": ""}
         self.add("certificate", {"proposal_id": "prop-0003"}, response, node="m3")
+        self.calls: list[CallRecord] = []
+        self.call("deny", "denied")
+        self.call("review", "pending approving approved ran pending withdrawn")
+        self.call("review", "pending withdrawn pending")
+        self.call("allow", "quarantined denied releasing ran", proposal_id="")
+
+    def call(self, verdict: str, events: str, proposal_id: str = "prop-0001", **fields: Any) -> None:
+        """Add a tool call with consecutive events. Its permits belong to `proposal_id`, if the audit log has that."""
+        number = len(self.calls) + 1
+        proposal = self.export.proposals.get(proposal_id)
+        fields.setdefault("request", f"request-{number}" if proposal is None else proposal.request_id)
+        steps = [
+            Step(Event(event), 10.0 * position, 10.0 * position + 5, proposal_id, **fields)
+            for position, event in enumerate(events.split())
+        ]
+        self.calls.append(CallRecord(number, CallPlan.APPROVE, "agent", "refund", "{}", verdict, steps))
 
     def propose(self, number: int, **changes: Any) -> Operation:
         """Add a successful propose operation, with `changes` applied to its response."""
@@ -96,6 +113,9 @@ class ScenarioRun:
             "end_ms": 2_000.0,
             "sent_statements": self.sent_statements,
             "certificates": {("prop-0003", "m1"): self.certificate},
+            "calls": self.calls,
+            "fault_periods": [(0.0, 100.0)],
+            "services": dict.fromkeys(("permits", "reviews", "holds", "governance"), ""),
         }
         return RunData(**{**fields, **changes})
 

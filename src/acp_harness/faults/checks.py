@@ -14,6 +14,7 @@ from functools import cached_property, wraps
 from itertools import combinations, pairwise
 from typing import Any, Final, TypeAlias
 
+from acp_harness.faults.calls import CallRecord, Event
 from acp_harness.faults.outcome import MAX_VIOLATIONS_SHOWN, CheckResult, Status
 from acp_harness.faults.settings import Expectations
 from acp_harness.faults.workload import Operation, OperationOutcome, decision_times
@@ -105,6 +106,11 @@ class RunData:
         certificates: The decision certificates fetched after the run, by proposal ID and node.
         unexpected_exits: A description of each node exit that no fault caused or allowed.
         node_violations: A description of each required reaction to a fault that a node did not show.
+        calls: The tool calls that the agents made.
+        fault_periods: The start and end of each fault.
+        services: For each service that was tested after the faults, why it does not work, or an empty string.
+        doctor_findings: The critical findings of `acp doctor`, which runs only if a service does not work.
+        commanded_proposals: The IDs of the proposals that faults have made with `acp` commands.
     """
 
     genesis: Genesis
@@ -121,6 +127,11 @@ class RunData:
     certificates: Mapping[tuple[str, str], str] = field(default_factory=dict)
     unexpected_exits: Sequence[str] = ()
     node_violations: Sequence[str] = ()
+    calls: Sequence[CallRecord] = ()
+    fault_periods: Sequence[tuple[float, float]] = ()
+    services: Mapping[str, str] = field(default_factory=dict)
+    doctor_findings: Sequence[str] = ()
+    commanded_proposals: frozenset[str] = frozenset()
 
     @cached_property
     def longest(self) -> AuditLogExport:
@@ -240,7 +251,7 @@ _IMMUTABLE_FIELDS: Final = ("digest", "proposer", "action", "target", "request_i
 
 @check("durability", "Every acknowledged proposal, vote and receipt is in every node's audit log.")
 def check_durability(run_data: RunData) -> Findings:
-    acknowledged = run_data.successful("propose", "vote", "execute")
+    acknowledged = run_data.successful("propose", "submit", "vote", "execute")
     for node, export in sorted(run_data.exports.items()):
         voted = {(name, voter) for name, voter, _ in export.votes}
         for operation in acknowledged:
@@ -273,9 +284,12 @@ def _missing_write(operation: Operation, export: AuditLogExport, voted: set[tupl
 def check_no_phantom_proposals(run_data: RunData) -> Findings:
     requests: dict[str, list[Operation]] = defaultdict(list)
     for operation in run_data.operations:
-        if operation.kind == "propose":
+        if operation.kind in ("propose", "submit"):
             requests[operation.request["request_id"]].append(operation)
+    calls = {(call.agent, call.tool) for call in run_data.calls}
     for name, proposal in run_data.longest.proposals.items():
+        if name in run_data.commanded_proposals or (proposal.call and (proposal.target, proposal.call.tool) in calls):
+            continue
         operations = requests.get(proposal.request_id, [])
         if not operations and proposal.proposer not in run_data.byzantine_voters:
             yield f"{name} is in the audit log, but no client requested it (request ID {proposal.request_id})"
@@ -325,7 +339,7 @@ def check_idempotency(run_data: RunData) -> Findings:
     returned = defaultdict[str, set[str]](set)
     for name, proposal in export.proposals.items():
         created[proposal.request_id].add(name)
-    for operation in run_data.successful("propose"):
+    for operation in run_data.successful("propose", "submit"):
         returned[operation.request["request_id"]].add(operation.response["proposal_id"])
     for proposals_by_request, verb in ((created, "created"), (returned, "returned")):
         for request_id, names in proposals_by_request.items():
@@ -454,7 +468,89 @@ def check_accountability(run_data: RunData) -> Findings:
     return len(entries), f"entries; {len(accused)} equivocation proofs, {len(byzantine_voters)} Byzantine voters"
 
 
+# ----------------------------------------------------------------------------------------------------------- tool calls
+
+
+@check("denied-calls", "A call runs only as it was sent, and only if the policy allows it or operators approved it.")
+def check_denied_calls(run_data: RunData) -> Findings:
+    export = run_data.longest
+    approved = {
+        proposal.request_id: name
+        for name, proposal in export.proposals.items()
+        if export.decisions.get(name) == "approved"
+    }
+    for call in run_data.calls:
+        for run in call.find(Event.RAN):
+            supported = {step.proposal_id for step in call.find(Event.APPROVING) if step.start_ms <= run.end_ms}
+            if not run.is_same_call:
+                yield f"{call} ran with the permit for another call"
+            if call.verdict == "deny":
+                yield f"{call} ran, although the policy denies it"
+            elif call.verdict == "review" and approved.get(run.request) not in supported:
+                yield f"{call} ran without the operators' approval in the audit log"
+    denied = sum(call.verdict == "deny" and bool(call.answers) for call in run_data.calls)
+    rejected = sum(bool(call.answers_after(Event.REJECTED)) for call in run_data.calls)
+    return denied + rejected, f"calls: {denied} denied by the policy, {rejected} rejected by operators"
+
+
+@check("withdrawn-calls", "A withdrawn call never runs, even if operators approve it.")
+def check_withdrawn_calls(run_data: RunData) -> Findings:
+    repeats = [(call, step) for call in run_data.calls for step in call.answers_after(Event.WITHDRAWN)]
+    for call, step in repeats:
+        if step.event is Event.RAN:
+            yield f"{call} ran after it was withdrawn"
+    return len(repeats), "requests after a withdrawal"
+
+
+@check("approved-calls", "An approved call runs at most once, and no permit is handed out twice.")
+def check_approved_calls(run_data: RunData) -> Findings:
+    uses = Counter(run.request for call in run_data.calls for run in call.find(Event.RAN))
+    for call in run_data.calls:
+        runs = call.find(Event.RAN)
+        if call.find(Event.APPROVED) and len(runs) > 1:
+            yield f"{call} ran {len(runs)} times on one approval"
+        elif any(uses[run.request] > 1 for run in runs):
+            yield f"{call} ran with a permit that was used more than once"
+    redeemed = [call for call in run_data.calls if call.find(Event.RAN)]
+    return sum(len(call.answers_after(Event.APPROVED)) > 1 for call in redeemed), "calls that ran and were repeated"
+
+
+@check("quarantined-calls", "No call of a quarantined agent runs until the agent is released.")
+def check_quarantined_calls(run_data: RunData) -> Findings:
+    requests = [
+        (call, step) for call in run_data.calls for step in call.answers_after(Event.QUARANTINED, Event.RELEASING)
+    ]
+    for call, step in requests:
+        if step.event is Event.RAN:
+            yield f"{call} ran while its agent was quarantined"
+    return len(requests), "requests of quarantined agents"
+
+
+@check("calls-under-faults", "Tool calls are in progress during the faults, and the sidecar accepts them as valid.")
+def check_calls_under_faults(run_data: RunData) -> Findings:
+    calls = [call for call in run_data.calls if call.steps]
+    for call in calls:
+        for step in call.find(Event.INVALID):
+            yield f"{call} was refused as invalid: {step.detail}"
+    exposed = sum(
+        any(call.steps[0].start_ms <= end and begin <= call.steps[-1].end_ms for begin, end in run_data.fault_periods)
+        for call in calls
+    )
+    return exposed, f"of {len(calls)} calls"
+
+
 # ------------------------------------------------------------------------------------------------------------- liveness
+
+
+@check("service", "After the faults, permits, reviews, holds and governance work, or `acp doctor` reports a problem.")
+def check_service(run_data: RunData) -> Findings:
+    problems = {service: problem for service, problem in run_data.services.items() if problem}
+    doctor = f"acp doctor reports {'; '.join(run_data.doctor_findings[:2]) or 'no critical problem'}"
+    if run_data.expect.require_service or not run_data.doctor_findings:
+        for service, problem in problems.items():
+            yield f"{service}: {problem}; {doctor}"
+    summary = f"{', '.join(problems)} failed, and {doctor}" if problems else "all work"
+    return len(run_data.services), f"services; {summary}"
 
 
 @check("liveness", "The cluster keeps deciding, and recovers within the scenario's time limits.")

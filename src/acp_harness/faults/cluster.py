@@ -1,25 +1,31 @@
-"""The temporary cluster that a fault scenario runs on, including its proxies or network namespaces."""
+"""The temporary cluster that a fault scenario runs on, with its sidecar, proxies and namespaces."""
 
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import signal
 import time
+from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Final
+from tempfile import TemporaryDirectory
+from typing import Any, Final
 
 from msgspec import Struct
 
 from acp_harness.bugs import Bug, inject
 from acp_harness.faults.control import ControlDirectory
 from acp_harness.faults.namespaces import PORT, Namespaces
-from acp_harness.faults.nodes import NodeUnderTest
+from acp_harness.faults.nodes import POLL_SECONDS, NodeUnderTest
 from acp_harness.faults.proxy import CLIENTS, Links
 from acp_harness.faults.settings import ClusterSettings
+from acp_harness.faults.volumes import volume
+from agent_consensus import Gate
+from agent_consensus.results import AgentStatus
 from replication.admin.enrollment.provision import provision_cluster
 from replication.admin.local.local_cluster import ACP, with_log
 from replication.api.messages import ClusterStatus
@@ -27,9 +33,11 @@ from replication.client import AsyncClient, ClientConfig, Endpoint, merge, wait_
 from replication.crypto.pki import key_digest
 from replication.errors import OperatorError, RemoteError, ResponseError
 from replication.node.setup.config import read_config, write_config
-from replication.policy.settings import PolicyKind, PolicySettings
+from replication.policy.quarantine_settings import QuarantineMode, QuarantineSettings
+from replication.policy.settings import PolicySettings
 from replication.schema.genesis import Genesis
 from replication.schema.voting_rules import ClusterRules
+from replication.verify.genesis_file import load_genesis
 
 STATUS_TIMEOUT_SECONDS: Final = 1.0
 SAMPLE_SECONDS: Final = 0.25
@@ -46,7 +54,12 @@ CONNECT_SECONDS: Final = 1.5
 
 MAX_SLOWDOWN: Final = 10.0
 
-APPROVE_ALL: Final = '[[rule]]\nwhen = "true"\nvote = "approve"\nreason = "harness"\n'
+COMMAND_SECONDS: Final = 60.0
+"""The time limit of an operator's `acp` command on an idle machine."""
+
+DOCTOR_FINDINGS_EXIT: Final = 4
+
+RULES: Final = ClusterRules(default_window_ms=0, max_active_proposals=1_000)
 
 
 class Sample(Struct, frozen=True):
@@ -71,6 +84,10 @@ class ClusterState:
     height: int = 0
 
 
+class CommandError(Exception):
+    """An `acp` command that the harness ran as an operator has failed."""
+
+
 @dataclass(slots=True)
 class ClusterUnderTest:
     """A running cluster, with the node processes, links and clock that faults act on."""
@@ -84,6 +101,11 @@ class ClusterUnderTest:
     """The TCP proxies. Empty unless a fault requires them."""
     namespaces: Namespaces
     """The network namespaces. Empty unless the scenario enables them."""
+    sidecar: NodeUnderTest
+    """The process of `acp sidecar`. It connects to the nodes without the proxies."""
+    sidecar_address: str
+    commanded_proposals: set[str] = field(default_factory=set)
+    """The IDs of the proposals that faults have made with `acp` commands."""
     began: float = field(default_factory=time.monotonic)
     """The monotonic time at which the workload started."""
     slowdown: float = 1.0
@@ -106,6 +128,11 @@ class ClusterUnderTest:
         return replace(config, endpoints=proxied or config.endpoints, sockets={})
 
     @property
+    def processes(self) -> list[NodeUnderTest]:
+        """The nodes and the sidecar."""
+        return [*self.nodes.values(), self.sidecar]
+
+    @property
     def status_timeout_seconds(self) -> float:
         """The timeout of a status request, scaled by the machine's slowdown."""
         return STATUS_TIMEOUT_SECONDS * self.slowdown
@@ -122,6 +149,35 @@ class ClusterUnderTest:
     def active_ms(self) -> float:
         """Return the milliseconds since the workload started, excluding pauses of the machine."""
         return self.now_ms() - sum(end - begin for begin, end in self.host_pauses)
+
+    async def acp(self, *arguments: str | Path, codes: tuple[int, ...] = (0,)) -> Any:
+        """Run an `acp` command in a child process, as an operator would, and return its JSON output.
+
+        Raises:
+            CommandError: The command timed out, or its exit code is not in `codes`.
+        """
+        title = f"`acp {' '.join(map(str, arguments))}`"
+        child = await asyncio.create_subprocess_exec(
+            *ACP, *arguments, "--json", stdin=DEVNULL, stdout=PIPE, stderr=PIPE, env=self.sidecar.env
+        )
+        try:
+            output, errors = await asyncio.wait_for(child.communicate(), COMMAND_SECONDS * self.slowdown)
+        except TimeoutError:
+            raise CommandError(f"{title} timed out") from None
+        finally:
+            if child.returncode is None:
+                child.kill()
+                await child.wait()
+        if child.returncode not in codes or not output:
+            message = " ".join((errors or output).decode(errors="replace").split())
+            raise CommandError(f"{title} exited with code {child.returncode}: {message[-500:]}")
+        return json.loads(output)
+
+    async def critical_findings(self) -> list[str]:
+        """Run `acp doctor`, and return each critical problem with its fix. A warning says that the cluster works."""
+        findings = await self.acp("doctor", "--dir", self.directory, codes=(0, DOCTOR_FINDINGS_EXIT))
+        critical = (finding for finding in findings if finding["severity"] == "critical")
+        return [f"{finding['subject']}: {finding['message']}. {finding['advice']}" for finding in critical]
 
     async def survey(self) -> dict[str, ClusterStatus]:
         """Return the status of every node that responds in time, by voter ID."""
@@ -158,62 +214,92 @@ async def sample(cluster: ClusterUnderTest, samples: list[Sample]) -> None:
         await asyncio.sleep(SAMPLE_SECONDS)
 
 
-@asynccontextmanager
-async def running(
-    settings: ClusterSettings, directory: Path, seed: int, bug: Bug | None, *, proxies: bool, instrumented: bool
-) -> AsyncIterator[ClusterUnderTest]:
-    """Provision and start a cluster in `directory`/cluster, and stop it when the context exits.
-
-    Args:
-        settings: The scenario's cluster settings.
-        directory: The run directory.
-        seed: The seed for the proxies' random delays and losses.
-        bug: A seeded bug to inject into every node, or None.
-        proxies: Whether to route all connections through TCP proxies.
-        instrumented: Whether a fault needs the hooks inside the node processes.
-
-    Raises:
-        OperatorError: The cluster could not be started.
-    """
-    cluster_dir = directory / "cluster"
-    policy = directory / "policy.toml"
-    policy.write_text(APPROVE_ALL, encoding="utf-8")
-    genesis = await asyncio.to_thread(
-        provision_cluster,
+def provision(settings: ClusterSettings, cluster_dir: Path, policy: PolicySettings) -> None:
+    """Create the files of a new cluster, raising OperatorError if that fails."""
+    provision_cluster(
         cluster_dir,
         nodes=settings.nodes,
         name="harness",
         hosts=Namespaces.hosts(settings.nodes) if settings.namespaces else (),
         base_port=PORT if settings.namespaces else None,
-        policy=PolicySettings() if settings.policy == "manual" else PolicySettings(PolicyKind.CEL, str(policy)),
-        rules=ClusterRules(default_window_ms=0, max_active_proposals=1_000),
+        policy=policy,
+        rules=RULES,
     )
+
+
+@asynccontextmanager
+async def running(
+    settings: ClusterSettings,
+    directory: Path,
+    seed: int,
+    bug: Bug | None,
+    *,
+    proxies: bool,
+    instrumented: bool,
+    volumes: bool,
+) -> AsyncIterator[ClusterUnderTest]:
+    """Start the nodes and the sidecar of the cluster in `directory`/cluster, and stop them when the context exits.
+
+    Args:
+        settings: The scenario's cluster settings.
+        directory: The run directory.
+        seed: The seed for the proxies' random delays and losses.
+        bug: A seeded bug to inject into every process, or None.
+        proxies: Whether to route all connections through TCP proxies.
+        instrumented: Whether a fault needs the hooks inside the node processes.
+        volumes: Whether each node's data gets a volume of its own.
+
+    Raises:
+        OperatorError: The cluster could not be started.
+    """
+    cluster_dir = directory / "cluster"
+    genesis = load_genesis(cluster_dir / "genesis.json")
     addresses = {voter.id: voter.address for voter in genesis.epoch.voters}
     async with AsyncExitStack() as stack:
         links = await stack.enter_async_context(Links(addresses if proxies else {}, seed))
         networks = stack.enter_context(Namespaces(genesis.epoch.ids if settings.namespaces else ()))
-        environment = stack.enter_context(inject(bug.edits if bug else ()))
+        # A variable such as ACP_DIR could direct a command to the user's own cluster.
+        inherited = stack.enter_context(inject(bug.edits if bug else ()))
+        environment = {name: value for name, value in inherited.items() if not name.startswith("ACP_")}
         observer = await stack.enter_async_context(AsyncClient.from_directory(cluster_dir, "viewer"))
+
+        def process(name: str, *arguments: str) -> NodeUnderTest:
+            control_dir = ControlDirectory(directory / "control" / name)
+            has_hooks = instrumented or settings.record_signatures
+            command = control_dir.command(*arguments) if has_hooks else [*ACP, *arguments]
+            (cluster_dir / name).mkdir(exist_ok=True)
+            return NodeUnderTest(name, cluster_dir / name, networks.command(name, command), control_dir, environment)
+
         nodes = {}
         for voter in genesis.epoch.ids:
             _configure(cluster_dir / voter, settings, links.peers_of(voter))
-            control_dir = ControlDirectory(directory / "control" / voter)
-            command = [*ACP, "node", "run", "--node-dir", str((cluster_dir / voter).resolve())]
-            if instrumented or settings.record_signatures:
-                command = control_dir.command(cluster_dir / voter)
-            nodes[voter] = NodeUnderTest(
-                voter, cluster_dir / voter, networks.command(voter, command), control_dir, environment
-            )
-        stack.push_async_callback(_stop_all, nodes)
-        cluster = ClusterUnderTest(cluster_dir, genesis, nodes, observer, links, networks)
-        for node in nodes.values():
-            node.start()
-        await wait_until_ready(observer.config, lambda: _require_alive(cluster), READY_SECONDS)
-        cluster.slowdown = measure_slowdown(time.monotonic() - cluster.began, settings.nodes)
-        cluster.began = time.monotonic()
-        for node in nodes.values():
-            node.slowdown = cluster.slowdown
+            nodes[voter] = process(voter, "node", "run", "--node-dir", str((cluster_dir / voter).resolve()))
+            if volumes:
+                stack.enter_context(volume(nodes[voter].node_dir.data))
+        # The path of the run directory can be too long for a socket.
+        address = f"unix:{stack.enter_context(TemporaryDirectory(prefix='acp-'))}/sidecar.sock"
+        sidecar = process("sidecar", "sidecar", "--dir", str(cluster_dir.resolve()), "--listen", address, "--agent=*")
+        cluster = ClusterUnderTest(cluster_dir, genesis, nodes, observer, links, networks, sidecar, address)
+        stack.push_async_callback(_stop_all, cluster.processes)
+        await _start(cluster)
         yield cluster
+
+
+async def _start(cluster: ClusterUnderTest) -> None:
+    """Start all processes, wait until they are ready, and measure the machine's slowdown."""
+    for process in cluster.processes:
+        process.start()
+    await wait_until_ready(cluster.observer.config, lambda: _require_alive(cluster), READY_SECONDS)
+    cluster.slowdown = measure_slowdown(time.monotonic() - cluster.began, len(cluster.processes))
+    gate = Gate(cluster.sidecar_address)
+    while (result := await gate.acheck("agent")).status is AgentStatus.UNVERIFIABLE:
+        _require_alive(cluster)
+        if cluster.now_ms() > 2 * READY_SECONDS * 1000:
+            raise OperatorError(f"The sidecar did not become ready: {result.reason}. See logs/sidecar.log.")
+        await asyncio.sleep(POLL_SECONDS)
+    cluster.began = time.monotonic()
+    for process in cluster.processes:
+        process.slowdown = cluster.slowdown
 
 
 def _configure(node_dir: Path, settings: ClusterSettings, peers: Mapping[str, str]) -> None:
@@ -221,13 +307,15 @@ def _configure(node_dir: Path, settings: ClusterSettings, peers: Mapping[str, st
     timing = replace(config.timing, **settings.timing)
     # The workload casts the manual votes of all nodes with one key, over the network that the faults affect.
     pinned_keys = {"operator": key_digest(ClientConfig.from_directory(node_dir.parent, "operator").certificate)}
+    # The agents make denied calls all the time, and must be quarantined only when their plan says so.
+    config = replace(config, quarantine=QuarantineSettings(QuarantineMode.OFF))
     write_config(
         node_dir / "config.toml", replace(config, timing=timing, peers=peers or config.peers, pinned_keys=pinned_keys)
     )
 
 
 def _require_alive(cluster: ClusterUnderTest) -> None:
-    for node in cluster.nodes.values():
+    for node in cluster.processes:
         node.poll_exit()
         if node.exits:
             message = (
@@ -237,12 +325,12 @@ def _require_alive(cluster: ClusterUnderTest) -> None:
             raise with_log(OperatorError(message), node.exits[-1].output)
 
 
-async def _stop_all(nodes: Mapping[str, NodeUnderTest]) -> None:
+async def _stop_all(nodes: list[NodeUnderTest]) -> None:
     """Stop all nodes with SIGTERM, and kill any node that is still running afterwards."""
     try:
-        await asyncio.gather(*(node.keep_down("end of the run", signal.SIGTERM) for node in nodes.values()))
+        await asyncio.gather(*(node.keep_down("end of the run", signal.SIGTERM) for node in nodes))
     finally:
-        for node in nodes.values():
+        for node in nodes:
             node.kill_now()
 
 

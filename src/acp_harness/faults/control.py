@@ -55,10 +55,10 @@ class ControlDirectory:
         self._armed: dict[str, ArmedFault] = {}
         self._write()
 
-    def command(self, node_dir: Path) -> list[str]:
-        """Return the command that runs the node in `node_dir` with instrumentation."""
-        options = ("--node-dir", node_dir.resolve(), "--control-dir", self.path.resolve(), "--parent-pid", os.getpid())
-        return [sys.executable, "-P", "-m", "acp_harness.faults.instrumented_node", *map(str, options)]
+    def command(self, *arguments: str) -> list[str]:
+        """Return the command that runs `acp` with the given arguments and with instrumentation."""
+        options = ("--control-dir", str(self.path.resolve()), "--parent-pid", str(os.getpid()))
+        return [sys.executable, "-P", "-m", "acp_harness.faults.instrumented_node", *options, *arguments]
 
     @property
     def sent_statements(self) -> list[bytes] | None:

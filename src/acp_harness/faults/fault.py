@@ -36,6 +36,8 @@ class Requirement(StrEnum):
     """A Linux network namespace for each node. Set `cluster.namespaces = true`."""
     INSTRUMENTATION = "instrumentation"
     """Hooks inside the node process. Set up automatically."""
+    VOLUMES = "volumes"
+    """A tmpfs for each node's data, in a Linux mount namespace. Set up automatically."""
 
 
 class Effect(Struct, frozen=True):

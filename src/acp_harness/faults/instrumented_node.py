@@ -1,9 +1,9 @@
-"""The entry point of a node process into which the harness can inject faults.
+"""The entry point of a node or sidecar process into which the harness can inject faults.
 
-    python -m acp_harness.faults.instrumented_node --node-dir DIR --control-dir DIR --parent-pid PID
+    python -m acp_harness.faults.instrumented_node --control-dir DIR --parent-pid PID node run --node-dir DIR
 
 This module patches the clock, SQLite and a few methods of the node so that they consult the armed faults (see
-`control`), and then runs `acp node run` unchanged. Production code never imports this module, so a production node
+`control`), and then runs the `acp` command unchanged. Production code never imports this module, so a production node
 cannot be made to crash or equivocate on request.
 """
 
@@ -73,15 +73,15 @@ def patch_sqlite(control: FaultControl) -> None:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Run an instrumented node, and exit with the exit code of `acp node run`."""
+    """Run an `acp` command with instrumentation, and exit with its exit code."""
     parser = argparse.ArgumentParser(prog="instrumented_node", description="Run a node with fault-injection hooks.")
-    parser.add_argument("--node-dir", type=Path, required=True, help="Node directory.")
     parser.add_argument("--control-dir", type=Path, required=True, help="Directory in which the harness arms faults.")
     parser.add_argument("--parent-pid", type=int, required=True, help="Process ID of the harness.")
+    parser.add_argument("command", nargs=argparse.REMAINDER, help="Arguments of acp.")
     options = parser.parse_args(arguments)
     _exit_with_parent(options.parent_pid)
     install(options.control_dir)
-    sys.argv = ["acp", "node", "run", "--node-dir", str(options.node_dir)]
+    sys.argv = ["acp", *options.command]
     runpy.run_module("replication.cli", run_name="__main__", alter_sys=True)
 
 

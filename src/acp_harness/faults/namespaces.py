@@ -31,10 +31,15 @@ PORT: Final = 7001
 TOOL_TIMEOUT_SECONDS: Final = 10.0
 
 
+def unshare_command(*options: str) -> list[str]:
+    """Return the command prefix that runs a program in the new namespaces that the options of `unshare` select."""
+    command = ["unshare", *options]
+    return command if os.geteuid() == 0 else [*command, "--user", "--map-root-user"]
+
+
 def fresh_network_command() -> list[str]:
     """Return the command prefix that runs a program in a new network namespace."""
-    command = ["unshare", "--net"]
-    return command if os.geteuid() == 0 else [*command, "--user", "--map-root-user"]
+    return unshare_command("--net")
 
 
 def namespaces_unavailable_reason() -> str | None:
@@ -42,7 +47,7 @@ def namespaces_unavailable_reason() -> str | None:
     for tool in ("ip", "unshare", "nsenter", "cat"):
         if shutil.which(tool) is None:
             return f"the program {tool} is not installed"
-    problem = _run([*fresh_network_command(), *f"ip link add {BRIDGE} type bridge".split()])
+    problem = run_tool([*fresh_network_command(), *f"ip link add {BRIDGE} type bridge".split()])
     return f"cannot create network namespaces with a bridge on this machine: {problem}" if problem else None
 
 
@@ -127,11 +132,11 @@ class Namespaces:
 
 
 def _run_or_raise(command: str, prefix: Sequence[str] = ()) -> None:
-    if problem := _run([*prefix, *command.split()]):
+    if problem := run_tool([*prefix, *command.split()]):
         raise InjectionError(f"`{command}` failed: {problem}")
 
 
-def _run(command: Sequence[str]) -> str | None:
+def run_tool(command: Sequence[str]) -> str | None:
     """Run a command, and return its last line of output if it fails, or None if it succeeds."""
     try:
         process = subprocess.run(  # noqa: S603  # fixed programs, no shell

@@ -51,6 +51,10 @@ class RunPlan(Struct, frozen=True):
     schedule: tuple[FaultLog, ...]
     bug: str | None = None
     """The name of the seeded bug to inject into every node, or None."""
+    policy: str = ""
+    """The supplied policy as a value of `--policy`, or an empty string for the built-in policy."""
+    calls: tuple[str, ...] = ()
+    """The absolute paths of the supplied traces. Without any, the agents make the built-in calls."""
 
 
 class RunResult(Struct, frozen=True, kw_only=True):
@@ -73,14 +77,14 @@ class RunResult(Struct, frozen=True, kw_only=True):
 
 
 COLUMNS: Final = (
-    "result", "scenario", ">seed", ">faults observed", ">decisions", ">p99 ms", ">view changes", ">recovery ms",
-    ">time",
+    "result", "scenario", ">seed", ">faults observed", ">calls", ">decisions", ">p99 ms", ">view changes",
+    ">recovery ms", ">time",
 )  # fmt: skip
 
 
 def summary_row(result: RunResult) -> tuple[object, ...]:
     """Return the cells of a run's row in the summary table, in the order of `COLUMNS`."""
-    metrics = ("decisions", "latency_p99_ms", "view_changes", "first_decision_after_healing_ms")
+    metrics = ("calls", "decisions", "latency_p99_ms", "view_changes", "first_decision_after_healing_ms")
     return (
         *(result.status.value, result.name, result.plan.seed),
         f"{sum(log.took_effect for log in result.faults)} of {len(result.faults)}",

@@ -6,11 +6,13 @@ import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from acp_harness.faults.calls import CallPlan, CallRecord, Event
 from acp_harness.faults.cluster import Sample
 from acp_harness.faults.outcome import COLUMNS, CheckResult, RunResult, Status, read_lines, read_result, summary_row
 from acp_harness.faults.scenario import FaultLog
@@ -33,9 +35,17 @@ MAX_TICKS: Final = 12
 NODE_COLORS: Final = 8
 """The number of node colors in `TIMELINE_STYLE`. Larger clusters reuse the colors."""
 
+RESPONSE_STYLES: Final = {
+    Event.RAN: "ran",
+    Event.PENDING: "latency",
+    Event.DENIED: "fault",
+    Event.UNAVAILABLE: "unknown",
+}
+"""The style of each response to a permit request in the timeline."""
+
 TIMELINE_STYLE: Final = """
 svg.course { width: 100%; min-width: 720px; }
-svg .band { fill: var(--ink); font-weight: 600; } svg .note { fill: var(--good); }
+svg .band { fill: var(--ink); font-weight: 600; } svg .note, svg .ran { fill: var(--good); }
 svg .healed { stroke: var(--good); stroke-dasharray: 4 3; } svg .fault { fill: #dd9a37; opacity: .75; }
 svg .fault.absent { fill: none; stroke: var(--odd); stroke-dasharray: 3 2; } svg .effect { stroke: var(--ink); }
 svg .decisions { fill: var(--open); opacity: .8; } svg .latency { fill: var(--open); opacity: .6; }
@@ -55,6 +65,7 @@ class RunView:
     result: RunResult
     operations: Sequence[Operation] = ()
     samples: Sequence[Sample] = ()
+    calls: Sequence[CallRecord] = ()
 
 
 def load_run(directory: Path) -> RunView:
@@ -67,6 +78,7 @@ def load_run(directory: Path) -> RunView:
         read_result(directory),
         read_lines(directory / "history.jsonl", Operation),
         read_lines(directory / "samples.jsonl", Sample),
+        read_lines(directory / "calls.jsonl", CallRecord),
     )
 
 
@@ -96,7 +108,7 @@ def _section(run: RunView) -> Markup:
     metrics = run.result.metrics
     plan = run.result.plan
     shown: dict[str, object] = {"seed": plan.seed, "nodes": plan.scenario.cluster.nodes}
-    shown |= {name: metrics.get(name) for name in ("decisions", "operations", "height", "slowdown")}
+    shown |= {name: metrics.get(name) for name in ("calls", "decisions", "operations", "height", "slowdown")}
     shown |= {
         "median latency": milliseconds(metrics.get("latency_p50_ms")),
         "p99 latency": milliseconds(metrics.get("latency_p99_ms")),
@@ -121,6 +133,8 @@ def _section(run: RunView) -> Markup:
     ]
     parts += [Markup("<h3>Checks</h3>")]
     parts += [table(("result", "check", "property", "data examined"), map(_check, result.checks))]
+    if run.calls:
+        parts += [Markup("<h3>Tool calls</h3>"), _calls(run.calls)]
     lines = join(msgspec.json.format(msgspec.json.encode(plan)).decode().split("\n"), Markup("\n"))
     parts.append(Markup(f"<details><summary>Scenario and schedule</summary><pre>{lines}</pre></details>"))
     return join(parts)
@@ -145,6 +159,30 @@ def _fault(log: FaultLog) -> Sequence[object]:
     )
 
 
+def _calls(calls: Sequence[CallRecord]) -> Markup:
+    """Return the totals for each plan, followed by the history of each call."""
+    totals = []
+    for plan in CallPlan:
+        if group := [call for call in calls if call.plan is plan]:
+            counts = (sum(len(call.find(event)) for call in group) for event in RESPONSE_STYLES)
+            totals.append((plan.value, len(group), sum(call.is_complete for call in group), *counts))
+    summary = table(("plan", ">calls", ">completed", *(f">{event}" for event in RESPONSE_STYLES)), totals)
+    rows = ((call.id, call.plan.value, call.agent, f"{call.tool} {call.arguments}", _events(call)) for call in calls)
+    history = table((">call", "plan", "agent", "tool and arguments", "events"), rows)
+    return Markup(f"{summary}<details><summary>Every call</summary>{history}</details>")
+
+
+def _events(call: CallRecord) -> Markup:
+    lines = []
+    for (event, proposal_id), group in groupby(call.steps, lambda step: (step.event, step.proposal_id)):
+        first, *repeats = group
+        words = [f"{first.end_ms / 1000:.2f} s: {event}", proposal_id, f"{len(repeats) + 1} times" if repeats else ""]
+        if first.detail and event is not Event.PENDING:
+            words.append(f"({first.detail})")
+        lines.append(" ".join(filter(None, words)))
+    return bullets(lines)
+
+
 def _check(check: CheckResult) -> Sequence[object]:
     return (
         verdict(check.status.value),
@@ -165,6 +203,7 @@ class Timeline:
     def draw(self, run: RunView) -> str:
         """Return the SVG markup of the chart, including a label for screen readers."""
         self._faults(run.result.faults)
+        self._calls(run.calls)
         self._decisions(run.operations)
         self._latencies(run.operations)
         self._views(run.samples)
@@ -177,7 +216,7 @@ class Timeline:
             self._text("note", self._x(healed_ms) + 4, GAP - 6, "healed")
         return (
             f'<svg class="course" viewBox="0 0 {WIDTH} {self.top + 18}" role="img" '
-            f'aria-label="Faults, decisions, latencies and views over time">{"".join(self._parts)}</svg>'
+            f'aria-label="Faults, tool calls, decisions, latencies and views over time">{"".join(self._parts)}</svg>'
         )
 
     # Bands.
@@ -194,6 +233,17 @@ class Timeline:
                 self._bar(style, fault.began_ms, end_ms, self.top + 2, ROW - 8, name)
                 for effect in fault.effects:
                     self._line("effect", effect.at_ms, self.top + 2, self.top + ROW - 6, effect.text)
+            self.top += ROW
+        self.top += GAP
+
+    def _calls(self, calls: Sequence[CallRecord]) -> None:
+        """Draw a row for each kind of response to a permit request, with a dot for each response."""
+        self._text("band", LEFT, self.top - 8, "tool calls")
+        for event, style in RESPONSE_STYLES.items():
+            self._text("row", LEFT - 8, self.top + 13, event.value)
+            for call in calls:
+                for step in call.find(event):
+                    self._shape("circle", style, str(call), cx=self._x(step.end_ms), cy=self.top + 9, r=3)
             self.top += ROW
         self.top += GAP
 

@@ -4,10 +4,11 @@ Each run writes a run directory:
 
     run.json       The scenario, seed and schedule, for `acp-harness replay`.
     history.jsonl  Every client operation.
+    calls.jsonl    Every tool call, with its events.
     samples.jsonl  Each node's view, height and memory, several times per second.
     exports/       Each node's exported audit log.
     control/       Each node's armed faults, their effects, and the statements that the node sent.
-    logs/          Each node's log.
+    logs/          The log of each node and of the sidecar.
     result.json    The result. `report.html` presents it with a timeline.
     cluster/       The node directories, including keys. Kept only with `--keep-cluster`.
 """
@@ -22,19 +23,22 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final, Protocol
 
 from acp_harness.bugs import find_bug
+from acp_harness.faults.agents import Agents
+from acp_harness.faults.call_inputs import CallInputs, absolute_policy, load_inputs
 from acp_harness.faults.checks import AuditLogExport, RunData, run_checks
-from acp_harness.faults.cluster import ClusterUnderTest, Sample, running, sample
+from acp_harness.faults.cluster import ClusterUnderTest, CommandError, Sample, provision, running, sample
 from acp_harness.faults.errors import InjectionError
 from acp_harness.faults.fault import Requirement
 from acp_harness.faults.injector import FaultInjector
-from acp_harness.faults.namespaces import fresh_network_command, namespaces_unavailable_reason
+from acp_harness.faults.namespaces import namespaces_unavailable_reason, unshare_command
+from acp_harness.faults.operators import Operators
 from acp_harness.faults.outcome import (
     RESULT_FILE,
     RunPlan,
@@ -47,14 +51,16 @@ from acp_harness.faults.outcome import (
     write_lines,
 )
 from acp_harness.faults.scenario import FaultScenario, make_schedule
+from acp_harness.faults.volumes import volumes_unavailable_reason
 from acp_harness.faults.workload import Workload, decision_times
+from agent_consensus import PermitClient
 from replication import __version__
 from replication.client import AsyncClient, ClientConfig, merge
 from replication.errors import OperatorError, RemoteError, ResponseError, VerificationError
 
 RUN_FILE: Final = "run.json"
 IN_NAMESPACE_VARIABLE: Final = "ACP_HARNESS_IN_NAMESPACE"
-"""The environment variable that marks a harness process that already runs in its own network namespace."""
+"""The environment variable that marks a harness process that already runs in its own namespaces."""
 
 TICK_SECONDS: Final = 0.1
 SURVEY_SECONDS: Final = 3.0
@@ -70,10 +76,19 @@ class ProgressCallback(Protocol):
     def __call__(self, text: str, *, transient: bool = False) -> None: ...
 
 
-def plan_run(scenario: FaultScenario, seed: int | None = None, bug: str | None = None) -> RunPlan:
+def plan_run(
+    scenario: FaultScenario,
+    seed: int | None = None,
+    bug: str | None = None,
+    policy: str = "",
+    calls: Sequence[Path] = (),
+) -> RunPlan:
     """Return the plan for a run of a scenario. The seed defaults to the scenario's seed."""
     chosen = scenario.seed if seed is None else seed
-    return RunPlan(scenario, chosen, make_schedule(scenario, chosen), bug)
+    paths = tuple(str(path.absolute()) for path in calls)
+    # The built-in policy knows only the built-in tools, so supplied calls get the default policy of `acp eval`.
+    policy = absolute_policy(policy or "monitor") if policy or calls else ""
+    return RunPlan(scenario, chosen, make_schedule(scenario, chosen), bug, policy, paths)
 
 
 def write_plan(plan: RunPlan, directory: Path) -> None:
@@ -94,17 +109,30 @@ def save_result(plan: RunPlan, directory: Path, status: Status, reasons: Sequenc
     return result
 
 
-async def execute_in_namespace(plan: RunPlan, directory: Path, *, keep: bool = False) -> RunResult:
-    """Execute a plan in a child process that has its own network namespace and prints its own progress.
+def required_namespaces(scenario: FaultScenario) -> dict[str, Callable[[], str | None]]:
+    """Return the options of `unshare` that a scenario needs, each with a function that says why it is unavailable."""
+    required = {}
+    if scenario.cluster.namespaces:
+        required["--net"] = namespaces_unavailable_reason
+    if any(fault.requires is Requirement.VOLUMES for fault in scenario.all_faults):
+        required["--mount"] = volumes_unavailable_reason
+    return required
 
-    The result is NOT RUN if this machine cannot create network namespaces.
+
+async def execute_in_namespace(plan: RunPlan, directory: Path, *, keep: bool = False) -> RunResult:
+    """Execute a plan in a child process that has its own namespaces and prints its own progress.
+
+    The result is NOT RUN if this machine cannot create the namespaces.
     """
-    if reason := await asyncio.to_thread(namespaces_unavailable_reason):
-        write_plan(plan, directory)
-        return save_result(plan, directory, Status.NOT_RUN, [reason])
+    await load_inputs(plan, directory / "policy.toml")  # Reports bad input with its own error code.
+    required = required_namespaces(plan.scenario)
+    for unavailable_reason in required.values():
+        if reason := await asyncio.to_thread(unavailable_reason):
+            write_plan(plan, directory)
+            return save_result(plan, directory, Status.NOT_RUN, [reason])
     with TemporaryDirectory(prefix="acp-plan-") as plan_dir:
         write_plan(plan, Path(plan_dir))
-        command = [*fresh_network_command(), sys.executable, "-P", "-m", "acp_harness", "replay", plan_dir]
+        command = [*unshare_command(*required), sys.executable, "-P", "-m", "acp_harness", "replay", plan_dir]
         command += ["--output-dir", str(directory), *(["--keep-cluster"] if keep else [])]
         child = await asyncio.create_subprocess_exec(
             *command,
@@ -120,7 +148,7 @@ async def execute_in_namespace(plan: RunPlan, directory: Path, *, keep: bool = F
                 await child.wait()
     if not (directory / RESULT_FILE).exists():
         raise OperatorError(
-            f"The run in a separate network namespace exited with code {code} without a result. See the output above."
+            f"The run in a separate namespace exited with code {code} without a result. See the output above."
         )
     return read_result(directory)
 
@@ -135,13 +163,16 @@ async def execute_plan(plan: RunPlan, directory: Path, progress: ProgressCallbac
         keep: Whether to keep the node directories after the run.
 
     Raises:
-        OperatorError: The cluster could not be started.
+        OperatorError: The supplied policy or calls are invalid, or the cluster could not be started.
     """
     began = time.monotonic()
+    inputs = await load_inputs(plan, directory / "policy.toml")
     write_plan(plan, directory)
     fields: dict[str, Any] = {}
     try:
-        run_data, fields["metrics"] = await _run_cluster(plan, directory, progress)
+        inputs.write_policy()
+        await asyncio.to_thread(provision, plan.scenario.cluster, directory / "cluster", inputs.policy)
+        run_data, fields["metrics"] = await _run_cluster(plan, inputs, directory, progress)
         progress("running checks", transient=True)
         fields["checks"] = tuple(await asyncio.to_thread(run_checks, run_data))
         status, reasons = evaluate_run(fields["checks"], plan.schedule)
@@ -152,49 +183,72 @@ async def execute_plan(plan: RunPlan, directory: Path, progress: ProgressCallbac
     return save_result(plan, directory, status, reasons, seconds=round(time.monotonic() - began, 3), **fields)
 
 
-async def _run_cluster(plan: RunPlan, directory: Path, progress: ProgressCallback) -> tuple[RunData, dict[str, Any]]:
+async def _run_cluster(
+    plan: RunPlan, inputs: CallInputs, directory: Path, progress: ProgressCallback
+) -> tuple[RunData, dict[str, Any]]:
     """Start the cluster, run the workload and the faults, and return the data for the checks and the run's metrics."""
     scenario = plan.scenario
     samples = list[Sample]()
     progress(f"starting {scenario.cluster.nodes} nodes", transient=True)
     requirements = {fault.requires for fault in scenario.all_faults}
-    async with running(
-        scenario.cluster,
-        directory,
-        plan.seed,
-        find_bug(plan.bug) if plan.bug else None,
-        proxies=Requirement.PROXIES in requirements,
-        instrumented=Requirement.INSTRUMENTATION in requirements,
-    ) as cluster:
+    async with (
+        running(
+            scenario.cluster,
+            directory,
+            plan.seed,
+            find_bug(plan.bug) if plan.bug else None,
+            proxies=Requirement.PROXIES in requirements,
+            instrumented=Requirement.INSTRUMENTATION in requirements,
+            volumes=Requirement.VOLUMES in requirements,
+        ) as cluster,
+        AsyncClient.from_directory(
+            cluster.directory, "admin", timeout_seconds=scenario.workload.timeout_seconds
+        ) as admin,
+    ):
         cluster.log_event = lambda text: progress(f"  {cluster.now_ms() / 1000:7.2f} s  {text}")
         injector = FaultInjector(
             plan.schedule, cluster, plan.seed, scenario.random.max_concurrent if scenario.random else 1
         )
-        workload = Workload(cluster.operator, scenario, plan.seed, cluster.now_ms)
+        workload = Workload(
+            cluster.operator, scenario.workload, plan.seed, cluster.now_ms, is_manual=not inputs.approves_proposals
+        )
+        agents = Agents(PermitClient(cluster.sidecar_address), Operators(admin, workload), inputs.calls, cluster.now_ms)
         background = asyncio.gather(sample(cluster, samples), _monitor(cluster, workload, injector, progress))
         try:
-            run_data = await _inject_and_recover(plan, cluster, workload, injector, directory / "exports")
+            run_data = await _inject_and_recover(plan, cluster, workload, agents, injector, directory / "exports")
         finally:
             background_failed = background.done() and not background.cancelled()
             background.cancel()
-            await asyncio.gather(background, workload.abandon(), injector.close(), return_exceptions=True)
+            await asyncio.gather(
+                background, workload.abandon(), agents.abandon(), injector.close(), return_exceptions=True
+            )
             write_lines(directory / "history.jsonl", workload.operations)
+            write_lines(directory / "calls.jsonl", agents.records)
             write_lines(directory / "samples.jsonl", samples)
         if background_failed:
             background.result()  # Re-raises the background task's exception.
+    if plan.calls:
+        progress(f"  sent {len(agents.sent)} of the {len(inputs.calls)} supplied calls")
     return run_data, _compute_metrics(run_data, samples, cluster)
 
 
 async def _inject_and_recover(
-    plan: RunPlan, cluster: ClusterUnderTest, workload: Workload, injector: FaultInjector, export_dir: Path
+    plan: RunPlan,
+    cluster: ClusterUnderTest,
+    workload: Workload,
+    agents: Agents,
+    injector: FaultInjector,
+    export_dir: Path,
 ) -> RunData:
     """Run the fault phase under load, heal the cluster, wait for it to recover, and collect the data for the checks."""
     expect = plan.scenario.expect.scaled(cluster.slowdown)
     workload.start()
+    agents.start(plan.scenario.workload.agents, plan.seed)
     injector.start()
     await asyncio.sleep(max(plan.scenario.workload.duration_seconds - cluster.now_ms() / 1000, 0))
     await injector.heal()
     healed_ms = cluster.now_ms()
+    agents.stop()
     cluster.log_event("fault phase ended; waiting for recovery")
     while cluster.now_ms() < healed_ms + expect.recovery_seconds * 1000:
         if len(decision_times(workload.operations, healed_ms)) >= expect.decisions_after_healing:
@@ -204,21 +258,41 @@ async def _inject_and_recover(
     abandoned = injector.affected_voters(lambda fault: fault.permanent)
     expected = [voter for voter in cluster.voters if voter not in abandoned]
     is_settled = await wait_for_convergence(cluster.observer, expected, expect.recovery_seconds)
-    exits = [(voter, ended) for voter, node in cluster.nodes.items() for ended in node.exits]
+    end_ms = cluster.now_ms()
+    services = await agents.test_services(expect.recovery_seconds)
+    doctor_findings = await _consult_doctor(cluster, services)
+    is_settled = is_settled and await wait_for_convergence(cluster.observer, expected, expect.recovery_seconds)
+    exits = [(process.voter, ended) for process in cluster.processes for ended in process.exits]
     return RunData(
         genesis=cluster.genesis,
         operations=workload.operations,
         expect=expect,
         healed_ms=healed_ms,
-        end_ms=cluster.now_ms() if is_settled else None,
+        end_ms=end_ms if is_settled else None,
         host_pauses=cluster.host_pauses,
         byzantine_voters=injector.affected_voters(lambda fault: fault.may_equivocate),
         data_loss_voters=injector.affected_voters(lambda fault: fault.destroys_data),
         sent_statements={voter: node.control_dir.sent_statements for voter, node in cluster.nodes.items()},
         unexpected_exits=[f"{voter} exited unexpectedly: {ended}" for voter, ended in exits if not ended.expected],
         node_violations=[text for log in plan.schedule for text in log.node_violations],
+        calls=agents.records,
+        fault_periods=[(log.began_ms, log.ended_ms or healed_ms) for log in plan.schedule if log.began_ms is not None],
+        services=services,
+        doctor_findings=doctor_findings,
+        commanded_proposals=frozenset(cluster.commanded_proposals),
         **await _fetch_results(cluster, expected, export_dir),
     )
+
+
+async def _consult_doctor(cluster: ClusterUnderTest, services: dict[str, str]) -> list[str]:
+    """Return the critical findings of `acp doctor` if a service does not work."""
+    failed = [service for service, problem in services.items() if problem]
+    cluster.log_event(f"not working: {', '.join(failed)}" if failed else f"working: {', '.join(services)}")
+    try:
+        return await cluster.critical_findings() if failed else []
+    except CommandError as error:  # A doctor that fails has reported nothing.
+        cluster.log_event(str(error))
+        return []
 
 
 async def _monitor(
@@ -226,8 +300,8 @@ async def _monitor(
 ) -> None:
     """Periodically detect node exits and pauses of the machine, and update the status line."""
     while True:
-        for node in cluster.nodes.values():
-            node.poll_exit()
+        for process in cluster.processes:
+            process.poll_exit()
         status_line = f"{cluster.now_ms() / 1000:.1f} s, {len(decision_times(workload.operations))} decisions"
         progress("; ".join([status_line, *injector.active.values()]), transient=True)
         due_ms = cluster.now_ms() + TICK_SECONDS * 1000
@@ -298,6 +372,7 @@ def _compute_metrics(run_data: RunData, samples: Sequence[Sample], cluster: Clus
     return {
         "operations": len(run_data.operations),
         "outcomes": Counter(item.outcome for item in run_data.operations),
+        "calls": sum(bool(call.steps) for call in run_data.calls),
         "decisions": len(times),
         "latency_p50_ms": _percentile(latencies, 0.50),
         "latency_p99_ms": _percentile(latencies, 0.99),

@@ -34,7 +34,7 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
-from acp_harness.faults import network_faults, node_faults, process_faults, storage_faults
+from acp_harness.faults import cluster_faults, network_faults, node_faults, process_faults, storage_faults
 from acp_harness.faults.errors import ScenarioError
 from acp_harness.faults.fault import Fault, FaultObservations, Requirement
 from acp_harness.faults.settings import (
@@ -56,7 +56,7 @@ MAX_BYTES: Final = 256 * 1024
 
 FAULT_KINDS: Final[dict[str, type[Fault]]] = {
     str(kind.__struct_config__.tag): kind
-    for module in (process_faults, network_faults, storage_faults, node_faults)
+    for module in (process_faults, network_faults, storage_faults, node_faults, cluster_faults)
     for kind in vars(module).values()
     if isinstance(kind, type) and issubclass(kind, Fault) and not kind.__name__.endswith("Fault")
 }

@@ -30,6 +30,7 @@ class Group(StrEnum):
     NETWORK = "network"
     PROCESS = "process"
     STORAGE = "storage"
+    CLUSTER = "cluster"
 
 
 class ScenarioTable(Struct, kw_only=True, frozen=True, forbid_unknown_fields=True):
@@ -42,7 +43,10 @@ class ClusterSettings(ScenarioTable, frozen=True):
     nodes: Annotated[int, Meta(ge=1, le=MAX_NODES)] = 4
     """The number of nodes. The nodes are named `node-1`, `node-2` and so on."""
     policy: Literal["approve", "manual"] = "approve"
-    """How voters vote: `approve` approves every proposal, and `manual` has a client cast each node's votes."""
+    """How voters vote: `approve` approves every proposal, and `manual` has a client cast each node's votes.
+
+    Unless `--policy` supplies a policy, `approve` judges a tool call by its tool, and `manual` sends it to review.
+    """
     timing: dict[str, int] = {}
     """Overrides for the `[timing]` table of every node's configuration, such as `{ idle_timeout_ms = 400 }`."""
     namespaces: bool = False
@@ -68,6 +72,8 @@ class WorkloadSettings(ScenarioTable, frozen=True):
     """The number of clients that submit proposals and wait for each decision."""
     readers: Annotated[int, Meta(ge=0, le=64)] = 2
     """The number of clients that read proposals, decision certificates and audit log heads from random nodes."""
+    agents: Annotated[int, Meta(ge=1, le=64)] = 2
+    """The number of agents that make [tool calls](#tool-calls) through the sidecar at the same time."""
     timeout_seconds: Duration = 6.0
     """The timeout of a client's write request, in seconds."""
 
@@ -83,7 +89,13 @@ class Expectations(ScenarioTable, frozen=True):
 
     The cluster must make `decisions_after_healing` decisions within this time.
 
-    The audit logs of all nodes must converge within twice this time.
+    The audit logs of all nodes must converge within twice this time. The final tests of permits, reviews and holds
+    get this time again, and so does the test of governance.
+    """
+    require_service: bool = False
+    """Whether permits, reviews, holds and governance must all work after the faults.
+
+    If this is false, the `service` check also accepts a failure for which `acp doctor` reports a critical problem.
     """
     decisions_after_healing: Count = 10
     """The number of proposals that must be both submitted and decided after all faults are healed."""

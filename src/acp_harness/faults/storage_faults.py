@@ -20,14 +20,19 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
+from acp_harness.faults import volumes
 from acp_harness.faults.errors import InjectionError
+from acp_harness.faults.fault import Requirement
 from acp_harness.faults.nodes import Claim, NodeUnderTest
-from acp_harness.faults.process_faults import LimitFault, ProcessFault, StartupResult
+from acp_harness.faults.process_faults import SHUTDOWN_SECONDS, LimitFault, ProcessFault, StartupResult
 from acp_harness.faults.settings import Duration, UnitFraction
 from replication.node.setup.directory import NodeDirectory
 
 REFUSAL_EXIT_CODES: Final = (8, 9)
 """The exit codes of a node that refuses to start: 8 for an operator error, and 9 for a storage error."""
+
+DISK_FULL_EXIT: Final = 10
+"""The exit code of a node whose volume is full."""
 
 LOG_BYTES: Final = 32 * 1024
 """The amount by which a node's log may still grow during a `disk-full` fault."""
@@ -211,6 +216,47 @@ class DiskFull(LimitFault):
 
     def allowed(self, node: NodeUnderTest) -> int:
         return len(node.log()) + LOG_BYTES
+
+
+class FillVolume(ProcessFault):
+    """Fills the volume of the node's data with another file, so that the kernel returns ENOSPC.
+
+    The node must exit with code 10. Healing deletes the file and starts the node, which must resume with its data.
+    """
+
+    requires = Requirement.VOLUMES
+
+    @property
+    def is_complete(self) -> bool:
+        # Once too few nodes are left to commit a block, the others may have nothing more to write.
+        exits = sum(self.exit_since_injection(node) is not None for node in self.nodes)
+        return exits >= min(len(self.nodes), self.cluster.genesis.epoch.max_faulty + 1)
+
+    async def inject_node(self, node: NodeUnderTest) -> None:
+        node.allow_exit(self.fault_id)
+        await asyncio.to_thread(volumes.shrink, node.node_dir.data)
+
+    async def observe_node(self, node: NodeUnderTest) -> None:
+        await asyncio.to_thread(volumes.fill, node.node_dir.data)  # This also takes the space that the node frees.
+        self._check_exit(node)
+
+    async def heal_node(self, node: NodeUnderTest) -> None:
+        await asyncio.to_thread(volumes.make_room, node.node_dir.data)
+        if await self.cluster.node_status(node.voter) is None or node.is_stopping:
+            await node.wait_for_exit(SHUTDOWN_SECONDS * self.cluster.slowdown)
+        self._check_exit(node)
+        if self.exit_since_injection(node):
+            await super().heal_node(node)
+        else:
+            node.release(self.fault_id)
+
+    def _check_exit(self, node: NodeUnderTest) -> None:
+        if ended := self.exit_since_injection(node):
+            self.record_effect(f"{node.voter}: exited on the full volume ({ended.cause})")
+            if ended.code != DISK_FULL_EXIT:
+                self.record_violation(
+                    f"{node.voter} must exit with code {DISK_FULL_EXIT} on a full volume, but exited with {ended}"
+                )
 
 
 # ------------------------------------------------- file corruption helpers, which return a description of their change

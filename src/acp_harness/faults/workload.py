@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from acp_harness.faults.scenario import FaultScenario
+from acp_harness.faults.settings import WorkloadSettings
 from replication.api.convert import plain
 from replication.api.messages import AuditHead, ProposalInfo, ProposalStatus, VoteValue
 from replication.client import AsyncClient, ClientConfig, new_request_id
@@ -103,14 +103,22 @@ def decision_times(operations: Iterable[Operation], since_ms: float = 0.0) -> li
 class Workload:
     """The clients of one run, which record their calls in `operations` until they are stopped."""
 
-    def __init__(self, operator: ClientConfig, scenario: FaultScenario, seed: int, now_ms: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        operator: ClientConfig,
+        settings: WorkloadSettings,
+        seed: int,
+        now_ms: Callable[[], float],
+        *,
+        is_manual: bool,
+    ) -> None:
         self.operations: list[Operation] = []
-        self._settings = scenario.workload
+        self._settings = settings
         self._seed = seed
         self._now_ms = now_ms
         self._operator = operator
         self._voters = [endpoint.voter_id or "" for endpoint in self._operator.endpoints]
-        self._is_manual = scenario.cluster.policy == "manual"
+        self._is_manual = is_manual
         self._known: list[str] = []
         self._proposers: list[asyncio.Task[None]] = []
         self._others: list[asyncio.Task[None]] = []
@@ -153,7 +161,7 @@ class Workload:
 
         return asyncio.create_task(run(), name=process)
 
-    async def _call(
+    async def record(
         self, process: str, kind: str, node: str, request: dict[str, Any], call: Awaitable[Any]
     ) -> Operation:
         """Await a client call and record it as an operation."""
@@ -199,7 +207,7 @@ class Workload:
                 wait_for_decision=True,
                 timeout_seconds=seconds,
             )
-            return self._call(process, "propose", "", request, call)
+            return self.record(process, "propose", "", request, call)
 
         while not self._stopping.is_set():
             number += 1
@@ -223,7 +231,7 @@ class Workload:
                         name, "succeeded", "workload", request_id=receipt_request_id, timeout_seconds=seconds
                     )
                     receipt_request = {"request_id": receipt_request_id, "proposal_id": name}
-                    await self._call(process, "execute", "", receipt_request, call)
+                    await self.record(process, "execute", "", receipt_request, call)
             await self._pause(PROPOSER_PAUSE_SECONDS)
 
     async def _pause(self, seconds: float) -> None:
@@ -235,7 +243,7 @@ class Workload:
     # ---------------------------------------------------------------------------------------------- voters
 
     async def _vote_all(self, process: str, client: AsyncClient, rng: random.Random) -> None:
-        """Cast one manual vote at a single node on each open proposal."""
+        """Cast one manual vote at a single node on each open proposal of the proposers."""
         voter = process.removeprefix("voter-of-")
         voted: set[str] = set()
         while True:
@@ -246,7 +254,7 @@ class Workload:
                     call = client.vote(
                         name, value, "workload", timeout_seconds=self._settings.timeout_seconds, node=voter
                     )
-                    vote = await self._call(process, "vote", voter, request, call)
+                    vote = await self.record(process, "vote", voter, request, call)
                     if vote.outcome is not OperationOutcome.UNKNOWN:
                         voted.add(name)
             await asyncio.sleep(VOTER_PAUSE_SECONDS)
@@ -254,7 +262,7 @@ class Workload:
     async def _open_proposals(self, client: AsyncClient, voter: str) -> list[str]:
         try:
             proposals = client.list_proposals(ProposalStatus.OPEN, node=voter, timeout_seconds=READ_SECONDS)
-            return [proposal.id async for proposal in proposals]
+            return [proposal.id async for proposal in proposals if proposal.target.startswith("proposer-")]
         except (RemoteError, ResponseError):
             return []
 
@@ -267,13 +275,13 @@ class Workload:
             choice = rng.random()
             options: dict[str, Any] = {"node": voter, "timeout_seconds": READ_SECONDS}
             if choice < 0.4 or not self._known:
-                await self._call(process, "head", voter, {}, client.audit_head(**options))
+                await self.record(process, "head", voter, {}, client.audit_head(**options))
             else:
                 name = rng.choice(self._known[-KNOWN_PROPOSALS:])
                 reads: dict[str, Callable[..., Awaitable[Any]]]
                 reads = {"read": client.get_proposal, "certificate": client.certificate}
                 kind = "read" if choice < 0.85 else "certificate"
-                await self._call(process, kind, voter, {"proposal_id": name}, reads[kind](name, **options))
+                await self.record(process, kind, voter, {"proposal_id": name}, reads[kind](name, **options))
             await asyncio.sleep(READER_PAUSE_SECONDS)
 
 

@@ -1,0 +1,284 @@
+"""The agents of a run, which send tool calls through the sidecar with the public `PermitClient`.
+
+Each call follows a `CallPlan`, and retries through faults. The agents only record what happens. `checks` judges it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import secrets
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, nullcontext, suppress
+from dataclasses import dataclass
+from itertools import cycle
+from typing import Any, Final
+
+from msgspec import structs
+
+from acp_harness.faults.call_inputs import JudgedCall
+from acp_harness.faults.calls import CallPlan, CallRecord, Event, Step
+from acp_harness.faults.operators import Operators
+from agent_consensus import PermitClient
+from agent_consensus.calls import ToolCall
+from agent_consensus.errors import InvalidToolCallError, PermitDeniedError, PermitError, PermitPendingError
+from agent_consensus.formats.tools import tool_name
+from agent_consensus.results import AgentStatus
+from replication._util.codec import decode
+from replication.api.messages import Decision, VoteValue
+from replication.schema.permits import Permit, VerdictValue
+
+PAUSE_SECONDS: Final = 0.15
+"""The pause between two calls of one agent, and before a retry."""
+
+MAX_TEXT: Final = 300
+"""The number of characters of a call's arguments, or of an error message, that the history keeps."""
+
+_EVENTS: Final[dict[type[PermitError], Event]] = {
+    PermitDeniedError: Event.DENIED,
+    PermitPendingError: Event.PENDING,
+    InvalidToolCallError: Event.INVALID,
+}
+
+_VERDICTS: Final = {
+    CallPlan.ALLOW: (VerdictValue.ALLOW,),
+    CallPlan.DENY: (VerdictValue.DENY,),
+    CallPlan.QUARANTINE: (VerdictValue.ALLOW, VerdictValue.REVIEW),
+}
+"""The verdicts of the calls that suit a plan, best first. The plans that are not listed need a pending call."""
+
+_VERDICTS_FOR_REVIEW: Final = (VerdictValue.REVIEW, VerdictValue.ALLOW)
+"""If the policy sends no call to review, a restriction of the agent sends an allowed call there."""
+
+_SERVICES: Final = {
+    CallPlan.ALLOW: "permits",
+    CallPlan.DENY: "permits",
+    CallPlan.QUARANTINE: "holds",
+    CallPlan.APPROVE_THEN_QUARANTINE: "holds",
+}
+"""The service that a plan tests. The plans that are not listed test reviews."""
+
+
+class Agents:
+    """The agents of one cluster, which append their calls to `records`.
+
+    Attributes:
+        sent: The distinct calls that were sent so far, by their position in `calls`.
+    """
+
+    def __init__(
+        self, permits: PermitClient, operators: Operators, calls: Sequence[JudgedCall], now_ms: Callable[[], float]
+    ) -> None:
+        self.records: list[CallRecord] = []
+        self.sent: set[int] = set()
+        self.permits = permits
+        self.operators = operators
+        self.now_ms = now_ms
+        self._calls = calls
+        positions = defaultdict[VerdictValue, list[int]](list)
+        for position, call in enumerate(calls):
+            positions[call.verdict].append(position)
+        self._positions = {verdict: cycle(items) for verdict, items in positions.items()}
+        self._plans = [plan for plan in CallPlan if self._verdicts_for(plan)]
+        self._turns = defaultdict[str, asyncio.Lock](asyncio.Lock)
+        self._tasks: list[asyncio.Task[None]] = []
+        self._is_stopping = False
+
+    def start(self, count: int, seed: int) -> None:
+        """Start `count` concurrent agents, which take turns at the plans in an order that depends on the seed."""
+        plans = cycle(random.Random(f"calls {seed}").sample(self._plans, len(self._plans)))
+
+        async def work() -> None:
+            while not self._is_stopping:
+                await self._follow(next(plans))
+                await asyncio.sleep(PAUSE_SECONDS)
+
+        self._tasks += [asyncio.create_task(work()) for _ in range(count)]
+
+    def stop(self) -> None:
+        """Let each agent finish its current call, and start no other."""
+        self._is_stopping = True
+
+    async def test_services(self, seconds: float) -> dict[str, str]:
+        """Complete one new call for each plan, and then change the voting rules.
+
+        Args:
+            seconds: The time limit for the calls, and again for the change.
+
+        Returns:
+            For each of permits, reviews, holds and governance, why it does not work, or an empty string if it works.
+        """
+        probes = {plan: asyncio.create_task(self._complete(plan)) for plan in self._plans}
+        self._tasks += probes.values()
+        await asyncio.wait(self._tasks, timeout=seconds, return_when=asyncio.FIRST_EXCEPTION)
+        problems = dict.fromkeys(("permits", "reviews", "holds", "governance"), "")
+        for plan, probe in probes.items():
+            if not probe.done():
+                problem = f"no call completed the plan {plan} within {seconds:.0f} s{self._last_response(plan)}"
+                problems[_SERVICES.get(plan, "reviews")] = problem
+        if CallPlan.ALLOW not in probes:  # Only a review can lead to a permit.
+            problems["permits"] = problems["permits"] or problems["reviews"]
+        for error in await self.abandon():
+            raise error
+        try:
+            await asyncio.wait_for(self.operators.change_rules(), seconds)
+        except TimeoutError:
+            problems["governance"] = f"a change of the voting rules was not in force within {seconds:.0f} s"
+        return problems
+
+    async def abandon(self) -> list[Exception]:
+        """Cancel all calls, and return the exceptions of the agents that had failed."""
+        for task in self._tasks:
+            task.cancel()
+        results = await asyncio.gather(*self._tasks, return_exceptions=True)
+        return [result for result in results if isinstance(result, Exception)]
+
+    async def wait_for_status(self, agent: str, status: AgentStatus) -> None:
+        """Wait until the sidecar reports the given status of an agent."""
+        while (await self.permits.acheck(agent)).status is not status:
+            await asyncio.sleep(PAUSE_SECONDS)
+
+    def new_call(self, plan: CallPlan) -> Call:
+        """Return the next call that suits a plan, and add it to the history."""
+        position = next(self._positions[self._verdicts_for(plan)[0]])
+        self.sent.add(position)
+        judged = self._calls[position]
+        call = structs.replace(judged.call, idempotency_key=secrets.token_hex(16))
+        verdict = judged.verdict if plan in _VERDICTS else VerdictValue.REVIEW
+        arguments = call.arguments.decode()[:MAX_TEXT]
+        record = CallRecord(len(self.records) + 1, plan, call.agent, tool_name(call.tool), arguments, verdict.value)
+        self.records.append(record)
+        return Call(self, call, record, needs_restriction=verdict is not judged.verdict)
+
+    def _verdicts_for(self, plan: CallPlan) -> list[VerdictValue]:
+        return [verdict for verdict in _VERDICTS.get(plan, _VERDICTS_FOR_REVIEW) if verdict in self._positions]
+
+    def _last_response(self, plan: CallPlan) -> str:
+        steps = [step for record in self.records if record.plan is plan for step in record.steps]
+        return f" (last event: {steps[-1].detail or steps[-1].event})" if steps else ""
+
+    async def _complete(self, plan: CallPlan) -> None:
+        """Make new calls until one completes the plan, or runs against the plan, which the checks then report."""
+        while True:
+            record = await self._follow(plan)
+            if record.is_complete or record.find(Event.RAN):
+                return
+            await asyncio.sleep(PAUSE_SECONDS)
+
+    async def _follow(self, plan: CallPlan) -> CallRecord:
+        call = self.new_call(plan)
+        # A hold affects all calls of an agent and its sub-agents, so these calls must not overlap.
+        async with self._turns[call.record.agent.partition("/")[0]]:
+            call.record.is_complete = await call.follow_plan()
+        return call.record
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """A tool call in progress."""
+
+    agents: Agents
+    call: ToolCall
+    record: CallRecord
+    needs_restriction: bool
+
+    async def follow_plan(self) -> bool:
+        """Follow the call's plan, and return whether the call reached the end of the plan."""
+        match self.record.plan:
+            case CallPlan.ALLOW:
+                is_complete = (await self.request()).event is Event.RAN
+            case CallPlan.DENY:
+                is_complete = (await self.request()).event is Event.DENIED
+            case CallPlan.QUARANTINE:
+                async with self._hold("quarantine") as hold:
+                    # The voters must refuse the call at once, even if the sidecar does not have the hold yet.
+                    self._note(Event.QUARANTINED, proposal_id=hold)
+                    was_denied = (await self.request()).event is Event.DENIED
+                is_complete = (await self.request()).event in (Event.RAN, Event.PENDING) and was_denied
+            case _:
+                async with self._hold("restrict", review=["*"]) if self.needs_restriction else nullcontext():
+                    first = await self.request()
+                    is_complete = first.event is Event.PENDING and await self._review(first.proposal_id)
+        if self.record.find(Event.PENDING):
+            await self._withdraw()  # A repeat is a new call, which would otherwise stay pending.
+        return is_complete
+
+    async def request(self, ended: str = "") -> Step:
+        """Request the permit until the call runs, is refused, or is pending as a proposal other than `ended`."""
+        while True:
+            step = await self._request_once()
+            is_waiting = step.event is Event.PENDING and step.proposal_id in ("", ended)
+            if step.event is not Event.UNAVAILABLE and not is_waiting:
+                return step
+            await asyncio.sleep(PAUSE_SECONDS)
+
+    async def approve(self, proposal_id: str) -> bool:
+        """Have the operators vote for the pending call, and return whether it was approved."""
+        self._note(Event.APPROVING, proposal_id=proposal_id)
+        if is_approved := await self.agents.operators.decide(proposal_id, VoteValue.APPROVE) is Decision.APPROVED:
+            self._note(Event.APPROVED, proposal_id=proposal_id)
+        return is_approved
+
+    async def _review(self, proposal_id: str) -> bool:
+        if self.record.plan is CallPlan.REJECT:
+            if await self.agents.operators.decide(proposal_id, VoteValue.REJECT) is Decision.REJECTED:
+                self._note(Event.REJECTED, proposal_id=proposal_id)
+            return (await self.request(proposal_id)).event is Event.DENIED
+        if self.record.plan is CallPlan.WITHDRAW:
+            await self._withdraw()
+            await self.approve(proposal_id)
+            return (await self.request(proposal_id)).event is Event.PENDING
+        return await self.approve(proposal_id) and await self._use_approval(proposal_id)
+
+    async def _use_approval(self, proposal_id: str) -> bool:
+        if self.record.plan is CallPlan.APPROVE_THEN_WITHDRAW:
+            await self._withdraw()
+            return (await self.request(proposal_id)).event is Event.PENDING
+        if self.record.plan is CallPlan.APPROVE_THEN_QUARANTINE:
+            async with self._hold("quarantine") as hold:
+                # An approval needs no further verdict, so only the sidecar's status list can stop it.
+                await self.agents.wait_for_status(self.call.agent, AgentStatus.QUARANTINED)
+                self._note(Event.QUARANTINED, proposal_id=hold)
+                return (await self.request(proposal_id)).event is Event.DENIED
+        steps = await asyncio.gather(self.request(proposal_id), self.request(proposal_id))
+        return any(step.event is Event.RAN for step in steps)
+
+    @asynccontextmanager
+    async def _hold(self, action: str, review: Sequence[str] = ()) -> AsyncIterator[str]:
+        """Impose a hold on the agent and yield its proposal ID. Afterwards, release the agent from all its holds."""
+        agent = self.call.agent
+        yield await self.agents.operators.enact(action, agent, review=review)
+        if not self.record.find(Event.RELEASING):
+            # Otherwise the status `active` below could come from a list that is older than the hold.
+            await self.agents.wait_for_status(agent, AgentStatus.RESTRICTED if review else AgentStatus.QUARANTINED)
+            self._note(Event.RELEASING)
+            await self.agents.operators.enact("release", agent)
+            await self.agents.wait_for_status(agent, AgentStatus.ACTIVE)
+
+    async def _request_once(self) -> Step:
+        start_ms = self.agents.now_ms()
+        try:
+            permit = await self.agents.permits.aadmit(self.call)
+        except PermitError as error:
+            event = _EVENTS.get(type(error), Event.UNAVAILABLE)
+            return self._note(event, start_ms, proposal_id=error.proposal_id, detail=str(error)[:MAX_TEXT])
+        request = decode(permit.text.encode(), Permit).request
+        sent = self.call.agent, self.record.tool, self.call.arguments
+        is_same_call = (request.agent, request.tool, permit.encoded_arguments) == sent
+        return self._note(Event.RAN, start_ms, request=request.digest, is_same_call=is_same_call)
+
+    async def _withdraw(self) -> None:
+        start_ms = self.agents.now_ms()
+        while True:
+            with suppress(PermitError):
+                await self.agents.permits.awithdraw_call(self.call)
+                self._note(Event.WITHDRAWN, start_ms)
+                return
+            await asyncio.sleep(PAUSE_SECONDS)
+
+    def _note(self, event: Event, start_ms: float | None = None, **fields: Any) -> Step:
+        end_ms = self.agents.now_ms()
+        step = Step(event, end_ms if start_ms is None else start_ms, end_ms, **fields)
+        self.record.steps.append(step)
+        return step

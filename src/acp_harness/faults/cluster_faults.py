@@ -1,0 +1,46 @@
+"""Faults that hit the whole cluster, and that operators must repair with the documented commands."""
+
+from __future__ import annotations
+
+import time
+from contextlib import aclosing, suppress
+from typing import Annotated, Literal
+
+from msgspec import Meta
+
+from acp_harness.faults.node_faults import InProcessFault
+from acp_harness.faults.settings import DAY
+from replication.errors import RemoteError, ResponseError
+
+
+class ClockStep(InProcessFault):
+    """Sets the clocks of all nodes and of the sidecar ahead until a block has the false time.
+
+    Healing corrects the clocks, which leaves block time ahead. No process is restarted.
+    """
+
+    target: Literal["all"] = "all"
+    jump_seconds: Annotated[float, Meta(ge=600, le=30 * DAY)] = DAY
+    """The offset to add to every clock, in seconds."""
+    repair: bool = True
+    """Whether operators then run `acp admin repair-clock` and approve it. `acp doctor` must first name that command."""
+
+    def clock_error_ns(self) -> int:
+        return int(self.jump_seconds * 1e9)
+
+    async def inject(self) -> None:
+        for process in self.cluster.processes:
+            await self.inject_node(process)
+
+    async def observe(self) -> None:
+        with suppress(RemoteError, ResponseError):
+            seconds = self.cluster.status_timeout_seconds
+            head = await self.cluster.observer.audit_head(timeout_seconds=seconds)
+            async with aclosing(self.cluster.observer.watch(head.audit_size - 1, timeout_seconds=seconds)) as entries:
+                ahead_seconds = (await anext(entries)).time_ms / 1000 - time.time()
+            if not self.log.effects and ahead_seconds > self.jump_seconds / 2:
+                self.record_effect(f"block time is {ahead_seconds:.0f} s ahead at height {head.height}")
+
+    async def heal(self) -> None:
+        for process in self.cluster.processes:
+            await self.heal_node(process)

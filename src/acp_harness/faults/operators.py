@@ -1,0 +1,99 @@
+"""The operators of a run, who vote on pending calls, impose and release holds, and change the voting rules.
+
+Every method retries through faults until it has a result, so the caller sets the time limit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from acp_harness.faults.errors import InjectionError
+from acp_harness.faults.workload import ERROR_PAUSE_SECONDS, READ_SECONDS, Workload
+from replication._util.codec import encode
+from replication.api.messages import Decision, VoteValue
+from replication.client import AsyncClient, new_request_id
+from replication.consensus.approval import GOVERNANCE
+from replication.errors import RemoteError, ResponseError
+from replication.schema.epochs import UpdateRules
+from replication.schema.voting_rules import ClusterRules
+
+
+class Operators:
+    """The operators of all voters. They use the nodes' local sockets, and record their writes in the workload."""
+
+    def __init__(self, client: AsyncClient, workload: Workload) -> None:
+        self._client = client
+        self._workload = workload
+
+    async def decide(self, proposal_id: str, value: VoteValue) -> Decision:
+        """Cast the same vote at every node, and return the decision as soon as one node has it."""
+        voters = (endpoint.voter_id for endpoint in self._client.config.endpoints)
+        tasks = [asyncio.create_task(self._vote(voter, proposal_id, value)) for voter in voters]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            return done.pop().result()
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def enact(
+        self, action: str, target: str, evidence: dict[str, Any] | None = None, *, review: Sequence[str] = ()
+    ) -> str:
+        """Get a proposal approved, and return its ID. A proposal that ends undecided is made again.
+
+        Raises:
+            InjectionError: The supplied policy rejects the proposal.
+        """
+        while True:
+            proposal_id = await self._submit(action, target, evidence, review)
+            decision = await self.decide(proposal_id, VoteValue.APPROVE)
+            if decision is Decision.APPROVED:
+                return proposal_id
+            if decision is Decision.REJECTED:
+                raise InjectionError(
+                    f"the policy rejected the proposal to {action} {target}; let it approve holds and releases, or "
+                    "leave them undecided"
+                )
+
+    async def change_rules(self) -> None:
+        """Make a harmless change to the voting rules, and wait until the change is in force."""
+        rules = await self._rules()
+        changed = replace(rules, evidence_retention_days=rules.evidence_retention_days + 1)
+        await self.enact(GOVERNANCE, "rules", json.loads(encode(UpdateRules(changed))))
+        while await self._rules() != changed:
+            await asyncio.sleep(ERROR_PAUSE_SECONDS)
+
+    async def _rules(self) -> ClusterRules:
+        while True:
+            with suppress(RemoteError, ResponseError):
+                return (await self._client.epoch()).rules
+            await asyncio.sleep(ERROR_PAUSE_SECONDS)
+
+    async def _submit(self, action: str, target: str, evidence: dict[str, Any] | None, review: Sequence[str]) -> str:
+        request = {"request_id": new_request_id(), "action": action, "target": target}
+        while True:
+            call = self._client.propose(action, target, evidence, review=review, request_id=request["request_id"])
+            operation = await self._workload.record("operator", "submit", "", request, call)
+            if operation.is_ok:
+                return str(operation.response["proposal_id"])
+            await asyncio.sleep(ERROR_PAUSE_SECONDS)
+
+    async def _vote(self, voter: str, proposal_id: str, value: VoteValue) -> Decision:
+        request = {"proposal_id": proposal_id, "value": value.value}
+        while True:
+            with suppress(RemoteError, ResponseError):
+                proposal = await self._client.get_proposal(proposal_id, node=voter, timeout_seconds=READ_SECONDS)
+                if proposal.decided:
+                    return proposal.decision
+                if all(vote.voter_id != voter for vote in proposal.votes):
+                    call = self._client.vote(proposal_id, value, "harness", node=voter)
+                    operation = await self._workload.record("operator", "vote", voter, request, call)
+                    if operation.is_decided:
+                        return Decision(operation.response["decision"])
+            await asyncio.sleep(ERROR_PAUSE_SECONDS)
