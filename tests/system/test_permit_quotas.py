@@ -8,28 +8,26 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
-from queue import SimpleQueue
 from typing import Any
 
 import grpc
 import pytest
 from msgspec import Raw
-from tests.support.permits import request_for
+from tests.support.permit_streams import Stream, as_enforcer, stream_to
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until
 
-from replication._util.codec import decode, encode
+from replication._util.codec import encode
 from replication.admin.enrollment.provision import configure
 from replication.api import messages, methods
 from replication.api.convert import from_message, to_message
-from replication.client import ClientConfig
 from replication.crypto.roles import Role
 from replication.node.setup.config import PermitSettings
 from replication.node.verdicts.permit_quotas import MAX_ACCOUNT_BYTES, MAX_ENFORCER_BYTES
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts
-from replication.v1.api_pb2 import RequestPermitsRequest, RequestPermitsResponse
+from replication.schema.permits import PermitVerdict
+from replication.v1.api_pb2 import RequestPermitsRequest
 
 pytestmark = pytest.mark.cluster
 
@@ -53,63 +51,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         configure(single.node_dir("node-1"), permits=PermitSettings(workers=2, timeout_seconds=120))
         single.start()
         yield single
-
-
-class Stream:
-    """A permit stream to node-1."""
-
-    def __init__(self, cluster: Cluster, channel: Any) -> None:
-        self._cluster = cluster.genesis.cluster
-        self._outbox = SimpleQueue[bytes | None]()
-        self._received: dict[str, PermitVerdict] = {}
-        self._call: Any = channel.stream_stream(methods.REQUEST_PERMITS_PATH)(
-            iter(self._outbox.get, None), timeout=4 * WAIT_SECONDS
-        )
-
-    def send(self, agent: str, tool: str = "pay", arguments: Any = None, count: int = 1) -> list[PermitRequest]:
-        """Send one message. Without `arguments`, each request has different arguments."""
-        requests = [
-            request_for(
-                self._cluster,
-                time.time_ns() // 1_000_000,
-                agent=agent,
-                tool=tool,
-                arguments=Raw(encode(arguments or {"nonce": str(time.time_ns()), "number": number})),
-            )
-            for number in range(count)
-        ]
-        self._outbox.put(RequestPermitsRequest(requests=[request.line for request in requests]).SerializeToString())
-        return requests
-
-    def verdicts(self, requests: list[PermitRequest]) -> list[PermitVerdict]:
-        """Wait for the verdicts on some requests."""
-        for request in requests:
-            while request.digest not in self._received:
-                batch = decode(RequestPermitsResponse.FromString(next(self._call)).verdicts, SignedVerdicts)
-                self._received |= {verdict.request: verdict for verdict in batch.verdicts}
-        return [self._received.pop(request.digest) for request in requests]
-
-    def ask(self, agent: str, tool: str = "pay", arguments: Any = None) -> PermitVerdict:
-        return self.verdicts(self.send(agent, tool, arguments))[0]
-
-    def close(self) -> None:
-        self._call.cancel()
-        self._outbox.put(None)
-
-
-def as_enforcer(cluster: Cluster) -> AbstractContextManager[Any]:
-    config = ClientConfig.from_directory(cluster.directory, "enforcer")
-    return cluster.channel((config.certificate, config.private_key))
-
-
-@contextmanager
-def stream_to(cluster: Cluster) -> Iterator[Stream]:
-    with as_enforcer(cluster) as channel:
-        stream = Stream(cluster, channel)
-        try:
-            yield stream
-        finally:
-            stream.close()
 
 
 @contextmanager
@@ -258,7 +199,7 @@ def test_full_verdict_log_keeps_serving_stops_growing_and_keeps_neighbors_provab
         return [item["status"] for item in single.acp("permits", "--agent", agent, "--json").json["verdicts"]]
 
     with provisioned_cluster(tmp_path / "c", start=False, nodes=1, approving=True) as single:
-        configure(single.node_dir("node-1"), permits=PermitSettings(max_log_mib=1))
+        configure(single.node_dir("node-1"), permits=PermitSettings(max_log_mib=1, commit_interval_seconds=1))
         single.start()
         with stream_to(single) as stream:
             stream.ask("neighbor")
@@ -267,12 +208,11 @@ def test_full_verdict_log_keeps_serving_stops_growing_and_keeps_neighbors_provab
                     assert outcomes(stream.verdicts(stream.send(f"flood/{number}", count=200))) == {"allow": 200}
                 until(lambda: used(single, "verdict_log") <= 2**20, "the log is within its quota")
             assert stream.ask("neighbor").value == "allow"
-        before_flood, _after_flood = statuses("neighbor")  # The oldest call comes first.
-        assert before_flood == "committed"
+        until(lambda: statuses("neighbor") == ["committed"] * 2, "the neighbor's verdicts are committed")
         assert statuses("flood/0") == []
         assert any("dropped early" in finding and "flood at enforcer" in finding for finding in doctor(single))
         single.stop("node-1")
-        assert (single.node_dir("node-1") / "data" / "verdicts.db").stat().st_size < 3 * 2**20
+        assert (single.node_dir("node-1") / "data" / "verdicts.db").stat().st_size < 2**20
 
 
 def test_node_after_forward_clock_step_signs_and_commits_verdicts_again(tmp_path: Path) -> None:

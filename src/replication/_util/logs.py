@@ -18,7 +18,9 @@ import re
 import sys
 import time
 import traceback
+from contextlib import suppress
 from contextvars import ContextVar
+from pathlib import Path
 from typing import Final, TextIO
 
 CALL_ID: Final[ContextVar[str]] = ContextVar("call_id", default="")
@@ -98,6 +100,18 @@ def configure_logging(level: str, node: str, stream: TextIO | None = None, log_f
     handler.addFilter(lambda record: not str(record.msg).startswith("ExecuteBatchError raised in core"))
     logging.basicConfig(handlers=[handler], force=True)
     set_log_level(level)
+
+
+def rotate(file: Path, max_bytes: int) -> None:
+    """If a log file exceeds `max_bytes`, save that much of its end as `FILE.1`, and empty the file.
+
+    The file is not renamed, because child processes append to it too. A missing file or a full disk is no error.
+    """
+    with suppress(OSError):
+        if (excess := file.stat().st_size - max_bytes) > 0:
+            with suppress(OSError), file.open("rb") as source, Path(f"{file}.1").open("wb") as previous:
+                os.sendfile(previous.fileno(), source.fileno(), excess, max_bytes)
+            os.truncate(file, 0)
 
 
 def log_level() -> str:

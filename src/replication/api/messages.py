@@ -726,6 +726,8 @@ class ClusterStatus(Struct, frozen=True):
     """The time from the issuing of this node's TLS certificate to its expiry."""
     renewal_error: str = ""
     """The reason why the automatic renewal of this node's TLS certificate is failing, or an empty string."""
+    volume_shortfall_bytes: int = 0
+    """The space that this node's volume lacks for the voting rule `audit_log_mib`, or 0."""
 
     def voter(self, voter_id: str) -> VoterState | None:
         """Return the state that the node reports for a voter, or None if the node does not list the voter."""

@@ -41,6 +41,8 @@ class ClusterOverview:
     """For each node that suspects the coordinator, the reason that it reported."""
     unheard: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """For each node that cannot reach all its peers, the IDs of the unreachable peers."""
+    volume_shortfall_bytes: Mapping[str, int] = field(default_factory=dict)
+    """For each node that responded, the space that its volume lacks for the audit log, or 0."""
 
     @property
     def signing(self) -> int:
@@ -90,6 +92,7 @@ def merge(statuses: Mapping[str, ClusterStatus], *, preferred: str | None = None
         {voter: report.signing_disabled_reason for voter, report in answered.items() if report.signing_disabled_reason},
         {voter: report.suspected for voter, report in answered.items() if report.suspected},
         {voter: peers for voter, peers in unheard.items() if peers},
+        {voter: report.volume_shortfall_bytes for voter, report in answered.items()},
     )
 
 

@@ -128,7 +128,7 @@ _DISK_ERROR_CODES: Final = {sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL, sqlite3.S
 class StoreError(StorageError, reason="STORE_FAILED"):
     """The node's database cannot be created, read or written.
 
-    The disk has failed or is full, the permissions are wrong, or the file system does not support a write-ahead log.
+    The disk has failed, the permissions are wrong, or the file system does not support a write-ahead log.
     Check the disk, its free space and the owner of the node directory, then restart the node.
     """
 
@@ -393,6 +393,7 @@ class Store:
         (application_id,) = execute("PRAGMA application_id").fetchone()
         (mode,) = execute("PRAGMA journal_mode = WAL").fetchone()
         execute("PRAGMA synchronous = FULL")
+        execute("PRAGMA journal_size_limit = 5242880")  # One large write must not keep its space (see `volume`).
         execute("PRAGMA cell_size_check = ON")
         execute("PRAGMA secure_delete = ON")  # Always on, because prepared block bodies also contain evidence.
         if application_id != _APPLICATION_ID:

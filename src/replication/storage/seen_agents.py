@@ -26,10 +26,13 @@ MAX_ENFORCER_ROWS: Final = 25_000
 """The number of agents and sub-agents that the table keeps for one enforcement point."""
 
 MAX_ROWS: Final = 250_000
-"""The number of rows in the whole table."""
+"""The number of rows in the whole table, if the verdict log is large enough."""
+
+ROW_BYTES: Final = 2048
+"""The space for a row with the longest names, together with its index entries."""
 
 EXPIRY_ROWS: Final = 500
-"""The number of rows that one `expire` call deletes at most."""
+"""The number of rows that one call of `resize` or `expire` deletes at most."""
 
 _TABLES: Final = """
 -- `position` is the name in tree order. `account` is NULL if the agent is the account itself.
@@ -70,12 +73,13 @@ class _Unwritten:
 
 
 class SeenAgents:
-    """The table of agents. `write` and `expire` must run inside a transaction on `connection`."""
+    """The table of agents. `write`, `resize` and `expire` must run inside a transaction on `connection`."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         connection.executescript(_TABLES)
         self._execute = connection.execute
         self._rows = Counter[str](dict(self._execute("SELECT enforcer, count(*) FROM agents GROUP BY enforcer")))
+        self._max_rows = MAX_ROWS
         self._batches: list[tuple[str, Sequence[str], Sequence[PermitVerdict], int]] = []
 
     def note(self, enforcer: str, accounts: Sequence[str], verdicts: Sequence[PermitVerdict], now_ms: int) -> None:
@@ -113,7 +117,7 @@ class SeenAgents:
         query = "SELECT count(*) FROM agents WHERE enforcer = ? AND account = ?"
         sub_agents = self._execute(query, (enforcer, account)).fetchone()[0] if is_sub_agent else 0
         is_enforcer_full = self._rows[enforcer] >= MAX_ENFORCER_ROWS
-        is_full = is_enforcer_full or self._rows.total() >= MAX_ROWS
+        is_full = is_enforcer_full or self._rows.total() >= self._max_rows
         if sub_agents >= (1 if is_full else MAX_SUB_AGENTS):
             self._delete_oldest(enforcer, 1, "account = ?", account)
         elif is_full:
@@ -126,6 +130,13 @@ class SeenAgents:
         if not self._rows[enforcer]:
             del self._rows[enforcer]
         return count
+
+    def resize(self, max_bytes: int) -> bool:
+        """Set the table's size limit, and delete some of the rows above it. Return whether any such rows remain."""
+        self._max_rows = min(max(max_bytes // ROW_BYTES, 1), MAX_ROWS)
+        for _ in range(min(self._rows.total() - self._max_rows, EXPIRY_ROWS)):
+            self._delete_oldest(self._rows.most_common(1)[0][0], 1, "true")
+        return self._rows.total() > self._max_rows
 
     def expire(self, expired_ms: int) -> None:
         """Delete some of the agents that were last seen up to `expired_ms`."""

@@ -5,7 +5,8 @@ and their RFC 6962 Merkle roots are committed to the audit log (`records.Verdict
 
 Within a segment, the verdicts of each account form a Merkle subtree, and the roots of the subtrees are the leaves of
 the segment's tree. A subtree is stored with its own path to the segment's root. The log can therefore drop the verdicts
-of one account, and still prove all other verdicts.
+of one account, and still prove all other verdicts. A full log also drops subtrees of the open segment, so its size does
+not depend on how fast the cluster commits. The segment's root then omits them.
 
 A verdict is written before it is sent, but is synced only when its segment is sealed. Killing the process loses
 nothing. A power failure can lose verdicts of the open segment, whose root is then marked as `interrupted`.
@@ -26,7 +27,7 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import reduce
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
 from msgspec import MsgspecError
 
@@ -38,6 +39,7 @@ from replication.schema.permits import MAX_UNCOMMITTED_VERDICT_MS, MINUTE_MS, Me
 from replication.schema.records import Excerpt
 from replication.storage.seen_agents import SeenAgents, SeenRow
 from replication.storage.verdict_index import PROBES, RECORD, key_of, line_of, name_terms, time_of, verdict_of
+from replication.storage.volume import file_bytes, reporting_full_disk
 
 CHUNK_BYTES: Final = 128 * 1024
 """The size of the tail at which its verdicts move into the database, which takes about a millisecond."""
@@ -51,8 +53,19 @@ MAX_SUBTREES: Final = 1024
 Further accounts share the subtree of the account `*`, which bounds the memory of the open segment.
 """
 
-MAX_SUBTREE_SIZE: Final = 16_384
-"""The number of verdicts after which an account starts another subtree, which bounds the work for one proof."""
+MAX_SUBTREE_SIZE: Final = 512
+"""The number of verdicts after which an account starts another subtree, which bounds the work to prove or drop one."""
+
+MAX_WAL_BYTES: Final = 32 * 2**20
+"""The part of the size limit that is left to the write-ahead log and the tail, but at most half of the limit."""
+
+MAX_CHECKPOINT_BYTES: Final = 4 * 2**20
+"""The size at which the write-ahead log moves into the database, but at most an eighth of the limit."""
+
+PAGE_BYTES: Final = 4096
+
+MINUTE_BYTES: Final = 128
+"""The space for the counts of one minute."""
 
 ROW_BYTES: Final = 128
 """The space that a row of verdicts is charged for its keys and index entries."""
@@ -76,24 +89,24 @@ REJECTED_ENTRY: Final = -1
 """The placeholder sequence number of a segment whose root the cluster permanently rejected."""
 
 _TABLES: Final = """
+PRAGMA page_size = 4096;
+PRAGMA auto_vacuum = FULL;
 PRAGMA journal_mode = WAL;
 PRAGMA synchronous = NORMAL;
-PRAGMA journal_size_limit = 8388608;
 CREATE TABLE IF NOT EXISTS segments (first INTEGER PRIMARY KEY, size INTEGER, root TEXT, interrupted INTEGER,
     began_ms INTEGER, ended_ms INTEGER, entry INTEGER);
 CREATE INDEX IF NOT EXISTS unrecorded ON segments (first) WHERE entry IS NULL;
 CREATE INDEX IF NOT EXISTS segments_by_end ON segments (ended_ms);
 
--- A subtree is identified by the number of its first verdict. `proof` is NULL while the subtree is being dropped.
+-- A subtree is identified by the number of its first verdict.
 CREATE TABLE IF NOT EXISTS subtrees (first INTEGER PRIMARY KEY, segment INTEGER, enforcer TEXT, account TEXT,
     size INTEGER, proof BLOB);
 CREATE INDEX IF NOT EXISTS subtrees_by_account ON subtrees (enforcer, account);
-CREATE INDEX IF NOT EXISTS dropping ON subtrees (first) WHERE proof IS NULL;
 
 -- One row has the records of one subtree in one chunk. A chunk is identified by the number of its first verdict.
 -- `last`, `began_ms` and `ended_ms` describe the whole chunk. `terms` lists the row's entries in the index.
 CREATE TABLE IF NOT EXISTS verdicts (first INTEGER PRIMARY KEY, chunk INTEGER, last INTEGER, began_ms INTEGER,
-    ended_ms INTEGER, subtree INTEGER, enforcer TEXT, terms BLOB, records BLOB);
+    ended_ms INTEGER, subtree INTEGER, enforcer TEXT, account TEXT, terms BLOB, records BLOB);
 CREATE INDEX IF NOT EXISTS verdicts_by_subtree ON verdicts (subtree);
 CREATE TABLE IF NOT EXISTS terms (term INTEGER, first INTEGER, PRIMARY KEY (term, first)) WITHOUT ROWID;
 
@@ -149,7 +162,7 @@ class _OpenSubtree:
     enforcer: str
     account: str
     size: int = 0
-    charged_bytes: int = SUBTREE_BYTES
+    charged_bytes: int = 0
     peaks: list[bytes] = field(default_factory=list)
     """The roots of the complete Merkle trees so far, largest first, which suffice for the root (RFC 9162, 2.1.2)."""
 
@@ -188,26 +201,40 @@ class _OpenSegment:
     end: int
     began_ms: int
     ended_ms: int = 0
-    charged_bytes: int = 0
-    subtrees: dict[str, dict[str, _OpenSubtree]] = field(default_factory=dict)
-    """The newest subtrees by enforcement point and account."""
-    full_subtrees: list[_OpenSubtree] = field(default_factory=list)
+    subtrees: dict[int, _OpenSubtree] = field(default_factory=dict)
+    """All subtrees by the number of their first verdict, oldest first."""
+    newest: defaultdict[str, dict[str, _OpenSubtree]] = field(default_factory=lambda: defaultdict(dict))
+    """The subtrees that can still grow, by enforcement point and account."""
+    usage: defaultdict[str, Counter[str]] = field(default_factory=lambda: defaultdict(Counter))
+    """The space that the subtrees take, by enforcement point and account."""
 
     def subtree(self, enforcer: str, account: str, number: int) -> _OpenSubtree:
         """Return the subtree of an account. A new subtree starts with the verdict `number`."""
-        by_account = self.subtrees.setdefault(enforcer, {})
+        by_account = self.newest[enforcer]
         if account not in by_account and len(by_account) >= MAX_SUBTREES:
             account = EVERY_TARGET
-        if account in by_account and by_account[account].size >= MAX_SUBTREE_SIZE:
-            self.full_subtrees.append(by_account.pop(account))
-        if account not in by_account:
-            by_account[account] = _OpenSubtree(number, enforcer, account)
-            self.charged_bytes += SUBTREE_BYTES
+        if account not in by_account or by_account[account].size >= MAX_SUBTREE_SIZE:
+            by_account[account] = self.begin_subtree(enforcer, account, number)
         return by_account[account]
+
+    def begin_subtree(self, enforcer: str, account: str, number: int) -> _OpenSubtree:
+        subtree = _OpenSubtree(number, enforcer, account)
+        self.subtrees[number] = subtree
+        self.charge(subtree, SUBTREE_BYTES)
+        return subtree
 
     def charge(self, subtree: _OpenSubtree, length: int) -> None:
         subtree.charged_bytes += length
-        self.charged_bytes += length
+        self.usage[subtree.enforcer][subtree.account] += length
+
+    def remove_oldest(self, enforcer: str, account: str) -> _OpenSubtree:
+        subtree = next(item for item in self.subtrees.values() if (item.enforcer, item.account) == (enforcer, account))
+        del self.subtrees[subtree.first]
+        self.charge(subtree, -subtree.charged_bytes)
+        if not self.usage[enforcer][account]:
+            del self.usage[enforcer][account]
+            self.newest[enforcer].pop(account, None)
+        return subtree
 
 
 class VerdictLog:
@@ -226,10 +253,12 @@ class VerdictLog:
         self._chunk: _Chunk | None = None
         self._tail_bytes = 0
         self._appended_bytes = 0
+        self._checkpoint_bytes = MAX_CHECKPOINT_BYTES
         with guarded(path):
             path.touch(0o600)
             self._connection = sqlite3.connect(path)
             self._connection.executescript(_TABLES)
+            self._limit_wal(MAX_CHECKPOINT_BYTES)
             self.agents = SeenAgents(self._connection)
             query = self._connection.execute
             self._end: int = query(_SEALED_END).fetchone()[0]
@@ -245,34 +274,32 @@ class VerdictLog:
 
     def _recover(self) -> None:
         """Rebuild the segment that was open when the process was killed."""
-        rows = self._connection.execute(
-            "SELECT enforcer, terms, records FROM verdicts WHERE first >= ? ORDER BY first", (self._end,)
-        )
-        for enforcer, terms, records in rows:
+        query = "SELECT subtree, enforcer, account, terms, records FROM verdicts WHERE first >= ? ORDER BY first"
+        for first, enforcer, account, terms, records in self._connection.execute(query, (self._end,)):
             for record in records.splitlines():
-                subtree, segment = self._recover_record(enforcer, record)
+                segment = self._extend_segment(decode(line_of(record), PermitVerdict).number, time_of(record))
+                subtree = segment.subtrees.get(first) or segment.begin_subtree(enforcer, account, first)
+                subtree.add(leaf_hash(line_of(record)))
             segment.charge(subtree, _row_bytes(terms, records))
         end = self._end if self._open is None else self._open.end
         with suppress(ValueError, MalformedError):  # A power failure can leave any bytes at the end of the tail.
             for line in self._tail.readall().splitlines():
-                enforcer, _, record = line.partition(b"\t")
+                name, _, record = line.partition(b"\t")
                 verdict = decode(line_of(record), PermitVerdict)
                 if (number := verdict.number) >= end:
-                    subtree, _ = self._recover_record(enforcer.decode(), record)
+                    enforcer, account = name.decode(), record.split(b"\t")[1].decode()
+                    subtree = self._extend_segment(number, time_of(record)).subtree(enforcer, account, number)
+                    subtree.add(verdict.leaf)
                     self._chunk_at(time_of(record)).rows[subtree].append((verdict, record + b"\n"))
-                    self.agents.note(enforcer.decode(), [record.split(b"\t")[1].decode()], [verdict], time_of(record))
+                    self.agents.note(enforcer, [account], [verdict], time_of(record))
                     end = number + 1
 
-    def _recover_record(self, enforcer: str, record: bytes) -> tuple[_OpenSubtree, _OpenSegment]:
-        time_ms, account, *_, line = record.split(b"\t")
-        number = decode(line, PermitVerdict).number
-        segment = self._open or _OpenSegment(number, number, int(time_ms))
+    def _extend_segment(self, number: int, time_ms: int) -> _OpenSegment:
+        segment = self._open or _OpenSegment(number, number, time_ms)
         segment.end = max(segment.end, number + 1)
-        segment.ended_ms = max(segment.ended_ms, int(time_ms))
-        subtree = segment.subtree(enforcer, account.decode(), number)
-        subtree.add(leaf_hash(line))
+        segment.ended_ms = max(segment.ended_ms, time_ms)
         self._open = segment
-        return subtree, segment
+        return segment
 
     def close(self) -> None:
         """Finish the current segment of verdicts and close the file.
@@ -288,14 +315,16 @@ class VerdictLog:
         return None if self._open is None else self._open.began_ms
 
     @property
-    def open_bytes(self) -> int:
-        """The space that the open segment takes in the database."""
-        return 0 if self._open is None else self._open.charged_bytes
+    def used_bytes(self) -> int:
+        """The size that the database will have once the open segment is sealed. See `database_limit`."""
+        with guarded(self._path):
+            pages: int = self._connection.execute("PRAGMA page_count").fetchone()[0]
+        return PAGE_BYTES * pages + (0 if self._open is None else SUBTREE_BYTES * len(self._open.subtrees))
 
     @property
-    def sealed_bytes(self) -> int:
-        """The space that the sealed segments take."""
-        return self._usage.total()
+    def has_grown(self) -> bool:
+        """Whether the database has received verdicts since the last `trim`."""
+        return self._appended_bytes > 0
 
     @property
     def unrecorded_since_ms(self) -> int | None:
@@ -384,8 +413,9 @@ class VerdictLog:
         try:
             while written < len(data):
                 written += os.pwrite(self._tail.fileno(), data[written:], self._tail_bytes + written)
-        except OSError as error:
-            raise _unusable(self._path, error) from error
+        except OSError:
+            with guarded(self._path):  # Entering it for every write would slow permits down.
+                raise
         self._tail_bytes += written
 
     def flush(self) -> None:
@@ -400,10 +430,22 @@ class VerdictLog:
                 self.agents.write()
             for subtree, size in sizes.items():
                 segment.charge(subtree, size)
-                self._appended_bytes += size
+                self._appended_bytes += size + SUBTREE_BYTES
             self._chunk = None
             self._tail.truncate(0)
             self._tail_bytes = 0
+
+    def prepare_search(self) -> None:
+        """Flush the log. Call this method before each query of `verdict_search`, while no other query runs.
+
+        SQLite cannot reuse its write-ahead log during a query, so consecutive queries would let that file grow forever.
+        """
+        self.flush()
+        with guarded(self._path):
+            if file_bytes(Path(f"{self._path}-wal")) > 2 * self._checkpoint_bytes:
+                self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)")
+                with self._connection:  # The first write after a checkpoint restarts and truncates the file.
+                    self._connection.execute("PRAGMA user_version = 0")
 
     def _insert(self, chunk: _Chunk, end: int) -> dict[_OpenSubtree, int]:
         """Insert a chunk's rows, their index entries and their counts, and return the space by subtree."""
@@ -429,12 +471,12 @@ class VerdictLog:
                     opinions.append(verdict.shadow or effect)
                 content += record
             packed = bytearray(struct.pack(f"<{len(terms)}q", *terms))
-            rows += first, *summary, subtree.first, subtree.enforcer, packed, content
+            rows += first, *summary, subtree.first, subtree.enforcer, subtree.account, packed, content
             for term in terms:
                 entries += term, first
             sizes[subtree] = _row_bytes(packed, content)
         minute = chunk.began_ms // MINUTE_MS
-        self._insert_many("INSERT INTO verdicts", 9, rows)
+        self._insert_many("INSERT INTO verdicts", 10, rows)
         self._insert_many("INSERT INTO terms", 2, entries)
         self._insert_many("INSERT OR IGNORE INTO requests", 3, requests)
         self._connection.executemany(_ADD_COUNT, [(minute, *item) for item in Counter(opinions).items()])
@@ -462,8 +504,7 @@ class VerdictLog:
         if current is None:
             return
         self.flush()
-        subtrees = [subtree for by_account in current.subtrees.values() for subtree in by_account.values()]
-        subtrees += current.full_subtrees
+        subtrees = list(current.subtrees.values())
         tree = Tree([leaf_hash(subtree.root) for subtree in subtrees])
         size = current.end - current.first
         segment = Segment(current.first, size, tree.root.hex(), interrupted, current.began_ms, current.ended_ms)
@@ -478,7 +519,6 @@ class VerdictLog:
                 execute(_ADD_USAGE, (subtree.enforcer, subtree.account, subtree.charged_bytes))
         for subtree in subtrees:
             self._usage[subtree.enforcer] += subtree.charged_bytes
-        self._appended_bytes += SUBTREE_BYTES * len(subtrees)
         self.unrecorded.append(segment)
         self._open = None
         self._end = current.end
@@ -497,33 +537,40 @@ class VerdictLog:
         `entry` is the entry's sequence number, or `REJECTED_ENTRY` if the cluster rejected the root.
         """
         with guarded(self._path), self._connection:
-            self._connection.execute(
-                "UPDATE segments SET entry = ? WHERE first = ?", (entry, self.unrecorded.pop(0).first)
-            )
+            first = self.unrecorded.pop(0).first
+            self._connection.execute("UPDATE segments SET entry = ? WHERE first = ?", (entry, first))
+            self._delete_if_empty(first)
 
     # --------------------------------------------------------------------------------------------------------- dropping
 
     def largest_account(self) -> tuple[str, str] | None:
-        """Return the enforcement point with the most sealed verdicts and its largest account, or None."""
-        if not self._usage:
+        """Return the enforcement point whose verdicts take the most space and its largest account, or None.
+
+        The candidates are the largest account of the sealed segments and the largest account of the open segment.
+        """
+        unsealed = {} if self._open is None else self._open.usage
+        totals = self._usage + Counter({enforcer: accounts.total() for enforcer, accounts in unsealed.items()})
+        if not totals:
             return None
-        enforcer = max(self._usage, key=self._usage.__getitem__)
+        [(enforcer, _)] = totals.most_common(1)
+        sizes = Counter(unsealed.get(enforcer, {}))
+        query = "SELECT account, bytes FROM usage WHERE enforcer = ?"
         with guarded(self._path):
-            query = "SELECT account FROM usage WHERE enforcer = ? ORDER BY bytes DESC LIMIT 1"
-            return enforcer, self._connection.execute(query, (enforcer,)).fetchone()[0]
+            sealed = dict(self._connection.execute(f"{query} ORDER BY bytes DESC LIMIT 1", (enforcer,)))
+            for account, _ in sizes.most_common(1):
+                sealed.update(self._connection.execute(f"{query} AND account = ?", (enforcer, account)))
+        sizes.update(sealed)
+        return enforcer, sizes.most_common(1)[0][0]
 
-    def trim(self, max_sealed_bytes: int, expired_ms: int) -> tuple[bool, Counter[tuple[str, str]]]:
-        """Delete some of the verdicts that have expired or that exceed the size limit.
+    def trim(self, max_bytes: int, expired_ms: int = 0) -> tuple[bool, Counter[tuple[str, str]]]:
+        """Delete some of the verdicts that have expired or that exceed the size limit, and return their space.
 
-        Only verdicts whose root the cluster has committed or rejected are deleted. While the sealed segments exceed
-        `max_sealed_bytes`, the `largest_account` loses its oldest verdicts. No other account loses verdicts in its
-        place, even if the verdicts of that account are not committed yet.
-
+        While the log is too large, the `largest_account` loses its oldest verdicts, even before they are committed.
         One call deletes more than was appended since the previous call, so deletion keeps up with any rate.
 
         Args:
-            max_sealed_bytes: The size limit of the sealed segments.
-            expired_ms: The time up to which segments have expired.
+            max_bytes: The size limit of all of the log's files together.
+            expired_ms: The time up to which committed segments have expired, or 0 to apply only the size limit.
 
         Returns:
             Whether more verdicts may be ready for deletion, and the number of verdicts that were dropped before they
@@ -532,17 +579,39 @@ class VerdictLog:
         dropped = Counter[tuple[str, str]]()
         budget = DROP_BYTES + 2 * self._appended_bytes
         self._appended_bytes = 0
-        with guarded(self._path), self._connection:
-            self.agents.expire(expired_ms)
-            self._connection.execute("DELETE FROM counts WHERE minute < ?", (expired_ms // MINUTE_MS,))
+        limit = database_limit(max_bytes)
+        with guarded(self._path):
+            if (checkpoint_bytes := min(max_bytes // 8, MAX_CHECKPOINT_BYTES)) != self._checkpoint_bytes:
+                self._limit_wal(checkpoint_bytes)
+            has_more = self._trim_summaries(limit, expired_ms)
             while budget > 0:
-                subtree = self._unfinished() or self._expired(expired_ms)
-                if subtree is None and self.sealed_bytes > max_sealed_bytes and (subtree := self._oldest_of_largest()):
-                    dropped[subtree.enforcer, subtree.account] += subtree.size
-                if subtree is None:
-                    return False, dropped
-                budget -= self._drop(subtree, budget)
-        return True, dropped
+                if (subtree := self._expired(expired_ms)) is not None:
+                    budget -= self._drop(subtree)
+                elif self.used_bytes > limit and (owner := self.largest_account()):
+                    count, freed = self._drop_oldest(*owner)
+                    dropped[owner] += count
+                    budget -= freed
+                else:
+                    break
+            if file_bytes(self._path) > limit + self._checkpoint_bytes:  # The file shrinks only at a checkpoint.
+                self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)")
+        return has_more or budget <= 0, dropped
+
+    def _limit_wal(self, checkpoint_bytes: int) -> None:
+        self._checkpoint_bytes = checkpoint_bytes
+        self._connection.execute(f"PRAGMA wal_autocheckpoint = {max(checkpoint_bytes // PAGE_BYTES, 1)}")
+        self._connection.execute(f"PRAGMA journal_size_limit = {2 * checkpoint_bytes}")
+
+    def _trim_summaries(self, limit: int, expired_ms: int) -> bool:
+        """Keep the agents within a quarter of `limit` and the counts within an eighth. Return whether work remains."""
+        with self._connection:
+            if expired_ms:
+                self.agents.expire(expired_ms)
+            self._connection.execute(
+                "DELETE FROM counts WHERE minute < max(?, (SELECT max(minute) FROM counts) - ?)",
+                (expired_ms // MINUTE_MS, limit // 8 // MINUTE_BYTES),
+            )
+            return self.agents.resize(limit // 4)
 
     def read_agents(self, read: Callable[[SeenAgents], list[SeenRow]]) -> list[SeenRow]:
         """Flush the log, and run a short query on the table of agents."""
@@ -550,43 +619,46 @@ class VerdictLog:
         with guarded(self._path):
             return read(self.agents)
 
-    def _unfinished(self) -> _SealedSubtree | None:
-        return self._first_subtree("proof IS NULL")
-
     def _expired(self, expired_ms: int) -> _SealedSubtree | None:
         oldest = self._connection.execute("SELECT entry, ended_ms FROM segments ORDER BY first LIMIT 1").fetchone()
         has_expired = oldest is not None and oldest[0] is not None and oldest[1] <= expired_ms
         return self._first_subtree("true") if has_expired else None
-
-    def _oldest_of_largest(self) -> _SealedSubtree | None:
-        subtree = self._first_subtree("enforcer = ? AND account = ?", *self.largest_account() or ("", ""))
-        is_recorded = subtree is not None and (not self.unrecorded or subtree.segment < self.unrecorded[0].first)
-        return subtree if is_recorded else None
 
     def _first_subtree(self, condition: str, *parameters: object) -> _SealedSubtree | None:
         query = f"SELECT first, segment, enforcer, account, size FROM subtrees WHERE {condition} ORDER BY first LIMIT 1"  # noqa: S608  # The conditions are constants.
         row = self._connection.execute(query, parameters).fetchone()
         return None if row is None else _SealedSubtree(*row)
 
-    def _drop(self, subtree: _SealedSubtree, budget: int) -> int:
-        """Delete about `budget` bytes of a subtree, which can then no longer be proven, and return the bytes freed."""
+    def _drop_oldest(self, enforcer: str, account: str) -> tuple[int, int]:
+        """Delete an account's oldest subtree, and return its number of verdicts and the bytes freed."""
+        if (sealed := self._first_subtree("enforcer = ? AND account = ?", enforcer, account)) is not None:
+            return sealed.size, self._drop(sealed)
+        self.flush()
+        subtree = cast("_OpenSegment", self._open).remove_oldest(enforcer, account)
+        with self._connection:
+            return subtree.size, self._delete_rows(subtree.first)
+
+    def _drop(self, subtree: _SealedSubtree) -> int:
+        """Delete a sealed subtree, and return the bytes freed. One transaction each keeps the write-ahead log small."""
         execute = self._connection.execute
-        freed = 0
-        query = "SELECT first, last, terms, records FROM verdicts WHERE subtree = ? LIMIT 1"
-        while (row := execute(query, (subtree.first,)).fetchone()) and freed < budget:
-            freed += self._delete_row(*row)
-        if row:
-            execute("UPDATE subtrees SET proof = NULL WHERE first = ?", (subtree.first,))
-        else:
-            freed += SUBTREE_BYTES
+        with self._connection:
+            freed = self._delete_rows(subtree.first)
             execute("DELETE FROM subtrees WHERE first = ?", (subtree.first,))
-            following = execute("SELECT segment FROM subtrees WHERE first >= ? LIMIT 1", (subtree.segment,)).fetchone()
-            if following != (subtree.segment,):
-                execute("DELETE FROM segments WHERE first = ?", (subtree.segment,))
-        execute(_ADD_USAGE, (subtree.enforcer, subtree.account, -freed))
-        execute("DELETE FROM usage WHERE enforcer = ? AND bytes <= 0", (subtree.enforcer,))
+            self._delete_if_empty(subtree.segment)
+            execute(_ADD_USAGE, (subtree.enforcer, subtree.account, -freed))
+            execute("DELETE FROM usage WHERE enforcer = ? AND bytes <= 0", (subtree.enforcer,))
         self._usage -= Counter({subtree.enforcer: freed})
         return freed
+
+    def _delete_if_empty(self, segment: int) -> None:
+        execute = self._connection.execute
+        if execute("SELECT segment FROM subtrees WHERE first >= ? LIMIT 1", (segment,)).fetchone() != (segment,):
+            execute("DELETE FROM segments WHERE first = ? AND entry IS NOT NULL", (segment,))
+
+    def _delete_rows(self, subtree: int) -> int:
+        query = "SELECT first, last, terms, records FROM verdicts WHERE subtree = ?"
+        rows = self._connection.execute(query, (subtree,)).fetchall()
+        return SUBTREE_BYTES + sum(self._delete_row(*row) for row in rows)
 
     def _delete_row(self, first: int, last: int, terms: bytes, records: bytes) -> int:
         keys = [(key_of(verdict_of(record)), first) for record in records.splitlines()]
@@ -598,6 +670,11 @@ class VerdictLog:
         return _row_bytes(terms, records)
 
 
+def database_limit(max_bytes: int) -> int:
+    """Return the limit of `VerdictLog.used_bytes` at which all of the log's files fit into `max_bytes`."""
+    return max_bytes - min(max_bytes // 2, MAX_WAL_BYTES)
+
+
 def _row_bytes(terms: bytes | bytearray, records: bytes | bytearray) -> int:
     """Return the space that a row is charged, from its packed terms and its records."""
     return ROW_BYTES + TERM_BYTES * (len(terms) // 8) + REQUEST_BYTES * records.count(b"\n") + len(records)
@@ -607,7 +684,8 @@ def _row_bytes(terms: bytes | bytearray, records: bytes | bytearray) -> int:
 def guarded(path: Path) -> Iterator[None]:
     """Convert a failure to use the verdict log at `path` into a `StorageError`."""
     try:
-        yield
+        with reporting_full_disk(path.parent):
+            yield
     except (sqlite3.Error, OSError, MalformedError, MsgspecError, ValueError) as error:
         raise _unusable(path, error) from error
 

@@ -329,7 +329,7 @@ def prove(path: Path, numbers: Collection[int]) -> list[SegmentMatches]:
     by_entry = defaultdict[int | None, list[tuple[StoredVerdict, tuple[MerkleStep, ...]]]](list)
     with _snapshot(path) as connection:
         for subtree, verdicts in _provable(connection, numbers).items():
-            if subtree.entry is None or subtree.proof is None:
+            if subtree.entry is None:
                 by_entry[None] += [(stored, ()) for stored in verdicts]
             else:
                 in_segment = decode(subtree.proof, MerkleStep)
@@ -338,12 +338,12 @@ def prove(path: Path, numbers: Collection[int]) -> list[SegmentMatches]:
 
 
 class _Subtree(NamedTuple):
-    """A subtree. `entry` is None unless its segment is committed, and `proof` is None while it is being deleted."""
+    """A subtree. `entry` is None unless its segment is committed."""
 
     first: int
     entry: int | None = None
     size: int = 0
-    proof: bytes | None = b""
+    proof: bytes = b""
 
 
 def _provable(connection: sqlite3.Connection, numbers: Collection[int]) -> dict[_Subtree, list[StoredVerdict]]:
@@ -356,8 +356,6 @@ def _provable(connection: sqlite3.Connection, numbers: Collection[int]) -> dict[
     by_subtree = defaultdict[_Subtree, list[StoredVerdict]](list)
     for first, stored in _locate(connection, sorted(set(numbers))):
         subtree = _Subtree(*connection.execute(query, (REJECTED_ENTRY, first)).fetchone() or (first,))
-        if subtree.proof is None:  # The tree cannot be rebuilt.
-            continue
         if subtree not in by_subtree:
             if steps >= MAX_SEARCH_STEPS:
                 break

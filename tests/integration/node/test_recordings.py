@@ -53,7 +53,7 @@ def test_recording_with_branching_conversations_reproduces_each_call(tmp_path: P
         ]
     )
     transcripts = [longer, first, after(first, "\u2028\n"), after(START, "Other.", EntryKind.USER), Transcript(), None]
-    files = RecordingFiles(tmp_path / "recordings", MIB)
+    files = RecordingFiles(tmp_path / "recordings", MIB, lambda: 2**40)
     for transcript in transcripts:
         files.write(call(arguments=Raw(b'{"key":{"$secret":"00"}}'), context=Raw(b'{"client":"codex"}')), transcript)
     runs = read_traces([tmp_path]).runs
@@ -68,7 +68,7 @@ def test_recording_with_branching_conversations_reproduces_each_call(tmp_path: P
 
 
 def test_recording_of_a_long_conversation_has_linear_size(tmp_path: Path) -> None:
-    files = RecordingFiles(tmp_path, 64 * MIB)
+    files = RecordingFiles(tmp_path, 64 * MIB, lambda: 2**40)
     transcript = START
     for number in range(100):
         transcript = after(transcript, f"{number}" + "x" * 5000)
@@ -79,7 +79,7 @@ def test_recording_of_a_long_conversation_has_linear_size(tmp_path: Path) -> Non
 def test_recordings_with_a_flooding_account_stay_bounded_and_keep_other_accounts(tmp_path: Path) -> None:
     (tmp_path / "mine.txt").write_text("keep")
     for _restart in range(2):
-        files = RecordingFiles(tmp_path, MIB)
+        files = RecordingFiles(tmp_path, MIB, lambda: 2**40)
         files.write(call(agent="quiet"), START)
         for number in range(60):
             files.write(call(agent=f"flood/{number}"), after(START, f"{number}" * 10_000))
@@ -88,8 +88,15 @@ def test_recordings_with_a_flooding_account_stay_bounded_and_keep_other_accounts
     assert (agents.count("quiet"), agents[-1], (tmp_path / "mine.txt").exists()) == (2, "flood/59", True)
 
 
+def test_recordings_on_a_small_volume_take_half_of_its_spare_space(tmp_path: Path) -> None:
+    files = RecordingFiles(tmp_path, 1024 * MIB, lambda: MIB - used_bytes(tmp_path))
+    for number in range(100):
+        files.write(call(), after(START, f"{number}" * 10_000))
+    assert MIB // 4 < used_bytes(tmp_path) <= MIB // 2
+
+
 def test_recording_after_its_directory_was_deleted_is_complete(tmp_path: Path) -> None:
-    files = RecordingFiles(tmp_path / "recordings", MIB)
+    files = RecordingFiles(tmp_path / "recordings", MIB, lambda: 2**40)
     files.write(call(), START)
     shutil.rmtree(tmp_path / "recordings")
     files.write(call(), after(START, "result"))
@@ -97,7 +104,7 @@ def test_recording_after_its_directory_was_deleted_is_complete(tmp_path: Path) -
 
 
 def test_recording_with_unfinished_line_is_read_but_one_with_missing_line_is_an_error(tmp_path: Path) -> None:
-    files = RecordingFiles(tmp_path, MIB)
+    files = RecordingFiles(tmp_path, MIB, lambda: 2**40)
     files.write(call(), START)
     files.write(call(), after(START, "result"))
     [file] = tmp_path.iterdir()
@@ -115,7 +122,7 @@ def test_recorder_with_unusable_directory_or_full_backlog_counts_the_calls(
 ) -> None:
     async def failures(directory: Path, agents: str) -> int:
         problems = ProblemCounter()
-        calls = Recorder(directory, 1, problems)
+        calls = Recorder(RecordingFiles(directory, MIB, lambda: 2**40), problems)
         for agent in agents:
             calls.add(call(agent=agent), None)
         await calls.close()

@@ -161,7 +161,7 @@ def test_verdict_log_after_a_crash_keeps_excerpts_and_charges_their_account(tmp_
     crashed.append("gateway", ["agent-7"], [verdict], 1, [excerpt])
     log = VerdictLog(tmp_path / "log")
     assert prove(tmp_path / "log", [1]) == [(None, ((verdict, ()),), (excerpt,))]
-    assert log.sealed_bytes > len(verdict.line) + len(encode(excerpt)) + 1024
+    assert log._usage["gateway"] > len(verdict.line) + len(encode(excerpt)) + 1024
     log.close()
     crashed._tail.close()
     crashed._connection.close()

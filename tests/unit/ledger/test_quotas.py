@@ -21,6 +21,7 @@ from replication.ledger.quotas import Part
 from replication.ledger.results import Reason
 from replication.ledger.validate import check_proposal
 from replication.node.core.local_voter import LocalVoter
+from replication.node.verdicts.verdict_keeper import seal_interval_ms
 from replication.schema.epochs import Add, Remove, Replace, UpdateRules
 from replication.schema.records import NewView, Proposal, VerdictRoot, Vote
 from replication.schema.voting_rules import ClusterRules
@@ -222,9 +223,9 @@ def test_full_log_refuses_roots_and_rejoins_but_no_view_change(builder: LedgerBu
 def test_default_reserve_for_roots_lasts_30_days(voters: int, longest_seconds: int) -> None:
     builder = LedgerBuilder(voters, rules=ClusterRules())
     state = builder.store.state
-    assert quotas.root_interval_ms(state, "m1") == 0
+    assert seal_interval_ms(state, "m1", 1) == 1000
     fill(builder, ("m1 share",))
-    interval_ms = quotas.root_interval_ms(state, "m1")
+    interval_ms = seal_interval_ms(state, "m1", 1)
     assert interval_ms <= 1000 * longest_seconds
     assert quotas.roots_left(state, "m1") * interval_ms >= 30 * quotas.DAY_MS
 

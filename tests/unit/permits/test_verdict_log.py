@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import sqlite3
 from contextlib import closing
 from pathlib import Path
@@ -27,6 +28,7 @@ from replication.storage import verdict_log
 from replication.storage.proofs import root_proof
 from replication.storage.verdict_log import VerdictLog
 from replication.storage.verdict_search import VerdictQuery, prove, search
+from replication.storage.volume import MIN_VERDICT_LOG_BYTES
 from replication.verify import verify_export
 from replication.verify.permits import LogExcerpt, PermitAudit, verify_audit
 
@@ -142,8 +144,8 @@ def test_full_verdict_log_drops_only_the_largest_account_and_proves_the_rest(tmp
         for number in range(10):
             write(log, 50, now_ms, agent=f"flood/{minute}-{number}")
         commit(log, builder)
-        assert trim(log, 600_000) <= {("enforcer", "flood")}
-        assert log.sealed_bytes <= 600_000
+        assert trim(log, 2 * 640_000) <= {("enforcer", "flood")}
+        assert log.used_bytes <= 640_000
         with closing(sqlite3.connect(tmp_path / "log")) as file:
             sizes.append(file.execute("PRAGMA page_count").fetchone()[0] * 4096)
     assert proven(tmp_path / "log", builder, "quiet") == kept
@@ -151,20 +153,79 @@ def test_full_verdict_log_drops_only_the_largest_account_and_proves_the_rest(tmp
         now_ms - 60_000 * age for age in range(3)
     }
     assert sizes[-1] < 1.1 * sizes[4], "the file stops growing"
-    assert VerdictLog(tmp_path / "log").sealed_bytes == log.sealed_bytes
+    assert VerdictLog(tmp_path / "log").used_bytes == log.used_bytes
 
 
-def test_full_verdict_log_waits_for_uncommitted_flood_instead_of_dropping_others(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_sealed", [False, True])
+@pytest.mark.parametrize("quiet", [0, 5])
+def test_full_verdict_log_drops_uncommitted_flood_and_proves_the_rest_after_crash(
+    tmp_path: Path, is_sealed: bool, quiet: int
+) -> None:
     builder = LedgerBuilder()
     log = VerdictLog(tmp_path / "log")
     kept = write(log, 5, agent="quiet")
     commit(log, builder)
-    write(log, 200, NOW + 1, agent="flood")
-    log.seal()
-    assert trim(log, 10_000) == set()
-    commit(log, builder)
-    assert trim(log, 10_000) == {("enforcer", "flood")}
+    write(log, 1024, NOW + 1, agent="flood")
+    kept += write(log, quiet, NOW + 1, agent="quiet") if quiet else []
+    if is_sealed:
+        log.seal()
+    assert trim(log, 300_000) == {("enforcer", "flood")}
+    kept += write(log, 2, NOW + 2, agent="flood")
+    commit(VerdictLog(tmp_path / "log"), builder)
     assert proven(tmp_path / "log", builder) == kept
+
+
+def test_verdict_log_whose_whole_segment_was_dropped_still_commits_it_and_expires_no_other(tmp_path: Path) -> None:
+    builder = LedgerBuilder()
+    log = VerdictLog(tmp_path / "log")
+    write(log, 500)
+    trim(log, 0)
+    assert log.is_overdue(NOW + MAX_UNCOMMITTED_VERDICT_MS + 1)
+    commit(log, builder)
+    kept = write(log, 1, NOW + 1)
+    commit(log, builder)
+    trim(log, 10**9, NOW)
+    assert proven(tmp_path / "log", builder) == kept
+
+
+def directory_bytes(directory: Path) -> int:
+    return sum(file.stat().st_size for file in directory.iterdir())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("prefix", ["flood/", ""])
+def test_verdict_log_flooded_with_longest_names_keeps_its_files_within_the_limit(tmp_path: Path, prefix: str) -> None:
+    builder = LedgerBuilder()
+    log = VerdictLog(tmp_path / "log")
+    kept = write(log, 5, enforcer="other", agent="quiet")
+    log.trim(MIN_VERDICT_LOG_BYTES)
+    for _ in range(5000):
+        write(log, 1, agent=prefix + "/".join([secrets.token_hex(17)] * 7), tool=secrets.token_hex(128))
+        if log.has_grown:
+            log.trim(MIN_VERDICT_LOG_BYTES)
+            assert directory_bytes(tmp_path) <= MIN_VERDICT_LOG_BYTES
+    commit(log, builder)
+    assert proven(tmp_path / "log", builder, "quiet") == kept
+
+
+def test_verdict_log_with_lowered_limit_returns_space_to_the_file_system(tmp_path: Path) -> None:
+    log = VerdictLog(tmp_path / "log")
+    for _ in range(40):
+        write(log, 256, tool="t" * 256)
+    assert directory_bytes(tmp_path) > 1.5 * MIN_VERDICT_LOG_BYTES
+    trim(log, MIN_VERDICT_LOG_BYTES)
+    assert directory_bytes(tmp_path) <= MIN_VERDICT_LOG_BYTES
+
+
+def test_verdict_log_under_consecutive_searches_reuses_its_write_ahead_log(tmp_path: Path) -> None:
+    log = VerdictLog(tmp_path / "log")
+    for _ in range(30):
+        log.prepare_search()
+        with closing(sqlite3.connect(tmp_path / "log")) as reader:
+            reader.execute("BEGIN").execute("SELECT count(*) FROM verdicts").fetchall()
+            write(log, 256, tool="t" * 256)
+            log.trim(MIN_VERDICT_LOG_BYTES)
+        assert directory_bytes(tmp_path) <= MIN_VERDICT_LOG_BYTES
 
 
 def test_verdict_log_flooded_with_fresh_accounts_keeps_other_enforcers_and_bounded_subtrees(
@@ -179,29 +240,18 @@ def test_verdict_log_flooded_with_fresh_accounts_keeps_other_enforcers_and_bound
     commit(log, builder)
     assert len(proven(tmp_path / "log", builder)) == 230
     assert log.largest_account() == ("enforcer", "*")
-    assert {enforcer for enforcer, _ in trim(log, 40_000)} == {"enforcer"}
+    assert {enforcer for enforcer, _ in trim(log, 300_000)} == {"enforcer"}
     assert proven(tmp_path / "log", builder, "large") == kept
 
 
-def test_verdict_log_trim_drops_more_than_was_appended_and_hides_partly_dropped_subtree(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(verdict_log, "DROP_BYTES", 1)
-    monkeypatch.setattr(verdict_log, "CHUNK_BYTES", 1)
-    builder = LedgerBuilder()
+def test_verdict_log_trim_drops_more_than_was_appended_but_not_everything_at_once(tmp_path: Path) -> None:
     log = VerdictLog(tmp_path / "log")
-    for _ in range(300):
-        write(log, 1)
-    commit(log, builder)
-    log.trim(10**9, 0)
-    before = log.sealed_bytes
-    write(log, 50, NOW + 1)
-    assert log.trim(0, 0)[0]
-    assert 0 < log.sealed_bytes < before - log.open_bytes
-    assert proven(tmp_path / "log", builder) == []
-    restarted = VerdictLog(tmp_path / "log")
-    assert trim(restarted, 10**9) == set()
-    assert restarted.sealed_bytes == log.open_bytes
+    write(log, 5000)
+    log.trim(10**9)
+    write(log, 1000, NOW + 1)
+    has_more, dropped = log.trim(0)
+    assert has_more
+    assert 2000 <= dropped.total() < 4000
 
 
 def test_verdict_log_deletes_expired_segments_only_once_committed(tmp_path: Path) -> None:
@@ -218,7 +268,7 @@ def test_verdict_log_deletes_expired_segments_only_once_committed(tmp_path: Path
     assert proven(tmp_path / "log", builder) == kept
     trim(log, 10**9, NOW + 1)
     page = search(tmp_path / "log", VerdictQuery(9))
-    assert (log.sealed_bytes, log.largest_account(), page.verdicts) == (0, None, [])
+    assert (log.largest_account(), page.verdicts) == (None, [])
     assert page.deleted_end == kept[-1].number + 1
     with closing(sqlite3.connect(tmp_path / "log")) as file:
         assert file.execute("SELECT count(*) FROM terms").fetchone() == (0,)

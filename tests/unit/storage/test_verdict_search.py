@@ -175,7 +175,7 @@ def test_counts_outlast_dropped_verdicts_and_end_with_the_retention_period(tmp_p
         for expired_ms in (0, NOW + MINUTE_MS):
             log.trim(0, expired_ms)
             totals += count(tmp_path / "log", NOW // MINUTE_MS, 1, 1)[VerdictValue.ALLOW]
-        assert (totals, log.sealed_bytes) == ([3, 0], 0)
+        assert (totals, log.largest_account()) == ([3, 0], None)
         assert log._connection.execute("SELECT 1 FROM requests UNION SELECT 1 FROM terms").fetchall() == []
 
 

@@ -6,6 +6,7 @@ so disagreement between nodes is itself a finding.
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -150,6 +151,7 @@ def diagnose(observed: Observations) -> list[Finding]:
         findings += [
             *_check_quorum(overview),
             *_check_shadow_mode(observed),
+            *_check_volumes(observed),
             *_check_nodes(observed, overview),
             *_check_membership(observed),
             *_check_audit_logs(observed),
@@ -178,6 +180,16 @@ def _check_shadow_mode(observed: Observations) -> Iterator[Finding]:
             "shadow mode is on: no policy blocks a tool call",
             "Review the verdicts with acp permits. To enforce them, run acp admin rules shadow off.",
         )
+
+
+def _check_volumes(observed: Observations) -> Iterator[Finding]:
+    for node, status in observed.statuses.items():
+        if status.volume_shortfall_bytes:
+            yield _warning(
+                node,
+                f"the volume is {math.ceil(status.volume_shortfall_bytes / 2**20)} MiB too small for the audit log",
+                "Enlarge the volume, delete other files from it, or lower the voting rule audit_log_mib.",
+            )
 
 
 def _check_reachability(observed: Observations) -> Iterator[Finding]:

@@ -31,7 +31,7 @@ _CAPACITY_ADVICE: Final = "Slow down or quarantine the agent, or increase permit
 _BUDGET_ADVICE: Final = "Quarantine the agent, or increase permits.policy_cpu_percent in the node's settings."
 _DENIAL_ADVICE: Final = "List the denied calls with acp permits --agent NAME, and correct or quarantine the agent."
 _TRANSCRIPT_ADVICE: Final = "Check the network from the enforcement point to the node, or slow down the agent."
-_LOG_ADVICE: Final = "Increase permits.max_log_mib or reduce permits.retention_days in the node's settings."
+_LOG_ADVICE: Final = "Increase permits.max_log_mib and the node's volume, or reduce permits.retention_days."
 _PENDING_ADVICE: Final = "Decide the calls that acp proposal inbox lists, or quarantine the agent to close its calls."
 
 _PROBLEMS: Final[Mapping[str, tuple[str, str]]] = {

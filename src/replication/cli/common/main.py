@@ -62,6 +62,8 @@ class ExitCode(IntEnum):
     """An operator must fix a file, key, TLS certificate, port or configuration setting."""
     STORAGE = 9
     """A node's database is corrupt, or a disk operation failed."""
+    DISK_FULL = 10
+    """A node's volume is full. Its data is intact, and the node resumes if you start it when there is room."""
     STATUS_UNKNOWN = 75
     """`acp service supervise` stopped the program, or did not start it, because no valid status list was available.
 
@@ -593,6 +595,7 @@ def exit_code(error: Exception) -> ExitCode:
     from replication import errors as remote
     from replication._util.listener import ListenError
     from replication.errors import VerificationError
+    from replication.storage.volume import DiskFullError
 
     if _is_usage_error(error):
         return ExitCode.USAGE
@@ -608,6 +611,7 @@ def exit_code(error: Exception) -> ExitCode:
         remote.CallCancelledError: ExitCode.UNAVAILABLE,
         remote.ResourceExhaustedError: ExitCode.UNAVAILABLE,
         ListenError: ExitCode.UNAVAILABLE,
+        DiskFullError: ExitCode.DISK_FULL,
         StorageError: ExitCode.STORAGE,
         CallerError: ExitCode.USAGE,
         OperatorError: ExitCode.OPERATOR,

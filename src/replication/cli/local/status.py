@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -22,7 +23,7 @@ from replication.ui.text.status import SHADOW_MODE, ago
 from replication.verify import EpochChain
 
 NODE_LOCAL_FIELDS = {
-    *("counters", "signing_disabled_reason", "suspected", "can_progress", "version"),
+    *("counters", "signing_disabled_reason", "suspected", "can_progress", "version", "volume_shortfall_bytes"),
     *("clock_ms", "clock_skew_ms", "certificate_expires_ms", "certificate_lifetime_ms", "renewal_error", "policy"),
 }
 """The fields of `ClusterStatus` that describe only the responding node, which `acp status --json` omits."""
@@ -146,6 +147,7 @@ def _document(
             "responded": voter.id in overview.answered,
             "signing_disabled_reason": overview.signing_disabled_reason.get(voter.id, ""),
             "suspected": overview.suspected.get(voter.id, ""),
+            "volume_shortfall_bytes": overview.volume_shortfall_bytes.get(voter.id, 0),
         }
         for voter in overview.voters
     ]
@@ -207,6 +209,8 @@ def _node_state(overview: ClusterOverview, voter: VoterState, assessed: VoterHea
         return f"signing disabled: {overview.signing_disabled_reason[voter.id]}"
     if voter.id in overview.suspected:
         return f"suspects the coordinator: {overview.suspected[voter.id]}"
+    if assessed.is_healthy and (shortfall := overview.volume_shortfall_bytes.get(voter.id)):
+        return f"up, volume {math.ceil(shortfall / 2**20)} MiB too small"
     if voter.id in overview.answered:
         return "up" if assessed.is_healthy else f"up, {assessed.condition.lower()}"
     return "reachable only from other nodes" if voter.reachable else "DOWN"

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import AsyncGenerator, AsyncIterator, Collection, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
@@ -48,7 +48,7 @@ from replication.node.setup.active_policy import ActivePolicy
 from replication.node.setup.directory import CheckedNodeDirectory
 from replication.node.verdicts import permit_quotas
 from replication.node.verdicts.permit_quotas import REQUEST_OVERHEAD_BYTES, EnforcerQuota, PolicyBudget, ProblemCounter
-from replication.node.verdicts.recorder import Recorder
+from replication.node.verdicts.recorder import Recorder, RecordingFiles
 from replication.node.verdicts.verdict_counts import VerdictCounts
 from replication.node.verdicts.verdict_keeper import VerdictKeeper, host_time_ms
 from replication.policy.engine import Evaluation, PolicyInput
@@ -70,6 +70,7 @@ from replication.schema.permits import (
 from replication.schema.records import MAX_ITEMS, Excerpt
 from replication.schema.transcript_cache import TranscriptCache
 from replication.storage.verdict_index import PROBES
+from replication.storage.volume import Volume
 from replication.v1.api_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
 
 INLINE_SECONDS: Final = 0.01
@@ -157,13 +158,15 @@ class PermitService:
         verdict_counts: The numbers of verdicts since the process started. Probes are not counted.
     """
 
-    def __init__(self, checked: CheckedNodeDirectory, driver: Driver, policy: ActivePolicy) -> None:
+    def __init__(
+        self, checked: CheckedNodeDirectory, driver: Driver, policy: ActivePolicy, volume: Callable[[], Volume]
+    ) -> None:
         config = checked.config
         self._settings = config.permits
         self._first_probe: asyncio.Task[object] | None = None
         self.problems = ProblemCounter()
         self.verdict_counts = VerdictCounts()
-        self.log = VerdictKeeper(checked, driver, self.problems)
+        self.log = VerdictKeeper(checked, driver, self.problems, volume)
         self._key = checked.signing_key
         self._driver = driver
         self._core = driver.core
@@ -185,7 +188,9 @@ class PermitService:
         self._transcripts = defaultdict[str, TranscriptCache](TranscriptCache)
         self._recorder: Recorder | None = None
         if config.permits.record:
-            self._recorder = Recorder(checked.node_dir.recordings, config.permits.max_recording_mib, self.problems)
+            max_bytes = config.permits.max_recording_mib * 2**20
+            files = RecordingFiles(checked.node_dir.recordings, max_bytes, lambda: volume().spare_bytes)
+            self._recorder = Recorder(files, self.problems)
         self._handlers: dict[_Stream, asyncio.Task[Any] | None] = {}
         self._is_stopping = False
         self._enforcer_ms = RateLimiter(1000 * permit_quotas.ENFORCER_CPU_SHARE, BURST_MS, MAX_PAUSE_SECONDS)

@@ -44,6 +44,7 @@ from replication.schema.records import (
 )
 from replication.schema.voting_rules import MAX_LIFETIME_MS
 from replication.storage.database import Row, Store
+from replication.storage.volume import Volume
 
 T = TypeVar("T")
 
@@ -280,6 +281,7 @@ def status(
     tls: CertificateReloader,
     pinned_keys: Mapping[str, str],
     policy_info: messages.PolicyInfo,
+    volume: Volume,
 ) -> messages.ClusterStatus:
     """Return the cluster's status as this node sees it, using the latest heartbeats of the other voters."""
     core = driver.core
@@ -328,6 +330,7 @@ def status(
         status_list_age_ms=core.status_list_age_ms(driver.clock()),
         max_status_list_age_ms=epoch.rules.max_status_list_age_ms,
         policy=policy_info,
+        volume_shortfall_bytes=volume.shortfall,
         shadow_mode=epoch.rules.shadow_mode,
     )
 

@@ -118,14 +118,16 @@ class PermitSettings:
     """
     commit_interval_seconds: int = 60
     """The time after which the node commits the Merkle root of its new verdicts to the audit log, in seconds (1 to 60).
+
+    While the voter's share of the audit log is full, the node waits for up to three minutes.
     """
     retention_days: int = 30
     """How long the node keeps its verdicts, in days (1 to 36,500)."""
-    max_log_mib: int = 9536
+    max_log_mib: int = 3072
     """The size limit of the verdict log, in MiB (1 to 16,777,216).
 
-    A full log drops the oldest committed verdicts of the largest account of the largest enforcement point. The node
-    keeps answering permit requests.
+    The log stays smaller if the audit log may need the space. A full log drops the oldest verdicts of the largest
+    account of the largest enforcement point. The node keeps answering permit requests.
     """
     record: bool = False
     """Whether the node saves tool calls and their transcripts in its `recordings` directory, for `acp eval`.
@@ -135,6 +137,7 @@ class PermitSettings:
     max_recording_mib: int = 1024
     """The size limit of the recordings, in MiB (1 to 16,777,216).
 
+    The recordings take at most half of the space that the audit log does not need.
     At the limit, the node deletes the oldest file of the largest account of the largest enforcement point.
     """
 

@@ -12,6 +12,7 @@ import os
 import re
 import time
 from collections import Counter, defaultdict, deque
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -58,12 +59,18 @@ class _OpenFile:
 
 
 class RecordingFiles:
-    """The recordings in one directory, which only the node's user can read. Use this class from one thread."""
+    """The recordings in one directory, which only the node's user can read. Use this class from one thread.
 
-    def __init__(self, directory: Path, max_bytes: int) -> None:
+    The recordings take at most `max_bytes`, and at most half of the space that the audit log does not need.
+    `spare_bytes` returns what the recordings have left of that space.
+    """
+
+    def __init__(self, directory: Path, max_bytes: int, spare_bytes: Callable[[], int]) -> None:
         self._directory = directory
         self._max_bytes = max_bytes
-        self._used_bytes = max_bytes  # The first write measures the directory.
+        self._configured_bytes = max_bytes
+        self._spare_bytes = spare_bytes
+        self._used_bytes = 0
         self._files: dict[str, _OpenFile] = {}
         """The file to which each account's calls are appended, least recently used first."""
 
@@ -74,8 +81,9 @@ class RecordingFiles:
             OSError: The directory cannot be written.
             ValueError: The call is too large for the size limit.
         """
-        if transcript is not None and transcript.size > self._max_bytes // 4:
-            raise ValueError("a transcript is larger than a quarter of permits.max_recording_mib")
+        self._resize()
+        if len(request.line) + (0 if transcript is None else transcript.size) > self._max_bytes // 4:
+            raise ValueError("the call is too large for permits.max_recording_mib or for the volume's spare space")
         owner = "-".join(sha256(name.encode()).hexdigest()[:16] for name in (request.enforcer, request.account))
         file = self._files.pop(owner, None)  # After a failure, the account's next call starts a new file.
         if file is None or file.size >= file.max_size or not file.path.exists():
@@ -87,6 +95,14 @@ class RecordingFiles:
                 self._trim()
         self._files[owner] = file
         self._close_excess()
+
+    def _resize(self) -> None:
+        if not self._used_bytes and self._directory.exists():
+            self._max_bytes = self._configured_bytes
+            self._trim()  # Measures the files of earlier runs.
+        self._max_bytes = min(self._configured_bytes, max(self._used_bytes + self._spare_bytes(), 0) // 2)
+        if self._used_bytes > self._max_bytes:
+            self._trim()
 
     def _append(self, file: _OpenFile, line: bytes) -> None:
         is_new = not file.size
@@ -130,8 +146,8 @@ class RecordingFiles:
 class Recorder:
     """The queue of calls that wait to be recorded. Use this class on the node's event loop."""
 
-    def __init__(self, directory: Path, max_mib: int, problems: ProblemCounter) -> None:
-        self._files = RecordingFiles(directory, max_mib * 2**20)
+    def __init__(self, files: RecordingFiles, problems: ProblemCounter) -> None:
+        self._files = files
         self._problems = problems
         self._thread = ThreadPoolExecutor(1, "recorder")
         self._backlog = Counter[tuple[str, ...]]()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -18,8 +19,10 @@ from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE, format_pr
 from replication._util.ratelimit import RateLimiter
 from replication.api import messages
 from replication.api.messages import Decision, QuotaUsage
-from replication.ledger.quotas import DAY_MS
+from replication.errors import StorageError
+from replication.ledger.quotas import DAY_MS, root_interval_ms
 from replication.ledger.results import Reason
+from replication.ledger.state import State
 from replication.node.core import NotSigningError
 from replication.node.core.permit_evaluator import Problem
 from replication.node.runtime.driver import Driver
@@ -34,20 +37,21 @@ from replication.storage.database import Store
 from replication.storage.proofs import root_proof
 from replication.storage.seen_agents import SeenAgents, SeenRow
 from replication.storage.verdict_index import line_of, time_of
-from replication.storage.verdict_log import REJECTED_ENTRY, Segment, VerdictLog
+from replication.storage.verdict_log import REJECTED_ENTRY, Segment, VerdictLog, database_limit
+from replication.storage.volume import MIB, Volume
 from replication.verify.permits import LogExcerpt
 
 T = TypeVar("T")
 
 LOG_FILE: Final = "verdicts.db"
 
-OPEN_FRACTION: Final = 8
-"""The open segment has one part in this many of the log's size limit. A segment that fills it is sealed early."""
-
 CHECK_SECONDS: Final = 1.0
-"""The interval at which the age and size of the open segment are checked."""
+"""The interval at which the age of the open segment and the free space are checked."""
 
-EXPIRY_CHECK_SECONDS: Final = 60.0
+MAX_SEAL_INTERVAL_MS: Final = 180_000
+"""The longest time for which a segment stays open, which leaves most of `MAX_UNCOMMITTED_VERDICT_MS` to commit it."""
+
+CHECKS_PER_EXPIRY: Final = 60
 RETRY_SECONDS: Final = 5.0
 WARNING_INTERVAL_SECONDS: Final = 600.0
 
@@ -65,24 +69,38 @@ def host_time_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-class VerdictKeeper:
-    """The owner of a node's verdict log. The file is created for the first verdict."""
+def seal_interval_ms(state: State, voter: str, configured_seconds: int) -> int:
+    """Return the time for which a segment stays open. It is longer while the voter's reserve pays for the roots."""
+    return max(1000 * configured_seconds, min(root_interval_ms(state, voter), MAX_SEAL_INTERVAL_MS))
 
-    def __init__(self, checked: CheckedNodeDirectory, driver: Driver, problems: ProblemCounter) -> None:
+
+class VerdictKeeper:
+    """The owner of a node's verdict log. The file is created for the first verdict.
+
+    `volume` returns the current space on the node's volume, by which the log is trimmed.
+    """
+
+    def __init__(
+        self, checked: CheckedNodeDirectory, driver: Driver, problems: ProblemCounter, volume: Callable[[], Volume]
+    ) -> None:
         self._settings = checked.config.permits
-        self._max_bytes = self._settings.max_log_mib * 2**20
+        self._volume = volume
+        self._failure: StorageError | None = None
         self._path = checked.node_dir.data / LOG_FILE
         self._cluster = checked.genesis.cluster
         self._driver = driver
         self._problems = problems
         self._verdict_logged = asyncio.Event()
-        self._segment_recorded = asyncio.Event()
         self._searching = asyncio.Lock()
         self._warnings = RateLimiter(1 / WARNING_INTERVAL_SECONDS, 1)
 
     @cached_property
     def _file(self) -> VerdictLog:
+        self._verdict_logged.set()  # If the file cannot be opened, `maintain` fails too and stops the node.
         return VerdictLog(self._path)
+
+    def _max_bytes(self) -> int:
+        return min(self._settings.max_log_mib * MIB, self._volume().verdict_limit)
 
     @property
     def _is_open(self) -> bool:
@@ -90,7 +108,7 @@ class VerdictKeeper:
 
     def close(self) -> None:
         """Seal the open segment and close the file."""
-        if self._is_open:
+        if self._is_open and self._failure is None:  # After a failure, the next start recovers the open segment.
             self._file.close()
 
     def require_committed(self, now_ms: int) -> None:
@@ -115,16 +133,27 @@ class VerdictKeeper:
         now_ms: int,
         excerpts: Iterable[Excerpt],
     ) -> None:
-        """Write verdicts to the log, as `VerdictLog.append` does."""
-        self._file.append(enforcer, accounts, verdicts, now_ms, excerpts)
+        """Write verdicts to the log, as `VerdictLog.append` does, and make room for them."""
+        self._require_usable()
+        try:
+            self._file.append(enforcer, accounts, verdicts, now_ms, excerpts)
+            if self._file.has_grown:
+                self._trim_once()
+        except StorageError as error:
+            self._failure = error
+            raise
         self._verdict_logged.set()
+
+    def _require_usable(self) -> None:
+        if self._failure is not None:
+            raise self._failure
 
     def usage(self) -> QuotaUsage:
         """Return the size of the log, with the account that loses verdicts first when the log is full."""
+        limit = database_limit(self._max_bytes())
         if not self._is_open:
-            return QuotaUsage("verdict_log", 0, self._max_bytes)
-        used = self._file.sealed_bytes + self._file.open_bytes
-        return QuotaUsage("verdict_log", used, self._max_bytes, *self._file.largest_account() or ("", ""))
+            return QuotaUsage("verdict_log", 0, limit)
+        return QuotaUsage("verdict_log", self._file.used_bytes, limit, *self._file.largest_account() or ("", ""))
 
     def read_agents(self, read: Callable[[SeenAgents], list[SeenRow]]) -> list[SeenRow]:
         """Run a short query on the table of the agents that this voter has seen calling."""
@@ -155,9 +184,13 @@ class VerdictKeeper:
                 await self._verdict_logged.wait()
             else:
                 await asyncio.sleep(CHECK_SECONDS)
+                core = self._driver.core
+                interval_ms = seal_interval_ms(
+                    core.application.state, core.voter, self._settings.commit_interval_seconds
+                )
                 # The age is negative if the clock was set back.
-                is_due = abs(host_time_ms() - since_ms) >= 1000 * self._settings.commit_interval_seconds
-                if is_due or self._file.open_bytes >= self._max_bytes // OPEN_FRACTION:
+                if abs(host_time_ms() - since_ms) >= interval_ms:
+                    self._require_usable()
                     self._file.seal()
 
     async def _commit(self, segment: Segment) -> None:
@@ -172,32 +205,29 @@ class VerdictKeeper:
             )
             if outcome.accepted or outcome.reason == Reason.VERDICTS_OUT_OF_ORDER:
                 self._file.mark_recorded(outcome.entry if outcome.accepted else REJECTED_ENTRY)
-                self._segment_recorded.set()
                 return
         await asyncio.sleep(RETRY_SECONDS)
 
     async def _trim(self) -> None:
-        max_sealed_bytes = self._max_bytes - self._max_bytes // OPEN_FRACTION
-        while True:
-            self._segment_recorded.clear()
-            has_more, dropped = self._file.trim(
-                max_sealed_bytes, host_time_ms() - self._settings.retention_days * DAY_MS
-            )
-            for (enforcer, account), count in dropped.items():
-                self._report_drop(enforcer, account, count)
-            if has_more:
+        for tick in itertools.count():
+            self._require_usable()
+            expired_ms = 0 if tick % CHECKS_PER_EXPIRY else host_time_ms() - self._settings.retention_days * DAY_MS
+            while self._trim_once(expired_ms):  # Yields between slices of work.
                 await asyncio.sleep(0)
-                continue
-            with suppress(TimeoutError):
-                async with asyncio.timeout(EXPIRY_CHECK_SECONDS):
-                    await self._segment_recorded.wait()
+            await asyncio.sleep(CHECK_SECONDS)
+
+    def _trim_once(self, expired_ms: int = 0) -> bool:
+        has_more, dropped = self._file.trim(self._max_bytes(), expired_ms)
+        for (enforcer, account), number in dropped.items():
+            self._report_drop(enforcer, account, number)
+        return has_more
 
     def _report_drop(self, enforcer: str, account: str, count: int) -> None:
         self._problems.add(Problem.VERDICTS_DROPPED, enforcer, account, count)
         if self._warnings.try_acquire("", time.monotonic()):
             _log.warning(
                 "the verdict log is full: dropping the oldest verdicts of the largest account, %s at %s; increase "
-                "permits.max_log_mib to keep them for permits.retention_days",
+                "permits.max_log_mib or the volume to keep them for permits.retention_days",
                 account,
                 enforcer,
             )
@@ -271,7 +301,7 @@ class VerdictKeeper:
         async with caller.computing:
             await caller.cpu.throttle()  # Concurrent calls passed the first check before any of them was charged.
             async with self._searching:
-                self._file.flush()
+                self._file.prepare_search()
                 return await caller.cpu.in_thread(partial(query, self._path))
 
 

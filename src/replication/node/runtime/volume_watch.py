@@ -1,0 +1,37 @@
+"""Reports a volume that is too small for the node's quotas, and limits the log file of a local cluster's node."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from replication._util.logs import rotate
+from replication.storage.volume import MIB, Volume, headroom_bytes
+
+CHECK_SECONDS: Final = 1.0
+
+LOG_FRACTION: Final = 16
+"""The log file and its previous version each get one part in this many of the volume's headroom."""
+
+_log = logging.getLogger(__name__)
+
+
+async def watch_volume(measure: Callable[[], Volume], log_file: Path) -> None:
+    """Log a warning whenever the volume becomes too small or is too small for a new rule, until canceled."""
+    reported_mib = 0
+    while True:
+        volume = measure()
+        if volume.shortfall and volume.audit_log_mib != reported_mib:
+            _log.warning(
+                "the volume is %d MiB too small for audit_log_mib = %d: enlarge the volume, delete other files, or "
+                "lower the voting rule",
+                math.ceil(volume.shortfall / MIB),
+                volume.audit_log_mib,
+            )
+        reported_mib = volume.audit_log_mib if volume.shortfall else 0
+        rotate(log_file, headroom_bytes(volume.audit_log_mib) // LOG_FRACTION)
+        await asyncio.sleep(CHECK_SECONDS)

@@ -1,0 +1,123 @@
+"""The division of a node's volume, and the recognition of a full one.
+
+| Use | Size |
+|---|---|
+| The audit log | The voting rule `audit_log_mib`, which is kept free from the start |
+| The write-ahead log, the hard state, pruning and `node.log` | `headroom_bytes` |
+| The verdict log and the recordings | The rest, up to their settings |
+
+`Volume` only calculates, so the simulator can supply its own sizes.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import sqlite3
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from replication.errors import StorageError
+
+MIB: Final = 2**20
+
+MIN_VERDICT_LOG_BYTES: Final = 4 * MIB
+"""The space that the verdict log gets on any volume, because a node must log a verdict before it signs it."""
+
+_AMBIGUOUS_CODES: Final = (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN)
+"""The errors with which SQLite reports a failed disk, but also a lack of space in any operation other than a write."""
+
+
+class DiskFullError(StorageError, reason="DISK_FULL"):
+    """The node's volume has no free space. The node's data is intact.
+
+    Delete other files or enlarge the volume, and start the node again. It resumes without a rejoin. Do not move or
+    delete `ledger.db` or `ledger.db-wal`.
+    """
+
+
+def headroom_bytes(audit_log_mib: int) -> int:
+    """Return the working space that a node keeps free in addition to the size of its audit log."""
+    return min(8 * MIB + audit_log_mib * MIB // 8, 512 * MIB)
+
+
+class Volume(NamedTuple):
+    """The space on a node's volume at one moment.
+
+    Attributes:
+        free_bytes: The free space that the node's user may take.
+        ledger_bytes: The size of the node's database, with its write-ahead log.
+        verdict_bytes: The size of the verdict log's files.
+        audit_log_mib: The voting rule that limits the audit log.
+    """
+
+    free_bytes: int
+    ledger_bytes: int
+    verdict_bytes: int
+    audit_log_mib: int
+
+    @classmethod
+    def measure(cls, ledger: Path, verdict_log: Path, audit_log_mib: int) -> Volume:
+        """Measure the volume that holds the two databases."""
+        free_bytes = shutil.disk_usage(ledger.parent).free
+        return cls(free_bytes, _database_bytes(ledger), _database_bytes(verdict_log), audit_log_mib)
+
+    @property
+    def spare_bytes(self) -> int:
+        """The space beyond what the quotas need, which expendable files may take. It is negative if space lacks."""
+        headroom = headroom_bytes(self.audit_log_mib)
+        # An audit log that exceeds a lowered rule still needs working space.
+        reserved = max(self.audit_log_mib * MIB + headroom - self.ledger_bytes, headroom // 2)
+        return self.free_bytes + self.verdict_bytes - reserved - MIN_VERDICT_LOG_BYTES
+
+    @property
+    def verdict_limit(self) -> int:
+        """The number of bytes that the verdict log's files may take."""
+        return MIN_VERDICT_LOG_BYTES + max(self.spare_bytes, 0)
+
+    @property
+    def shortfall(self) -> int:
+        """The number of bytes by which the volume is too small for the quotas, or 0."""
+        return max(-self.spare_bytes, 0)
+
+
+def file_bytes(path: Path) -> int:
+    """Return the size of a file, or 0 if the file does not exist."""
+    with suppress(FileNotFoundError):
+        return path.stat().st_size
+    return 0
+
+
+def _database_bytes(path: Path) -> int:
+    return sum(file_bytes(Path(f"{path}{suffix}")) for suffix in ("", "-wal", "-shm", "-tail"))
+
+
+@contextmanager
+def reporting_full_disk(directory: Path) -> Iterator[None]:
+    """Convert any error that a lack of space in `directory` has caused into `DiskFullError`."""
+    try:
+        yield
+    except DiskFullError:
+        raise
+    except Exception as error:
+        if not _is_due_to_space(error, directory):
+            raise
+        raise DiskFullError(
+            f"The volume of {directory} is full. The node's data is intact: do not move or delete it. Delete other "
+            "files or enlarge the volume, and start the node again."
+        ) from error
+
+
+def _is_due_to_space(error: BaseException, directory: Path) -> bool:
+    code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+    if code == sqlite3.SQLITE_FULL or getattr(error, "errno", 0) in (errno.ENOSPC, errno.EDQUOT):
+        return True
+    if code in _AMBIGUOUS_CODES:
+        with suppress(OSError):
+            space = os.statvfs(directory)
+            lacks_inodes = space.f_files > 0 and space.f_favail == 0
+            return lacks_inodes or space.f_bavail * space.f_frsize < MIB
+    return error.__cause__ is not None and _is_due_to_space(error.__cause__, directory)
