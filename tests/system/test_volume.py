@@ -61,7 +61,7 @@ def test_node_with_too_small_volume_reports_it_after_rule_change_and_at_start(tm
     with cluster_on_small_volumes(tmp_path / "c", 32, not_run, nodes=1, approving=True, rules=rules) as cluster:
         assert "too small" not in cluster.log("node-1")
         (tmp_path / "rules.toml").write_text("audit_log_mib = 64\n")
-        cluster.approve_command("rules", "amend", str(tmp_path / "rules.toml"))
+        cluster.approve_command("rules", "propose", str(tmp_path / "rules.toml"))
         until(lambda: "53 MiB too small" in cluster.log("node-1"), "the node logs the shortfall")
         assert "53 MiB too small" in cluster.acp("doctor").out
         status = cluster.acp("status")
