@@ -43,7 +43,7 @@ def floods(prefix: str, seconds: float) -> Lines:
     with fast_signatures():
         names = [name for name in rows() if name.startswith(prefix)]
     for voters in (4, 7):
-        plan = replace(FLOOD, attack_ms=int(1000 * seconds), voters=voters, record_mib=ClusterRules().audit_log_mib)
+        plan = replace(FLOOD, attack_ms=int(1000 * seconds), voters=voters, room_mib=ClusterRules().audit_log_mib)
         for name in names:
             result = run_row(name, plan)
             if result.flooded_percent is not None or result.problem:

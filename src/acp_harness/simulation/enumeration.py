@@ -48,7 +48,6 @@ from replication._util.codec import decode, encode
 from replication.consensus.rules import max_byzantine_faults
 from replication.crypto.keys import verifications
 from replication.errors import CallerError, PeerError, ReplicationError
-from replication.ledger.quotas import Part, nominal_size
 from replication.node.core import Core
 from replication.ordering.application import Body, Command
 from replication.ordering.equivocation import statements_conflict
@@ -975,8 +974,8 @@ def run_once(plan: AttackPlan, cases: Sequence[Case]) -> tuple[AttackResult, lis
     silent = baseline(plan, ATTACKERS[method].seats[role])
     problems = [*result.violations, *list(result.too_costly.values())[:4]]
     more_bytes = result.grown_bytes - silent.grown_bytes
-    if more_bytes > nominal_size(plan.record_mib, plan.voters, Part.SHARE):
-        problems.append(f"the audit log grew by {more_bytes} extra bytes, which exceeds one voter's share")
+    if more_bytes > plan.room_mib * 2**20:
+        problems.append(f"the audit log grew by {more_bytes} extra bytes, which exceeds the attacker's quota")
     if result.kept_bytes - silent.kept_bytes > MAX_MEMORY_PER_BYTE * result.sent_bytes + SPARE_BYTES:
         problems.append(f"a voter uses {result.kept_bytes} bytes of memory after receiving {result.sent_bytes} bytes")
     for when, now, before in zip(PHASES, result.decided, silent.decided, strict=True):

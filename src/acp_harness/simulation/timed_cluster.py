@@ -31,8 +31,10 @@ from replication.consensus.approval import GOVERNANCE
 from replication.consensus.model import VoteValue
 from replication.crypto.keys import verifications
 from replication.errors import PeerError
+from replication.ledger import quotas
 from replication.ledger.admission import split_evidence
 from replication.ledger.results import Outcome
+from replication.ledger.state import State
 from replication.node.core import Core, UnhandledMessageError
 from replication.node.core.inbox import Inbox
 from replication.ordering.messages import MESSAGES, Message, Proposed
@@ -61,8 +63,8 @@ FORMER, NEWCOMER, STRANGER, EXECUTOR = range(-4, 0)
 CLIENT_PAUSE_US: Final = 100_000
 """The pause between two rounds of client requests, in microseconds."""
 
-AUDIT_LOG_MIB: Final = 50
-"""The size of the audit log in MiB. It is the least for four voters and a pending one, so an attacker fills it."""
+ATTACKER_ROOM_MIB: Final = 2.5
+"""The room that is left in an attacker's share of the audit log. It is small so that the attacker fills it."""
 
 
 class WorkMeter:
@@ -364,7 +366,7 @@ class WarmUpRun(TimedCluster):
     def on_sent(self, host: Host, message: Any) -> None:
         self.generator.observe(message)
 
-    def run_steps(self, record_mib: int) -> ClusterSnapshot:
+    def run_steps(self) -> ClusterSnapshot:
         former = self.names[FORMER]
         for name in (*self.voters, former):
             self.hosts[name].boot()
@@ -378,7 +380,6 @@ class WarmUpRun(TimedCluster):
         self._change(AddExecutor(ExecutorIdentity(*self._enrolled(EXECUTOR))))
         rules = dataclasses.replace(
             self.genesis.document.rules,
-            audit_log_mib=record_mib,
             max_active_proposals=ClusterRules().max_active_proposals,
         )
         self._change(UpdateRules(rules))
@@ -421,9 +422,9 @@ class WarmUpRun(TimedCluster):
 
 
 @cache
-def warm_up(voters: int, record_mib: int) -> ClusterSnapshot:
+def warm_up(voters: int) -> ClusterSnapshot:
     """Run the warm-up and return the resulting snapshot, which is cached per process."""
-    return WarmUpRun(voters).run_steps(record_mib)
+    return WarmUpRun(voters).run_steps()
 
 
 # Attack runs.
@@ -440,7 +441,7 @@ class AttackPlan:
         is_flood: Whether the attacker repeats its messages continuously. All work of the honest voters then takes
             simulated time, not only the direct processing of attack messages.
         voters: The number of voters.
-        record_mib: The total size of the audit log, in MiB.
+        room_mib: The most that is left of an attacker's share of the audit log, in MiB.
     """
 
     attack_ms: int
@@ -448,12 +449,12 @@ class AttackPlan:
     pauses_coordinator: bool = False
     is_flood: bool = False
     voters: int = VOTERS
-    record_mib: int = AUDIT_LOG_MIB
+    room_mib: float = ATTACKER_ROOM_MIB
 
     @property
     def snapshot(self) -> ClusterSnapshot:
         """The state of the cluster before the attack."""
-        return warm_up(self.voters, self.record_mib)
+        return warm_up(self.voters)
 
 
 RECOVERY_MS: Final = 10_000
@@ -556,7 +557,14 @@ class AttackRun(TimedCluster):
         """Restart all voters at once, and return a description of the failure if they make no progress."""
         for name in self.voters:
             self.hosts[name].reboot()
+            if (core := self.hosts[name].core) is not None:
+                self._spend_attackers_shares(core.application.state)
         return self._check_progress("after a restart")
+
+    def _spend_attackers_shares(self, state: State) -> None:
+        for attacker in self.attackers:
+            share = quotas.path(attacker, quotas.Part.SHARE)
+            quotas.charge(state, share, max(0, quotas.room(state, share) - int(self.plan.room_mib * 2**20)))
 
     def _check_progress(self, when: str) -> str | None:
         """Wait for a decision for every client, and return a description of the failure, or None on success."""
