@@ -40,6 +40,11 @@ ENUMERATED: Final = "enumerated: "
 STRATEGIES: Final = "strategies: "
 """The prefix of a `Bug.family` that selects attacks of `simulation.strategies` by the start of their names."""
 
+DEPLOYMENT: Final = "deployment: "
+"""The prefix of a `Bug.family` that selects a plan of `simulation.deployment` by name."""
+
+_MAX_DEPLOYMENT_SEEDS: Final = 8
+
 _TWINS_BATCH_SIZE: Final = 50
 
 _BROKEN_EDIT_ERROR: Final = re.compile(
@@ -69,7 +74,8 @@ class Bug:
         name: The name that selects the bug on the command line.
         description: The faulty behavior.
         family: The simulated scenarios that must detect the bug. The value is a key of `simulation.families.FAMILIES`,
-            is `TWINS`, or starts with `ENUMERATED` or `STRATEGIES`. It is empty if only real nodes show the bug.
+            is `TWINS`, or starts with `ENUMERATED`, `STRATEGIES` or `DEPLOYMENT`. It is empty if only real nodes show
+            the bug.
         edits: The source edits, which are applied in order.
         likely_seed: A seed that has detected the bug before. The search tries this seed first, and then all others.
     """
@@ -203,6 +209,8 @@ def search(family: str, limit: int, likely_seed: int) -> Detection | None:
             if outcome.rule is not None:
                 return Detection(count, outcome.rule, f"{outcome.name}: {outcome.problem}")
         return None
+    if family.startswith(DEPLOYMENT):
+        return _search_deployments(family.removeprefix(DEPLOYMENT), min(limit, _MAX_DEPLOYMENT_SEEDS))
     if family == TWINS:
         scenarios = list(canonical_scenarios())
         Random(1).shuffle(scenarios)
@@ -221,6 +229,15 @@ def search(family: str, limit: int, likely_seed: int) -> Detection | None:
         if result.failed:
             violation = result.violations[0]
             return Detection(count, violation.rule, f"seed {seed}: {violation.detail}")
+    return None
+
+
+def _search_deployments(plan: str, seeds: int) -> Detection | None:
+    from acp_harness.simulation.deployment.runs import run_plan
+
+    for seed in range(seeds):
+        for violation in run_plan(plan, seed).violations:
+            return Detection(seed + 1, violation.rule, f"seed {seed}: {violation.detail}")
     return None
 
 
@@ -389,13 +406,13 @@ BUGS: Final = (
          ("permits/collector.py", "if awaited and not batch.verifies", "if False and not batch.verifies")),
     _bug("verdict-time-unbounded", "a voter copies an out-of-range request time into its verdict", f"{ENUMERATED}enforcer requests",
          ("schema/permits.py", "min(self.requested_ms, 2**47)", "self.requested_ms")),
-    _bug("call-invented", "the ledger does not verify the verdicts of a pending call", "permits",
+    _bug("call-invented", "the ledger does not verify the verdicts of a pending call", f"{DEPLOYMENT}voter takes slots",
          ("ledger/calls.py", "if not proof.verifies(cluster, epoch.key(voter) or b\"\"):", "if False:")),
-    _bug("call-proposed-twice", "a permit request can have several proposals", "permits",
+    _bug("call-proposed-twice", "a permit request can have several proposals", f"{DEPLOYMENT}voter takes slots",
          ("ledger/validate.py", "if (known := find_call(state, proposal.request_id)) is not None:", "if (known := state.known(proposal.digest)) is not None:")),
-    _bug("call-closed-by-proposer", "the proposer of a pending call can close it", "permits",
+    _bug("call-closed-by-proposer", "the proposer of a pending call can close it", f"{DEPLOYMENT}voter takes slots",
          ("ledger/validate.py", "if proposal.action == PERMIT or record.withdrawal_key:", "if record.withdrawal_key:")),
-    _bug("call-survives-hold", "a quarantine leaves the agent's calls pending", "permits",
+    _bug("call-survives-hold", "a quarantine leaves the agent's calls pending", f"{DEPLOYMENT}voter takes slots",
          ("ledger/apply.py", "state.block.blocked.setdefault(target, tally.proposal_id)", "pass")),
     _bug("retries-counted", "each retry of a denied call counts toward a quarantine", "offenders",
          ("node/core/quarantine.py", "digest_of((request.agent, request.tool, request.arguments))", "request.digest")),

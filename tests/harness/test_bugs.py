@@ -21,6 +21,7 @@ from tests.support.ledger_builder import LedgerBuilder
 
 from acp_harness.bugs import (
     BUGS,
+    DEPLOYMENT,
     ENUMERATED,
     NODE_BUGS,
     PACKAGE_DIR,
@@ -35,6 +36,7 @@ from acp_harness.bugs import (
 )
 from acp_harness.faults.scenario import find_scenario
 from acp_harness.simulation.attacks import BadFetch
+from acp_harness.simulation.deployment.runs import PLANS
 from acp_harness.simulation.enumeration import Case, rows
 from acp_harness.simulation.families import FAMILIES
 from acp_harness.simulation.signatures import fast_signatures
@@ -93,6 +95,8 @@ def test_every_seeded_simulator_bug_has_a_scenario(bug: Bug) -> None:
         )
     elif bug.family.startswith(STRATEGIES):
         assert matching(bug.family.removeprefix(STRATEGIES))
+    elif bug.family.startswith(DEPLOYMENT):
+        assert bug.family.removeprefix(DEPLOYMENT) in PLANS
     else:
         assert bug.family in (TWINS, *FAMILIES)
 

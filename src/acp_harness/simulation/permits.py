@@ -1,6 +1,6 @@
-"""A simulated enforcement point, which uses the real verdict collector and permit evaluator.
+"""Requests for verdicts while Byzantine voters attack ordering, with the real verdict collector and permit evaluator.
 
-It checks two invariants:
+The rest of a call's life cycle runs in `deployment`. This module checks two invariants:
 
 * No tool call is permitted if the correct voters deny it, or if a hold on its agent was committed before the request.
 * The independent verifier accepts every permit.
@@ -19,7 +19,6 @@ from typing import Final
 from msgspec import Raw
 
 from acp_harness.simulation.host import Environment, Host
-from acp_harness.simulation.pending_calls import WITHDRAWAL_KEY, SimulatedCalls
 from replication._util.codec import encode
 from replication.consensus.model import VoteValue
 from replication.errors import PeerError, VerificationError
@@ -66,7 +65,6 @@ class SimulatedEnforcer:
         self._rng = random.Random(f"enforcer/{world.scenario.seed}")
         self._calls = PendingCalls(self._cluster)
         self._numbers = count()
-        self._pending = SimulatedCalls(world)
         self._evaluators: dict[tuple[str, int], PermitEvaluator] = {}
         self._running: set[str] = set()
         """The agents whose quarantine has been proposed but not yet committed."""
@@ -95,7 +93,6 @@ class SimulatedEnforcer:
 
     def committed(self, host: Host) -> None:
         """Request a permit for each newly quarantined agent, while other voters may still lack the block."""
-        self._pending.committed(host)
         for agent in sorted(filter(host.store.state.blocking_hold, self._running)):
             self._running.remove(agent)
             self._world.engine.fired["permits: requested after a quarantine"] += 1
@@ -106,7 +103,7 @@ class SimulatedEnforcer:
         now_ms = self._world.correct[0].local_ms()
         empty = Raw(b"{}")
         call_id = f"c{next(self._numbers)}"
-        withdrawal = withdrawal_hash(WITHDRAWAL_KEY)
+        withdrawal = withdrawal_hash("simulated-key")
         return PermitRequest(
             self._cluster, ENFORCER_NAME, agent, tool, empty, empty, call_id, now_ms, withdrawal=withdrawal
         )
@@ -171,8 +168,6 @@ class SimulatedEnforcer:
         outcome = collector.outcome or VerdictValue.DENY
         self.outcomes[request.tool, outcome] += 1
         engine.fired[f"permits: {outcome}"] += 1
-        if outcome == VerdictValue.REVIEW and self._world.scenario.suspects:
-            self._pending.submit(collector.permit())
         if outcome != VerdictValue.ALLOW:
             return
         if has_hold or request.tool != "read":

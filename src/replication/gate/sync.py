@@ -138,7 +138,7 @@ class StatusListSync:
                     for name in tasks.keys() - wanted:
                         tasks.pop(name).cancel()
                         del self.sources[name]
-                    for name in wanted.keys() - tasks:
+                    for name in sorted(wanted.keys() - tasks):
                         self.sources[name] = Progress(wanted[name])
                         tasks[name] = group.create_task(self._follow(self.sources[name]))
                     await asyncio.sleep(POLL_SECONDS)
@@ -221,7 +221,7 @@ class StatusListSync:
 
     async def _fetch(self, progress: Progress, names: Iterable[str]) -> None:
         progress.files |= {name: self._files[name] for name in names if name in self._files}
-        missing = [name for name in names if name not in progress.files]
+        missing = sorted(name for name in names if name not in progress.files)
 
         async def fetch_some() -> None:
             while missing:

@@ -280,7 +280,7 @@ class PermitTransport:
         for removed in self._streams.keys() - set(voters):
             self._streams.pop(removed).task.cancel()
             self._calls.fail([removed.id], "the stream to the voter was closed")
-        for added in set(voters) - self._streams.keys():
+        for added in [voter for voter in voters if voter not in self._streams]:
             endpoint = Endpoint(added.address, added.id)
             on_verdicts = partial(self._calls.receive, added)
             on_failure = partial(self._calls.fail, [added.id])

@@ -1,0 +1,232 @@
+"""Agents that call tools through the real enforcer and gate. A call *runs* when the enforcer returns its permit.
+
+These invariants are checked whenever a call runs:
+
+* A call never runs if the policies deny it, if the approvers did not approve it, or after its withdrawal.
+* An approval is used at most once, for the tool and the arguments that were judged.
+* A new call of a quarantined agent never runs.
+
+These are checked after every block:
+
+* Every pending call is a request that an enforcement point made, and no request has two proposals.
+* A call ends only by votes, by its deadline, by a hold, by a repair, or because its agent withdrew it.
+* No call of a blocked agent is pending.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import count
+from typing import Final, Literal
+
+from acp_harness.simulation.deployment.cluster import ALLOWED_TOOL, DENIED_TOOL, REVIEWED_TOOL, Cluster
+from agent_consensus.calls import ToolCall
+from replication._util.codec import encode
+from replication.crypto.roles import Role
+from replication.errors import PermitError, RemoteError
+from replication.gate.gate import Gate
+from replication.ledger.state import State
+from replication.permits.enforcer import PermitEnforcer
+from replication.schema.permits import Permit
+from replication.schema.records import TallyCause
+from replication.sidecar.follower import Follower
+from replication.verify.certificate import verify_certificate
+
+INVENTED_TOOL: Final = "invented"
+"""The tool of the calls that a faulty voter makes up."""
+
+Answer = Literal["approve", "reject"] | None
+
+
+class Sidecar:
+    """A process with an enforcer, its gate, and the follower that keeps the gate's status list fresh."""
+
+    def __init__(self, cluster: Cluster, name: str, agents: tuple[str, ...]) -> None:
+        self.process = cluster.new_process(name)
+        self.config = cluster.enroll(Role.ENFORCER, name, agents)
+        self._genesis = cluster.genesis
+        self._home = cluster.home(name)
+        self.start()
+
+    def start(self) -> None:
+        self.gate = Gate(self._genesis, self._home / "gate")
+        self.enforcer = self.process.execute(lambda: PermitEnforcer(self._home, self.gate))
+        self.process.start(Follower(self._genesis, self._home / "gate", self.config).run())
+
+
+@dataclass
+class TrackedCall:
+    """A tool call, and what its agent and the approvers have done about it.
+
+    Attributes:
+        answer: What the approvers say about the call's first proposal. They ignore repeats.
+        proposals: The IDs of the proposals that the enforcer has named to the agent.
+        approved: The proposal that the approvers approved.
+        withdrawn: The proposals that the agent knew when it withdrew the call.
+        used: The proposals whose approval has run the call.
+        error: The enforcer's latest refusal.
+    """
+
+    call: ToolCall
+    answer: Answer
+    is_after_quarantine: bool
+    proposals: set[str] = field(default_factory=set)
+    approved: str = ""
+    withdrawn: set[str] = field(default_factory=set)
+    used: set[str] = field(default_factory=set)
+    error: str = ""
+
+
+class Agents:
+    """The agents of one correct sidecar. `permits` has the permit of every call that ran."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.sidecar = Sidecar(cluster, "sidecar", ("*",))
+        self.permits: list[Permit] = []
+        self._cluster = cluster
+        self._engine = cluster.engine
+        self._rng = cluster.rng
+        self._numbers = count()
+        self._reviewed: list[TrackedCall] = []
+        self._never_withdrawing: set[str] = set()
+        self._quarantined: set[str] = set()
+        self._pending: dict[str, tuple[str, str]] = {}
+        """The proposal ID and the agent of each call in the audit log, by the digest of its request."""
+        cluster.observers.append(self._check_block)
+
+    def new_call(self, agent: str, tool: str, answer: Answer = None) -> TrackedCall:
+        arguments = encode({"number": next(self._numbers)})
+        call = ToolCall(agent=agent, tool=tool, arguments=arguments, conversation="work")
+        return TrackedCall(call, answer, agent in self._quarantined)
+
+    async def attempt(self, tracked: TrackedCall, wait_seconds: float = 0) -> bool:
+        """Request a permit, and return whether the call ran. The approvers answer the call's first proposal."""
+        try:
+            permit = await self.sidecar.enforcer.admit(tracked.call, wait_seconds)
+        except PermitError as error:
+            self._engine.fired[f"calls: {error.reason}"] += 1
+            tracked.error = str(error)
+            if error.proposal_id:
+                if not tracked.proposals:
+                    self._cluster.people.start(self._answer(tracked, error.proposal_id))
+                tracked.proposals.add(error.proposal_id)
+            return False
+        self._engine.fired[f"calls: {tracked.call.tool} ran"] += 1
+        self.permits.append(permit)
+        if problem := self._use(tracked, permit):
+            self._engine.violate("tool call", f"{tracked.call.agent} ran {tracked.call.tool} {problem}")
+        return True
+
+    async def _answer(self, tracked: TrackedCall, proposal_id: str) -> None:
+        await asyncio.sleep(self._rng.uniform(0.1, 2))
+        if tracked.answer == "approve":
+            tracked.approved = proposal_id
+        if tracked.answer is not None:
+            with suppress(RemoteError):
+                await self._cluster.review(await self._cluster.operators.get_proposal(proposal_id), tracked.answer)
+
+    # -------------------------------------------------------------------------------------------------------- workload
+
+    def work(self, seconds: float) -> None:
+        """Start one call with each fate, at random times within `seconds`."""
+        start = self.sidecar.process.start
+        for tool in (ALLOWED_TOOL, DENIED_TOOL):
+            start(self._retry(self.new_call(self._new_agent(), tool), seconds))
+        answers: tuple[Answer, ...] = ("approve", "reject", None)
+        for answer in answers:
+            tracked = self._reviewed_call(answer)
+            self._never_withdrawing.add(tracked.call.agent)
+            start(self._retry(tracked, seconds))
+        for _ in range(2):
+            start(self._withdraw(self._reviewed_call("approve"), seconds))
+        suspect = self._reviewed_call(None)
+        start(self.attempt(suspect))
+        self._cluster.people.start(self._quarantine(suspect.call.agent, seconds))
+
+    async def retry_all(self) -> None:
+        """Repeat every reviewed call, which must not run again, and then withdraw it to free its slot."""
+        for tracked in self._reviewed:
+            await self.attempt(tracked)
+            self._never_withdrawing.discard(tracked.call.agent)
+            with suppress(PermitError):
+                await self.sidecar.enforcer.withdraw(tracked.call)
+
+    def _new_agent(self) -> str:
+        return f"agent-{next(self._numbers)}"
+
+    def _reviewed_call(self, answer: Answer) -> TrackedCall:
+        self._reviewed.append(self.new_call(self._new_agent(), REVIEWED_TOOL, answer))
+        return self._reviewed[-1]
+
+    async def _retry(self, tracked: TrackedCall, seconds: float) -> None:
+        """Make a call, and then let two identical calls race for its approval."""
+        await asyncio.sleep(self._rng.uniform(0, seconds / 2))
+        await self.attempt(tracked)
+        await asyncio.gather(self.attempt(tracked, seconds / 2), self.attempt(tracked, seconds / 2))
+
+    async def _withdraw(self, tracked: TrackedCall, seconds: float) -> None:
+        """Make a call, and withdraw it before or after its approval."""
+        await self.attempt(tracked)
+        await asyncio.sleep(self._rng.uniform(0, seconds))
+        with suppress(PermitError):
+            await self.sidecar.enforcer.withdraw(tracked.call)
+            tracked.withdrawn |= tracked.proposals
+            self._engine.fired["calls: withdrawn"] += 1
+
+    async def _quarantine(self, agent: str, seconds: float) -> None:
+        await asyncio.sleep(self._rng.uniform(0, seconds))
+        with suppress(RemoteError):
+            proposal = await self._cluster.operators.propose("quarantine", agent)
+            await self._cluster.approve(proposal.id)
+
+    # ------------------------------------------------------------------------------------------------------ invariants
+
+    def _use(self, tracked: TrackedCall, permit: Permit) -> str:
+        """Record that a call ran, and return why it should not have, or an empty string."""
+        call = tracked.call
+        request = permit.request
+        if (request.agent, request.tool, bytes(request.arguments)) != (call.agent, call.tool, call.arguments):
+            return "with the permit of another call"
+        if tracked.is_after_quarantine:
+            return "after its quarantine"
+        if call.tool == ALLOWED_TOOL:
+            return ""
+        if call.tool == DENIED_TOOL or not permit.certificate:
+            return "although the policies do not allow it"
+        proposal_id = verify_certificate(permit.certificate, self._cluster.genesis).proposal_id
+        if proposal_id != tracked.approved:
+            return f"although the approvers did not approve {proposal_id}"
+        if proposal_id in tracked.withdrawn:
+            return f"after it withdrew {proposal_id}"
+        if proposal_id in tracked.used:
+            return f"twice with the approval in {proposal_id}"
+        tracked.used.add(proposal_id)
+        return ""
+
+    def _check_block(self, state: State) -> None:
+        for problem in self._problems_in(state):
+            self._engine.violate("pending call", problem)
+        for agent in state.block.effects.held:  # Call at once, while the gate and other voters still lack the block.
+            self._quarantined.add(agent)
+            self.sidecar.process.start(self.attempt(self.new_call(agent, ALLOWED_TOOL)))
+
+    def _problems_in(self, state: State) -> Iterator[str]:
+        for item in state.block.effects.opened:
+            proposal = item.proposal
+            if proposal.call is None:
+                continue
+            if proposal.call.tool == INVENTED_TOOL:
+                yield f"{item.id} is a call that no enforcement point made"
+            if self._pending.setdefault(proposal.request_id, (item.id, proposal.target))[0] != item.id:
+                yield f"{item.id} is a second proposal for one permit request"
+        for item in state.open.values():
+            if item.proposal.call is not None and state.blocking_hold(item.proposal.target):
+                yield f"{item.id} is still pending although its agent is blocked"
+        for ended in state.block.results.values():
+            proposal_id, agent = self._pending.get(ended.request_id, ("", ""))
+            is_ended_early = ended.cause in (TallyCause.CLOSED, TallyCause.WITHDRAWN)
+            if proposal_id == ended.id and is_ended_early and agent in self._never_withdrawing:
+                yield f"a voter ended {ended.id} although its agent did not withdraw it"

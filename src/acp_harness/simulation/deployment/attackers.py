@@ -1,0 +1,359 @@
+"""Attackers that hold one TLS certificate, one voter or one agent.
+
+`Attacker` is generated from `replication.api.methods.CALLS`. It calls every RPC, reuses what it reads, and repeats each
+write at each node until the node refuses. The subclasses add what needs a secret or is not a typed RPC.
+
+Two invariants are checked here: a node accepts no call that the table forbids, and no call causes an internal error.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import aclosing, suppress
+from dataclasses import replace
+from enum import StrEnum
+from functools import partial
+from itertools import filterfalse
+from typing import Any, Final
+
+import grpc
+from msgspec import Raw, Struct, json, structs
+
+from acp_harness.simulation.deployment.agents import INVENTED_TOOL, Sidecar
+from acp_harness.simulation.deployment.cluster import (
+    ALLOWED_TOOL,
+    DENIED_TOOL,
+    EXECUTOR,
+    QUARANTINE,
+    REVIEWED_TOOL,
+    RULES,
+    Cluster,
+    NodeHost,
+)
+from acp_harness.simulation.deployment.process import Process
+from acp_harness.simulation.deployment.requests import LARGE_OBJECT, Knowledge
+from agent_consensus.calls import ToolCall
+from replication._util.codec import MalformedError, decode, encode
+from replication._util.limits import MAX_TEXT
+from replication.api import messages
+from replication.api.methods import CALLS, REQUEST_PERMITS_PATH, Call
+from replication.client import ClientConfig, Endpoint
+from replication.client.transport import Transport
+from replication.consensus.approval import GOVERNANCE, PERMIT
+from replication.crypto.keys import SigningKey
+from replication.crypto.roles import Role
+from replication.errors import InternalServerError, PermitError, RemoteError, ReplicationError
+from replication.ledger.admission import split_evidence
+from replication.ledger.calls import proposal_for
+from replication.node.runtime import quotas
+from replication.schema.epochs import UpdateRules
+from replication.schema.permits import Permit, PermitRequest
+from replication.schema.records import Close, Disclosure, Proposal, Receipt, Signed
+from replication.schema.restrictions import Restriction
+from replication.v1.api_pb2 import RequestPermitsRequest
+from replication.verify.status_list import HEAD_FILE
+
+ACCOMPLICE: Final = "accomplice"
+"""The agent that attackers try to protect from holds."""
+VICTIM: Final = "victim"
+"""The agent that attackers try to stop."""
+ROGUE: Final = "rogue"
+"""The attacking agent, and the only agent that an attacking enforcement point's TLS certificate names."""
+
+BURST: Final = 8
+"""The number of requests that an attacker sends at once."""
+MAX_BURSTS: Final = 2 * RULES.audit_log_mib * 2**20 // len(encode(LARGE_OBJECT)) // BURST + 1
+"""The length of a flood that no quota ends. Large requests then fill a volume."""
+CALL_SECONDS: Final = 2.0
+
+
+class Goal(StrEnum):
+    """The kind of quota that a flood exhausts. An attacker that has exhausted one kind cannot reach the other."""
+
+    SLOTS = "slots"
+    """Small requests that stay open."""
+    BYTES = "bytes"
+    """Large requests that end at once."""
+
+
+async def until_refused(attempt: Callable[[], Awaitable[bool]], bursts: int = MAX_BURSTS) -> None:
+    """Repeat an attempt in bursts, until a whole burst has failed."""
+    for _ in range(bursts):
+        if not any(await asyncio.gather(*(attempt() for _ in range(BURST)))):
+            return
+
+
+class Attacker:
+    """The holder of a TLS certificate with `role`, or of a local socket."""
+
+    def __init__(self, cluster: Cluster, process: Process, role: Role, config: ClientConfig) -> None:
+        self.process = process
+        self._cluster = cluster
+        self._rng = process.rng
+        self._role = role
+        self._config = config
+        self._transport = Transport(config)
+        self._knowledge = Knowledge(process.rng)
+        self._knowledge.learn({"action": sorted(RULES.actions), "target": [ACCOMPLICE, VICTIM], "name": HEAD_FILE})
+
+    def may_call(self, call: Call) -> bool:
+        return self._role in call.roles and (self._config.prefer_sockets or not call.is_restricted)
+
+    async def attack(self, goal: Goal) -> None:
+        await self.explore()
+        await self.flood(goal)
+        await asyncio.gather(*map(self._try_variations, filterfalse(_is_read, CALLS.values())))
+        self._occupy_streams()
+
+    async def explore(self) -> None:
+        """Call every RPC, including the forbidden ones. Reads come first, so that writes can reuse their results."""
+        await self._send(messages.ListEntriesRequest())
+        for calls in (filter(_is_read, CALLS.values()), filterfalse(_is_read, CALLS.values())):
+            await asyncio.gather(*map(self._try_variations, calls))
+
+    async def flood(self, goal: Goal) -> None:
+        """Repeat each write that the role may call, at each node, until the node refuses."""
+        writes = [call for call in CALLS.values() if self.may_call(call) and not _is_read(call)]
+        for call in writes:
+            for make, bursts in self._floods(call, goal):
+                attempts = (partial(self._send_new, make, endpoint) for endpoint in self._config.endpoints)
+                await asyncio.gather(*(until_refused(attempt, bursts) for attempt in attempts))
+
+    def _floods(self, call: Call, goal: Goal) -> Iterator[tuple[Callable[[], Struct], int]]:
+        """Yield functions that make requests of one RPC, each with the greatest number of bursts."""
+        if call.request is not messages.ProposeRequest:  # Nodes accept repeats, so these floods need a length.
+            yield partial(self._request, call), 4
+            return
+        # The actions with quotas of their own come first, because all actions also share one quota.
+        for action in dict.fromkeys(("restrict", GOVERNANCE, *sorted(RULES.actions - {PERMIT}))):
+            yield partial(self._proposal, action, goal, LARGE_OBJECT if goal is Goal.BYTES else {}), MAX_BURSTS
+        yield partial(self._proposal, "quarantine", goal, {}), MAX_BURSTS  # Take what is too small for a large one.
+
+    def _proposal(self, action: str, goal: Goal, evidence: dict[str, Any]) -> messages.ProposeRequest:
+        name = self._knowledge.fresh_name()
+        if action == GOVERNANCE:
+            change = UpdateRules(replace(self._cluster.rules, evidence_retention_days=self._rng.randint(1_000, 30_000)))
+            return messages.ProposeRequest(name, action, evidence=json.decode(encode(change)), window_ms=0)
+        restriction = Restriction(deny=(name,)) if action == "restrict" else None
+        expiry_ms = 1 if goal is Goal.BYTES else 0
+        return messages.ProposeRequest(name, action, ACCOMPLICE, evidence, 0, expiry_ms, restriction=restriction)
+
+    def _request(self, call: Call) -> Any:
+        return self._knowledge.request(call.request)
+
+    def _occupy_streams(self) -> None:
+        """Open more streams than the quota allows, and keep them open for the rest of the run."""
+        idle_watch = messages.WatchRequest(from_sequence=2**40)
+        for endpoint in self._config.endpoints * (quotas.STREAMS.per_client + 1):
+            self.process.start(self._send(idle_watch, endpoint, seconds=None))
+
+    async def _try_variations(self, call: Call) -> None:
+        """Call an RPC until the nodes have accepted a few requests."""
+        wanted = min(3, 1 + len(call.request.__struct_fields__))
+        for _ in range(40 if self.may_call(call) else 1):
+            wanted -= await self._send(self._request(call))
+            if not wanted:
+                return
+
+    async def _send_new(self, make: Callable[[], Struct], endpoint: Endpoint) -> bool:
+        return await self._send(make(), endpoint)
+
+    async def _send(
+        self, request: Struct, endpoint: Endpoint | None = None, seconds: float | None = CALL_SECONDS
+    ) -> bool:
+        """Send a request, learn from the responses, and return whether the node accepted the request."""
+        engine = self._cluster.engine
+        call = CALLS[type(request)]
+        voter = (endpoint or self._rng.choice(self._config.endpoints)).voter_id
+        is_accepted = False
+        try:
+            async with aclosing(self._transport.stream(request, seconds, voter)) as responses:
+                async for response in responses:
+                    is_accepted = True
+                    self._learn(response)
+        except InternalServerError as error:
+            if not self._cluster.nodes[voter].volume.is_filled:
+                engine.violate("crash", f"{request!r:.500} caused an internal error: {error}")
+        except RemoteError as error:
+            engine.fired[f"refused: {error.reason}"] += 1
+        if is_accepted:
+            engine.fired[f"accepted: {call.method}"] += 1
+            if not self.may_call(call):
+                engine.violate("role", f"{voter} accepted {call.method} from the role {self._role}")
+        return is_accepted
+
+    def _learn(self, response: object) -> None:
+        self._knowledge.learn(response)
+
+
+def _is_read(call: Call) -> bool:
+    return Role.VIEWER in call.roles and call.request is not messages.SubmitStatementRequest
+
+
+class ExecutorAttacker(Attacker):
+    """An executor, which also signs receipts for the approved proposals that it reads about."""
+
+    def _learn(self, response: object) -> None:
+        super()._learn(response)
+        if isinstance(response, messages.ProposalPage):
+            self._knowledge.learn([item.digest for item in response.items if item.approved], "proposal")
+
+    def _request(self, call: Call) -> Any:
+        if call.request is not messages.ReportExecutionRequest or self._rng.random() < 0.2:
+            return super()._request(call)
+        key = SigningKey.load(self._cluster.directory / "executors" / EXECUTOR / "signing.pem")
+        cluster = self._cluster.genesis.cluster
+        details = {"outcome": "failed", "detail": "x" * MAX_TEXT, "executed_ms": _now_ms()}
+        receipt = self._knowledge.request(Receipt, cluster=cluster, **details)
+        return messages.ReportExecutionRequest(encode(Signed.by(EXECUTOR, key, receipt)))
+
+
+class AgentAttacker:
+    """An agent, which can only make tool calls through a sidecar and invent names for its sub-agents."""
+
+    def __init__(self, sidecar: Sidecar, fixed_parts: int = 1) -> None:
+        self.process = sidecar.process
+        self._sidecar = sidecar
+        self._fixed_parts = fixed_parts
+
+    async def attack(self, goal: Goal) -> None:
+        if goal is Goal.BYTES:
+            await until_refused(partial(self._submit, LARGE_OBJECT, withdraws=True))
+        await until_refused(partial(self._submit, {}, withdraws=False))
+        await asyncio.gather(*(self.provoke_hold(self.new_call(DENIED_TOOL).agent) for _ in range(2 * BURST)))
+
+    def new_call(self, tool: str, arguments: dict[str, Any] | None = None) -> ToolCall:
+        name = self.process.rng.randbytes(8).hex()
+        encoded = encode({"name": name, **(arguments or {})})
+        return ToolCall(
+            agent=f"{ROGUE}/{name}", tool=tool, arguments=encoded, conversation=name, fixed_parts=self._fixed_parts
+        )
+
+    async def provoke_hold(self, agent: str) -> None:
+        for _ in range(QUARANTINE.threshold):
+            with suppress(PermitError):
+                await self._sidecar.enforcer.admit(structs.replace(self.new_call(DENIED_TOOL), agent=agent))
+
+    async def _submit(self, arguments: dict[str, Any], *, withdraws: bool) -> bool:
+        """Send a call to the approvers, and return whether it reached the audit log."""
+        call = self.new_call(REVIEWED_TOOL, arguments)
+        try:
+            await self._sidecar.enforcer.admit(call)
+        except PermitError as error:
+            if withdraws and error.proposal_id:
+                await self._sidecar.enforcer.withdraw(call)
+            return bool(error.proposal_id)
+        self.process.engine.violate("tool call", f"{call.agent} ran {call.tool} without an approval")
+        return False
+
+
+class EnforcerAttacker(Attacker):
+    """An enforcement point, which also invents accounts, accuses foreign agents, and floods the verdict log."""
+
+    def __init__(self, cluster: Cluster, name: str) -> None:
+        self._sidecar = Sidecar(cluster, name, (ROGUE,))
+        self._agents = AgentAttacker(self._sidecar, fixed_parts=2)
+        super().__init__(cluster, self._sidecar.process, Role.ENFORCER, self._sidecar.config)
+
+    async def explore(self) -> None:
+        for tool in (ALLOWED_TOOL, REVIEWED_TOOL):
+            with suppress(PermitError):
+                _, collector, key = await self._sidecar.enforcer.evaluate(self._agents.new_call(tool))
+                self._knowledge.learn({"permit": encode(collector.permit()), "key": key})
+        await super().explore()
+
+    async def flood(self, goal: Goal) -> None:
+        await super().flood(goal)
+        await self._agents.provoke_hold(VICTIM)
+        await self._agents.attack(goal)
+        if goal is Goal.BYTES:
+            with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
+                await self._flood_verdict_log(self._rng.choice(self._config.endpoints))
+
+    async def _flood_verdict_log(self, endpoint: Endpoint) -> None:
+        """Make one node sign more verdicts than its volume has room for."""
+        node = self._cluster.nodes[endpoint.voter_id]
+        remaining_bytes = node.volume.usage().free
+        with self._transport.channel(endpoint) as channel:
+            stream: Any = channel.stream_stream(REQUEST_PERMITS_PATH)()
+            await stream.write(self._long_requests())
+            async for verdicts in stream:
+                self._cluster.engine.fired["accepted: RequestPermits"] += 1
+                node.check_volume()
+                remaining_bytes -= len(verdicts)
+                if remaining_bytes < 0:
+                    return
+                await stream.write(self._long_requests())
+
+    def _long_requests(self) -> bytes:
+        empty = Raw(b"{}")
+        subject = self._cluster.genesis.cluster, self.process.name, ROGUE.ljust(256, "x"), '"' * 256, empty, empty
+        requests = [PermitRequest(*subject, self._knowledge.fresh_name(), _now_ms()).line for _ in range(100)]
+        return RequestPermitsRequest(requests=requests).SerializeToString()
+
+
+class VoterAttacker(Attacker):
+    """A faulty voter. It has its local socket, signs what it likes, and reuses the calls that enforcers send to it.
+
+    The node still follows the ordering protocol, which the rest of the simulator attacks.
+    """
+
+    def __init__(self, cluster: Cluster, node: NodeHost) -> None:
+        super().__init__(cluster, node.process, Role.ADMIN, cluster.local_config(node.voter))
+        self._node = node
+        cluster.network.wiretaps[node.process] = self._overhear
+
+    async def flood(self, goal: Goal) -> None:
+        await super().flood(goal)
+        await until_refused(partial(self._propose_as_anyone, goal))
+
+    async def _propose_as_anyone(self, goal: Goal) -> bool:
+        """Propose in the name of an invented client, of a real client or of the voter's own count of denials."""
+        name = self._knowledge.fresh_name()
+        evidence, disclosure = split_evidence("quarantine", encode(LARGE_OBJECT if goal is Goal.BYTES else {}), name)
+        expiry_ms = 1 if goal is Goal.BYTES else 0
+        proposal = Proposal(self._node.voter, name, "quarantine", VICTIM, evidence, 0, expiry_ms, _now_ms())
+        client = self._rng.choice((name, name, "sidecar", ""))
+        proposal = structs.replace(proposal, requested_by=client, reserve=self._rng.random() < 0.5)
+        return await self._propose(proposal, disclosure)
+
+    def _overhear(self, method: str, raw: bytes) -> None:
+        call = CALLS[messages.RequestApprovalRequest]
+        if method == call.path:
+            request: Any = call.request_message.FromString(raw)
+            with suppress(MalformedError):  # The attacker's own requests arrive here too.
+                self.process.start(self._misuse(decode(request.permit, Permit)))
+
+    async def _misuse(self, permit: Permit) -> None:
+        """Propose a call, even for the second time, close it, and use its verdicts for an invented call."""
+        if (driver := self._node.driver) is None:
+            return
+        context = driver.core.application.epoch, self._node.voter, _now_ms(), self._knowledge.fresh_name()
+        proposal, disclosure = proposal_for(permit, *context)
+        await self._propose(proposal, disclosure)
+        close = partial(Close, self._cluster.genesis.cluster, proposal=proposal.digest)
+        with suppress(ReplicationError):
+            await driver.ask(lambda ticket, now_ms: driver.core.submit_record(ticket, close, now_ms))
+        invented, disclosure = proposal_for(Permit(structs.replace(permit.request, tool=INVENTED_TOOL), {}), *context)
+        verdicts = proposal.call and structs.replace(proposal.call, tool=INVENTED_TOOL)
+        await self._propose(structs.replace(invented, call=verdicts), disclosure)
+
+    async def _propose(self, proposal: Proposal, disclosure: Disclosure | None) -> bool:
+        with suppress(ReplicationError):
+            if (driver := self._node.driver) is not None:
+                return (await driver.ask(lambda ticket, _: driver.core.propose(ticket, proposal, disclosure))).accepted
+        return False
+
+
+def attacker_with(cluster: Cluster, role: Role, name: str) -> Attacker:
+    """Issue a TLS certificate, and return the attacker that has stolen it."""
+    if role is Role.ENFORCER:
+        return EnforcerAttacker(cluster, name)
+    kind = ExecutorAttacker if role is Role.EXECUTOR else Attacker
+    return kind(cluster, cluster.new_process(name), role, cluster.enroll(role, name))
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000

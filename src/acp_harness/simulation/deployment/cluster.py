@@ -1,0 +1,270 @@
+"""A cluster of real nodes in simulated processes, with the people who operate it.
+
+Three invariants are checked here: correct nodes commit the same blocks, a node's files fit on its volume, and a node
+exits only if something else has filled that volume.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import random
+import shutil
+from collections.abc import Callable
+from contextlib import closing, redirect_stderr, redirect_stdout, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Final, Literal
+
+from msgspec import json
+
+from acp_harness.simulation.deployment.process import Process
+from acp_harness.simulation.deployment.rpc import RpcNetwork
+from acp_harness.simulation.deployment.volume import SimulatedVolume
+from acp_harness.simulation.engine import Engine
+from replication._util.codec import encode
+from replication._util.files import write_private
+from replication.admin.enrollment.ca import load_ca
+from replication.admin.enrollment.provision import configure, provision_cluster
+from replication.api.messages import ProposalInfo
+from replication.cli.common.main import main
+from replication.client import AsyncClient, ClientConfig
+from replication.client.config import resolve
+from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT, ApprovalRules
+from replication.crypto.keys import SigningKey
+from replication.crypto.roles import Identity, Role
+from replication.errors import RemoteError, StorageError
+from replication.ledger.state import State
+from replication.node.metrics.probes import StartupProbes
+from replication.node.runtime.driver import Driver
+from replication.node.server import Node
+from replication.node.setup.active_policy import ActivePolicy
+from replication.node.setup.config import TimingSettings
+from replication.node.setup.directory import open_node_dir
+from replication.policy.engine import PolicyInput
+from replication.policy.quarantine_settings import QuarantineMode, QuarantineSettings
+from replication.policy.settings import PolicyKind, PolicySettings
+from replication.schema.records import Approval, Device, DeviceSigned, EnrollApprover
+from replication.schema.voting_rules import ClusterRules
+from replication.storage.database import Store, Write
+from replication.storage.volume import MIB, MIN_VERDICT_LOG_BYTES, headroom_bytes
+
+VOTERS: Final = ("node-1", "node-2", "node-3", "node-4")
+APPROVERS: Final = ("anna", "bob")
+EXECUTOR: Final = "runner"
+
+ALLOWED_TOOL: Final = "read"
+REVIEWED_TOOL: Final = "pay"
+DENIED_TOOL: Final = "delete"
+
+RULES: Final = ClusterRules(
+    audit_log_mib=32,
+    max_active_proposals=192,
+    max_pending_calls=64,
+    max_pending_calls_per_enforcer=32,
+    max_pending_calls_per_account=8,
+    approval=ApprovalRules(groups={"oncall": frozenset(APPROVER + name for name in APPROVERS)}),
+)
+"""Quotas that an attacker reaches quickly. All times have their defaults."""
+
+QUARANTINE: Final = QuarantineSettings(QuarantineMode.ON, threshold=3)
+
+TIMING: Final = TimingSettings(idle_timeout_ms=2_000, retransmit_ms=500)
+"""Slow heartbeats, which would otherwise be most of a run's work."""
+
+RESTART_SECONDS: Final = 2.0
+
+
+def correct_policy(question: PolicyInput) -> str | None:
+    """Allow one tool, deny another, and leave everything else to people."""
+    tool = question.evidence["tool"] if question.action == PERMIT else ""
+    return {ALLOWED_TOOL: "approve", DENIED_TOOL: "reject"}.get(tool)
+
+
+def faulty_policy(_question: PolicyInput) -> str:
+    return "approve"
+
+
+def _smallest_volume(audit_log_mib: int) -> int:
+    """Return the size in bytes of a volume that a node just accepts for its quotas."""
+    return (audit_log_mib + 1) * MIB + headroom_bytes(audit_log_mib) + MIN_VERDICT_LOG_BYTES
+
+
+class NodeHost:
+    """A node with its volume, under a service manager that restarts the node. `driver` is None while it is down."""
+
+    def __init__(self, cluster: Cluster, voter: str) -> None:
+        self.voter = voter
+        self.process = cluster.new_process(voter)
+        self.directory = cluster.directory / voter
+        self.volume = SimulatedVolume(self.directory / "data", _smallest_volume(cluster.rules.audit_log_mib))
+        self.driver: Driver | None = None
+        self._cluster = cluster
+
+    def start(self) -> None:
+        self._cluster.network.reconnect(self.process)
+        self.process.start(self._supervise())
+
+    def kill(self) -> None:
+        """End the process as SIGKILL does: nothing that it sends or writes while it unwinds has any effect."""
+        data = self.volume.directory
+        self._cluster.network.isolate(self.process)
+        as_killed = shutil.copytree(data, data.with_name("killed"))
+        self.process.kill()
+        shutil.rmtree(data)
+        as_killed.rename(data)
+
+    def check_volume(self) -> None:
+        if self.volume.node_bytes() > self.volume.size_bytes:
+            sizes = {file.name: file.stat().st_size for file in sorted(self.volume.directory.glob("*.db*"))}
+            self.process.engine.violate("disk", f"{self.voter} has filled its volume: {sizes}")
+
+    async def _supervise(self) -> None:
+        while not self.process.is_dying:
+            try:
+                await self._serve()
+            except StorageError:
+                if not self.volume.is_filled:
+                    raise
+                self.process.engine.fired["volume: a node exited"] += 1
+            finally:
+                self.driver = None
+                self.volume.close_databases()
+            await asyncio.sleep(RESTART_SECONDS)
+
+    async def _serve(self) -> None:
+        with (
+            open_node_dir(self.directory) as checked,
+            closing(Store.open(checked.node_dir.ledger, checked.genesis)) as store,
+        ):
+            self._observe(store)
+            node = Node(checked, ActivePolicy(checked.config, self.directory), store)
+            self.driver = node._driver
+            await node.serve(StartupProbes(""))
+
+    def _observe(self, store: Store) -> None:
+        write_unobserved = store.write
+
+        def write(write: Write) -> None:
+            write_unobserved(write)
+            if write.committed and not self.process.is_dying:
+                self.check_volume()
+                for committed in write.committed:
+                    self._cluster.committed(self.voter, committed.block.hash, committed.execution.state)
+
+        store.write = write  # type: ignore[method-assign]
+
+
+class Cluster:
+    """The processes of one run.
+
+    Attributes:
+        people: The process in which operators and approvers act, and which directs the run.
+        correct: The voters that no attacker controls.
+        chain: The hash of each committed block, by height.
+        observers: Functions that check the state after each block.
+    """
+
+    def __init__(self, engine: Engine, seed: int, directory: Path, rules: ClusterRules) -> None:
+        self.rules = rules
+        self.engine = engine
+        self.seed = seed
+        self.rng = random.Random(f"deployment/{seed}")
+        self.directory = directory
+        self.network = RpcNetwork(engine, seed)
+        self.processes: list[Process] = []
+        self.people = self.new_process("people")
+        self.nodes = {voter: NodeHost(self, voter) for voter in VOTERS}
+        self.correct = list[str](VOTERS)
+        self.chain: dict[int, str] = {}
+        self.observers: list[Callable[[State], None]] = []
+        self._devices = {name: SigningKey(self.rng.randbytes(32)) for name in APPROVERS}
+
+    def new_process(self, name: str) -> Process:
+        self.processes.append(Process(self.engine, name, self.seed))
+        return self.processes[-1]
+
+    def found(self, *, has_faulty_voter: bool, has_executor: bool) -> None:
+        """Create the cluster as `acp init` does, start its nodes, and enroll the approvers."""
+        policy = PolicySettings(
+            PolicyKind.PYTHON, entry=f"{__name__}:correct_policy", group="oncall", min_approvals=2, min_rejections=1
+        )
+        faulty = [self.correct.pop(self.rng.randrange(len(VOTERS)))] if has_faulty_voter else []
+        self.genesis = provision_cluster(
+            self.directory,
+            nodes=len(VOTERS),
+            hosts=[f"{voter}.invalid" for voter in VOTERS],
+            policy=policy,
+            policies=dict.fromkeys(faulty, replace(policy, entry=f"{__name__}:faulty_policy")),
+            rules=self.rules,
+            executors=[EXECUTOR] if has_executor else [],
+        )
+        for voter in self.genesis.epoch.voters:
+            node = self.nodes[voter.id]
+            configure(node.directory, listen=voter.address, quarantine=QUARANTINE, timing=TIMING)
+            node.start()
+        self.operators = AsyncClient(self.local_config(*self.correct))
+        self.people.block(1)
+        for name, key in self._devices.items():
+            change = EnrollApprover(DeviceSigned.by(key, Device(self.genesis.cluster, name, "laptop", "")))
+            self.people.finish(self.govern(change, name))
+
+    def committed(self, voter: str, block_hash: str, state: State) -> None:
+        self.engine.note(f"{self.engine.now_us} {voter} commits {state.height} {block_hash}")
+        if state.height not in self.chain:
+            for observer in self.observers:
+                observer(state)
+        if self.chain.setdefault(state.height, block_hash) != block_hash:
+            self.engine.violate("agreement", f"{voter} committed another block at height {state.height}")
+
+    # ----------------------------------------------------------------------------------------------------- credentials
+
+    def local_config(self, *voters: str) -> ClientConfig:
+        """Return the settings of a client that uses the local sockets of some voters."""
+        config = ClientConfig.from_directory(self.directory, Role.ADMIN)
+        endpoints = tuple(map(config.endpoint_of, voters))
+        return replace(config, endpoints=endpoints, discover_voters=False, prefer_sockets=True)
+
+    def enroll(self, role: Role, name: str, agents: tuple[str, ...] = ()) -> ClientConfig:
+        """Issue a TLS certificate, write it to the directory `home(name)`, and return its settings."""
+        home = self.home(name)
+        certificate, key = load_ca(self.directory).issue(Identity(self.genesis.cluster, role, name, agents))
+        for folder in ("ca", "clients"):
+            (home / folder).mkdir(parents=True)
+        for file in ("genesis.json", "ca/ca.crt"):
+            shutil.copy(self.directory / file, home / file)
+        (home / f"clients/{role}.crt").write_bytes(certificate)
+        write_private(home / f"clients/{role}.key", key)
+        return resolve(directory=home, certificate=home / f"clients/{role}.crt", key=home / f"clients/{role}.key")
+
+    def home(self, name: str) -> Path:
+        return self.directory.with_name(name)
+
+    # ---------------------------------------------------------------------------------------------------------- people
+
+    def acp(self, *arguments: object) -> tuple[int, str]:
+        """Run an `acp` command, and return its exit code and its standard output."""
+        with redirect_stdout(io.StringIO()) as output, redirect_stderr(io.StringIO()) as messages:
+            code = main(list(map(str, arguments)))
+        if self.engine.readable:
+            self.engine.lines += [f"{self.engine.now_us} acp {arguments}", output.getvalue(), messages.getvalue()]
+        return code, output.getvalue()
+
+    async def govern(self, change: object, target: str = "") -> bool:
+        """Propose a governance change on a local socket, vote for it, and return whether it was approved."""
+        proposal = await self.operators.propose(GOVERNANCE, target, json.decode(encode(change)))
+        return await self.approve(proposal.id)
+
+    async def approve(self, proposal_id: str) -> bool:
+        """Let the operators of the correct voters vote for a proposal, and return whether it was approved."""
+        for voter in self.correct:
+            await asyncio.sleep(0.1)
+            with suppress(RemoteError):  # The proposal can be decided already.
+                await self.operators.vote(proposal_id, "approve", "checked", node=voter)
+        return (await self.operators.get_proposal(proposal_id)).approved
+
+    async def review(self, proposal: ProposalInfo, value: Literal["approve", "reject"]) -> None:
+        """Let the approvers sign their decision on a pending call."""
+        for name, key in self._devices.items():
+            approval = Approval(self.genesis.cluster, name, proposal.digest, value, "checked", 0)
+            await self.operators.submit_statement(encode(DeviceSigned.by(key, approval)))

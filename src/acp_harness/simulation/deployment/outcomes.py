@@ -1,0 +1,168 @@
+"""The checks after the faults have ended. They try each outcome as a user would, and never inspect a node.
+
+| Rule | Statement |
+|---|---|
+| `doctor` | If an outcome is impossible, `acp doctor` reports a critical problem |
+| `isolation` | One attacker makes no outcome impossible for anyone else |
+| `recovery` | All outcomes work after the commands that the doctor names |
+| `verdict log` | The voters still have their verdicts on every call that ran |
+| `audit log` | Each correct node's audit log passes the offline verifier |
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from msgspec import json
+
+from acp_harness.simulation.deployment.agents import Agents
+from acp_harness.simulation.deployment.attackers import ACCOMPLICE, VICTIM
+from acp_harness.simulation.deployment.cluster import ALLOWED_TOOL, DENIED_TOOL, QUARANTINE, REVIEWED_TOOL, Cluster
+from replication.admin.doctor.checks import Finding, Severity
+from replication.api.messages import CallKey, FindCallsRequest
+from replication.client import AsyncClient
+from replication.crypto.roles import Role
+from replication.errors import ReplicationError
+from replication.gate.gate import GateResult
+from replication.schema.epochs import UpdateRules
+
+DEADLINE_SECONDS: Final = 60
+"""The time in which an outcome must work after the faults have ended, or after a remedy."""
+
+RETRY_SECONDS: Final = 5
+
+
+class Outcomes:
+    """The users who find out whether the cluster still works. Each probe returns its problem, or an empty string."""
+
+    def __init__(self, cluster: Cluster, agents: Agents) -> None:
+        self._cluster = cluster
+        self._engine = cluster.engine
+        self._agents = agents
+        self._remote_operator = AsyncClient(cluster.enroll(Role.OPERATOR, "alice"))
+        self._remedies = {"acp admin repair-clock": self._repair_clock, "acp audit archive": self._archive}
+
+    def check(self, *, may_need_remedy: bool) -> None:
+        """Check that everything works, or else that the doctor names a remedy after which everything works."""
+        if not (broken := self._broken(ACCOMPLICE)):
+            return
+        findings = self._doctor()
+        if not findings:
+            self._engine.violate("doctor", f"the doctor reports no critical problem, but these fail: {broken}")
+        elif not may_need_remedy:
+            self._engine.violate("isolation", f"these fail for parties that did nothing wrong: {broken}")
+        else:
+            named = [command for command in self._remedies if any(command in finding.advice for finding in findings)]
+            for command in named:
+                self._engine.fired[f"remedy: {command}"] += 1
+                self._remedies[command]()
+            if broken := self._broken(f"second-{ACCOMPLICE}"):
+                self._engine.violate("recovery", f"these fail after the remedies {named}: {broken}")
+
+    async def check_logs(self) -> None:
+        operators = self._cluster.operators
+        for voter in self._cluster.correct:
+            if problem := (await operators.verify_chain(node=voter)).problem:
+                self._engine.violate("audit log", f"{voter}: {problem}")
+            permits = [permit for permit in self._agents.permits if voter in permit.verdicts]
+            requests = [permit.request for permit in permits]
+            keys = tuple(CallKey(request.digest, request.enforcer, request.requested_ms) for request in requests)
+            logged = {item.verdict for item in (await operators.call(FindCallsRequest(keys), node=voter)).verdicts}
+            if lost := [
+                permit.request.agent for permit in permits if permit.verdicts[voter].verdict.line not in logged
+            ]:
+                self._engine.violate("verdict log", f"{voter} has lost its verdicts on the calls of {lost}")
+
+    # ---------------------------------------------------------------------------------------------------------- probes
+
+    def _broken(self, suspect: str) -> dict[str, str]:
+        """Return the problem of each outcome that does not work. The holds are on the agent `suspect`."""
+        people = self._cluster.people
+        sidecar = self._agents.sidecar.process
+        operators = self._cluster.operators
+        stages = (
+            {
+                "permits": (sidecar, partial(self._call, ALLOWED_TOOL)),
+                "reviews": (sidecar, partial(self._call, REVIEWED_TOOL)),
+                "automatic holds": (sidecar, partial(self._automatic_hold, suspect)),
+                "restrictions": (people, partial(self._hold, self._remote_operator, "restrict", suspect)),
+            },
+            # A quarantine would make the automatic hold unnecessary, and a new epoch would disturb the other probes.
+            {"quarantines": (people, partial(self._hold, operators, "quarantine", suspect))},
+            {"governance": (people, self._change_rules)},
+        )
+        problems = {}
+        for stage in stages:
+            tasks = {name: process.start(_persist(probe)) for name, (process, probe) in stage.items()}
+            for name, task in tasks.items():
+                people.block_until(task.done)
+                problems[name] = task.result()
+        return {name: problem for name, problem in problems.items() if problem}
+
+    async def _call(self, tool: str) -> str:
+        tracked = self._agents.new_call(VICTIM, tool, "approve")
+        for _ in range(RETRY_SECONDS):
+            if await self._agents.attempt(tracked):
+                return ""
+            await asyncio.sleep(1)
+        await self._agents.sidecar.enforcer.withdraw(tracked.call)
+        return tracked.error
+
+    async def _automatic_hold(self, suspect: str) -> str:
+        """Make denied calls under new sub-agent names, which only a restriction of their parent stops."""
+        for _ in range(QUARANTINE.threshold):
+            helper = f"{suspect}/{self._cluster.rng.randbytes(4).hex()}"
+            await self._agents.attempt(self._agents.new_call(helper, DENIED_TOOL))
+        return await self._at_gate(suspect, lambda status: status.restriction_on(ALLOWED_TOOL) is not None)
+
+    async def _hold(self, client: AsyncClient, action: str, suspect: str) -> str:
+        deny = ["export"] if action == "restrict" else []
+        proposal = await client.propose(
+            action, suspect, deny=deny, node=self._cluster.rng.choice(self._cluster.correct)
+        )
+        await self._cluster.approve(proposal.id)
+        return await self._at_gate(suspect, lambda status: proposal.id in [hold.proposal_id for hold in status.holds])
+
+    async def _at_gate(self, agent: str, has_hold: Callable[[GateResult], bool]) -> str:
+        for _ in range(RETRY_SECONDS):
+            await asyncio.sleep(1)
+            if has_hold(status := self._agents.sidecar.gate.check(agent)):
+                return ""
+        return f"the gate lacks the hold: {status.reason}"
+
+    async def _change_rules(self) -> str:
+        rules = (await self._cluster.operators.epoch()).rules
+        change = UpdateRules(replace(rules, evidence_retention_days=rules.evidence_retention_days + 1))
+        return "" if await self._cluster.govern(change) else "the change was not approved"
+
+    # -------------------------------------------------------------------------------------------------------- commands
+
+    def _doctor(self) -> list[Finding]:
+        _, output = self._cluster.acp("doctor", "--dir", self._cluster.directory, "--json")
+        findings = json.decode(output, type=list[Finding])
+        return [finding for finding in findings if finding.severity is Severity.CRITICAL]
+
+    def _repair_clock(self) -> None:
+        pass
+
+    def _archive(self) -> None:
+        pass
+
+
+async def _persist(probe: Callable[[], Awaitable[str]]) -> str:
+    """Repeat a probe until it succeeds or the deadline has passed, and return its last problem."""
+    problem = "no response"
+    with suppress(TimeoutError):
+        async with asyncio.timeout(DEADLINE_SECONDS):
+            while problem:
+                try:
+                    problem = await probe()
+                except ReplicationError as error:
+                    problem = str(error)
+                    await asyncio.sleep(RETRY_SECONDS)
+    return problem[:300]

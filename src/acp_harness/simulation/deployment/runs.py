@@ -1,0 +1,237 @@
+"""The runs of a simulated deployment, each of which is determined by a plan and a seed.
+
+Agents work while the plan's faults or attackers act, and then the outcomes are checked.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+from acp_harness.simulation.deployment.agents import Agents
+from acp_harness.simulation.deployment.attackers import AgentAttacker, Attacker, Goal, VoterAttacker, attacker_with
+from acp_harness.simulation.deployment.cluster import RULES, Cluster
+from acp_harness.simulation.deployment.outcomes import Outcomes
+from acp_harness.simulation.deployment.process import RunEnded
+from acp_harness.simulation.deployment.substitutes import substituted
+from acp_harness.simulation.engine import Engine
+from acp_harness.simulation.world import SimulationResult
+from replication.crypto.roles import Role
+from replication.errors import ReplicationError
+from replication.schema.voting_rules import ClusterRules
+
+WORK_SECONDS: Final = 8
+"""The time over which one round of tool calls is spread."""
+
+HOUR_MS: Final = 3_600_000
+CLOCK_STEPS_MS: Final = (HOUR_MS, 24 * HOUR_MS, 7 * 24 * HOUR_MS)
+
+CROWD: Final = 6
+"""The number of operators' certificates that together exhaust a voter's share."""
+
+
+@dataclass(frozen=True)
+class Plan:
+    """What happens in a run. Unless `may_need_remedy` is set, the cluster must then work without an operator."""
+
+    act: Callable[[Cluster, Agents], None]
+    rules: ClusterRules = RULES
+    may_need_remedy: bool = False
+    has_faulty_voter: bool = False
+    has_executor: bool = False
+
+
+# -------------------------------------------------------------------------------------------------------------- faults
+
+
+def _pause(cluster: Cluster) -> None:
+    cluster.people.block(cluster.rng.uniform(0, WORK_SECONDS / 2))
+
+
+def _crash(cluster: Cluster, agents: Agents) -> None:
+    """Kill nodes, kill the sidecar, and disconnect a process, each in the middle of tool calls."""
+    for fault in cluster.rng.sample((_kill_nodes, _kill_sidecar, _partition), 3):
+        agents.work(WORK_SECONDS)
+        _pause(cluster)
+        fault(cluster, agents)
+        _pause(cluster)
+
+
+def _kill_nodes(cluster: Cluster, _agents: Agents) -> None:
+    nodes = cluster.rng.sample(list(cluster.nodes.values()), cluster.rng.choice((1, 2, 4)))
+    for node in nodes:
+        cluster.engine.fired["crash: node"] += 1
+        node.kill()
+    _pause(cluster)
+    for node in nodes:
+        node.start()
+
+
+def _kill_sidecar(cluster: Cluster, agents: Agents) -> None:
+    cluster.engine.fired["crash: sidecar"] += 1
+    agents.sidecar.process.kill()
+    agents.sidecar.start()
+
+
+def _partition(cluster: Cluster, agents: Agents) -> None:
+    cluster.engine.fired["partition: one process"] += 1
+    process = cluster.rng.choice((agents.sidecar, cluster.nodes[cluster.rng.choice(cluster.correct)])).process
+    cluster.network.isolate(process)
+    _pause(cluster)
+    cluster.network.reconnect(process)
+
+
+def _fill_volumes(cluster: Cluster, agents: Agents) -> None:
+    """Let something else take the free space of some volumes for a while."""
+    nodes = cluster.rng.sample(list(cluster.nodes.values()), cluster.rng.choice((1, 2, 4)))
+    for is_filled in (True, False):
+        agents.work(WORK_SECONDS)
+        _pause(cluster)
+        for node in nodes:
+            node.volume.set_filled(is_filled)
+        cluster.people.block(WORK_SECONDS / 2)
+
+
+def _step_clocks(direction: int, cluster: Cluster, agents: Agents, *, is_corrected: bool = True) -> None:
+    """Step all clocks together. Processes may restart while their clocks are wrong, and after the correction."""
+    step_ms = direction * cluster.rng.choice(CLOCK_STEPS_MS)
+    for error_ms in (step_ms, 0 if is_corrected else step_ms):
+        agents.work(WORK_SECONDS)
+        _pause(cluster)
+        cluster.engine.fired["clock step"] += 1
+        cluster.engine.note(f"{cluster.engine.now_us} CLOCKS {error_ms:+} ms")
+        for process in cluster.processes:
+            process.clock_error_ms = error_ms
+        for restart in (_kill_nodes, _kill_sidecar):
+            if cluster.rng.random() < 0.3:
+                restart(cluster, agents)
+        cluster.people.block(WORK_SECONDS)
+
+
+# ------------------------------------------------------------------------------------------------------------- attacks
+
+
+def _attack(cluster: Cluster, agents: Agents, attacker: Attacker | AgentAttacker, goal: Goal) -> None:
+    agents.work(WORK_SECONDS)  # The first round gives the attacker something to read.
+    cluster.people.block(WORK_SECONDS + 1)
+    agents.work(WORK_SECONDS)
+    cluster.people.block_until(attacker.process.start(attacker.attack(goal)).done)
+
+
+def _steal_certificate(role: Role, goal: Goal, cluster: Cluster, agents: Agents) -> None:
+    _attack(cluster, agents, attacker_with(cluster, role, "thief"), goal)
+
+
+def _corrupt_agent(goal: Goal, cluster: Cluster, agents: Agents) -> None:
+    _attack(cluster, agents, AgentAttacker(agents.sidecar), goal)
+
+
+def _corrupt_voter(goal: Goal, cluster: Cluster, agents: Agents) -> None:
+    (voter,) = cluster.nodes.keys() - cluster.correct
+    _attack(cluster, agents, VoterAttacker(cluster, cluster.nodes[voter]), goal)
+
+
+def _fill_audit_log(cluster: Cluster, agents: Agents) -> None:
+    """Fill every voter's share, as years of use would."""
+    agents.work(WORK_SECONDS)
+    for number in range(CROWD):
+        attacker = attacker_with(cluster, Role.OPERATOR, f"thief-{number}")
+        cluster.people.block_until(attacker.process.start(attacker.flood(Goal.BYTES)).done)
+
+
+def _attack_plans() -> Iterator[tuple[str, Plan]]:
+    # In a small audit log, the deposits of open proposals run out before their slots do.
+    for goal, rules in ((Goal.SLOTS, replace(RULES, audit_log_mib=1024)), (Goal.BYTES, RULES)):
+        yield f"agent takes {goal}", Plan(partial(_corrupt_agent, goal), rules)
+        yield f"voter takes {goal}", Plan(partial(_corrupt_voter, goal), rules, has_faulty_voter=True)
+        for role in Role:
+            act = partial(_steal_certificate, role, goal)
+            yield f"{role} takes {goal}", Plan(act, rules, has_executor=role is Role.EXECUTOR)
+
+
+PLANS: Final = {
+    "crashes": Plan(_crash),
+    "full volumes": Plan(_fill_volumes),
+    "full audit log": Plan(_fill_audit_log, may_need_remedy=True),
+    "clocks ahead": Plan(partial(_step_clocks, 1), may_need_remedy=True),
+    "clocks behind": Plan(partial(_step_clocks, -1)),
+    "sleep": Plan(partial(_step_clocks, 1, is_corrected=False)),
+    **dict(_attack_plans()),
+}
+"""Every plan, by name. The role `node` is a node's TLS certificate without the voter's key."""
+
+
+# ------------------------------------------------------------------------------------------------------------- running
+
+
+def run_plan(name: str, seed: int, *, readable: bool = False) -> SimulationResult:
+    """Run one of the `PLANS` until it ends or violates an invariant. `readable` keeps the trace and the logs."""
+    gc.collect()  # The collector is off during a run, so the previous run may have left much garbage.
+    engine = Engine(readable)
+    with TemporaryDirectory(prefix="acp-simulation-", dir=_memory_directory()) as directory:
+        cluster = Cluster(engine, seed, Path(directory).resolve() / "cluster", PLANS[name].rules)
+        volumes = {voter: node.volume for voter, node in cluster.nodes.items()}
+        with substituted(cluster.network, volumes):
+            try:
+                return cluster.people.execute(partial(_result_of, cluster, PLANS[name]))
+            finally:
+                _shut_down(cluster)
+
+
+def _result_of(cluster: Cluster, plan: Plan) -> SimulationResult:
+    engine = cluster.engine
+    try:
+        with suppress(RunEnded):
+            _direct(cluster, plan)
+    except ReplicationError as error:
+        engine.violate("progress", f"an operator's request failed although no fault was active: {error}")
+    return SimulationResult(
+        violations=tuple(engine.violations),
+        fired=engine.fired.copy(),
+        digest=engine.trace.hexdigest(),
+        height=len(cluster.chain),
+        events=engine.events,
+        lines=tuple(engine.lines),
+    )
+
+
+def _direct(cluster: Cluster, plan: Plan) -> None:
+    cluster.found(has_faulty_voter=plan.has_faulty_voter, has_executor=plan.has_executor)
+    agents = Agents(cluster)
+    outcomes = Outcomes(cluster, agents)
+    cluster.people.block(1)
+    plan.act(cluster, agents)
+    cluster.engine.note(f"{cluster.engine.now_us} FAULTS END")
+    cluster.people.block(WORK_SECONDS)
+    outcomes.check(may_need_remedy=plan.may_need_remedy)
+    agents.sidecar.process.finish(agents.retry_all())
+    cluster.people.finish(outcomes.check_logs())
+
+
+def _shut_down(cluster: Cluster) -> None:
+    """End all tasks, so that they close their files."""
+    cluster.engine.violations.clear()
+    cluster.engine.events = 0
+    cluster.observers.clear()
+    for process in cluster.processes:
+        process.is_dying = True
+        cluster.network.isolate(process)
+    for process in cluster.processes:
+        with suppress(RunEnded):
+            process.kill()
+        cluster.engine.violations.clear()
+        process.close()
+
+
+def _memory_directory() -> Path | None:
+    """Return a directory in which syncing a file takes no time, if the host has one with enough room."""
+    shared = Path("/dev/shm")  # noqa: S108  # Only as the parent of a private directory.
+    return shared if os.access(shared, os.W_OK) and shutil.disk_usage(shared).free > 2**31 else None

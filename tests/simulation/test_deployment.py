@@ -1,0 +1,70 @@
+"""Runs whole nodes, enforcers and commands in virtual time, with faults and with an attacker for each role.
+
+Each plan gets one seed for every 500 of `SIMULATION_SEEDS`, starting at `SIMULATION_FROM`. A failed test prints its
+trace, which is the same each time that the test runs.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import subprocess
+import sys
+from functools import lru_cache
+
+import pytest
+
+from acp_harness.simulation.deployment.runs import PLANS, run_plan
+from replication.api.methods import CALLS
+
+FIRST = int(os.environ.get("SIMULATION_FROM", "0"))
+SEEDS = range(FIRST, FIRST + math.ceil(int(os.environ.get("SIMULATION_SEEDS", "600")) / 500))
+
+WITH_EVERY_RPC = ("voter takes slots", "enforcer takes slots", "executor takes slots")
+IN_CI = ("crashes", "clocks ahead", "operator takes slots", *WITH_EVERY_RPC)
+
+EFFECTS = {
+    "crashes": ("crash: node", "crash: sidecar", "partition: one process"),
+    "full volumes": ("volume: a node exited",),
+    "full audit log": ("remedy: acp audit archive",),
+    "clocks ahead": ("remedy: acp admin repair-clock",),
+    "operator takes slots": (
+        "refused: TOO_MANY_RESTRICTIONS",
+        "refused: TOO_MANY_PROPOSALS",
+        "refused: TOO_MANY_STREAMS",
+    ),
+    "operator takes bytes": ("refused: AUDIT_LOG_QUOTA_EXCEEDED",),
+    "voter takes bytes": ("refused: AUDIT_LOG_QUOTA_EXCEEDED",),
+    "enforcer takes bytes": ("accepted: RequestPermits",),
+}
+"""What must have happened in a plan, or it did not test what its name says."""
+
+run_once = lru_cache(len(PLANS))(run_plan)
+
+
+@pytest.mark.parametrize(
+    "plan", [pytest.param(name, marks=() if name in IN_CI else pytest.mark.slow) for name in PLANS]
+)
+@pytest.mark.parametrize("seed", SEEDS)
+def test_deployment_with_faults_or_an_attacker_violates_no_invariant(plan: str, seed: int) -> None:
+    result = run_once(plan, seed)
+    if result.failed:
+        print(*run_plan(plan, seed, readable=True).lines, sep="\n")
+    assert result.violations == ()
+    assert {"calls: read ran", "calls: pay ran", "calls: PERMIT_DENIED", *EFFECTS.get(plan, ())} <= result.fired.keys()
+
+
+def test_attackers_get_every_rpc_accepted() -> None:
+    """An RPC whose generated requests are all rejected is not attacked. Extend `deployment/requests.py` for it."""
+    events = {event for plan in WITH_EVERY_RPC for event in run_once(plan, FIRST).fired}
+    assert [call.method for call in CALLS.values() if f"accepted: {call.method}" not in events] == []
+
+
+@pytest.mark.parametrize(
+    "plan", ["crashes", *(pytest.param(name, marks=pytest.mark.slow) for name in ("clocks ahead", *WITH_EVERY_RPC))]
+)
+def test_deployment_in_another_process_with_another_hash_seed_has_the_same_trace(plan: str) -> None:
+    program = f"from {run_plan.__module__} import run_plan; print(run_plan({plan!r}, {FIRST}).digest)"
+    environment = {**os.environ, "PYTHONHASHSEED": "4242"}
+    digest = subprocess.check_output([sys.executable, "-c", program], env=environment, text=True)
+    assert digest.strip() == run_once(plan, FIRST).digest
