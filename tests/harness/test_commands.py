@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from acp_harness.__main__ import COMMANDS, main
+from acp_harness.faults.cluster_run import ProgressCallback
 from acp_harness.faults.outcome import CheckResult, RunPlan, RunResult, Status
-from acp_harness.faults.runner import ProgressCallback, read_plan, save_result, write_plan
+from acp_harness.faults.runner import read_plan, save_result, write_plan
 from replication.cli.common.main import ExitCode
 
 SCENARIO = """

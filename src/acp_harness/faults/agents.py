@@ -86,7 +86,10 @@ class Agents:
         self._is_stopping = False
 
     def start(self, count: int, seed: int) -> None:
-        """Start `count` concurrent agents, which take turns at the plans in an order that depends on the seed."""
+        """Start `count` concurrent agents, which take turns at the plans in an order that depends on the seed.
+
+        These agents can wait for operators throughout a fault, so one more agent makes only allowed calls.
+        """
         plans = cycle(random.Random(f"calls {seed}").sample(self._plans, len(self._plans)))
 
         async def work() -> None:
@@ -94,7 +97,14 @@ class Agents:
                 await self._follow(next(plans))
                 await asyncio.sleep(PAUSE_SECONDS)
 
+        async def request_permits() -> None:
+            while not self._is_stopping:
+                await self.new_call(CallPlan.ALLOW).follow_plan()  # Another call's hold may deny this call.
+                await asyncio.sleep(PAUSE_SECONDS)
+
         self._tasks += [asyncio.create_task(work()) for _ in range(count)]
+        if CallPlan.ALLOW in self._plans:
+            self._tasks.append(asyncio.create_task(request_permits()))
 
     def stop(self) -> None:
         """Let each agent finish its current call, and start no other."""
@@ -170,7 +180,7 @@ class Agents:
         call = self.new_call(plan)
         # A hold affects all calls of an agent and its sub-agents, so these calls must not overlap.
         async with self._turns[call.record.agent.partition("/")[0]]:
-            call.record.is_complete = await call.follow_plan()
+            await call.follow_plan()
         return call.record
 
 
@@ -183,8 +193,8 @@ class Call:
     record: CallRecord
     needs_restriction: bool
 
-    async def follow_plan(self) -> bool:
-        """Follow the call's plan, and return whether the call reached the end of the plan."""
+    async def follow_plan(self) -> None:
+        """Follow the call's plan, and record whether the call reached the end of the plan."""
         match self.record.plan:
             case CallPlan.ALLOW:
                 is_complete = (await self.request()).event is Event.RAN
@@ -193,7 +203,7 @@ class Call:
             case CallPlan.QUARANTINE:
                 async with self._hold("quarantine") as hold:
                     # The voters must refuse the call at once, even if the sidecar does not have the hold yet.
-                    self._note(Event.QUARANTINED, proposal_id=hold)
+                    self.note(Event.QUARANTINED, proposal_id=hold)
                     was_denied = (await self.request()).event is Event.DENIED
                 is_complete = (await self.request()).event in (Event.RAN, Event.PENDING) and was_denied
             case _:
@@ -202,7 +212,7 @@ class Call:
                     is_complete = first.event is Event.PENDING and await self._review(first.proposal_id)
         if self.record.find(Event.PENDING):
             await self._withdraw()  # A repeat is a new call, which would otherwise stay pending.
-        return is_complete
+        self.record.is_complete = is_complete
 
     async def request(self, ended: str = "") -> Step:
         """Request the permit until the call runs, is refused, or is pending as a proposal other than `ended`."""
@@ -215,15 +225,15 @@ class Call:
 
     async def approve(self, proposal_id: str) -> bool:
         """Have the operators vote for the pending call, and return whether it was approved."""
-        self._note(Event.APPROVING, proposal_id=proposal_id)
+        self.note(Event.APPROVING, proposal_id=proposal_id)
         if is_approved := await self.agents.operators.decide(proposal_id, VoteValue.APPROVE) is Decision.APPROVED:
-            self._note(Event.APPROVED, proposal_id=proposal_id)
+            self.note(Event.APPROVED, proposal_id=proposal_id)
         return is_approved
 
     async def _review(self, proposal_id: str) -> bool:
         if self.record.plan is CallPlan.REJECT:
             if await self.agents.operators.decide(proposal_id, VoteValue.REJECT) is Decision.REJECTED:
-                self._note(Event.REJECTED, proposal_id=proposal_id)
+                self.note(Event.REJECTED, proposal_id=proposal_id)
             return (await self.request(proposal_id)).event is Event.DENIED
         if self.record.plan is CallPlan.WITHDRAW:
             await self._withdraw()
@@ -239,7 +249,7 @@ class Call:
             async with self._hold("quarantine") as hold:
                 # An approval needs no further verdict, so only the sidecar's status list can stop it.
                 await self.agents.wait_for_status(self.call.agent, AgentStatus.QUARANTINED)
-                self._note(Event.QUARANTINED, proposal_id=hold)
+                self.note(Event.QUARANTINED, proposal_id=hold)
                 return (await self.request(proposal_id)).event is Event.DENIED
         steps = await asyncio.gather(self.request(proposal_id), self.request(proposal_id))
         return any(step.event is Event.RAN for step in steps)
@@ -252,7 +262,7 @@ class Call:
         if not self.record.find(Event.RELEASING):
             # Otherwise the status `active` below could come from a list that is older than the hold.
             await self.agents.wait_for_status(agent, AgentStatus.RESTRICTED if review else AgentStatus.QUARANTINED)
-            self._note(Event.RELEASING)
+            self.note(Event.RELEASING)
             await self.agents.operators.enact("release", agent)
             await self.agents.wait_for_status(agent, AgentStatus.ACTIVE)
 
@@ -262,22 +272,23 @@ class Call:
             permit = await self.agents.permits.aadmit(self.call)
         except PermitError as error:
             event = _EVENTS.get(type(error), Event.UNAVAILABLE)
-            return self._note(event, start_ms, proposal_id=error.proposal_id, detail=str(error)[:MAX_TEXT])
+            return self.note(event, start_ms, proposal_id=error.proposal_id, detail=str(error)[:MAX_TEXT])
         request = decode(permit.text.encode(), Permit).request
         sent = self.call.agent, self.record.tool, self.call.arguments
         is_same_call = (request.agent, request.tool, permit.encoded_arguments) == sent
-        return self._note(Event.RAN, start_ms, request=request.digest, is_same_call=is_same_call)
+        return self.note(Event.RAN, start_ms, request=request.digest, is_same_call=is_same_call)
 
     async def _withdraw(self) -> None:
         start_ms = self.agents.now_ms()
         while True:
             with suppress(PermitError):
                 await self.agents.permits.awithdraw_call(self.call)
-                self._note(Event.WITHDRAWN, start_ms)
+                self.note(Event.WITHDRAWN, start_ms)
                 return
             await asyncio.sleep(PAUSE_SECONDS)
 
-    def _note(self, event: Event, start_ms: float | None = None, **fields: Any) -> Step:
+    def note(self, event: Event, start_ms: float | None = None, **fields: Any) -> Step:
+        """Add an event that ends now to the call's history."""
         end_ms = self.agents.now_ms()
         step = Step(event, end_ms if start_ms is None else start_ms, end_ms, **fields)
         self.record.steps.append(step)

@@ -23,24 +23,21 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
-from acp_harness.bugs import find_bug
-from acp_harness.faults.agents import Agents
 from acp_harness.faults.call_inputs import CallInputs, absolute_policy, load_inputs
-from acp_harness.faults.checks import AuditLogExport, RunData, run_checks
-from acp_harness.faults.cluster import ClusterUnderTest, CommandError, Sample, provision, running, sample
+from acp_harness.faults.checks import RunData, run_checks
+from acp_harness.faults.cluster import ClusterUnderTest, Sample, provision
+from acp_harness.faults.cluster_run import ProgressCallback, cluster_run
 from acp_harness.faults.errors import InjectionError
 from acp_harness.faults.fault import Requirement
-from acp_harness.faults.injector import FaultInjector
 from acp_harness.faults.namespaces import namespaces_unavailable_reason, unshare_command
-from acp_harness.faults.operators import Operators
 from acp_harness.faults.outcome import (
     RESULT_FILE,
+    CheckResult,
     RunPlan,
     RunResult,
     Status,
@@ -48,32 +45,16 @@ from acp_harness.faults.outcome import (
     read_file,
     read_result,
     write_file,
-    write_lines,
 )
 from acp_harness.faults.scenario import FaultScenario, make_schedule
 from acp_harness.faults.volumes import volumes_unavailable_reason
-from acp_harness.faults.workload import Workload, decision_times
-from agent_consensus import PermitClient
+from acp_harness.faults.workload import decision_times
 from replication import __version__
-from replication.client import AsyncClient, ClientConfig, merge
-from replication.errors import OperatorError, RemoteError, ResponseError, VerificationError
+from replication.errors import OperatorError
 
 RUN_FILE: Final = "run.json"
 IN_NAMESPACE_VARIABLE: Final = "ACP_HARNESS_IN_NAMESPACE"
 """The environment variable that marks a harness process that already runs in its own namespaces."""
-
-TICK_SECONDS: Final = 0.1
-SURVEY_SECONDS: Final = 3.0
-EXPORT_SECONDS: Final = 60.0
-CERTIFICATE_SECONDS: Final = 5.0
-CERTIFICATES: Final = 12
-"""The approximate number of decision certificates to fetch after a run, spread over the audit log and the nodes."""
-
-
-class ProgressCallback(Protocol):
-    """A receiver of progress messages. A `transient` message is a status line that the next status line replaces."""
-
-    def __call__(self, text: str, *, transient: bool = False) -> None: ...
 
 
 def plan_run(
@@ -170,11 +151,7 @@ async def execute_plan(plan: RunPlan, directory: Path, progress: ProgressCallbac
     write_plan(plan, directory)
     fields: dict[str, Any] = {}
     try:
-        inputs.write_policy()
-        await asyncio.to_thread(provision, plan.scenario.cluster, directory / "cluster", inputs.policy)
-        run_data, fields["metrics"] = await _run_cluster(plan, inputs, directory, progress)
-        progress("running checks", transient=True)
-        fields["checks"] = tuple(await asyncio.to_thread(run_checks, run_data))
+        fields["checks"], fields["metrics"] = await _run_and_check(plan, inputs, directory, progress)
         status, reasons = evaluate_run(fields["checks"], plan.schedule)
     except InjectionError as error:
         status, reasons = Status.NOT_RUN, [str(error)]
@@ -183,130 +160,20 @@ async def execute_plan(plan: RunPlan, directory: Path, progress: ProgressCallbac
     return save_result(plan, directory, status, reasons, seconds=round(time.monotonic() - began, 3), **fields)
 
 
-async def _run_cluster(
+async def _run_and_check(
     plan: RunPlan, inputs: CallInputs, directory: Path, progress: ProgressCallback
-) -> tuple[RunData, dict[str, Any]]:
-    """Start the cluster, run the workload and the faults, and return the data for the checks and the run's metrics."""
-    scenario = plan.scenario
-    samples = list[Sample]()
-    progress(f"starting {scenario.cluster.nodes} nodes", transient=True)
-    requirements = {fault.requires for fault in scenario.all_faults}
-    async with (
-        running(
-            scenario.cluster,
-            directory,
-            plan.seed,
-            find_bug(plan.bug) if plan.bug else None,
-            proxies=Requirement.PROXIES in requirements,
-            instrumented=Requirement.INSTRUMENTATION in requirements,
-            volumes=Requirement.VOLUMES in requirements,
-        ) as cluster,
-        AsyncClient.from_directory(
-            cluster.directory, "admin", timeout_seconds=scenario.workload.timeout_seconds
-        ) as admin,
-    ):
-        cluster.log_event = lambda text: progress(f"  {cluster.now_ms() / 1000:7.2f} s  {text}")
-        injector = FaultInjector(
-            plan.schedule, cluster, plan.seed, scenario.random.max_concurrent if scenario.random else 1
-        )
-        workload = Workload(
-            cluster.operator, scenario.workload, plan.seed, cluster.now_ms, is_manual=not inputs.approves_proposals
-        )
-        agents = Agents(PermitClient(cluster.sidecar_address), Operators(admin, workload), inputs.calls, cluster.now_ms)
-        background = asyncio.gather(sample(cluster, samples), _monitor(cluster, workload, injector, progress))
-        try:
-            run_data = await _inject_and_recover(plan, cluster, workload, agents, injector, directory / "exports")
-        finally:
-            background_failed = background.done() and not background.cancelled()
-            background.cancel()
-            await asyncio.gather(
-                background, workload.abandon(), agents.abandon(), injector.close(), return_exceptions=True
-            )
-            write_lines(directory / "history.jsonl", workload.operations)
-            write_lines(directory / "calls.jsonl", agents.records)
-            write_lines(directory / "samples.jsonl", samples)
-        if background_failed:
-            background.result()  # Re-raises the background task's exception.
+) -> tuple[tuple[CheckResult, ...], dict[str, Any]]:
+    """Create the cluster, run the workload and the faults, and return the results of the checks and the metrics."""
+    inputs.write_policy()
+    await asyncio.to_thread(provision, plan.scenario.cluster, directory / "cluster", inputs.policy)
+    async with cluster_run(plan, inputs, directory, progress) as run:
+        await run.inject_and_recover()
+        run_data = await run.collect()
     if plan.calls:
-        progress(f"  sent {len(agents.sent)} of the {len(inputs.calls)} supplied calls")
-    return run_data, _compute_metrics(run_data, samples, cluster)
-
-
-async def _inject_and_recover(
-    plan: RunPlan,
-    cluster: ClusterUnderTest,
-    workload: Workload,
-    agents: Agents,
-    injector: FaultInjector,
-    export_dir: Path,
-) -> RunData:
-    """Run the fault phase under load, heal the cluster, wait for it to recover, and collect the data for the checks."""
-    expect = plan.scenario.expect.scaled(cluster.slowdown)
-    workload.start()
-    agents.start(plan.scenario.workload.agents, plan.seed)
-    injector.start()
-    await asyncio.sleep(max(plan.scenario.workload.duration_seconds - cluster.now_ms() / 1000, 0))
-    await injector.heal()
-    healed_ms = cluster.now_ms()
-    agents.stop()
-    cluster.log_event("fault phase ended; waiting for recovery")
-    while cluster.now_ms() < healed_ms + expect.recovery_seconds * 1000:
-        if len(decision_times(workload.operations, healed_ms)) >= expect.decisions_after_healing:
-            break
-        await asyncio.sleep(TICK_SECONDS)
-    await workload.stop()
-    abandoned = injector.affected_voters(lambda fault: fault.permanent)
-    expected = [voter for voter in cluster.voters if voter not in abandoned]
-    is_settled = await wait_for_convergence(cluster.observer, expected, expect.recovery_seconds)
-    end_ms = cluster.now_ms()
-    services = await agents.test_services(expect.recovery_seconds)
-    doctor_findings = await _consult_doctor(cluster, services)
-    is_settled = is_settled and await wait_for_convergence(cluster.observer, expected, expect.recovery_seconds)
-    exits = [(process.voter, ended) for process in cluster.processes for ended in process.exits]
-    return RunData(
-        genesis=cluster.genesis,
-        operations=workload.operations,
-        expect=expect,
-        healed_ms=healed_ms,
-        end_ms=end_ms if is_settled else None,
-        host_pauses=cluster.host_pauses,
-        byzantine_voters=injector.affected_voters(lambda fault: fault.may_equivocate),
-        data_loss_voters=injector.affected_voters(lambda fault: fault.destroys_data),
-        sent_statements={voter: node.control_dir.sent_statements for voter, node in cluster.nodes.items()},
-        unexpected_exits=[f"{voter} exited unexpectedly: {ended}" for voter, ended in exits if not ended.expected],
-        node_violations=[text for log in plan.schedule for text in log.node_violations],
-        calls=agents.records,
-        fault_periods=[(log.began_ms, log.ended_ms or healed_ms) for log in plan.schedule if log.began_ms is not None],
-        services=services,
-        doctor_findings=doctor_findings,
-        commanded_proposals=frozenset(cluster.commanded_proposals),
-        **await _fetch_results(cluster, expected, export_dir),
-    )
-
-
-async def _consult_doctor(cluster: ClusterUnderTest, services: dict[str, str]) -> list[str]:
-    """Return the critical findings of `acp doctor` if a service does not work."""
-    failed = [service for service, problem in services.items() if problem]
-    cluster.log_event(f"not working: {', '.join(failed)}" if failed else f"working: {', '.join(services)}")
-    try:
-        return await cluster.critical_findings() if failed else []
-    except CommandError as error:  # A doctor that fails has reported nothing.
-        cluster.log_event(str(error))
-        return []
-
-
-async def _monitor(
-    cluster: ClusterUnderTest, workload: Workload, injector: FaultInjector, progress: ProgressCallback
-) -> None:
-    """Periodically detect node exits and pauses of the machine, and update the status line."""
-    while True:
-        for process in cluster.processes:
-            process.poll_exit()
-        status_line = f"{cluster.now_ms() / 1000:.1f} s, {len(decision_times(workload.operations))} decisions"
-        progress("; ".join([status_line, *injector.active.values()]), transient=True)
-        due_ms = cluster.now_ms() + TICK_SECONDS * 1000
-        await asyncio.sleep(TICK_SECONDS)
-        cluster.record_wakeup(due_ms)
+        progress(f"  sent {len(run.agents.sent)} of the {len(inputs.calls)} supplied calls")
+    progress("running checks", transient=True)
+    checks = await asyncio.to_thread(run_checks, run_data)
+    return tuple(checks), _compute_metrics(run_data, run.samples, run.cluster)
 
 
 def _clean_up(directory: Path, keep: bool) -> None:
@@ -318,50 +185,6 @@ def _clean_up(directory: Path, keep: bool) -> None:
         shutil.copyfile(log, logs / f"{log.parent.name}.log")
     if not keep:
         shutil.rmtree(cluster, ignore_errors=True)
-
-
-async def wait_for_convergence(client: AsyncClient, voters: Collection[str], seconds: float) -> bool:
-    """Wait until all `voters` respond with the same audit log head, and return False after `seconds`."""
-    deadline = time.monotonic() + seconds
-    while True:
-        statuses = await client.survey(timeout_seconds=SURVEY_SECONDS)
-        if set(voters) <= set(statuses) and merge({voter: statuses[voter] for voter in voters}).settled:
-            return True
-        if time.monotonic() > deadline:
-            return False
-        await asyncio.sleep(TICK_SECONDS)
-
-
-async def _fetch_results(cluster: ClusterUnderTest, voters: Collection[str], export_dir: Path) -> dict[str, Any]:
-    """Fetch and save each voter's audit log export, and fetch a sample of decision certificates from varying nodes."""
-    exports: dict[str, AuditLogExport] = {}
-    missing: dict[str, str] = {}
-    certificates: dict[tuple[str, str], str] = {}
-    export_dir.mkdir(exist_ok=True)
-    # Without a genesis file the client does not verify responses, which leaves verification to the checks.
-    async with AsyncClient(
-        replace(ClientConfig.from_directory(cluster.directory, "viewer"), genesis=None), rounds=2
-    ) as client:
-        for voter in voters:
-            try:
-                lines = client.export_chain(node=voter, timeout_seconds=EXPORT_SECONDS)
-                export = AuditLogExport(tuple([f"{line}\n".encode() async for line in lines]))
-                await asyncio.to_thread((export_dir / f"{voter}.jsonl").write_bytes, b"".join(export.lines))
-                export.headers  # noqa: B018  # Parse the export now to detect malformed lines.
-                exports[voter] = export
-            except (RemoteError, ResponseError, ValueError, VerificationError) as error:
-                missing[voter] = f"{type(error).__name__}: {error}"
-        decided = list(max(exports.values(), key=lambda export: len(export.lines), default=AuditLogExport()).decisions)
-        for index, name in enumerate(decided[:: max(len(decided) // CERTIFICATES, 1)]):
-            node = sorted(exports)[index % len(exports)]
-            try:
-                certificate = await client.certificate(
-                    name, node=node, timeout_seconds=CERTIFICATE_SECONDS * cluster.slowdown
-                )
-                certificates[name, node] = certificate.text
-            except (RemoteError, ResponseError) as error:
-                missing[f"{node}, certificate of {name}"] = str(error)
-    return {"exports": exports, "missing": missing, "certificates": certificates}
 
 
 def _compute_metrics(run_data: RunData, samples: Sequence[Sample], cluster: ClusterUnderTest) -> dict[str, Any]:

@@ -73,7 +73,7 @@ class WorkloadSettings(ScenarioTable, frozen=True):
     readers: Annotated[int, Meta(ge=0, le=64)] = 2
     """The number of clients that read proposals, decision certificates and audit log heads from random nodes."""
     agents: Annotated[int, Meta(ge=1, le=64)] = 2
-    """The number of agents that make [tool calls](#tool-calls) through the sidecar at the same time."""
+    """The number of agents that follow the plans for [tool calls](#tool-calls). One more makes only allowed calls."""
     timeout_seconds: Duration = 6.0
     """The timeout of a client's write request, in seconds."""
 
