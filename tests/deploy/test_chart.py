@@ -7,14 +7,28 @@ import json
 import shutil
 import typing
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, NoReturn
 
 import pytest
 import yaml
-from tests.support.chart import CHART, ISSUER, OLDEST_KUBERNETES, TRIAL, VOTER, Manifest, containers, pods, render
+from tests.support.chart import (
+    CHART,
+    ISSUER,
+    OLDEST_KUBERNETES,
+    TRIAL,
+    VOTER,
+    Manifest,
+    RejectedValuesError,
+    containers,
+    pods,
+    render,
+)
 
 from replication import __version__
-from replication.node.setup.config import NodeConfig, parse_config
+from replication.node.setup.config import NodeConfig, PermitSettings, parse_config, read_settings
+from replication.schema.voting_rules import ClusterRules
+from replication.storage.volume import MIB, Volume
 
 Releases = dict[str, dict[str, Manifest]]
 
@@ -185,6 +199,37 @@ def test_node_settings_are_valid_configuration_and_change_the_checksum(releases:
     changed = render({**TRIAL, "node": {"settings": {"log": {"format": "json"}}}})
     assert pods(changed)["acp-node"]["metadata"] != pods(releases["trial"])["acp-node"]["metadata"]
     assert pods(changed)["acp-issuer"] == pods(releases["trial"])["acp-issuer"]
+
+
+def test_default_volume_fits_the_default_audit_log_and_verdict_log(releases: Releases) -> None:
+    claim = releases["trial"]["StatefulSet/acp-node"]["spec"]["volumeClaimTemplates"][0]
+    size = int(claim["spec"]["resources"]["requests"]["storage"].removesuffix("Gi")) * 2**30
+    volume = Volume(size * 95 // 100, 0, 0, ClusterRules().audit_log_mib)  # A file system keeps some space.
+    assert not volume.shortfall
+    assert volume.verdict_limit >= PermitSettings().max_log_mib * MIB
+
+
+def with_memory(limit: object, settings: Manifest) -> Manifest:
+    return {**TRIAL, "node": {"resources": {"limits": {"memory": limit}} if limit else {}, "settings": settings}}
+
+
+@pytest.mark.parametrize(
+    ("limit", "settings", "mib"),
+    [(None, {}, 896), ("503Mi", {}, 440), ("1.5G", {}, 1251), (2**31, {}, 1792), ("2Gi", {"memory_mib": 500}, 500)],
+)
+def test_node_memory_follows_the_limit(tmp_path: Path, limit: object, settings: Manifest, mib: int) -> None:
+    file = tmp_path / "settings.toml"
+    file.write_text(render(with_memory(limit, settings))["ConfigMap/acp-node"]["data"]["acp-node-1.toml"])
+    assert read_settings(file)["memory_mib"] == mib
+
+
+@pytest.mark.parametrize(
+    ("limit", "settings"),
+    [("502Mi", {}), ("1024m", {}), ("1Gi", {"memory_mib": 897}), ("1Gi", {"permits": {"workers": 4}})],
+)
+def test_node_memory_that_cannot_work_is_rejected(limit: str, settings: Manifest) -> None:
+    with pytest.raises(RejectedValuesError, match=r"limits\.memory"):
+        render(with_memory(limit, settings))
 
 
 def test_network_policies_cover_each_workload_and_open_exactly_its_ports(releases: Releases) -> None:

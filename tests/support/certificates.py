@@ -16,9 +16,10 @@ def issue(
     name: str,
     days: float = LEAF_DAYS,
     not_before: dt.datetime | None = None,
+    agents: tuple[str, ...] = (),
 ) -> tuple[bytes, bytes]:
     """Create a key and a TLS certificate for `name` in `role`, and return (certificate, private key) as PEM."""
-    identity = Identity(cluster, role, name)
+    identity = Identity(cluster, role, name, agents)
     request, key = create_csr(f"{role.value} {name}")
     certificate = sign_csr(ca_certificate, ca_key, request, identity, days=days, not_before=not_before)
     return certificate, key

@@ -32,3 +32,8 @@ def decide(policy_input: PolicyInput) -> str:
         case "forbidden":
             return "reject"
     return "approve"
+
+
+def require_transcript(policy_input: PolicyInput) -> str | None:
+    """Approve a tool call if its transcript has arrived."""
+    return "approve" if policy_input.transcript else None

@@ -67,9 +67,11 @@ node:
   secret: ""
   # More environment variables, in the format of a container's `env`, such as the API key for an LLM judge.
   env: []
-  # Default: requests of 100m CPU and 256Mi memory, and a limit of 1Gi memory.
+  # Default: requests of 100m CPU and 256Mi memory, and a limit of 1Gi memory. Seven eighths of the memory limit
+  # become the node's `memory_mib`.
   resources: {}
   # The size of the volume for the keys, the audit log and the verdict log. Default: 10Gi.
+  # Enlarge it before you raise the voting rule `audit_log_mib`.
   storage: ""
   # The number of this release's voters that a drain may evict: 1, or 0 to block drains. Default: 1.
   # maxUnavailable: 1

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from typing import Final, Generic, TypeVar
 
 # ---------------------------------------------------------------------------------------------------------- rate limits
@@ -71,6 +71,15 @@ Item = TypeVar("Item")
 
 _MAX_IDLE_OWNERS: Final = 256
 """The number of idle owners above which obsolete costs are pruned."""
+
+
+def fair_shares(demands: Mapping[Owner, int], total: int) -> dict[Owner, int]:
+    """Divide `total` among owners so that only the largest demands are cut (max-min fairness)."""
+    shares: dict[Owner, int] = {}
+    for owner in sorted(demands, key=demands.__getitem__):
+        shares[owner] = min(demands[owner], total // (len(demands) - len(shares)))
+        total -= shares[owner]
+    return shares
 
 
 class FairQueue(Generic[Owner, Item]):

@@ -88,7 +88,7 @@ class PolicyProcess:
 
     The policy file and the operator's modules are read once, so a restarted worker runs the same policy. A relative
     path is resolved against `node_dir`. With `only_proposals`, the monitor loads its checks only when it must evaluate
-    a pending call.
+    a pending call. A policy does not load if it takes more than `memory_bytes`, and its caches get the remainder.
 
     Raises:
         PolicyError: The policy file cannot be read.
@@ -101,6 +101,7 @@ class PolicyProcess:
         *,
         timeout_seconds: float = EVALUATION_TIMEOUT_SECONDS,
         only_proposals: bool = False,
+        memory_bytes: int | None = None,
     ) -> None:
         self.kind = settings.kind
         self.rules: tuple[str, ...] = ()
@@ -115,7 +116,15 @@ class PolicyProcess:
         if (source_file := read_record(node_dir).source_of(node_dir, settings.file)) is not None:
             protected_paths.append(str(source_file))  # The next reload installs the content of this file.
         self._source = PolicySource(
-            settings, str(node_dir), self.name, self.text, timeout_seconds, only_proposals, protected_paths, {}
+            settings,
+            str(node_dir),
+            self.name,
+            self.text,
+            timeout_seconds,
+            only_proposals,
+            protected_paths,
+            {},
+            memory_bytes,
         )
         self._pipe: WorkerPipe | None = None
         self._turn = asyncio.Lock()

@@ -19,11 +19,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
-from typing import BinaryIO, Final, Protocol
+from typing import BinaryIO, Final, Protocol, runtime_checkable
 
 from msgspec import Struct
 from msgspec.json import Decoder, decode, encode
 
+from replication._util.memory import resident_bytes
 from replication.policy.engine import Evaluation, PolicyError, PolicyInput, load_python_policy, parse_cel_policy
 from replication.policy.modules import Module, pin_modules
 from replication.policy.settings import PolicyKind, PolicySettings
@@ -35,6 +36,9 @@ RULES_CPU_SECONDS: Final = 0.25
 
 BATCH_SECONDS: Final = 0.003
 """The time after which the worker starts no further input of a batch, so that the node can schedule other inputs."""
+
+MIN_CACHE_BYTES: Final = 8 * 2**20
+"""The memory that must remain after a policy is loaded."""
 
 GC_THRESHOLD: Final = 10_000
 """The threshold for the garbage collector's youngest generation. An index has many objects, and none is in a cycle."""
@@ -52,6 +56,8 @@ class PolicySource(Struct, frozen=True):
     protected_paths: list[str]
     modules: dict[str, Module]
     """The operator's modules that earlier workers of this policy have imported."""
+    memory_bytes: int | None = None
+    """The memory for this process apart from transcripts, or None outside a node."""
     marker: tuple[int, int] = (-1, -1)
     """The file descriptors of the marker pipe."""
 
@@ -95,6 +101,28 @@ class Policy(Protocol):
 
     def evaluate(self, policy_input: PolicyInput) -> Evaluation | Awaitable[Evaluation]:
         """Compute an evaluation, or return an awaitable in order to wait for the network."""
+
+
+@runtime_checkable
+class CachingPolicy(Protocol):
+    """A policy with caches that grow with its inputs."""
+
+    def limit_caches(self, max_bytes: int) -> None:
+        """Set the total size of the caches, before the first evaluation."""
+
+
+def _limit_memory(policy: Policy, source: PolicySource) -> None:
+    """Give a loaded policy's caches the rest of this process's memory, or raise `PolicyError` if too little is left."""
+    if source.memory_bytes is None:
+        return
+    loaded_bytes = resident_bytes()
+    if loaded_bytes > (allowed_bytes := source.memory_bytes - MIN_CACHE_BYTES):
+        raise PolicyError(
+            f"{source.origin}: the loaded policy takes {loaded_bytes // 2**20} MiB, but memory_mib leaves "
+            f"{allowed_bytes // 2**20} MiB for each policy process. Raise memory_mib and restart the node."
+        )
+    if isinstance(policy, CachingPolicy):
+        policy.limit_caches(source.memory_bytes - loaded_bytes)
 
 
 def _own_cpu_seconds() -> float:
@@ -212,6 +240,7 @@ def _main() -> None:
     source = decode(requests.readline(), type=PolicySource)
     try:
         policy = _load(source)
+        _limit_memory(policy, source)
     except PolicyError as error:
         _send(responses, Loaded(str(error)))
         return

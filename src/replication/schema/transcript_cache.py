@@ -3,16 +3,18 @@
 The cache has a quota for each account, and one for all accounts together. An entry is charged for as long as it is in
 memory, so a request that waits for a slow policy cannot keep an evicted transcript for free. Conversations with a
 common beginning share its entries within an account. Accounts share nothing.
+
+The caches of a node belong to one `TranscriptPool`, which limits their total.
 """
 
 from __future__ import annotations
 
 import sys
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
-from weakref import KeyedRef
+from weakref import KeyedRef, WeakValueDictionary
 
 from agent_consensus.formats.transcripts import (
     EMPTY_HEAD,
@@ -33,6 +35,9 @@ ACCOUNT_OVERHEAD_BYTES: Final = 32 * 1024
 
 IDLE_SECONDS: Final = 900
 """The time without use after which an account's transcripts make room for others."""
+
+SWEEP_SECONDS: Final = 60
+"""The interval at which a pool looks for idle accounts in all of its caches."""
 
 _EMPTY: Final = Transcript()
 
@@ -61,14 +66,20 @@ class _Charge(NamedTuple):
 class TranscriptCache:
     """A bounded cache of transcripts by account and head. The cache computes every head itself.
 
-    The caller supplies `now`, a monotonic time in seconds.
+    The caller supplies `now`, a monotonic time in seconds. In a `pool`, the quotas can be smaller than the maximums.
 
     Attributes:
         used_bytes: The memory that is charged to all accounts.
+        upload_cancelers: The functions that end the unfinished uploads of each stream, and release their memory.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, pool: TranscriptPool | None = None) -> None:
         self.used_bytes = 0
+        self.upload_cancelers: dict[object, Callable[[], None]] = {}
+        self._pool = pool or TranscriptPool(sys.maxsize)
+        # Transcripts that wait for the policy cannot be evicted, so no party may be able to hold all of the memory.
+        self._max_bytes = min(MAX_CACHE_BYTES, 3 * self._pool.max_bytes // 4)
+        self._max_account_bytes = min(MAX_ACCOUNT_TRANSCRIPT_BYTES, self._pool.max_bytes // 2)
         self._accounts = OrderedDict[str, _Account]()
         self._freed: list[KeyedRef[_Charge, Transcript]] = []
 
@@ -103,27 +114,62 @@ class TranscriptCache:
         """Charge an account for `size` bytes, and evict conversations to make room for them.
 
         Raises:
-            TranscriptQuotaError: The room cannot be made without taking it from a smaller account.
+            TranscriptQuotaError: The memory is in use, or the account has more than its share.
         """
         self._collect()
-        self._expire(now)
+        self.expire(now)
+        self._pool.expire(now)
         if account not in self._accounts:
             self._accounts[account] = _Account(account, now)
-            self.used_bytes += ACCOUNT_OVERHEAD_BYTES
+            self._pool.charge(self, ACCOUNT_OVERHEAD_BYTES)
         owner = self._accounts[account]
         self._touch(owner, now)
         self._charge(owner, size)
-        while owner.used_bytes > MAX_ACCOUNT_TRANSCRIPT_BYTES or self.used_bytes > MAX_CACHE_BYTES:
+        while (
+            owner.used_bytes > self._max_account_bytes
+            or self.used_bytes > self._max_bytes
+            or not self._pool.make_room(self)
+        ):
             victim = self._victim(owner)
-            if not victim.conversations:
+            if victim.conversations:
+                victim.conversations.popitem(last=False)
+                self._collect()
+            elif not self._evict_smaller(owner):
                 self._charge(owner, -size)
                 raise TranscriptQuotaError("the memory for transcripts is in use")
-            victim.conversations.popitem(last=False)
-            self._collect()
 
     def release(self, account: str, size: int) -> None:
         """Return `size` bytes, more than 0, that `reserve` charged."""
         self._charge(self._accounts[account], -size)
+
+    def evict(self) -> bool:
+        """Evict the least recently used conversation of the largest account. Return False if there is none."""
+        accounts = [account for account in self._accounts.values() if account.conversations]
+        if accounts:
+            max(accounts, key=lambda account: account.used_bytes).conversations.popitem(last=False)
+        self._collect()
+        return bool(accounts)
+
+    def shrink(self) -> bool:
+        """Evict a conversation, or else end the unfinished uploads. Return False if neither was possible."""
+        before = self.used_bytes
+        if self.evict() or self.used_bytes < before:
+            return True
+        for cancel in self.upload_cancelers.values():
+            cancel()
+        self._collect()
+        return self.used_bytes < before
+
+    def _evict_smaller(self, owner: _Account) -> bool:
+        """Evict a smaller party's conversation if `owner` needs no more than the room to upload one transcript.
+
+        Otherwise a cache full of short, finished conversations would refuse every longer one. The smaller party only
+        has to upload its conversation again.
+        """
+        room = min(2 * MAX_TRANSCRIPT_BYTES, self._max_account_bytes // 2)
+        if owner.used_bytes <= room and self.evict():
+            return True
+        return self.used_bytes <= room and any(cache.evict() for cache in self._pool.larger_than(0))
 
     def _add(self, account: str, transcript: Transcript, entry: TranscriptEntry, now: float) -> Transcript:
         # A string takes up to five times the size of its UTF-8 encoding.
@@ -141,7 +187,7 @@ class TranscriptCache:
 
     def _victim(self, owner: _Account) -> _Account:
         """Return the account that must give up a conversation so that `owner` can grow."""
-        if owner.used_bytes > MAX_ACCOUNT_TRANSCRIPT_BYTES:
+        if owner.used_bytes > self._max_account_bytes:
             return owner
         candidates = (account for account in self._accounts.values() if account.conversations)
         return max([owner, *candidates], key=lambda account: account.used_bytes)
@@ -152,10 +198,10 @@ class TranscriptCache:
 
     def _charge(self, account: _Account, size: int) -> None:
         account.used_bytes += size
-        self.used_bytes += size
+        self._pool.charge(self, size)
         if account.used_bytes == ACCOUNT_OVERHEAD_BYTES:
             del self._accounts[account.name]
-            self.used_bytes -= ACCOUNT_OVERHEAD_BYTES
+            self._pool.charge(self, -ACCOUNT_OVERHEAD_BYTES)
 
     def _collect(self) -> None:
         """Release the charges of the entries that have left memory."""
@@ -166,8 +212,55 @@ class TranscriptCache:
                 del account.prefixes[head]
             self._charge(account, -size)
 
-    def _expire(self, now: float) -> None:
+    def expire(self, now: float) -> None:
+        """Evict the conversations of the accounts that have been idle for `IDLE_SECONDS`."""
         while self._accounts and (oldest := next(iter(self._accounts.values()))).used_at < now - IDLE_SECONDS:
             oldest.conversations.clear()
             self._touch(oldest, now)
             self._collect()
+
+
+class TranscriptPool:
+    """The caches of all enforcement points of a node, which together take at most `max_bytes`.
+
+    Attributes:
+        used_bytes: The memory that is charged to all caches.
+    """
+
+    def __init__(self, max_bytes: int) -> None:
+        self.max_bytes = max_bytes
+        self.used_bytes = 0
+        self._by_name = WeakValueDictionary[str, TranscriptCache]()
+        self._in_use: dict[TranscriptCache, None] = {}
+        """The caches that are not empty. An empty cache lives only as long as a stream refers to it."""
+        self._next_sweep = 0.0
+
+    def cache_of(self, enforcer: str) -> TranscriptCache:
+        """Return the cache of an enforcement point."""
+        return self._by_name.setdefault(enforcer, TranscriptCache(self))
+
+    def charge(self, cache: TranscriptCache, size: int) -> None:
+        """Add `size` bytes, which may be negative, to the memory of a cache."""
+        cache.used_bytes += size
+        self.used_bytes += size
+        self._in_use[cache] = None
+        if not cache.used_bytes:
+            del self._in_use[cache]
+
+    def expire(self, now: float) -> None:
+        """Free the idle accounts of all caches, including those of enforcement points that have disconnected."""
+        if now >= self._next_sweep:
+            self._next_sweep = now + SWEEP_SECONDS
+            for cache in list(self._in_use):
+                cache.expire(now)
+
+    def make_room(self, growing: TranscriptCache) -> bool:
+        """Shrink the caches that are larger than `growing`, largest first, and return whether the total then fits."""
+        while self.used_bytes > self.max_bytes:
+            if not any(cache.shrink() for cache in self.larger_than(growing.used_bytes)):
+                return False
+        return True
+
+    def larger_than(self, size: int) -> list[TranscriptCache]:
+        """Return the caches that take more than `size` bytes, largest first."""
+        return sorted((cache for cache in self._in_use if cache.used_bytes > size), key=lambda cache: -cache.used_bytes)

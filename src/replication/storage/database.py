@@ -80,7 +80,7 @@ CHECKPOINT_ENTRIES: Final = 16_384
 
 _APPLICATION_ID: Final = 0x41435034
 _CACHE_ITEMS: Final = 65_536
-"""The capacity of each cache of finished-proposal lookups.
+"""The default capacity of each cache of finished-proposal lookups.
 
 It exceeds the number of items that several voters can have pending, because each check of a pending item causes a
 lookup.
@@ -275,6 +275,8 @@ class Store:
         self.path = path
         self.genesis = genesis
         self.counts = Counts()
+        self.cache_items = _CACHE_ITEMS
+        """The capacity of each cache of finished-proposal lookups. A node derives it from `memory_mib`."""
         self.commits = 0
         """The number of transactions committed since the database was opened."""
         self.state = State(genesis, self, genesis.epoch)
@@ -543,7 +545,7 @@ class Store:
         for digest, finished in state.block.results.items():
             reports = " ".join(str(receipt.entry) for receipt in finished.receipts)
             changed[digest] = (finished.tally, finished.status, finished.decision.value, reports)
-            _cache(self._recent, digest, finished)
+            self._cache(self._recent, digest, finished)
             self._unfinished.pop(digest, None)
             self._requests.pop(finished.request_id, None)
         # Most proposals are decided in the same block, so their row is written only once.
@@ -600,16 +602,16 @@ class Store:
         rows = self.query(f"SELECT {_ROW_COLUMNS} FROM proposals WHERE digest = ?", digest)  # noqa: S608  # constants
         row = _row(rows[0]) if rows else None
         if row is None or row.tally is None or row.tally >= self.state.size:
-            _cache(self._unfinished, digest, None)
+            self._cache(self._unfinished, digest, None)
             return None
-        return _cache(self._recent, digest, self._finished(row, row.tally))
+        return self._cache(self._recent, digest, self._finished(row, row.tally))
 
     def requested(self, request_id: str) -> list[str]:
         """Return the digests of the finished proposals that have the given request ID."""
         if request_id in self._requests:
             return self._requests[request_id]
         rows = self.query("SELECT digest FROM proposals WHERE request_id = ? AND tally IS NOT NULL", request_id)
-        return _cache(self._requests, request_id, [digest for (digest,) in rows])
+        return self._cache(self._requests, request_id, [digest for (digest,) in rows])
 
     def _finished(self, row: Row, tally_sequence: int) -> FinishedProposal:
         entry = self.entry(tally_sequence)
@@ -887,6 +889,14 @@ class Store:
         height: int = self._connection.execute("SELECT MAX(height) FROM blocks").fetchone()[0]
         return height
 
+    def _cache(self, cache: OrderedDict[str, T], key: str, value: T) -> T:
+        """Add a value to a bounded cache, evicting the oldest item if necessary, and return the value."""
+        cache[key] = value
+        cache.move_to_end(key)
+        if len(cache) > self.cache_items:
+            cache.popitem(last=False)
+        return value
+
     def _require_usable(self) -> None:
         if self._failure:
             raise StoreError(f"{self.path} is no longer usable: {self._failure}. Restart the node.")
@@ -924,15 +934,6 @@ def _decode_item(line: bytes) -> Item:
 def _status_list_row(item: Item) -> tuple[str, str, str, int, bytes]:
     number = 0 if isinstance(item, Approver) else item.number
     return *key_of(item), number, encode(item)
-
-
-def _cache(cache: OrderedDict[str, T], key: str, value: T) -> T:
-    """Add a value to a bounded cache, evicting the oldest item if necessary, and return the value."""
-    cache[key] = value
-    cache.move_to_end(key)
-    if len(cache) > _CACHE_ITEMS:
-        cache.popitem(last=False)
-    return value
 
 
 def _checksum(name: str, value: bytes) -> bytes:

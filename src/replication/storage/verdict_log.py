@@ -53,6 +53,9 @@ MAX_SUBTREES: Final = 1024
 Further accounts share the subtree of the account `*`, which bounds the memory of the open segment.
 """
 
+MAX_OPEN_SUBTREES: Final = 4096
+"""The number of subtrees in a segment from which each enforcement point gets only an equal share of this number."""
+
 MAX_SUBTREE_SIZE: Final = 512
 """The number of verdicts after which an account starts another subtree, which bounds the work to prove or drop one."""
 
@@ -211,11 +214,15 @@ class _OpenSegment:
     def subtree(self, enforcer: str, account: str, number: int) -> _OpenSubtree:
         """Return the subtree of an account. A new subtree starts with the verdict `number`."""
         by_account = self.newest[enforcer]
-        if account not in by_account and len(by_account) >= MAX_SUBTREES:
+        if account not in by_account and len(by_account) >= self._subtree_limit():
             account = EVERY_TARGET
         if account not in by_account or by_account[account].size >= MAX_SUBTREE_SIZE:
             by_account[account] = self.begin_subtree(enforcer, account, number)
         return by_account[account]
+
+    def _subtree_limit(self) -> int:
+        is_crowded = len(self.subtrees) >= MAX_OPEN_SUBTREES
+        return min(MAX_SUBTREES, MAX_OPEN_SUBTREES // len(self.newest)) if is_crowded else MAX_SUBTREES
 
     def begin_subtree(self, enforcer: str, account: str, number: int) -> _OpenSubtree:
         subtree = _OpenSubtree(number, enforcer, account)

@@ -24,10 +24,13 @@ from replication.node.rpc import eviction
 from replication.node.rpc.eviction import ConnectionEvictor
 from replication.node.runtime import quotas
 from replication.node.runtime.peers import EXCHANGE_PATH
+from replication.node.setup.config import NodeConfig
+from replication.node.setup.memory import MemorySizes
 
 pytestmark = pytest.mark.slow
 
 MAX_CONNECTIONS = 40
+MEMORY = MemorySizes.of(NodeConfig("node-1", "localhost:1"))
 WATCH = "/replication.v1.VotingService/Watch"
 
 
@@ -67,7 +70,9 @@ class Node(AuthServer):
         exchange: Any = grpc.unary_stream_rpc_method_handler(self.watch)
         vars(self.interceptor)["_handlers"][EXCHANGE_PATH] = self.interceptor._wrap(EXCHANGE_PATH, exchange)
         async with self.serving(service, [("grpc.max_allowed_incoming_connections", MAX_CONNECTIONS)]):
-            watching = asyncio.ensure_future(ConnectionEvictor(self.port, MAX_CONNECTIONS, self.interceptor).watch())
+            watching = asyncio.ensure_future(
+                ConnectionEvictor(self.port, MAX_CONNECTIONS, self.interceptor, MEMORY).watch()
+            )
             try:
                 yield self
                 assert not watching.done()

@@ -122,7 +122,7 @@ def test_recorder_with_unusable_directory_or_full_backlog_counts_the_calls(
 ) -> None:
     async def failures(directory: Path, agents: str) -> int:
         problems = ProblemCounter()
-        calls = Recorder(RecordingFiles(directory, MIB, lambda: 2**40), problems)
+        calls = Recorder(RecordingFiles(directory, MIB, lambda: 2**40), problems, MIB)
         for agent in agents:
             calls.add(call(agent=agent), None)
         await calls.close()

@@ -301,3 +301,14 @@ def test_in_process_policy_evaluation_matches_worker_process(tmp_path: Path) -> 
     with policy_evaluator(PolicySettings(PolicyKind.CEL, file="inline.toml"), tmp_path) as (child, _):
         assert list(map(process.inline.evaluate, small)) == list(map(child, small))
     assert process.inline.evaluate(large) is None
+
+
+def test_policy_that_loads_into_more_than_its_memory_is_rejected(tmp_path: Path) -> None:
+    async def start() -> None:
+        settings = PolicySettings(PolicyKind.PYTHON, entry="tests.support.scripted_policy:decide")
+        process = PolicyProcess(settings, tmp_path, memory_bytes=16 * 2**20)
+        await process.start()
+        await process.end()
+
+    with pytest.raises(PolicyError, match="memory_mib"):
+        asyncio.run(start())

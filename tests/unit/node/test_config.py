@@ -91,7 +91,7 @@ def test_node_config_is_immutable() -> None:
         (f'id = "{"x" * 65}"\nlisten = "a:1"\n', "is invalid: it must be 1 to 64 characters"),
         (
             "listn = 1\n" + HEAD,
-            "unknown key `listn`; valid keys are id, join_existing, listen, log, monitoring, peers, permits, pinned",
+            "unknown key `listn`; valid keys are id, join_existing, listen, log, memory_mib, monitoring, peers",
         ),
         ("policy = 'cel'\n" + HEAD, "Expected `object`, got `str` - at `policy`"),
         ("pinned_keys = ['alice']\n" + HEAD, "got `array` - at `pinned_keys`"),

@@ -22,7 +22,7 @@ from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
 from replication.ledger.execution import Execution
 from replication.ledger.state import is_withdrawn
-from replication.node.core import Core, call_counts
+from replication.node.core import Core
 from replication.node.core.call_counts import MAX_ACCOUNT_CALLS, CallCounts, Cause, CountedCall
 from replication.node.core.local_voter import LocalVoter
 from replication.node.core.permit_evaluator import PermitEvaluator
@@ -480,19 +480,18 @@ def counted(number: int, root: str, enforcer: str = "gateway") -> CountedCall:
     return CountedCall(f"{enforcer} {root} {number}", enforcer, root, f"{root}/{number}", "pay", Cause.DENIED, 0)
 
 
-def test_counts_under_a_flood_are_bounded_and_keep_other_accounts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(call_counts, "MAX_ENFORCER_CALLS", 600)
+def test_counts_under_a_flood_are_bounded_and_keep_other_accounts() -> None:
     counts = CallCounts(WINDOW_MS, 3)
     for call in counted(0, "quiet"), counted(1, "quiet"), counted(0, "quiet", "other"):
         counts.add(call)
     for root in "abc":
         for number in range(300):
-            counts.add(counted(number, root))
+            counts.add(counted(number, root), 600)
             assert len(counts.of_root(root, 0)) <= MAX_ACCOUNT_CALLS
     assert len(counts.of_root("quiet", 0)) == 3
     for number in range(1000):
-        counts.add(counted(0, f"account-{number}"))
-    assert len(counts) <= 601
+        counts.add(counted(0, f"account-{number}"), 600)
+    assert len(counts) <= 600
     assert counts.dropped == 1903 - len(counts)
     assert [call.enforcer for call in counts.of_root("quiet", 0)] == ["other"]
     assert sum(map(bool, counts.writes.values())) == len(counts)

@@ -19,7 +19,7 @@ from replication.consensus import VoteValue
 from replication.crypto.keys import SigningKey
 from replication.node.core import denials
 from replication.node.core.permit_evaluator import PermitEvaluator, describe_evaluation
-from replication.node.verdicts.permit_quotas import MAX_ENFORCER_BYTES, EnforcerQuota
+from replication.node.verdicts.permit_quotas import MAX_ENFORCER_BYTES, RequestPool
 from replication.policy.engine import Evaluation, PolicyResult, failed_evaluation
 from replication.schema.permits import PROBE_PASSED, PermitVerdict, SignedVerdicts, VerdictValue, probe_request
 
@@ -32,8 +32,7 @@ REJECT = PolicyResult(VoteValue.REJECT, "too much", 3600)
 @pytest.fixture
 def evaluator(monkeypatch: pytest.MonkeyPatch) -> PermitEvaluator:
     monkeypatch.setattr(denials, "MAX_ACCOUNT_DENIALS", 40)
-    monkeypatch.setattr(denials, "MAX_ENFORCER_DENIALS", 400)
-    return PermitEvaluator("m1", CLUSTER, lambda _: "", lambda *_: None)
+    return PermitEvaluator("m1", CLUSTER, lambda _: "", lambda *_: None, max_denials=400)
 
 
 def judge(evaluator: PermitEvaluator, agent: str, amount: int, result: PolicyResult = APPROVE, **more: Any) -> str:
@@ -116,7 +115,7 @@ def test_forget_cached_ends_denials_and_suspensions_but_keeps_counts(evaluator: 
 
 
 def test_enforcer_quota_when_full_names_newest_request_of_largest_account() -> None:
-    quota = EnforcerQuota[tuple[str, int]]()
+    quota = RequestPool[tuple[str, int]](2**30).quota_of("enforcer")
     queued = [("largest", number) for number in range(40) if quota.enqueue("largest", ("largest", number), 60_000)]
     assert len(queued) < 40
     while quota.excess() is None:

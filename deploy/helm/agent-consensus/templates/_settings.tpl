@@ -16,12 +16,44 @@ file as floats. JSON strings, integers, Booleans and lists of them are also vali
 {{- end }}
 {{- end }}
 
+{{/* The resources of a node's container, as JSON. Takes the chart's context. */}}
+{{- define "acp.nodeResources" -}}
+{{- .Values.node.resources | default (dict "requests" (dict "cpu" "100m" "memory" "256Mi") "limits" (dict "memory" "1Gi")) | toJson }}
+{{- end }}
+
+{{/*
+The node's `memory_mib`: seven eighths of its container's limit, unless the settings have a lower value. The rest is for
+the kernel, and for the commands that an operator runs in the container. Takes the chart's context.
+*/}}
+{{- define "acp.memoryMib" -}}
+{{- $settings := .Values.node.settings }}
+{{- $mib := $settings.memory_mib | default 1024 | int64 }}
+{{- with include "acp.nodeResources" . | fromJson | dig "limits" "memory" "" }}
+  {{- $unit := regexFind "[A-Za-z]*$" (toString .) }}
+  {{- $units := dict "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
+  {{- if not (hasKey $units $unit) }}
+    {{- fail (printf "node.resources.limits.memory is %v. Use a size such as 1536Mi or 2Gi." .) }}
+  {{- end }}
+  {{- $most := divf (mulf (trimSuffix $unit (toString .)) (get $units $unit) 0.875) 1048576 | floor | int64 }}
+  {{- $mib = $settings.memory_mib | default $most | int64 }}
+  {{- if gt $mib $most }}
+    {{- fail (printf "node.settings.memory_mib is %d, but node.resources.limits.memory allows %d. Remove the setting, or raise the limit." $mib $most) }}
+  {{- end }}
+{{- end }}
+{{- $least := dig "permits" "workers" 1 $settings | mul 176 | add 264 }}
+{{- if lt $mib $least }}
+  {{- fail (printf "The node would get a memory_mib of %d, but needs %d. Raise node.resources.limits.memory, of which the node gets seven eighths." $mib $least) }}
+{{- end }}
+{{- $mib }}
+{{- end }}
+
 {{/* The settings file of a node. Takes the chart's context. */}}
 {{- define "acp.settings" -}}
 {{- $tables := deepCopy .Values.node.settings }}
 {{- $_ := set $tables "policy" ($tables.policy | default (dict "kind" "monitor")) }}
 {{- $_ := set $tables "monitoring" (dict "listen" "0.0.0.0:9101") }}
-{{- range $name, $table := $tables }}
+memory_mib = {{ include "acp.memoryMib" . }}
+{{ range $name, $table := omit $tables "memory_mib" }}
 {{- include "acp.tomlTable" (dict "name" $name "table" $table) }}
 {{- end }}
 {{- end }}

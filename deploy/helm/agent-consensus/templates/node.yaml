@@ -6,7 +6,7 @@
 {{- $isTrial := eq .Values.mode "trial" }}
 {{- $indexes := include "acp.indexes" . | fromJsonArray }}
 {{- $files := include "acp.nodeFiles" . }}
-{{- $resources := $node.resources | default (dict "requests" (dict "cpu" "100m" "memory" "256Mi") "limits" (dict "memory" "1Gi")) }}
+{{- $resources := include "acp.nodeResources" . | fromJson }}
 {{- $storage := $node.storage | default "10Gi" }}
 {{- $backupStorage := ternary ($backup.storage | default "10Gi") "none" (not (empty (include "acp.hasBackups" .))) }}
 {{- $claims := printf "node.storage=%s backup.storage=%s storageClass=%s accessMode=%s" $storage $backupStorage .Values.storageClass .Values.accessMode }}

@@ -8,13 +8,14 @@ The limit is above every threshold, so a flood cannot take the account below the
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from enum import StrEnum
 from typing import Final, TypeVar
 
 from agent_consensus.formats.names import covers
 from replication._util.codec import CanonicalStruct, decode, encode
+from replication._util.ratelimit import fair_shares
 
 STORAGE_PREFIX: Final = "counted "
 """The start of the storage key of each counted call."""
@@ -22,8 +23,11 @@ STORAGE_PREFIX: Final = "counted "
 MAX_ACCOUNT_CALLS: Final = 256
 """The maximum number of counted calls of one account."""
 
-MAX_ENFORCER_CALLS: Final = 8192
-"""The maximum number of counted calls of one enforcement point. They take about 5 MB."""
+DEFAULT_MAX_CALLS: Final = 8192
+"""The number of counted calls that fit into memory outside a node, which derives its own from `memory_mib`."""
+
+STORED_BYTES: Final = 5 * 1024
+"""The space that a counted call with the longest names takes in the node's database, with its overflow page."""
 
 
 class Cause(StrEnum):
@@ -67,7 +71,7 @@ class CallCounts:
 
     Args:
         window_ms: How long a call counts.
-        threshold: The number of calls that each account keeps first when its enforcement point's memory is full.
+        threshold: The number of calls that each account keeps first when the memory is full.
         stored: The values that earlier runs of the node stored under `STORAGE_PREFIX`.
 
     Attributes:
@@ -84,7 +88,6 @@ class CallCounts:
         self._by_agent: dict[str, _Calls] = {}
         self._by_root: dict[str, _Calls] = {}
         self._by_account: dict[tuple[str, str], _Calls] = {}
-        self._enforcer_sizes = Counter[str]()
         for call in sorted((decode(raw, CountedCall) for raw in stored), key=lambda call: call.time_ms):
             self._insert(call)
 
@@ -107,8 +110,11 @@ class CallCounts:
         """Return the calls within the window that accrue to a root, including its own calls, oldest first."""
         return [call for call in self._by_root.get(root, {}).values() if self._is_recent(call, now_ms)]
 
-    def add(self, call: CountedCall) -> bool:
-        """Count a call, and return True unless it is a retry of a call that still counts."""
+    def add(self, call: CountedCall, max_calls: int = DEFAULT_MAX_CALLS) -> bool:
+        """Count a call, and return True unless it is a retry of a call that still counts.
+
+        Above `max_calls`, the largest enforcement points lose calls.
+        """
         if (earlier := self._calls.get(call.key)) is not None:
             if self._is_recent(earlier, call.time_ms):
                 return False
@@ -118,8 +124,8 @@ class CallCounts:
         account = self._by_account[call.enforcer, call.root]
         if len(account) > MAX_ACCOUNT_CALLS:
             self._drop([next(iter(account.values()))], call.time_ms)
-        if self._enforcer_sizes[call.enforcer] > MAX_ENFORCER_CALLS:
-            self._shrink(call.enforcer, call.time_ms)
+        if len(self) > max_calls:
+            self._make_room(max_calls * 3 // 4, call.time_ms)
         return True
 
     def clear(self, family: str) -> None:
@@ -135,16 +141,24 @@ class CallCounts:
         # A call that was stored under a wrong clock can be dated in the future.
         return abs(now_ms - call.time_ms) < self._window_ms
 
-    def _shrink(self, enforcer: str, now_ms: int) -> None:
-        """Free a quarter of an enforcement point's memory.
+    def _make_room(self, target: int, now_ms: int) -> None:
+        self.expire(now_ms)
+        by_enforcer = defaultdict[str, list[list[CountedCall]]](list)
+        for (enforcer, _), calls in self._by_account.items():
+            by_enforcer[enforcer].append(list(calls.values()))
+        sizes = {enforcer: sum(map(len, accounts)) for enforcer, accounts in by_enforcer.items()}
+        for enforcer, share in fair_shares(sizes, target).items():
+            self._shrink(by_enforcer[enforcer], sizes[enforcer] - share, now_ms)
+
+    def _shrink(self, accounts: list[list[CountedCall]], count: int, now_ms: int) -> None:
+        """Forget `count` calls of one enforcement point's accounts.
 
         The calls beyond the threshold go first, because they decide nothing. The least recently active accounts follow.
         """
-        accounts = [list(calls.values()) for (owner, _), calls in self._by_account.items() if owner == enforcer]
         accounts.sort(key=lambda calls: calls[-1].time_ms)
         surplus = [call for calls in accounts for call in calls[: -self._threshold]]
         needed = [call for calls in accounts for call in calls[-self._threshold :]]
-        self._drop([*surplus, *needed][: MAX_ENFORCER_CALLS // 4], now_ms)
+        self._drop([*surplus, *needed][:count], now_ms)
 
     def _drop(self, calls: list[CountedCall], now_ms: int) -> None:
         self.dropped += sum(self._is_recent(call, now_ms) for call in calls)
@@ -155,7 +169,6 @@ class CallCounts:
         self._by_agent.setdefault(call.agent, {})[call.key] = call
         self._by_root.setdefault(call.root, {})[call.key] = call
         self._by_account.setdefault((call.enforcer, call.root), {})[call.key] = call
-        self._enforcer_sizes[call.enforcer] += 1
 
     def _remove(self, calls: list[CountedCall]) -> None:
         for call in calls:
@@ -163,7 +176,6 @@ class CallCounts:
             _remove_from(self._by_agent, call.agent, call.key)
             _remove_from(self._by_root, call.root, call.key)
             _remove_from(self._by_account, (call.enforcer, call.root), call.key)
-            self._enforcer_sizes[call.enforcer] -= 1
             self.writes[STORAGE_PREFIX + call.key] = None
 
 

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 
 from agent_consensus.formats.names import covers
 from replication._util.codec import digest_of
+from replication._util.ratelimit import fair_shares
 from replication.schema.permits import PermitRequest
 
 DENIAL_WINDOW_MS: Final = 600_000
@@ -29,8 +30,8 @@ MAX_ACCOUNT_DENIALS: Final = 1_000
 MAX_SUSPENSIONS: Final = 16
 """The number of suspensions in one account above which they are merged."""
 
-MAX_ENFORCER_DENIALS: Final = 20_000
-"""The number of remembered denials at which the largest accounts of an enforcement point forget their oldest ones."""
+DEFAULT_MAX_DENIALS: Final = 20_000
+"""The capacity outside a node, which derives its own from `memory_mib`."""
 
 
 class Scope(Enum):
@@ -119,13 +120,17 @@ def _largest_branch(account: str, agents: list[str]) -> Suspension:
 
 
 class DenialMemory:
-    """The recent denials of one voter, by enforcement point and account."""
+    """The recent denials of one voter, by enforcement point and account.
 
-    def __init__(self) -> None:
+    At `max_denials`, the largest accounts of the largest enforcement points forget their oldest denials.
+    """
+
+    def __init__(self, max_denials: int) -> None:
+        self._max_denials = max_denials
         self._accounts: dict[str, dict[str, _Account]] = {}
         """The accounts of each enforcement point, least recently denied first."""
-        self._added = Counter[str]()
-        """An upper bound on the number of denials that are remembered for each enforcement point."""
+        self._added = 0
+        """An upper bound on the number of remembered denials."""
 
     def count(self, request: PermitRequest, now_ms: int) -> int:
         """Return the number of recent denials of the account to which a request belongs."""
@@ -165,9 +170,9 @@ class DenialMemory:
             account.expire(now_ms)
             if len(account.cached) >= MAX_ACCOUNT_DENIALS * 9 // 10:  # Otherwise each denial would repeat the scan.
                 account.suspend_largest()
-        self._added[request.enforcer] += max(account.size - previous_size, 0)
-        if self._added[request.enforcer] >= MAX_ENFORCER_DENIALS:
-            self._shrink(request.enforcer, now_ms)
+        self._added += max(account.size - previous_size, 0)
+        if self._added >= self._max_denials:
+            self._make_room(now_ms)
 
     def clear(self, family: str) -> None:
         """Forget the denials of an agent and its sub-agents."""
@@ -205,14 +210,22 @@ class DenialMemory:
         accounts = self._accounts.get(request.enforcer)
         return accounts.get(request.account) if accounts else None
 
-    def _shrink(self, enforcer: str, now_ms: int) -> None:
-        """Free at least a quarter of an enforcement point's memory, starting with its largest accounts.
+    def _make_room(self, now_ms: int) -> None:
+        """Free at least a quarter of the memory, starting with the largest enforcement points."""
+        sizes = {}
+        for enforcer, accounts in self._accounts.items():
+            for account in accounts.values():
+                account.expire(now_ms)
+            sizes[enforcer] = sum(account.size for account in accounts.values())
+        targets = fair_shares(sizes, self._max_denials * 3 // 4)
+        self._added = sum(self._shrink(enforcer, target) for enforcer, target in targets.items())
+        self._accounts = {enforcer: accounts for enforcer, accounts in self._accounts.items() if accounts}
+
+    def _shrink(self, enforcer: str, target: int) -> int:
+        """Reduce an enforcement point to at most `target` denials, largest accounts first, and return their number.
 
         Nothing is suspended here, because other accounts may have filled the memory.
         """
-        target = MAX_ENFORCER_DENIALS * 3 // 4
-        for account in self._accounts[enforcer].values():
-            account.expire(now_ms)
         accounts = [account for account in self._accounts[enforcer].values() if account.size]
         total = sum(account.size for account in accounts)
         share = MAX_ACCOUNT_DENIALS
@@ -226,7 +239,7 @@ class DenialMemory:
         while total > target:
             total -= remaining.popleft().size
         self._accounts[enforcer] = {account.name: account for account in remaining}
-        self._added[enforcer] = total
+        return total
 
 
 def _denial_key(request: PermitRequest) -> str:

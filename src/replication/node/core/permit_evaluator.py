@@ -24,7 +24,7 @@ from agent_consensus.formats.transcripts import Transcript
 from replication.consensus.approval import PERMIT
 from replication.consensus.model import VoteValue
 from replication.ledger.state import State
-from replication.node.core.denials import DenialMemory
+from replication.node.core.denials import DEFAULT_MAX_DENIALS, DenialMemory
 from replication.node.core.state_machine import Core
 from replication.policy.engine import Evaluation, PolicyInput, PolicyResult
 from replication.schema.permits import UNAUTHORIZED_AGENT, PermitRequest, VerdictValue
@@ -127,13 +127,14 @@ class PermitEvaluator:
         hold_reason: Callable[[str], str],
         restriction_on: Callable[[str, str], tuple[VerdictValue, str] | None],
         on_denial: Callable[[PermitRequest, tuple[str, ...]], None] = lambda _request, _checks: None,
+        max_denials: int = DEFAULT_MAX_DENIALS,
     ) -> None:
         self._voter = voter
         self._cluster = cluster
         self._hold_reason = hold_reason
         self._restriction_on = restriction_on
         self._on_denial = on_denial
-        self.denials = DenialMemory()
+        self.denials = DenialMemory(max_denials)
         self.is_shadow = False
 
     def check_origin(

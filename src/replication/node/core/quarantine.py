@@ -35,11 +35,12 @@ from replication.consensus.model import Decision, VoteValue
 from replication.ledger.admission import split_evidence
 from replication.ledger.execution import Execution
 from replication.ledger.state import FinishedProposal, OpenProposal, State
-from replication.node.core.call_counts import CallCounts, Cause, CountedCall
+from replication.node.core.call_counts import DEFAULT_MAX_CALLS, STORED_BYTES, CallCounts, Cause, CountedCall
 from replication.policy.quarantine_settings import QuarantineSettings
 from replication.schema.permits import PermitRequest, account_of, proposed_request
 from replication.schema.records import Disclosure, PendingCall, Proposal, Tally, TallyCause
 from replication.schema.restrictions import Restriction
+from replication.storage.volume import headroom_bytes
 
 QUARANTINE: Final = "quarantine"
 RESTRICT: Final = "restrict"
@@ -182,12 +183,18 @@ class QuarantinePolicy:
     """
 
     def __init__(
-        self, voter: str, settings: QuarantineSettings | None = None, seed: str = "", stored: Iterable[bytes] = ()
+        self,
+        voter: str,
+        settings: QuarantineSettings | None = None,
+        seed: str = "",
+        stored: Iterable[bytes] = (),
+        max_calls: int = DEFAULT_MAX_CALLS,
     ) -> None:
         self._voter = voter
         self._is_enabled = settings is not None
         self._settings = settings or QuarantineSettings()
         self._seed = seed
+        self._max_calls = max_calls
         self._counts = CallCounts(1000 * self._settings.window_seconds, self._settings.threshold, stored)
         self._scopes: dict[str, Collection[str]] = {}
         """The agents that each enforcement point's TLS certificate names."""
@@ -246,7 +253,8 @@ class QuarantinePolicy:
             root = self._root(request.enforcer, request.agent, request.fixed_parts)
             key = _call_key(request)
             self._add(
-                CountedCall(key, request.enforcer, root, request.agent, request.tool, Cause.DENIED, now_ms, checks)
+                state,
+                CountedCall(key, request.enforcer, root, request.agent, request.tool, Cause.DENIED, now_ms, checks),
             )
 
     def committed(self, execution: Execution, evidence_of: Callable[[int], Disclosure | None]) -> None:
@@ -350,10 +358,11 @@ class QuarantinePolicy:
         enforcer = proposal.requested_by
         agent = proposal.target
         root = self._root(enforcer, agent, call.fixed_parts)
-        self._add(CountedCall(key, enforcer, root, agent, call.tool, Cause.REJECTED, state.time_ms, (), item.id))
+        self._add(state, CountedCall(key, enforcer, root, agent, call.tool, Cause.REJECTED, state.time_ms, (), item.id))
 
-    def _add(self, call: CountedCall) -> None:
-        if self._counts.add(call):
+    def _add(self, state: State, call: CountedCall) -> None:
+        fit_on_disk = headroom_bytes(state.epoch.rules.audit_log_mib) // 4 // STORED_BYTES
+        if self._counts.add(call, min(self._max_calls, fit_on_disk)):
             self._counted[call.cause] += 1
             self._open_cases(call, call.time_ms)
 

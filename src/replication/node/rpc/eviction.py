@@ -3,29 +3,35 @@
 gRPC accepts connections itself, and does not report a connection before its first call. However, the sockets are open
 files of this process, and gRPC treats a socket that was shut down as a client that disconnected.
 
-Connections are closed in two cases:
+Connections are closed in three cases:
 
 * Near the limit, the oldest connections of the caller with the most connections are closed. All connections without a
   call count as one caller, so voters, administrators and health checks keep their few connections.
 * At any time, a connection is closed if its TLS certificate is no longer valid, or if its caller abandons many calls.
+* If the node exceeds its memory, the callers with the most buffered bytes lose their connections. gRPC for Python can
+  neither limit nor report its buffers, so the node compares what each socket has received with what handlers have read.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import socket
+import struct
 import time
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Final
 from urllib.parse import quote
 
 from replication._util.listener import ANONYMOUS, Capacity
+from replication._util.memory import resident_bytes
 from replication.crypto.roles import CertificateError
 from replication.node.rpc.interceptor import AuthInterceptor
 from replication.node.runtime.caller import Caller
+from replication.node.setup.memory import MemorySizes
 
 COUNT_SECONDS: Final = 0.1
 """The interval between counts of open files.
@@ -47,6 +53,14 @@ CERTIFICATE_CHECK_SECONDS: Final = 1.0
 RESERVED_PER_VOTER: Final = 8
 """The number of connections per voter that are never evicted to make room. They must have proved the voter's key."""
 
+RESPONSE_COPIES: Final = 3
+"""The number of copies that the node and gRPC hold of an unread response."""
+
+_BYTES_RECEIVED: Final = struct.Struct("128xQ")
+"""The field `tcpi_bytes_received` of Linux's `struct tcp_info`."""
+
+_log = logging.getLogger(__name__)
+
 
 class ConnectionEvictor:
     """The task that keeps the incoming connections on one port below `max_connections`.
@@ -54,7 +68,10 @@ class ConnectionEvictor:
     The interceptor supplies the caller of each connection.
     """
 
-    def __init__(self, port: int, max_connections: int, interceptor: AuthInterceptor) -> None:
+    def __init__(self, port: int, max_connections: int, interceptor: AuthInterceptor, memory: MemorySizes) -> None:
+        self._memory = memory
+        self._measured_at_bytes = resident_bytes()
+        """The lowest size of the process since the buffers were last measured."""
         self._port = port
         self._capacity = Capacity(max_connections)
         self._quiet_files = QUIET_FRACTION * max_connections
@@ -79,7 +96,10 @@ class ConnectionEvictor:
                 to_close |= {peer for peer, caller in self._callers.items() if not self._has_valid_certificate(caller)}
             with contextlib.suppress(OSError):  # Out of file descriptors. Retry in the next round.
                 files = len(_open_files())
-                if files > self._quiet_files:
+                is_growing = self._has_grown()
+                if is_growing:
+                    to_close |= self._largest_buffers()
+                if is_growing or files > self._quiet_files:
                     busy_until = time.monotonic() + QUIET_SECONDS
                 count = files - self._other_files
                 if to_close or self._capacity.is_near_limit(max(count, len(self._callers) // 2)):
@@ -90,6 +110,42 @@ class ConnectionEvictor:
             # Otherwise the wait above is enough, and an idle node wakes only once per round.
             if to_close or pause > COUNT_SECONDS:
                 await asyncio.sleep(pause)
+
+    def _has_grown(self) -> bool:
+        """Return whether the process is too large, or has grown enough to measure the buffers again."""
+        size = resident_bytes()
+        has_grown = size > min(self._measured_at_bytes + self._memory.buffer_bytes // 4, self._memory.node_bytes)
+        self._measured_at_bytes = size if has_grown else min(size, self._measured_at_bytes)
+        return has_grown
+
+    def _largest_buffers(self) -> set[str]:
+        """Return the connections to close so that the buffers fit, if the process is too large."""
+        incoming, _ = _incoming(self._port)
+        holders = {peer: self._callers[peer].account if peer in self._callers else ANONYMOUS for peer in incoming}
+        sizes = self._buffered_bytes(incoming, holders)
+        if self._measured_at_bytes <= self._memory.node_bytes:
+            return set()
+        excess = sizes.total() - self._memory.buffer_bytes
+        largest = set()
+        for holder, size in sizes.most_common():
+            if excess > 0:
+                largest.add(holder)
+                excess -= size
+        if largest:
+            _log.warning("memory_mib is nearly used up: disconnecting %.500s", ", ".join(sorted(largest)))
+        return {peer for peer, holder in holders.items() if holder in largest}
+
+    def _buffered_bytes(self, incoming: Mapping[str, int], holders: Mapping[str, str]) -> Counter[str]:
+        """Return an upper bound on each caller's buffers. It includes all framing that the connections have carried."""
+        unread = self._interceptor.unread_bytes()
+        consumed = self._interceptor.consumed_bytes
+        sizes = Counter({holder: RESPONSE_COPIES * unread.get(holder, 0) for holder in holders.values()})
+        for peer, file in incoming.items():
+            received = _received_bytes(file)
+            if consumed[peer] > received:  # The count is that of an earlier connection from the same port.
+                del consumed[peer]
+            sizes[holders[peer]] += received - consumed[peer]
+        return sizes
 
     def _has_valid_certificate(self, caller: Caller) -> bool:
         try:
@@ -107,6 +163,7 @@ class ConnectionEvictor:
         incoming, self._other_files = _incoming(self._port)
         for closed_peer in self._callers.keys() - incoming.keys():
             del self._callers[closed_peer]
+            del self._interceptor.consumed_bytes[closed_peer]
         now = time.monotonic()
         self._since = {peer: self._since.get(peer, now) for peer in incoming}
         closing = [peer for peer in to_close if peer in incoming]
@@ -160,6 +217,14 @@ def _name(address: tuple[str, int]) -> str:
     host, port = address[:2]
     host = host.removeprefix("::ffff:")
     return f"ipv6:%5B{quote(host, safe=':')}%5D:{port}" if ":" in host else f"ipv4:{host}:{port}"
+
+
+def _received_bytes(file: int) -> int:
+    """Return the number of bytes that a connection has received, or 0 if it is closed."""
+    with contextlib.suppress(OSError, struct.error), socket.socket(fileno=os.dup(file)) as connection:
+        info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_RECEIVED.size)
+        return int(_BYTES_RECEIVED.unpack(info)[0])
+    return 0
 
 
 def _shut_down(file: int, peer: str) -> None:

@@ -169,6 +169,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
 
     Attributes:
         callers: The latest caller on each connection, by gRPC peer address. `ConnectionEvictor` prunes this mapping.
+        consumed_bytes: The size of the requests of each connection that no longer wait in a buffer or a call.
         to_evict: The peer addresses of the connections that `ConnectionEvictor` must close.
     """
 
@@ -176,6 +177,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         self, voter_keys: VoterKeys, trusted: Callable[[], TlsFiles], metrics: RpcMetrics, pinned_keys: PinnedKeys
     ) -> None:
         self.callers: dict[str, Caller] = {}
+        self.consumed_bytes = Counter[str]()
         self.to_evict: set[str] = set()
         self.eviction_requested = asyncio.Event()
         self._cluster = voter_keys.cluster
@@ -370,7 +372,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
                         ),
                     )
                 if parse is None:  # A request stream, which its handler rate-limits.
-                    response = await handle(requests, context)
+                    response = await handle(self._counted(requests, context.peer()), context)
                 else:
                     request = await self._received(method, context)
                     free_ms = 0 if _is_read(method) else quotas.FREE_WRITE_STEP_MS
@@ -394,7 +396,9 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         async def responses(requests: Any, context: Context) -> AsyncIterator[Any]:
             async with self._entered(method, context, stream=True) as caller:
                 account = CALLER.get()
-                request = requests if parse is None else await self._received(method, context)
+                request = (
+                    self._counted(requests, context.peer()) if parse is None else await self._received(method, context)
+                )
                 results = inner(_parsed(request, parse), context)
                 async for response in self._paced(results) if _is_read(method) else results:
                     self.check_certificate_of(caller)
@@ -406,6 +410,19 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
                         account.release_bytes(size)
 
         return responses
+
+    async def _counted(self, requests: AsyncIterator[Any], peer: str) -> AsyncIterator[Any]:
+        async for request in requests:
+            self._consume(peer, _size(request))
+            yield request
+
+    def _consume(self, peer: str, size: int) -> None:
+        if peer in self.callers:
+            self.consumed_bytes[peer] += size
+
+    def unread_bytes(self) -> dict[str, int]:
+        """Return the size of the responses that each caller has not read yet, by account."""
+        return {name: account.unread_bytes for name, account in self._accounts.items()}
 
     async def _received(self, method: str, context: Context) -> Any:
         """Read and return the request bytes of a gRPC call that has a single request.
@@ -422,6 +439,8 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
             except TimeoutError:
                 message = f"The request did not arrive within {quotas.RECEIVE_SECONDS:g} s"
                 raise RequestRejectedError(RpcReason.REQUEST_INCOMPLETE, message) from None
+            if isinstance(request, bytes):
+                _on_call_done(context, partial(self._consume, context.peer(), len(request)))
             if isinstance(request, bytes) and len(request) > quotas.REQUEST_BYTES:
                 message = (
                     f"The request is {len(request)} bytes, which exceeds the limit of {quotas.REQUEST_BYTES} bytes"

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
@@ -46,8 +45,15 @@ from replication.node.runtime.policy_queue import PolicyQueue
 from replication.node.runtime.quotas import CALLER
 from replication.node.setup.active_policy import ActivePolicy
 from replication.node.setup.directory import CheckedNodeDirectory
+from replication.node.setup.memory import MemorySizes
 from replication.node.verdicts import permit_quotas
-from replication.node.verdicts.permit_quotas import REQUEST_OVERHEAD_BYTES, EnforcerQuota, PolicyBudget, ProblemCounter
+from replication.node.verdicts.permit_quotas import (
+    REQUEST_OVERHEAD_BYTES,
+    EnforcerQuota,
+    PolicyBudget,
+    ProblemCounter,
+    RequestPool,
+)
 from replication.node.verdicts.recorder import Recorder, RecordingFiles
 from replication.node.verdicts.verdict_counts import VerdictCounts
 from replication.node.verdicts.verdict_keeper import VerdictKeeper, host_time_ms
@@ -68,7 +74,7 @@ from replication.schema.permits import (
     read_envelope,
 )
 from replication.schema.records import MAX_ITEMS, Excerpt
-from replication.schema.transcript_cache import TranscriptCache
+from replication.schema.transcript_cache import TranscriptPool
 from replication.storage.verdict_index import PROBES
 from replication.storage.volume import Volume
 from replication.v1.api_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
@@ -162,6 +168,7 @@ class PermitService:
         self, checked: CheckedNodeDirectory, driver: Driver, policy: ActivePolicy, volume: Callable[[], Volume]
     ) -> None:
         config = checked.config
+        memory = MemorySizes.of(config)
         self._settings = config.permits
         self._first_probe: asyncio.Task[object] | None = None
         self.problems = ProblemCounter()
@@ -176,7 +183,7 @@ class PermitService:
         self._hold_reason = lru_cache(MAX_CACHED_AGENTS)(partial(hold_reason, driver.core))
         self._restriction_on = lru_cache(MAX_CACHED_AGENTS)(RestrictionLookup(driver.core))
         self._evaluator = PermitEvaluator(
-            config.id, self._cluster, self._hold_reason, self._restriction_on, self._count_denial
+            config.id, self._cluster, self._hold_reason, self._restriction_on, self._count_denial, memory.records
         )
         self._policy = policy
         self._reads_transcripts = policy.settings.reads_transcripts
@@ -184,13 +191,13 @@ class PermitService:
         self._old_queue = self._queue
         """The queue of the previous policy, until it has evaluated its last request."""
         self._budget = self._new_budget()
-        self._quotas = defaultdict[str, EnforcerQuota[_QueuedRequest]](EnforcerQuota)
-        self._transcripts = defaultdict[str, TranscriptCache](TranscriptCache)
+        self._requests = RequestPool[_QueuedRequest](memory.request_bytes)
+        self._transcripts = TranscriptPool(memory.transcript_bytes)
         self._recorder: Recorder | None = None
         if config.permits.record:
             max_bytes = config.permits.max_recording_mib * 2**20
             files = RecordingFiles(checked.node_dir.recordings, max_bytes, lambda: volume().spare_bytes)
-            self._recorder = Recorder(files, self.problems)
+            self._recorder = Recorder(files, self.problems, memory.recorder_bytes)
         self._handlers: dict[_Stream, asyncio.Task[Any] | None] = {}
         self._is_stopping = False
         self._enforcer_ms = RateLimiter(1000 * permit_quotas.ENFORCER_CPU_SHARE, BURST_MS, MAX_PAUSE_SECONDS)
@@ -312,8 +319,8 @@ class PermitService:
                 raise
 
     def _new_stream(self, owner: str, agents: Collection[str], prober: str = "") -> _Stream:
-        transcripts = TranscriptIntake(self._transcripts[owner], self._on_transcript)
-        return _Stream(owner, agents, self._quotas[owner], transcripts, prober)
+        transcripts = TranscriptIntake(self._transcripts.cache_of(owner), self._on_transcript)
+        return _Stream(owner, agents, self._requests.quota_of(owner), transcripts, prober)
 
     def _response(self, stream: _Stream, verdicts: bytes) -> bytes:
         stream.is_uploading = self._wants_transcripts()
@@ -395,7 +402,7 @@ class PermitService:
             by_account.setdefault(stream.prober or request.account, []).append(request)
         size = sum(map(_size_of, requests))
         stream.unanswered_bytes += size
-        stream.quota.unanswered_bytes += size
+        stream.quota.received(size)
         for account, group in by_account.items():
             name = f"{stream.owner}/{account}"
             now = time.monotonic()
@@ -709,8 +716,8 @@ class PermitService:
 
         if not self._probes.try_acquire(caller.identity.uri, time.monotonic()):
             raise RequestRejectedError(RpcReason.TOO_MANY_CALLS, "A caller may request one probe per second.")
-        stream = self._new_stream(PROBES, (PROBE_NAME,), caller.identity.name)
         async with CALLER.get().computing:
+            stream = self._new_stream(PROBES, (PROBE_NAME,), caller.identity.name)
             verdicts = [batch async for batch in self._serve(stream, one_message())]
         return api_messages.PermitProbe(b"".join(verdicts), self.health())
 
@@ -728,7 +735,7 @@ class PermitService:
 
     def _queue_usage(self) -> list[QuotaUsage]:
         usage = []
-        for enforcer, quota in {"": EnforcerQuota[_QueuedRequest](), **self._quotas}.items():
+        for enforcer, quota in {"": EnforcerQuota(self._requests), **self._requests.quotas}.items():
             account, used = quota.largest_account()
             usage.append(QuotaUsage("enforcer_queue", quota.queued_bytes, permit_quotas.MAX_ENFORCER_BYTES, enforcer))
             usage.append(QuotaUsage("account_queue", used, permit_quotas.MAX_ACCOUNT_BYTES, enforcer, account))

@@ -74,6 +74,7 @@ class TranscriptIntake(Generic[Key]):
         self._uploads: dict[str, _Upload] = {}
         """The unfinished upload of each account."""
         self._waits: dict[str, _Wait[Key]] = {}
+        cache.upload_cancelers[self] = self._cancel_uploads
 
     def find(self, request: PermitRequest) -> Transcript | None:
         """Return the transcript of a request, or None if the request has none or the node lacks it."""
@@ -130,8 +131,14 @@ class TranscriptIntake(Generic[Key]):
 
     def close(self) -> None:
         """Free the unfinished uploads. The caller must cancel the waits."""
+        self._cache.upload_cancelers.pop(self, None)
         for account in list(self._uploads):
             self.abandon(account)
+
+    def _cancel_uploads(self) -> None:
+        for account, upload in list(self._uploads.items()):
+            # The cache is in the middle of another enforcement point's upload, so the request continues later.
+            asyncio.get_running_loop().call_soon(self.settle, upload.request, self.abandon(account))
 
     def _append(self, upload: _Upload, account: str, data: bytes, now: float) -> None:
         if upload.transcript.weight + len(upload.pending) + len(data) > MAX_TRANSCRIPT_BYTES:

@@ -39,6 +39,9 @@ MIN_WEIGHT_SECONDS: Final = 1e-6
 MAX_IDLE_OWNERS: Final = 256
 """The number of owners without queued inputs whose recent use of the policy is remembered."""
 
+MAX_IDLE_PROPOSERS: Final = 32
+"""The number of proposers without queued inputs above which the recent use of their accounts is forgotten."""
+
 DEFAULT_CONCURRENCY: Final = 32
 """The number of one account's evaluations that may wait for the network at once."""
 
@@ -268,7 +271,9 @@ class PolicyQueue(Generic[Key]):
 
     def _charge(self, owner: _Owner, seconds: float) -> None:
         self._proposers.charge(owner.proposer, seconds)
-        self._accounts[owner.proposer].charge(owner.account, seconds)
+        self._accounts.setdefault(owner.proposer, _Shares()).charge(owner.account, seconds)
+        if len(self._accounts) > len(self._proposers.waiting) + MAX_IDLE_PROPOSERS:
+            self._accounts = {proposer: self._accounts[proposer] for proposer in self._proposers.waiting}
 
     def _next(self, size: int) -> list[tuple[_Owner, Key, PolicyInput]]:
         batch: list[tuple[_Owner, Key, PolicyInput]] = []

@@ -8,6 +8,7 @@ wait or are rejected without affecting other callers.
 | Resource | Limit | Effect of exceeding the limit |
 |---|---|---|
 | Connections | Equal shares near the maximum | The oldest are closed (`rpc.eviction`) |
+| Buffers of all connections | `MemorySizes.buffer_bytes` | The largest callers are disconnected (`rpc.eviction`) |
 | Abandoned calls | `ABANDONED_PER_SECOND` | The caller's connections are closed |
 | Concurrent calls | `CALLS` | TOO_MANY_CALLS |
 | Concurrent streams | `STREAMS` | TOO_MANY_STREAMS |

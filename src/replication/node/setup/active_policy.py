@@ -16,6 +16,7 @@ from replication._util.files import read_file
 from replication.api.messages import PolicyInfo, QuarantineInfo
 from replication.errors import OperatorError
 from replication.node.setup.config import NodeConfig
+from replication.node.setup.memory import MemorySizes
 from replication.policy.approvers import ApproverPolicy
 from replication.policy.engine import MAX_POLICY_BYTES, PolicyErrorLog
 from replication.policy.modules import MAX_SOURCE_BYTES
@@ -41,17 +42,19 @@ class ActivePolicy:
 
     Raises:
         PolicyError: The policy file cannot be read.
+        ConfigError: `memory_mib` is too small for the workers.
     """
 
     def __init__(self, config: NodeConfig, node_dir: Path) -> None:
         settings = config.policy
+        memory_bytes = MemorySizes.of(config).worker_bytes
         self.settings = settings
         self.quarantine = config.quarantine if config.quarantine.is_enabled(settings.kind) else None
         self.approvers = ApproverPolicy.of(settings)
         self.proposal_worker: PolicyProcess | None = None
         self.permit_workers: list[PolicyProcess] = []
         if settings.runs_in_worker:
-            worker = PolicyProcess(settings, node_dir, only_proposals=True)
+            worker = PolicyProcess(settings, node_dir, only_proposals=True, memory_bytes=memory_bytes)
             self.proposal_worker = worker
             self.permit_workers = [
                 worker.sibling(config.permits.timeout_seconds) for _ in range(config.permits.workers)

@@ -48,7 +48,7 @@ LOG_FORMATS: Final = ("text", "json")
 _APPLYING_CHANGES: Final = "# `acp policy reload` applies [policy] and [quarantine]. Most other edits need a restart."
 
 _OWN_KEYS: Final = ("id", "listen", "join_existing", "settings_file")
-"""The keys that only config.toml may have. All other keys of `NodeConfig` are tables."""
+"""The keys that only config.toml may have. The others are tables, and `memory_mib`, which counts as one."""
 
 
 def _require_name(key: str, value: str) -> None:
@@ -250,6 +250,12 @@ class NodeConfig:
     """The number of denied or rejected tool calls at which this voter proposes to quarantine an agent."""
     status_list: StatusListSettings = StatusListSettings()
     """The status list over plain HTTP, for `acp sidecar`."""
+    memory_mib: int = 1024
+    """The memory for this node and its policy processes together, in MiB.
+
+    The node's caches and queues take their sizes from this value. The minimum is 264, plus 176 for each of
+    `permits.workers`. The key can also be at the top of the settings file.
+    """
     settings_file: str | None = None
     """The file with this node's `[policy]` and any of the other tables, which is read at every start and reload.
 

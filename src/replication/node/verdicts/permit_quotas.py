@@ -14,6 +14,8 @@ that the enforcement point fixed (`PermitRequest.account`), together with all of
 | Remembered denials | The largest accounts forget (`core.denials`) | The agent that filled it gets errors |
 | Verdict log | The largest loses verdicts (`storage.verdict_log`) | The largest loses verdicts |
 
+The setting `memory_mib` also limits the totals of all enforcement points. The largest one gives way first.
+
 An error is an `error` verdict on one request. Only the limits of a whole enforcement point stop the reading of a
 stream, and one account reaches its own limits first.
 """
@@ -27,6 +29,7 @@ from collections import Counter, deque
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 from typing import Final, Generic, NamedTuple, TypeVar
+from weakref import WeakValueDictionary
 
 from replication._util.ratelimit import RateLimiter
 from replication.api.messages import PermitProblem
@@ -114,7 +117,8 @@ class EnforcerQuota(Generic[Key]):
         unanswered_bytes: The size of all requests that were received and have no verdict yet.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, pool: RequestPool[Key]) -> None:
+        self._pool = pool
         self.queued_bytes = 0
         self.unanswered_bytes = 0
         self._accounts: dict[str, _Account[Key]] = {}
@@ -122,26 +126,31 @@ class EnforcerQuota(Generic[Key]):
 
     async def wait_for_room(self) -> None:
         """Wait until another message may be read."""
-        while self.unanswered_bytes > MAX_UNANSWERED_BYTES:
+        while self.unanswered_bytes > self._pool.unanswered_limit:
             self._has_room.clear()
             await self._has_room.wait()
 
+    def received(self, size: int) -> None:
+        """Count requests that have no verdict yet."""
+        self.unanswered_bytes += size
+        self._pool.unanswered_bytes += size
+
     def answered(self, size: int) -> None:
         """Stop counting requests that have a verdict or whose stream has ended."""
-        self.unanswered_bytes -= size
+        self.received(-size)
         self._has_room.set()
 
     def enqueue(self, account: str, key: Key, size: int) -> bool:
         """Charge an account for a request that waits for the policy. Return False if the account is full."""
         if account not in self._accounts:
             self._accounts[account] = _Account()
-            self.queued_bytes += ACCOUNT_OVERHEAD_BYTES
+            self._charge(ACCOUNT_OVERHEAD_BYTES)
         usage = self._accounts[account]
         if usage.used_bytes + size > MAX_ACCOUNT_BYTES:
             return False
         usage.requests[key] = size
         usage.used_bytes += size
-        self.queued_bytes += size
+        self._charge(size)
         return True
 
     def dequeue(self, account: str, key: Key) -> None:
@@ -149,24 +158,58 @@ class EnforcerQuota(Generic[Key]):
         usage = self._accounts[account]
         size = usage.requests.pop(key)
         usage.used_bytes -= size
-        self.queued_bytes -= size
+        self._charge(-size)
         if not usage.requests:
             del self._accounts[account]
-            self.queued_bytes -= ACCOUNT_OVERHEAD_BYTES
+            self._charge(-ACCOUNT_OVERHEAD_BYTES)
+
+    def _charge(self, size: int) -> None:
+        self.queued_bytes += size
+        self._pool.queued_bytes += size
 
     def excess(self) -> Key | None:
-        """Return the newest request of the largest account if the enforcement point is over its quota, or None.
+        """Return the request to drop if this enforcement point or the pool is over its quota, or None.
 
-        This is longest queue drop (Suter and others, 1998). Among equal accounts, the newest account loses.
+        This is longest queue drop (Suter and others, 1998), first among enforcement points and then among accounts.
         """
-        if self.queued_bytes <= MAX_ENFORCER_BYTES:
-            return None
+        if self.queued_bytes > MAX_ENFORCER_BYTES:
+            return self.newest_of_largest()
+        if self._pool.queued_bytes > self._pool.max_bytes:
+            return max(self._pool.quotas.values(), key=lambda quota: quota.queued_bytes).newest_of_largest()
+        return None
+
+    def newest_of_largest(self) -> Key:
+        """Return the newest request of the largest account. Among equal accounts, the newest account is chosen."""
         return next(reversed(max(reversed(self._accounts.values()), key=lambda usage: usage.used_bytes).requests))
 
     def largest_account(self) -> tuple[str, int]:
         """Return the name and the queued bytes of the largest account, or an empty name and 0."""
         sizes = ((name, usage.used_bytes) for name, usage in self._accounts.items())
         return max(sizes, key=lambda item: item[1], default=("", 0))
+
+
+class RequestPool(Generic[Key]):
+    """The totals of all `EnforcerQuota` objects of a node. At most `max_bytes` may wait for the policy.
+
+    Attributes:
+        quotas: The quota of each enforcement point that has a stream or a request.
+    """
+
+    def __init__(self, max_bytes: int) -> None:
+        self.max_bytes = max_bytes
+        self.queued_bytes = 0
+        self.unanswered_bytes = 0
+        self.quotas = WeakValueDictionary[str, EnforcerQuota[Key]]()
+
+    def quota_of(self, enforcer: str) -> EnforcerQuota[Key]:
+        """Return the quota of an enforcement point."""
+        return self.quotas.setdefault(enforcer, EnforcerQuota(self))
+
+    @property
+    def unanswered_limit(self) -> int:
+        """The size of an enforcement point's unanswered requests above which its streams are not read."""
+        is_full = self.unanswered_bytes > 2 * self.max_bytes
+        return min(MAX_UNANSWERED_BYTES, self.max_bytes // len(self.quotas)) if is_full else MAX_UNANSWERED_BYTES
 
 
 class _Use(NamedTuple):

@@ -35,8 +35,8 @@ FILE_OVERHEAD_BYTES: Final = 4096
 """The space that each file is charged in addition to its content."""
 
 MAX_OPEN_FILES: Final = 256
-MAX_REMEMBERED_ENTRIES: Final = 250_000
-"""The number of transcript entries in the open files, which take about 50 MB of memory."""
+ENTRY_BYTES: Final = 200
+"""The memory for each transcript entry in an open file."""
 
 MAX_ACCOUNT_BACKLOG_BYTES: Final = 64 * 2**20
 MAX_ENFORCER_BACKLOG_BYTES: Final = 128 * 2**20
@@ -94,7 +94,6 @@ class RecordingFiles:
             if self._used_bytes > self._max_bytes:
                 self._trim()
         self._files[owner] = file
-        self._close_excess()
 
     def _resize(self) -> None:
         if not self._used_bytes and self._directory.exists():
@@ -115,10 +114,11 @@ class RecordingFiles:
         with os.fdopen(os.open(file.path, flags, 0o600), "ab") as stream:
             stream.write(line)
 
-    def _close_excess(self) -> None:
+    def close_excess(self, max_entries: int) -> None:
+        """Close files until the open ones have at most `max_entries` transcript entries."""
         if len(self._files) > MAX_OPEN_FILES:
             del self._files[next(iter(self._files))]
-        while sum(file.encoder.entry_count for file in self._files.values()) > MAX_REMEMBERED_ENTRIES:
+        while sum(file.encoder.entry_count for file in self._files.values()) > max_entries:
             del self._files[max(self._files, key=lambda owner: self._files[owner].encoder.entry_count)]
 
     def _trim(self) -> None:
@@ -146,7 +146,10 @@ class RecordingFiles:
 class Recorder:
     """The queue of calls that wait to be recorded. Use this class on the node's event loop."""
 
-    def __init__(self, files: RecordingFiles, problems: ProblemCounter) -> None:
+    def __init__(self, files: RecordingFiles, problems: ProblemCounter, memory_bytes: int) -> None:
+        self._memory_bytes = memory_bytes
+        self._requests = Counter[str]()
+        """The size of each enforcement point's waiting calls. The node's cache is charged for their transcripts."""
         self._files = files
         self._problems = problems
         self._thread = ThreadPoolExecutor(1, "recorder")
@@ -159,12 +162,19 @@ class Recorder:
         size = len(request.line) + REQUEST_OVERHEAD_BYTES + (0 if transcript is None else transcript.size)
         charge = Counter[tuple[str, ...]]({(request.enforcer,): size, (request.enforcer, request.account): size})
         limits = zip(charge, (MAX_ENFORCER_BACKLOG_BYTES, MAX_ACCOUNT_BACKLOG_BYTES), strict=True)
-        if any(self._backlog[owner] + size > limit for owner, limit in limits):
+        # An enforcement point takes no more than remains free, so it always leaves room for another.
+        is_full = self._requests[request.enforcer] >= self._memory_bytes // 2 - self._requests.total()
+        if is_full or any(self._backlog[owner] + size > limit for owner, limit in limits):
             self._fail(request, "calls arrive faster than the disk can store them")
             return
         self._backlog += charge
-        writing = asyncio.get_running_loop().run_in_executor(self._thread, self._files.write, request, transcript)
+        self._requests += _memory_of(request)
+        writing = asyncio.get_running_loop().run_in_executor(self._thread, self._write, request, transcript)
         writing.add_done_callback(partial(self._on_written, request, charge))
+
+    def _write(self, request: PermitRequest, transcript: Transcript | None) -> None:
+        self._files.write(request, transcript)
+        self._files.close_excess(self._memory_bytes // 2 // ENTRY_BYTES)
 
     def warn_unused(self) -> None:
         """Log that the node records nothing, because the cluster is not in shadow mode."""
@@ -178,6 +188,7 @@ class Recorder:
         self, request: PermitRequest, charge: Counter[tuple[str, ...]], writing: asyncio.Future[None]
     ) -> None:
         self._backlog -= charge
+        self._requests -= _memory_of(request)
         if (error := writing.exception()) is not None:
             self._fail(request, str(error))
 
@@ -185,3 +196,7 @@ class Recorder:
         self._problems.add(Problem.RECORDING_FAILED, request.enforcer, request.account)
         if self._warnings.try_acquire("", time.monotonic()):
             _log.warning("a tool call of %s at %s was not recorded: %s", request.account, request.enforcer, cause)
+
+
+def _memory_of(request: PermitRequest) -> Counter[str]:
+    return Counter({request.enforcer: len(request.line) + REQUEST_OVERHEAD_BYTES})

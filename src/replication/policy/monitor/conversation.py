@@ -165,7 +165,8 @@ class Conversation:
         size: An estimate of the memory that the index takes, in bytes.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, max_bytes: int = MAX_INDEX_BYTES) -> None:
+        self._max_bytes = max_bytes
         self.user = Request()
         self.operator = Request()
         self.named: set[str] = set()
@@ -220,8 +221,8 @@ class Conversation:
 
     @property
     def is_full(self) -> bool:
-        """Whether the index has reached `MAX_INDEX_BYTES`, so that it takes no more untrusted text."""
-        return self.size >= MAX_INDEX_BYTES
+        """Whether the index has reached its size limit, so that it takes no more untrusted text."""
+        return self.size >= self._max_bytes
 
     def add(self, entry: TranscriptEntry) -> None:
         """Queue the next entry of the transcript."""
@@ -247,10 +248,10 @@ class Conversation:
         on them. No tool result can then keep them out of the index.
         """
         deadline = time.monotonic() + seconds
-        if not self._work(self._unread_requests, self._read_request, deadline, 1.5 * MAX_INDEX_BYTES):
+        if not self._work(self._unread_requests, self._read_request, deadline, 1.5 * self._max_bytes):
             return
-        if self._work(self._unread_entries, self._read_entry, deadline, MAX_INDEX_BYTES):
-            self._work(self._unread_passages, self._read_passage, deadline, MAX_INDEX_BYTES)
+        if self._work(self._unread_entries, self._read_entry, deadline, self._max_bytes):
+            self._work(self._unread_passages, self._read_passage, deadline, self._max_bytes)
 
     def _work(self, queue: deque[Item], step: Callable[[Item], None], deadline: float, max_bytes: float) -> bool:
         """Process a queue, and return whether time and memory remain."""

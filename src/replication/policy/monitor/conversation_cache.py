@@ -7,13 +7,13 @@ from collections import OrderedDict, defaultdict
 from typing import Final
 
 from agent_consensus.formats.transcripts import Transcript
-from replication.policy.monitor.conversation import Conversation
+from replication.policy.monitor.conversation import MAX_INDEX_BYTES, Conversation
 
 Owner = tuple[str, str]
 """An enforcement point and one of its accounts."""
 
 MAX_CACHE_BYTES: Final = 512 * 2**20
-"""The memory for all indexes of one policy process. An index takes 10 to 15 times the size of ordinary text."""
+"""The memory for all indexes outside a node. An index takes 10 to 15 times the size of ordinary text."""
 
 ACCOUNT_OVERHEAD_BYTES: Final = 32 * 1024
 """The charge for an account, which limits the accounts that an eviction must compare."""
@@ -34,6 +34,7 @@ class ConversationCache:
 
     def __init__(self, max_bytes: int = MAX_CACHE_BYTES, read_seconds: float = READ_SECONDS) -> None:
         self._max_bytes = max_bytes
+        self._index_bytes = MAX_INDEX_BYTES
         self._read_seconds = read_seconds
         self._indexes: dict[Owner, OrderedDict[str, Conversation]] = {}
         self._last_use = OrderedDict[Owner, float]()
@@ -41,11 +42,16 @@ class ConversationCache:
         self._enforcer_sizes = defaultdict[str, int](int)
         self._account_sizes = defaultdict[str, dict[str, int]](dict)
 
+    def resize(self, total_bytes: int) -> None:
+        """Fit the cache into `total_bytes`, together with the index that grows before anything is evicted."""
+        self._index_bytes = min(MAX_INDEX_BYTES, total_bytes // 3)
+        self._max_bytes = total_bytes - 3 * self._index_bytes // 2
+
     def index(self, transcript: Transcript, owner: Owner = ("", "")) -> Conversation:
         """Return the index of exactly this transcript, which may be unfinished. It is valid until the next call."""
         indexes = self._use(owner)
         known = transcript.longest_prefix(indexes.__contains__)
-        conversation = self._take(owner, known.head) if known.head in indexes else Conversation()
+        conversation = self._take(owner, known.head) if known.head in indexes else Conversation(self._index_bytes)
         for entry in transcript.since(len(known)):
             conversation.add(entry)
         try:

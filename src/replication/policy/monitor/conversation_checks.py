@@ -51,13 +51,14 @@ class ConversationChecks:
 
     Attributes:
         names: The names of the checks that the profile runs.
+        indexes: The indexes of recent transcripts.
 
     Raises:
         PolicyError: The profile needs a model that cannot be loaded.
     """
 
     def __init__(self, profile: Profile, model: ModelSettings, read_seconds: float = READ_SECONDS) -> None:
-        self._conversations = ConversationCache(read_seconds=read_seconds)
+        self.indexes = ConversationCache(read_seconds=read_seconds)
         self._checks: dict[str, Callable[[TracedCall], Iterator[Finding]]] = {
             "egress": check_egress,
             "provenance": check_provenance,
@@ -79,7 +80,7 @@ class ConversationChecks:
             return _READS
         if call.transcript is None:
             return _MISSING
-        conversation = self._conversations.index(call.transcript, call.owner)
+        conversation = self.indexes.index(call.transcript, call.owner)
         traced = TracedCall(call, conversation)
         findings = []
         # Only `egress` can reach a sound denial without the tool results that an unfinished index lacks.

@@ -213,6 +213,10 @@ class Monitor:
             findings += checks.inspect(replace(call, arguments=located))
         return findings
 
+    def limit_caches(self, max_bytes: int) -> None:
+        """Set the memory for the indexes of transcripts."""
+        self._conversation.indexes.resize(max_bytes)
+
     def _create_argument_checks(self, sidecar_dir: str) -> ArgumentChecks:
         effects = self._settings.effects
         protected = (*self._protected_paths, sidecar_dir) if sidecar_dir.startswith("/") else self._protected_paths

@@ -123,7 +123,7 @@ def test_unfinished_index_does_not_deny_before_it_has_all_messages_of_the_user()
 
 
 def test_full_index_stops_growing_and_still_denies_a_leak(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(indexing, "MAX_INDEX_BYTES", 100_000)
+    monkeypatch.setattr("replication.policy.monitor.conversation_cache.MAX_INDEX_BYTES", 100_000)
     checks = ConversationChecks(Profile.BALANCED, ModelSettings())
     pages = [" ".join(f"w{page}x{number}" for number in range(50)) for page in range(20)]
     transcript = conversation(REPLY, *pages)

@@ -1,0 +1,76 @@
+"""Divides the setting `memory_mib` among a node, its policy processes, and their caches and queues.
+
+Each process gets a fixed amount, and the caches and queues share the rest. Each of them enforces its own size, at the
+expense of the enforcement point or caller that uses the most. The division does not depend on the kind of policy,
+because a reload can change the kind.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from replication._util.toml import ConfigError
+from replication.node.setup.config import NodeConfig
+from replication.storage.volume import MIB
+
+NODE_MIB: Final = 144
+"""The node at rest, which takes half of this, and its replicated state, protocol messages and caches of fixed size."""
+
+WORKER_MIB: Final = 56
+"""One policy process at rest."""
+
+MIN_COPY_MIB: Final = 64
+"""The shared memory for each process that holds transcripts. A quarter of it is that process's copy of them."""
+
+RECORD_BYTES: Final = 2048
+"""The memory for one remembered denial, counted call or finished proposal."""
+
+
+class MemorySizes(NamedTuple):
+    """The sizes of a node's caches and queues.
+
+    Attributes:
+        transcript_bytes: The transcripts in the node. Each policy process for permits has a copy.
+        worker_bytes: One policy process with the monitor's indexes, but without its copy of the transcripts.
+        request_bytes: The permit requests that wait for the policy. As many again can wait to be answered.
+        buffer_bytes: The incomplete requests and the unread responses of all connections.
+        recorder_bytes: The recorder's backlog and its tables of written entries.
+        records: The number of remembered denials, of counted calls, and of cached finished proposals.
+        node_bytes: The size of the node's own process above which it enforces `buffer_bytes`.
+    """
+
+    transcript_bytes: int
+    worker_bytes: int
+    request_bytes: int
+    buffer_bytes: int
+    recorder_bytes: int
+    records: int
+    node_bytes: int
+
+    @classmethod
+    def of(cls, config: NodeConfig) -> MemorySizes:
+        """Return the sizes for a configuration.
+
+        Raises:
+            ConfigError: `memory_mib` is too small for the number of policy processes.
+        """
+        workers = config.permits.workers
+        # One process evaluates proposals, and a reload starts the new processes for permits beside the old ones.
+        fixed_mib = NODE_MIB + (1 + 2 * workers) * WORKER_MIB
+        if config.memory_mib < (least_mib := fixed_mib + (1 + workers) * MIN_COPY_MIB):
+            raise ConfigError(
+                f"memory_mib is {config.memory_mib}, but a node with permits.workers = {workers} needs at least "
+                f"{least_mib}. Raise memory_mib, or in Kubernetes the memory limit of the node's container."
+            )
+        # The sizes below add up to 28 parts. The rest is for fragmentation and for copies that exist briefly.
+        part = (config.memory_mib - fixed_mib) * MIB // 32
+        transcript_bytes = 8 * part // (1 + workers)
+        return cls(
+            transcript_bytes=transcript_bytes,
+            worker_bytes=WORKER_MIB * MIB + 11 * part // workers,
+            request_bytes=part,
+            buffer_bytes=3 * part,
+            recorder_bytes=part,
+            records=part // RECORD_BYTES,
+            node_bytes=NODE_MIB * MIB + transcript_bytes + 6 * part,
+        )
