@@ -215,8 +215,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The disk of {{ $labels.instance }} will be full within five days, or has less than 2 GB free.
-          description: A node stops when its disk is full, and the audit log grows at the same rate on every node.
-          runbook: deploy/docs/operate/data-retention.md#limit-the-growth-of-the-audit-log
+          description: A node stops when its disk is full. Run acp doctor to see whether the volume fits the audit log.
+          runbook: deploy/docs/operate/data-retention.md#size-the-volume
       - alert: AcpPeerQueueBacklog
         expr: acp_voter_queue_messages > 500
         for: 1m

@@ -59,13 +59,16 @@ def peak_mib(cluster: Cluster) -> list[int]:
 def upload(cluster: Cluster, enforcer: str, mib: int) -> list[PermitVerdict]:
     """Request `mib` permits as a new enforcement point, each with its own transcript of one MiB, and disconnect."""
     outbox = SimpleQueue[bytes | None]()
-    verdicts = []
+    verdicts = list[PermitVerdict]()
     with cluster.channel(cluster.issue(Role.ENFORCER, enforcer, agents=("*",))) as channel:
-        call: Any = channel.stream_stream(REQUEST_PERMITS_PATH)(iter(outbox.get, None), timeout=3600)
+        method: Any = channel.stream_stream(REQUEST_PERMITS_PATH)
+        call = method(iter(outbox.get, None), timeout=3600)
         batches = filter(None, (RequestPermitsResponse.FromString(raw).verdicts for raw in call))
         try:
             for number in range(mib):
-                for message in _messages(cluster, enforcer, f"{enforcer}-agent-{number}"):
+                # Repeated text is faster to index, and the varied transcripts suffice to fill the indexes.
+                texts = _TEXTS[:1] * len(_TEXTS) if number % 20 else _TEXTS
+                for message in _messages(cluster, enforcer, f"{enforcer}-agent-{number}", texts):
                     outbox.put(message.SerializeToString())
                 verdicts.extend(decode(next(batches), SignedVerdicts).verdicts)
         finally:
@@ -73,8 +76,8 @@ def upload(cluster: Cluster, enforcer: str, mib: int) -> list[PermitVerdict]:
     return verdicts
 
 
-def _messages(cluster: Cluster, enforcer: str, agent: str) -> Iterator[RequestPermitsRequest]:
-    entries = [TranscriptEntry(EntryKind.RESULT, text, "read", agent) for text in _TEXTS]
+def _messages(cluster: Cluster, enforcer: str, agent: str, texts: list[str]) -> Iterator[RequestPermitsRequest]:
+    entries = [TranscriptEntry(EntryKind.RESULT, text, "read", agent) for text in texts]
     head = Transcript().extend(entries).head
     request = request_for(
         cluster.genesis.cluster, time.time_ns() // 10**6, enforcer=enforcer, agent=agent, transcript=head

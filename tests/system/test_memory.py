@@ -18,7 +18,7 @@ LEAST_MIB = 440
 POLICY = PolicySettings(PolicyKind.PYTHON, entry="tests.support.scripted_policy:require_transcript")
 
 
-@pytest.mark.parametrize("at_once", [1, 50])
+@pytest.mark.parametrize("at_once", [pytest.param(1, marks=pytest.mark.slow), 50])
 def test_node_with_uploads_of_many_enforcement_points_stays_within_its_memory(tmp_path: Path, at_once: int) -> None:
     with single_node(tmp_path / "c", LEAST_MIB, POLICY) as cluster:
         upload_from_many(cluster, 50, 5, at_once)

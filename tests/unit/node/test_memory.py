@@ -8,16 +8,22 @@ from contextlib import suppress
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.ledger_builder import LedgerBuilder
 from tests.support.permits import request_for
 
 from agent_consensus.formats.transcripts import EMPTY_HEAD, EntryKind, Transcript, TranscriptEntry
 from replication.node.core.call_counts import CallCounts, Cause, CountedCall
 from replication.node.core.denials import DenialMemory
+from replication.node.core.quarantine import QuarantinePolicy
 from replication.node.rpc.transcript_intake import TranscriptIntake
 from replication.node.setup.config import NodeConfig, PermitSettings
 from replication.node.setup.memory import NODE_MIB, RECORD_BYTES, WORKER_MIB, MemorySizes
 from replication.node.verdicts.permit_quotas import RequestPool
+from replication.policy.quarantine_settings import QuarantineSettings
 from replication.schema.transcript_cache import IDLE_SECONDS, TranscriptPool, TranscriptQuotaError
+from replication.schema.voting_rules import ClusterRules
+from replication.storage.database import Write
+from replication.storage.volume import headroom_bytes
 from replication.v1.api_pb2 import TranscriptPart
 
 MIB = 2**20
@@ -103,3 +109,14 @@ def test_denials_and_counted_calls_of_many_enforcers_are_bounded_and_keep_the_sm
     assert max(len(counts), sum(used for *_, used in denials.usage(1))) <= 400
     assert [denials.cached_reason(request, 1) for request in requests[:3]] == ["denied"] * 3
     assert len(counts.of_root("quiet", 1)) == 3
+
+
+@pytest.mark.usefixtures("fast_signatures")
+def test_counted_calls_with_longest_names_fit_the_headroom_of_a_small_audit_log() -> None:
+    ledger = LedgerBuilder(rules=ClusterRules(audit_log_mib=32)).store
+    policy = QuarantinePolicy("m1", QuarantineSettings())
+    for number in range(1500):
+        request = request_for("ab" * 32, 1, enforcer="e" * 64, agent=f"{number:0256}", tool="t" * 256)
+        policy.denied(ledger.state, request, ("secrets",), 1)
+    ledger.write(Write(hard_state=dict(policy.take_writes(1, is_writing=True))))
+    assert MIB < 4096 * ledger.query("PRAGMA page_count")[0][0] <= headroom_bytes(32) // 4

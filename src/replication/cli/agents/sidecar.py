@@ -15,7 +15,7 @@ import typer
 
 from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.addresses import is_address, is_loopback, split_address
-from replication._util.logs import configure_logging
+from replication._util.logs import configure_logging, rotate
 from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
 from replication._util.systemd import notify_unless_start_fails
@@ -105,7 +105,7 @@ def sidecar(
     follower = Follower(gate.genesis, gate_dir or Path(directory or ".") / "gate", follow or _nodes(directory), epoch)
 
     async def work() -> None:
-        steps = []
+        steps = [_limit_log(follower.directory / "node.log")]
         enforcer = _enforcer(directory, gate) if listeners and not gate_only else None
         if listeners:
             from replication.sidecar.service import serve  # imported here so that a mere follower stays small
@@ -129,6 +129,13 @@ def sidecar(
     _advise(listeners, directory, tokens)
     with suppress(KeyboardInterrupt):
         until_stopped(work())
+
+
+async def _limit_log(file: Path) -> None:
+    """Rotate the log file of a local cluster's sidecar, which is on the nodes' volume. Other sidecars have none."""
+    while file.exists():  # One system call.
+        rotate(file, max_bytes=8 * 2**20)
+        await asyncio.sleep(10)
 
 
 def _blocking_status(gate: Gate, agent: str) -> str | None:

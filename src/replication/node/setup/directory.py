@@ -11,7 +11,7 @@
 | issuer.json | The address of the issuer that renews the TLS certificate, if the node joined through one |
 | data/ | The lock file, and ledger.db with everything that the voter has signed (mode 0700) |
 | data/node.sock | The local socket of the running node, on which its operator votes (mode 0600) |
-| node.pid, node.log | The process ID and the log of the running node |
+| node.pid, node.log | The process ID and the log of the running node, whose older lines are in node.log.1 |
 | policy.cel.toml | The rules of a CEL policy, unless config.toml names another file |
 | monitor.toml | The settings of the built-in monitor, unless config.toml names another file |
 | policy-source.json | In a local cluster, the file from which the policy file was copied |
