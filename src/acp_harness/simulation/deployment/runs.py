@@ -100,8 +100,10 @@ def _fill_volumes(cluster: Cluster, agents: Agents) -> None:
         cluster.people.block(WORK_SECONDS / 2)
 
 
-def _step_clocks(direction: int, cluster: Cluster, agents: Agents, *, is_corrected: bool = True) -> None:
-    """Step all clocks together. Processes may restart while their clocks are wrong, and after the correction."""
+def _step_clocks(
+    direction: int, cluster: Cluster, agents: Agents, *, hosts: str = "", is_corrected: bool = True
+) -> None:
+    """Step the clocks of all processes whose names start with `hosts`. Processes may restart after each step."""
     step_ms = direction * cluster.rng.choice(CLOCK_STEPS_MS)
     for error_ms in (step_ms, 0 if is_corrected else step_ms):
         agents.work(WORK_SECONDS)
@@ -109,7 +111,7 @@ def _step_clocks(direction: int, cluster: Cluster, agents: Agents, *, is_correct
         cluster.engine.fired["clock step"] += 1
         cluster.engine.note(f"{cluster.engine.now_us} CLOCKS {error_ms:+} ms")
         for process in cluster.processes:
-            process.clock_error_ms = error_ms
+            process.clock_error_ms = error_ms if process.name.startswith(hosts) else 0
         for restart in (_kill_nodes, _kill_sidecar):
             if cluster.rng.random() < 0.3:
                 restart(cluster, agents)
@@ -163,6 +165,9 @@ PLANS: Final = {
     "full audit log": Plan(_fill_audit_log, may_need_remedy=True),
     "clocks ahead": Plan(partial(_step_clocks, 1), may_need_remedy=True),
     "clocks behind": Plan(partial(_step_clocks, -1)),
+    "clocks of the nodes ahead": Plan(partial(_step_clocks, 1, hosts="node"), may_need_remedy=True),
+    "clock of the coordinator ahead": Plan(partial(_step_clocks, 1, hosts="node-1")),
+    "clock of the sidecar ahead": Plan(partial(_step_clocks, 1, hosts="sidecar")),
     "sleep": Plan(partial(_step_clocks, 1, is_corrected=False)),
     **dict(_attack_plans()),
 }
