@@ -148,6 +148,14 @@ groups:
           summary: The status list of {{ $labels.instance }} is {{ $value | humanizeDuration }} old.
           description: No quorum has signed a newer status list. Gates deny all agents when the list reaches its maximum age.
           runbook: deploy/docs/operate/troubleshooting.md#unblock-a-voter
+      - alert: AcpBlockTimeAhead
+        expr: acp_node_status_list_age_seconds < -10
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: Block time is ahead of the clock of {{ $labels.instance }}.
+          description: Gates deny all agents while the status list is dated in the future. Correct the clocks, and run acp doctor.
+          runbook: deploy/docs/operate/troubleshooting.md#recover-from-wrong-clocks
       - alert: AcpUnconfirmedExecution
         expr: max by (cluster) (acp_executions_pending) > 0 and max by (cluster) (acp_executors) > 0
         for: 5m
@@ -273,13 +281,21 @@ groups:
           description: Run acp doctor to find the affected agent and enforcement point.
           runbook: deploy/docs/operate/troubleshooting.md#fix-refused-permit-requests
       - alert: AcpPermitQuotaNearlyFull
-        expr: acp_permit_quota_used_ratio{quota!="verdict_log"} >= 0.8
+        expr: acp_permit_quota_used_ratio{quota!~"verdict_log|audit_log_.*"} >= 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: The quota {{ $labels.quota }} on node {{ $labels.instance }} is nearly full.
           description: The quota is {{ $value | humanizePercentage }} full. Run acp doctor to find the agent and the enforcement point.
           runbook: deploy/docs/operate/troubleshooting.md#fix-refused-permit-requests
+      - alert: AcpAuditLogNearlyFull
+        expr: acp_permit_quota_used_ratio{quota=~"audit_log_.*"} >= 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The quota {{ $labels.quota }} on node {{ $labels.instance }} is nearly full.
+          description: A full quota refuses reviews and proposals. Run acp doctor to find its user, and acp audit archive to free space.
+          runbook: deploy/docs/operate/data-retention.md#limit-the-growth-of-the-audit-log
       - alert: AcpVerdictLogFull
         expr: acp_permit_quota_used_ratio{quota="verdict_log"} >= 0.8 or increase(acp_permit_problems_total{cause="verdicts_dropped"}[15m]) > 0
         for: 1m

@@ -228,6 +228,11 @@ CASES: Final[dict[str, tuple[Series, Series]]] = {
         per_node("acp_permit_quota_used_ratio", "0.9x60", quota="account_pending_calls"),
         per_node("acp_permit_quota_used_ratio", "0.5x60", quota="account_pending_calls"),
     ),
+    "AcpAuditLogNearlyFull": (
+        per_node("acp_permit_quota_used_ratio", "0.9x60", quota="audit_log_client"),
+        per_node("acp_permit_quota_used_ratio", "0.5x60", quota="audit_log_client"),
+    ),
+    "AcpBlockTimeAhead": (node_status_list_age_series("5x20 -86400x40"), node_status_list_age_series("-4x60")),
     "AcpVerdictLogFull": (
         per_node("acp_permit_problems_total", "0x20 100x40", cause="verdicts_dropped"),
         per_node("acp_permit_quota_used_ratio", "0.5x60", quota="verdict_log"),

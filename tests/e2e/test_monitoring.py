@@ -121,7 +121,7 @@ def test_metrics_and_doctor_report_uncommitted_vote(make_cluster: MakeCluster) -
     assert metric(port, "acp_node_status_list_age_seconds") > metric(port, "acp_node_status_list_max_age_seconds") == 8
     reported = findings()
     assert "votes are not reaching the audit log" in reported
-    assert "node's status list is" in reported
+    assert "blocking all agents: the status list is" in reported
 
     cluster.start_node("node-3")
     until(lambda: metric(port, "acp_unrecorded_votes") == metric(port, "acp_unrecorded_vote_age_seconds") == 0)

@@ -535,6 +535,18 @@ class PermitHealth(Struct, frozen=True):
     """How far the node's protocol clock is ahead of its host's clock, after the host's clock was set back."""
     is_recording: bool = False
     """Whether the node's configuration sets `permits.record`."""
+    roots_left_ms: Number | None = None
+    """How long the voter's reserve for verdict roots still lasts, or None while the voter's share pays for them."""
+
+
+class Refusal(Struct, frozen=True):
+    """The ledger's refusal of a test proposal. Without a `client` or an `agent`, it applies to everyone."""
+
+    operation: Text
+    reason: Text
+    message: Text
+    client: Text = ""
+    agent: Text = ""
 
 
 class PermitProbe(Struct, frozen=True):
@@ -542,6 +554,7 @@ class PermitProbe(Struct, frozen=True):
 
     verdicts: bytes
     health: PermitHealth
+    refusals: Annotated[tuple[Refusal, ...], Meta(max_length=DEFAULT_PAGE_SIZE)] = ()
 
 
 class ApprovalStatus(Struct, frozen=True):
@@ -715,7 +728,7 @@ class ClusterStatus(Struct, frozen=True):
     missing_evidence: Backlog = Backlog()
     """The open proposals that this node's policy cannot evaluate, because the node lacks their evidence."""
     status_list_age_ms: int = 0
-    """The age of the newest status list that this node can prove, but at most the node's uptime."""
+    """The age of the newest status list that this node can prove, at most its uptime. Negative if it is ahead."""
     max_status_list_age_ms: int = 0
     """The status list age above which gates block all agents, from the voting rules."""
     shadow_mode: bool = False

@@ -56,6 +56,9 @@ _WEIGHTS: Final = {Part.SHARE: 18, Part.HOLDS: 2, Part.ROOTS: 9, Part.OPERATOR: 
 
 VOTER_PARTS: Final = (Part.SHARE, Part.HOLDS, Part.ROOTS, Part.OPERATOR)
 
+AUTOMATIC: Final = "(automatic)"
+"""The group that pays for automatic holds."""
+
 _NO_VOTER: Final = "*"
 
 # ------------------------------------------------------------------------------------------------------------ payers
@@ -86,7 +89,7 @@ def payer(proposal: Proposal) -> Payer:
         return path(voter, Part.OPERATOR, "" if proposal.action == GOVERNANCE else "(holds)")
     if client:
         return path(voter, Part.HOLDS, "(clients)", client)
-    return path(voter, Part.HOLDS, "(automatic)", account_of(proposal.target, 1))
+    return path(voter, Part.HOLDS, AUTOMATIC, account_of(proposal.target, 1))
 
 
 def lock_key(proposal: Proposal) -> tuple[str, str, str]:

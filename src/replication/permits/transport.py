@@ -23,6 +23,7 @@ from replication.permits.collector import PendingCalls, VerdictCollector
 from replication.permits.uploads import Uploads
 from replication.schema.epochs import Voter
 from replication.schema.permits import MAX_BATCH_BYTES, PermitRequest
+from replication.schema.voting_rules import ClusterRules
 from replication.v1.api_pb2 import RequestPermitsRequest, RequestPermitsResponse
 
 REOPEN_SECONDS: Final = 0.25
@@ -179,6 +180,11 @@ class _VoterStream:
             self._flush()
 
 
+def verdict_seconds(rules: ClusterRules) -> float:
+    """Return how long an enforcer waits for verdicts, which leaves a third of a permit's lifetime for using it."""
+    return rules.permit_ttl_ms / 1500
+
+
 def _resolve(future: asyncio.Future[None]) -> None:
     if not future.done():
         future.set_result(None)
@@ -265,8 +271,7 @@ class PermitTransport:
         deadlines = {}
         for collector in self._calls.collectors():
             digest = collector.request.digest
-            # Leave a third of the permit's lifetime for using it.
-            deadline = self._deadlines.get(digest, now + collector.voters.rules.permit_ttl_ms / 1500 - SWEEP_SECONDS)
+            deadline = self._deadlines.get(digest, now + verdict_seconds(collector.voters.rules) - SWEEP_SECONDS)
             if now >= deadline:
                 self._calls.fail(collector.voters.ids, "no verdict arrived in time", [digest])
             else:

@@ -2130,7 +2130,9 @@ class ClusterStatus(_message.Message):
     0, and the client fills in the value.
     """
     status_list_age_ms: _builtins.int
-    """The age of the newest status list that this node can prove, capped at the node's uptime."""
+    """The age of the newest status list that this node can prove, capped at the node's uptime. It is negative if the
+    status list is dated ahead of the host's clock.
+    """
     max_status_list_age_ms: _builtins.int
     """The status list age above which gates block all agents, from the voting rules."""
     shadow_mode: _builtins.bool
@@ -2966,25 +2968,69 @@ class PermitProbe(_message.Message):
 
     VERDICTS_FIELD_NUMBER: _builtins.int
     HEALTH_FIELD_NUMBER: _builtins.int
+    REFUSALS_FIELD_NUMBER: _builtins.int
     verdicts: _builtins.bytes
     """The `signedverdicts` record in canonical JSON."""
     @_builtins.property
     def health(self) -> Global___PermitHealth:
         """The node's permit quotas and recent problems."""
 
+    @_builtins.property
+    def refusals(self) -> _containers.RepeatedCompositeFieldContainer[Global___Refusal]:
+        """What this voter could not propose now, according to the ledger's admission checks."""
+
     def __init__(
         self,
         *,
         verdicts: _builtins.bytes = ...,
         health: Global___PermitHealth | None = ...,
+        refusals: _abc.Iterable[Global___Refusal] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["health", b"health"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["health", b"health", "verdicts", b"verdicts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["health", b"health", "refusals", b"refusals", "verdicts", b"verdicts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PermitProbe: _TypeAlias = PermitProbe  # noqa: Y015
+
+@_typing.final
+class Refusal(_message.Message):
+    """The ledger's refusal of a test proposal, which was neither signed nor committed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OPERATION_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    CLIENT_FIELD_NUMBER: _builtins.int
+    AGENT_FIELD_NUMBER: _builtins.int
+    operation: _builtins.str
+    """What was tried: `reviews`, `proposals`, `automatic holds`, `holds` or `governance changes`."""
+    reason: _builtins.str
+    """The error code that a real proposal would get."""
+    message: _builtins.str
+    """The error message that a real proposal would get."""
+    client: _builtins.str
+    """The client or enforcement point that is refused. Empty if every client is refused."""
+    agent: _builtins.str
+    """The agent for which the operation is refused. Empty if it is refused for every agent."""
+    def __init__(
+        self,
+        *,
+        operation: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        message: _builtins.str = ...,
+        client: _builtins.str = ...,
+        agent: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "client", b"client", "message", b"message", "operation", b"operation", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Refusal: _TypeAlias = Refusal  # noqa: Y015
 
 @_typing.final
 class PermitHealth(_message.Message):
@@ -2997,12 +3043,15 @@ class PermitHealth(_message.Message):
     UNCOMMITTED_MS_FIELD_NUMBER: _builtins.int
     CLOCK_LEAD_MS_FIELD_NUMBER: _builtins.int
     IS_RECORDING_FIELD_NUMBER: _builtins.int
+    ROOTS_LEFT_MS_FIELD_NUMBER: _builtins.int
     uncommitted_ms: _builtins.int
     """The age of the oldest verdict whose Merkle root is not in the audit log, or 0."""
     clock_lead_ms: _builtins.int
     """How far the node's protocol clock is ahead of its host's clock, after the host's clock was set back."""
     is_recording: _builtins.bool
     """Whether the node's configuration sets `permits.record`."""
+    roots_left_ms: _builtins.int
+    """How long the voter's reserve for verdict roots still lasts. Not set while the voter's share pays for them."""
     @_builtins.property
     def quotas(self) -> _containers.RepeatedCompositeFieldContainer[Global___QuotaUsage]:
         """The fullest instance of each quota."""
@@ -3019,12 +3068,15 @@ class PermitHealth(_message.Message):
         uncommitted_ms: _builtins.int = ...,
         clock_lead_ms: _builtins.int = ...,
         is_recording: _builtins.bool = ...,
+        roots_left_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_roots_left_ms", b"_roots_left_ms", "roots_left_ms", b"roots_left_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_lead_ms", b"clock_lead_ms", "is_recording", b"is_recording", "problems", b"problems", "quotas", b"quotas", "uncommitted_ms", b"uncommitted_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_roots_left_ms", b"_roots_left_ms", "clock_lead_ms", b"clock_lead_ms", "is_recording", b"is_recording", "problems", b"problems", "quotas", b"quotas", "roots_left_ms", b"roots_left_ms", "uncommitted_ms", b"uncommitted_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__roots_left_ms: _TypeAlias = _typing.Literal["roots_left_ms"]  # noqa: Y015
+    _WhichOneofArgType__roots_left_ms: _TypeAlias = _typing.Literal["_roots_left_ms", b"_roots_left_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__roots_left_ms) -> _WhichOneofReturnType__roots_left_ms | None: ...
 
 Global___PermitHealth: _TypeAlias = PermitHealth  # noqa: Y015
 

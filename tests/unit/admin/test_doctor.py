@@ -14,12 +14,14 @@ from replication.admin.doctor.checks import (
     diagnose,
     prefixes_to_compare,
 )
+from replication.admin.doctor.doctor_outcomes import diagnose_refusals, diagnose_reported_ages
 from replication.api.messages import (
     Backlog,
     ClusterStatus,
     Counters,
     ExecutorInfo,
     Membership,
+    Refusal,
     Summary,
     VoterInfo,
     VoterState,
@@ -294,10 +296,39 @@ def test_doctor_warns_when_node_withholds_an_audit_entry() -> None:
 
 
 @pytest.mark.parametrize(("excess_ms", "expected"), [(0, []), (1, [("critical", "node-3")])])
-@pytest.mark.parametrize("symptom", ["unrecorded_votes", "missing_evidence", "status_list_age_ms"])
+@pytest.mark.parametrize("symptom", ["unrecorded_votes", "missing_evidence"])
 def test_doctor_reports_critical_finding_when_connected_node_makes_no_progress(
     symptom: str, excess_ms: int, expected: list[Any]
 ) -> None:
-    value = 60_000 + excess_ms if symptom == "status_list_age_ms" else Backlog(2, STALLED_VOTE_MS + excess_ms)
-    findings = diagnose(observations(statuses_with("node-3", max_status_list_age_ms=60_000, **{symptom: value})))
+    value = Backlog(2, STALLED_VOTE_MS + excess_ms)
+    findings = diagnose(observations(statuses_with("node-3", **{symptom: value})))
     assert [(finding.severity, finding.subject) for finding in findings] == expected
+
+
+@pytest.mark.parametrize(
+    ("age_ms", "names_repair"), [(60_000, []), (60_001, [False]), (-10_000, []), (-10_001, [True])]
+)
+def test_doctor_without_genesis_file_checks_the_reported_age(age_ms: int, names_repair: list[bool]) -> None:
+    findings = diagnose_reported_ages(statuses_with("node-3", max_status_list_age_ms=60_000, status_list_age_ms=age_ms))
+    assert ["acp admin repair-clock" in finding.advice for finding in findings] == names_repair
+
+
+@pytest.mark.parametrize(
+    ("operation", "party", "refusing", "severity"),
+    [
+        ("reviews", {}, 1, "warning"),
+        ("reviews", {}, 3, "critical"),
+        ("reviews", {"client": "gateway"}, 3, "critical"),
+        ("reviews", {"client": "gateway", "agent": "support"}, 4, "warning"),
+        ("proposals", {"client": "alice"}, 4, "warning"),
+        ("automatic holds", {"agent": "support"}, 3, "critical"),
+    ],
+)
+def test_doctor_reports_a_refusal_even_if_another_node_denies_it(
+    operation: str, party: dict[str, str], refusing: int, severity: str
+) -> None:
+    refusal = Refusal(operation, "AUDIT_LOG_QUOTA_EXCEEDED", "no room", **party)
+    [finding] = diagnose_refusals({f"node-{number}": [refusal] * (number < refusing) for number in range(4)}, 3)
+    assert finding.severity == severity
+    assert all(name in finding.message for name in party.values())
+    assert "acp audit archive" in finding.advice

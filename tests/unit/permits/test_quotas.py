@@ -148,6 +148,8 @@ def test_check_probe_accepts_only_the_voters_signature_on_this_probe() -> None:
         (ProbeResult("", PermitHealth((QuotaUsage("verdict_log", 79, 100),), uncommitted_ms=61_000)), []),
         (ProbeResult("", PermitHealth((QuotaUsage("account_pending_calls", 8, 10),))), ["warning"]),
         (ProbeResult("", PermitHealth(problems=(PermitProblem("verdicts_dropped", 1),))), ["warning"]),
+        (ProbeResult("", PermitHealth((QuotaUsage("audit_log_client", 8, 10),))), ["warning"]),
+        (ProbeResult("", PermitHealth(roots_left_ms=0)), ["warning"]),
         (ProbeResult("", PermitHealth(uncommitted_ms=300_000)), ["warning"]),
         (ProbeResult("", PermitHealth(clock_lead_ms=60_000)), ["warning"]),
         (ProbeResult("", answer=describe_evaluation(failed_evaluation("", "raised KeyError"))), ["warning"]),

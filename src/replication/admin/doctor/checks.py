@@ -22,6 +22,7 @@ from replication.client.config import ClientConfig, followed_files
 from replication.client.status import ClusterOverview, merge
 from replication.consensus.approval import APPROVER
 from replication.crypto.pki import expiry, lifetime
+from replication.schema.epochs import Epoch
 from replication.schema.status_list import count_trust_domains
 from replication.schema.voting_rules import ClusterRules
 
@@ -118,6 +119,7 @@ class Observations:
             hash is empty if the node did not return it.
         approvers: The enrolled approvers.
         rules: The current voting rules.
+        epoch: The current epoch, if the client could verify it.
     """
 
     statuses: Mapping[str, ClusterStatus]
@@ -131,6 +133,7 @@ class Observations:
     hashes: Mapping[int, Mapping[str, str]] = field(default_factory=dict)
     approvers: Sequence[ApproverInfo] | None = None
     rules: ClusterRules | None = None
+    epoch: Epoch | None = None
 
 
 def prefixes_to_compare(statuses: Mapping[str, ClusterStatus]) -> dict[str, list[int]]:
@@ -206,7 +209,7 @@ def _check_reachability(observed: Observations) -> Iterator[Finding]:
 
 
 def _check_progress(observed: Observations) -> Iterator[Finding]:
-    """Report nodes that have stalled votes, missing evidence or a stale status list.
+    """Report nodes that have stalled votes or missing evidence.
 
     A faulty coordinator can cause these problems even while all nodes are connected and blocks are being committed.
     """
@@ -223,11 +226,6 @@ def _check_progress(observed: Observations) -> Iterator[Finding]:
         if evidence.oldest_ms > STALLED_VOTE_MS:
             waiting = f"{pluralize(evidence.count, 'proposal')} waiting for up to {evidence.oldest_ms // 1000} s"
             yield _critical(node, f"the node cannot vote because evidence is missing: {waiting}", advice)
-        if status.status_list_age_ms > status.max_status_list_age_ms:
-            ages = f"{status.status_list_age_ms // 1000} s old (limit: {status.max_status_list_age_ms / 1000:g} s)"
-            yield _critical(
-                node, f"the node's status list is {ages}, so gates that depend on it deny all agents", advice
-            )
 
 
 def _check_vote_concentration(observed: Observations, cluster: ClusterStatus) -> Iterator[Finding]:

@@ -29,6 +29,13 @@ from replication.admin.doctor.checks import (
     is_in_shadow_mode,
     prefixes_to_compare,
 )
+from replication.admin.doctor.doctor_outcomes import (
+    NODE_ADVICE,
+    PUBLISHER_ADVICE,
+    diagnose_refusals,
+    diagnose_reported_ages,
+    unusable_status_list,
+)
 from replication.admin.doctor.doctor_permits import (
     ProbeResult,
     check_probe,
@@ -49,12 +56,14 @@ from replication.cli.common.options import ConnectionOptions
 from replication.cli.common.output import CommandResult, note, table
 from replication.cli.local.doctor_enforcer import check_enforcer, is_enforcer
 from replication.cli.local.doctor_policy_files import check_stopped_policies
-from replication.client import Client, ClientConfig, Endpoint
+from replication.client import AsyncClient, Client, ClientConfig, Endpoint
 from replication.client.status import merge
 from replication.errors import RemoteError, ReplicationError, ResponseError, UsageError, VerificationError
 from replication.gate.cache import StatusListCache
-from replication.gate.sources import DirectorySource, StatusListSource, WebSource
+from replication.gate.sources import DirectorySource, NodeSource, StatusListSource, WebSource
 from replication.gate.sync import Progress, StatusListSync
+from replication.permits.transport import verdict_seconds
+from replication.schema.epochs import Voter
 from replication.schema.genesis import Genesis
 from replication.schema.permits import probe_request
 from replication.schema.records import AuditEventType
@@ -86,10 +95,12 @@ def doctor(
 ) -> CommandResult:
     """Diagnose cluster problems and suggest fixes.
 
-    The command checks node connectivity, the quorum, audit log consistency, clocks, TLS certificates, published status
-    lists, permit quotas, and the key permissions and free disk space in --dir. It also requests a probe permit, which
-    authorizes nothing, from each voter. If --dir belongs to an enforcement point, the command checks its calls.db and
-    that the nodes accept its TLS certificate. It exits with code 4 if it finds a problem.
+    The command tests whether permits, reviews, holds and governance changes are possible, and changes nothing. Each
+    voter answers a probe permit and tries test proposals, and each status list must pass the check of a gate.
+
+    It checks node connectivity, the quorum, audit log consistency, clocks, TLS certificates, quotas, and the key
+    permissions and free disk space in --dir. If --dir belongs to an enforcement point, the command checks only the
+    status lists, its calls.db and its TLS certificate. It exits with code 4 if it finds a problem.
 
     The command also lists the checks that each voter's monitor runs. It warns if fewer voters than a commit quorum run
     a check or enable automatic quarantine, if the voters' settings differ, or if a policy in --dir cannot be loaded.
@@ -112,8 +123,12 @@ def doctor(
         findings = [*diagnose(observations), *_check_permits(config, observations, options.timeout)]
         findings += _check_policies(options.directory or options.node_dir, observations.statuses)
         online = _online_endpoints(config, observations)
+        if config.genesis is None:
+            note("Without the genesis file, the status lists are not verified. Specify --dir or --node-dir.")
+            findings += diagnose_reported_ages(observations.statuses)
     findings += [
         *check_enforcer(options.directory, online, options.timeout),
+        *asyncio.run(_check_node_lists(config, online, options.timeout)),
         *asyncio.run(_check_status_lists(config.genesis, sources)),
         *_check_local_files(options.directory or options.node_dir),
     ]
@@ -153,16 +168,21 @@ def _check_permits(config: ClientConfig, observed: Observations, seconds: float)
     if not observed.statuses:
         return []
     cluster = merge(observed.statuses).status
-    voters = () if observed.membership is None else observed.membership.voters
+    quorum = cluster.commit_quorum
+    voters: Sequence[Voter | VoterInfo] = () if observed.membership is None else observed.membership.voters
+    if (epoch := observed.epoch) is not None:  # Use what an enforcement point uses, and not what one node claims.
+        quorum = epoch.quorum
+        voters = epoch.voters
+        seconds = min(seconds, verdict_seconds(epoch.rules))
 
-    def probe(voter: VoterInfo) -> ProbeResult:
+    def probe(voter: Voter | VoterInfo) -> ProbeResult:
         now_ms = time.time_ns() // 1_000_000
         request = probe_request(observed.cluster_id or cluster.cluster_id, secrets.token_hex(16), now_ms)
         try:
             response = client.call(ProbePermitRequest(request.call_id, now_ms), node=voter.id)
         except ReplicationError as error:
             return ProbeResult(str(error))
-        return check_probe(request, response, voter.public_key)
+        return replace(check_probe(request, response, voter.public_key), refusals=response.refusals)
 
     online = [voter for voter in voters if voter.id in observed.statuses]
     config = replace(config, endpoints=_online_endpoints(config, observed))  # With --node-dir, it has only one node.
@@ -170,7 +190,11 @@ def _check_permits(config: ClientConfig, observed: Observations, seconds: float)
         probes = {voter.id: result for voter, result in zip(online, threads.map(probe, online), strict=True)}
     for line in describe_answers(probes):
         note(line)
-    return [*diagnose_permits(probes, cluster.commit_quorum), *diagnose_recording(probes, is_in_shadow_mode(observed))]
+    return [
+        *diagnose_permits(probes, quorum),
+        *diagnose_refusals({node: probe.refusals for node, probe in probes.items()}, quorum),
+        *diagnose_recording(probes, is_in_shadow_mode(observed)),
+    ]
 
 
 async def _check_status_lists(genesis: Genesis | None, sources: Sequence[StatusListSource]) -> list[Finding]:
@@ -178,30 +202,52 @@ async def _check_status_lists(genesis: Genesis | None, sources: Sequence[StatusL
 
 
 async def _check_status_list(genesis: Genesis | None, source: StatusListSource) -> Finding | None:
-    """Check that a source serves a valid and fresh status list, and return a finding if it does not.
-
-    The check downloads the complete status list, as a new agent host would.
-    """
+    """Check that a publisher serves a valid and fresh status list, and return a finding if it does not."""
     if genesis is None:
         raise UsageError("Verifying a published status list requires the genesis file. Specify --dir or --node-dir.")
-    sync = StatusListSync(genesis)
-    advice = "Check the publisher (acp service publish or acp up), the web server and any caches."
     try:
-        report = await sync.pull(Progress(source))
-        sync.clock.require_fresh(report)
+        age, limit = await _pass_gate(genesis, source)
     except ReplicationError as error:
-        return Finding(
-            Severity.CRITICAL, source.name, f"gates that use only this source are blocking all agents: {error}", advice
-        )
-    finally:
-        await source.reset()
-    age = sync.clock.age_seconds(report)
-    limit = report.epoch.rules.max_status_list_age_ms / 1000
+        return unusable_status_list(source.name, error, PUBLISHER_ADVICE)
     message = f"the status list is {age:.0f} s old; gates block all agents when it is older than {limit:g} s"
     if age > limit / 2:
-        return Finding(Severity.WARNING, source.name, message, advice)
+        return Finding(Severity.WARNING, source.name, message, PUBLISHER_ADVICE)
     note(f"{source.name}: {message}.")
     return None
+
+
+async def _check_node_lists(config: ClientConfig, nodes: tuple[Endpoint, ...], seconds: float) -> list[Finding]:
+    """Report each node from which a gate gets no usable status list within `seconds`."""
+    if (genesis := config.genesis) is None or not nodes:
+        return []
+
+    async def check(node: str) -> Finding | None:
+        try:
+            await asyncio.wait_for(_pass_gate(genesis, NodeSource(client, node)), seconds)
+        except TimeoutError:
+            return Finding(Severity.WARNING, node, f"the node sent no status list within {seconds:g} s", NODE_ADVICE)
+        except ReplicationError as error:
+            is_reported = isinstance(error, RemoteError) and is_enforcer(config)  # See `check_enforcer`.
+            return None if is_reported else unusable_status_list(node, error, NODE_ADVICE)
+        return None
+
+    async with AsyncClient(replace(config, endpoints=nodes), rounds=1) as client:
+        return list(filter(None, await asyncio.gather(*(check(node.voter_id) for node in nodes))))
+
+
+async def _pass_gate(genesis: Genesis, source: StatusListSource) -> tuple[float, float]:
+    """Download a complete status list as a new agent host would, and return its age and maximum age in seconds.
+
+    Raises:
+        ReplicationError: The source failed, or a gate would reject the status list.
+    """
+    sync = StatusListSync(genesis)
+    try:
+        report = await sync.pull(Progress(source))
+    finally:
+        await source.reset()
+    sync.clock.require_fresh(report)
+    return sync.clock.age_seconds(report), report.epoch.rules.max_status_list_age_ms / 1000
 
 
 def collect_observations(config: ClientConfig, seconds: float) -> Observations:
@@ -210,7 +256,7 @@ def collect_observations(config: ClientConfig, seconds: float) -> Observations:
     `seconds` is the timeout of each request.
     """
     requested_ms = time.time_ns() // 1_000_000
-    membership = summary = approvers = rules = None
+    membership = summary = approvers = epoch = None
     changes_ms: list[int] = []
     with Client(config, rounds=1, timeout_seconds=seconds) as client:
         statuses = client.survey(timeout_seconds=seconds, up_to_date=True)
@@ -222,7 +268,7 @@ def collect_observations(config: ClientConfig, seconds: float) -> Observations:
                 page = client.audit_entries(start, MAX_PAGE_SIZE, event_type=AuditEventType.COORDINATOR)
                 changes_ms = [entry.time_ms for entry in page.items]
                 approvers = client.approvers()
-                rules = None if config.genesis is None else client.epoch().rules
+                epoch = None if config.genesis is None else client.epoch()
             except (RemoteError, VerificationError) as error:
                 note(f"Cannot read the audit log: {error}")
         hashes = _fetch_hashes(client, statuses, seconds)
@@ -244,7 +290,8 @@ def collect_observations(config: ClientConfig, seconds: float) -> Observations:
         view_changes_ms=changes_ms,
         hashes=hashes,
         approvers=approvers,
-        rules=rules,
+        rules=None if epoch is None else epoch.rules,
+        epoch=epoch,
     )
 
 

@@ -285,9 +285,10 @@ class Core:
     def status_list_age_ms(self, now_ms: int) -> int:
         """Return the time since a quorum last confirmed this node's status list, in milliseconds.
 
-        The result is at most the node's uptime.
+        The result is at most the node's uptime, and is negative if the status list is dated after `now_ms`.
         """
-        return max(0, now_ms - max(status_list_time_ms(self.application.state, self.replica.fresh), self._started_ms))
+        age_ms = now_ms - status_list_time_ms(self.application.state, self.replica.fresh)
+        return min(age_ms, abs(now_ms - self._started_ms))  # The clock may have been set back since the start.
 
     @property
     def missing_evidence(self) -> list[OpenProposal]:

@@ -413,6 +413,8 @@ _SNAPSHOT_METRICS: Final = (
         "acp_permit_quota_used_ratio",
         "The used fraction of the fullest instance of each permit quota: account_queue, enforcer_queue, "
         "account_denials, account_pending_calls, enforcer_pending_calls, cluster_pending_calls or verdict_log. "
+        "The audit log has audit_log_share, audit_log_client, audit_log_common, and the reserves audit_log_holds, "
+        "audit_log_roots and audit_log_operator. "
         "`acp doctor` names the agent and the enforcement point.",
         lambda node: {usage.quota: usage.used / usage.limit for usage in node.permits.quotas},
         label="quota",
@@ -446,7 +448,7 @@ _SNAPSHOT_METRICS: Final = (
     # Status list
     _gauge(
         "acp_node_status_list_age_seconds",
-        "The age of this node's latest status list.",
+        "The age of this node's latest status list. It is negative if block time is ahead of the host's clock.",
         lambda node: node.status.status_list_age_ms / 1000,
     ),
     _gauge(

@@ -27,6 +27,7 @@ from replication.api.messages import QuotaUsage
 from replication.ledger.state import State
 from replication.node.core import NotSigningError
 from replication.node.core.denials import MAX_ACCOUNT_DENIALS
+from replication.node.core.dry_run import audit_log_usage, refusals
 from replication.node.core.permit_evaluator import (
     Judgment,
     PermitEvaluator,
@@ -708,7 +709,7 @@ class PermitService:
     async def probe_permit(
         self, rpc_request: api_messages.ProbePermitRequest, caller: Caller
     ) -> api_messages.PermitProbe:
-        """Pass a probe through the path of a permit request, and return its verdict with the node's permit health."""
+        """Pass a probe through the path of a permit request, and test proposals through the ledger's checks."""
         request = probe_request(self._cluster, rpc_request.nonce, rpc_request.requested_ms)
 
         async def one_message() -> AsyncIterator[bytes]:
@@ -719,11 +720,13 @@ class PermitService:
         async with CALLER.get().computing:
             stream = self._new_stream(PROBES, (PROBE_NAME,), caller.identity.name)
             verdicts = [batch async for batch in self._serve(stream, one_message())]
-        return api_messages.PermitProbe(b"".join(verdicts), self.health())
+        refused = await self._driver.read(lambda store: refusals(store.state, self._core.voter, self._driver.clock()))
+        return api_messages.PermitProbe(b"".join(verdicts), self.health(), refused)
 
     def health(self) -> api_messages.PermitHealth:
         """Return the fullest instance of each quota, and the recent problems."""
         usage = [*self._queue_usage(), *self._denial_usage(), *self._pending_usage(), self.log.usage()]
+        usage += audit_log_usage(self._core.application.state, self._core.voter)
         fullest = {item.quota: item for item in sorted(usage, key=lambda item: item.used / item.limit)}
         return api_messages.PermitHealth(
             quotas=tuple(fullest[quota] for quota in sorted(fullest)),
@@ -731,6 +734,7 @@ class PermitService:
             uncommitted_ms=self.log.uncommitted_ms(),
             clock_lead_ms=max(self._driver.clock() - host_time_ms(), 0),
             is_recording=self._recorder is not None,
+            roots_left_ms=self.log.roots_left_ms(),
         )
 
     def _queue_usage(self) -> list[QuotaUsage]:

@@ -327,7 +327,7 @@ def status(
         renewal_error=tls.renewal_error,
         unrecorded_votes=_backlog(core.local_voter.unrecorded_since_ms(), driver.clock()),
         missing_evidence=_backlog([item.proposed_ms for item in core.missing_evidence], driver.clock()),
-        status_list_age_ms=core.status_list_age_ms(driver.clock()),
+        status_list_age_ms=core.status_list_age_ms(now_ms),
         max_status_list_age_ms=epoch.rules.max_status_list_age_ms,
         policy=policy_info,
         volume_shortfall_bytes=volume.shortfall,

@@ -20,7 +20,7 @@ from replication._util.ratelimit import RateLimiter
 from replication.api import messages
 from replication.api.messages import Decision, QuotaUsage
 from replication.errors import StorageError
-from replication.ledger.quotas import DAY_MS, root_interval_ms
+from replication.ledger.quotas import DAY_MS, root_interval_ms, roots_left
 from replication.ledger.results import Reason
 from replication.ledger.state import State
 from replication.node.core import NotSigningError
@@ -163,6 +163,14 @@ class VerdictKeeper:
         """Return the age of the oldest verdict whose Merkle root is not in the audit log, or 0."""
         since_ms = self._file.unrecorded_since_ms if self._is_open else None
         return 0 if since_ms is None else max(host_time_ms() - since_ms, 0)
+
+    def roots_left_ms(self) -> int | None:
+        """Return how long the voter's reserve lasts under constant use, or None while its share pays for the roots."""
+        state = self._driver.core.application.state
+        voter = self._driver.core.voter
+        if not root_interval_ms(state, voter):
+            return None
+        return roots_left(state, voter) * seal_interval_ms(state, voter, self._settings.commit_interval_seconds)
 
     async def maintain(self) -> None:
         """Commit the Merkle root of each segment to the audit log, and delete old verdicts, until canceled.

@@ -1,0 +1,87 @@
+"""The findings of `acp doctor` about outcomes: what the ledger would refuse, and whether gates accept a status list.
+
+This module does no I/O. Every node's refusal is a finding, so a faulty node cannot hide the refusals of the others.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
+
+from replication.admin.doctor.checks import Finding, Severity
+from replication.api.messages import ClusterStatus, Refusal
+from replication.errors import ReplicationError
+from replication.gate.cache import StatusListUnusableError
+from replication.ledger.results import Reason
+from replication.node.core.dry_run import Operation
+from replication.schema.voting_rules import ClusterRules
+
+ARCHIVE_ADVICE: Final = "Run acp audit archive on each voter's host, or raise the voting rule audit_log_mib."
+
+NODE_ADVICE: Final = (
+    "Restore the quorum if nodes are down. Otherwise check the clocks and the network between the nodes, and stop the "
+    "coordinator so that another node takes over."
+)
+PUBLISHER_ADVICE: Final = "Check the publisher (acp service publish or acp up), the web server and any caches."
+
+_REPAIR_ADVICE: Final = (
+    "Correct the clocks of this host and of the nodes. If the problem remains, run acp admin repair-clock."
+)
+
+_ADVICE_BY_REASON: Final[Mapping[str, str]] = {
+    Reason.AUDIT_LOG_QUOTA_EXCEEDED: ARCHIVE_ADVICE,
+    Reason.TOO_MANY_PROPOSALS: "Decide or close the open proposals that acp proposal inbox lists.",
+    Reason.TOO_MANY_RESTRICTIONS: "Reject or release the agent's older restrictions, or quarantine the agent.",
+}
+
+
+def diagnose_refusals(refusals: Mapping[str, Sequence[Refusal]], quorum: int) -> Iterator[Finding]:
+    """Report what the voters cannot propose.
+
+    A finding is critical if a commit quorum refuses, because the remaining voters may be faulty. It stays a warning if
+    a party has only spent its own quota.
+
+    Args:
+        refusals: The refusals that each voter reported.
+        quorum: The size of a commit quorum.
+    """
+    groups = defaultdict[tuple[str, str, str], dict[str, Refusal]](dict)
+    for node, reported in sorted(refusals.items()):
+        for refusal in reported:
+            groups[refusal.operation, refusal.client, refusal.agent][node] = refusal
+    for (operation, client, agent), by_node in groups.items():
+        refusing = by_node.keys() | groups.get((operation, "", ""), {})
+        is_own_quota = bool(agent if operation == Operation.REVIEWS else client)
+        party = f" for {agent}" * bool(agent) + f" from {client}" * bool(client)
+        causes = {refusal.reason: refusal.message.partition(". ")[0] for refusal in by_node.values()}
+        yield Finding(
+            Severity.CRITICAL if len(refusing) >= quorum and not is_own_quota else Severity.WARNING,
+            ", ".join(by_node),
+            f"{operation}{party} are refused: {'; '.join(causes.values())}",
+            " ".join(_ADVICE_BY_REASON.get(reason, f"Look up {reason} in the error reference.") for reason in causes),
+        )
+
+
+def unusable_status_list(source: str, error: ReplicationError, advice: str) -> Finding:
+    """Return the finding for a source whose status list a gate rejects with `error`."""
+    if isinstance(error, StatusListUnusableError) and error.cause == "ahead":
+        message = f"block time is ahead of the clock, so gates block all agents: {str(error).partition('. ')[0]}"
+        return Finding(Severity.CRITICAL, source, message, _REPAIR_ADVICE)
+    message = f"gates that use only this source are blocking all agents: {error}"
+    return Finding(Severity.CRITICAL, source, message, advice)
+
+
+def diagnose_reported_ages(statuses: Mapping[str, ClusterStatus]) -> Iterator[Finding]:
+    """Check the age that each node reports for its status list. Without the genesis file, no list can be verified."""
+    for node, status in statuses.items():
+        age_ms = status.status_list_age_ms
+        if age_ms < -2 * ClusterRules().max_clock_skew_ms:
+            error = StatusListUnusableError(
+                "ahead", f"the status list is {-age_ms // 1000} s ahead of the node's clock"
+            )
+        elif age_ms > status.max_status_list_age_ms:
+            error = StatusListUnusableError("stale", f"the status list is {age_ms // 1000} s old")
+        else:
+            continue
+        yield unusable_status_list(node, error, NODE_ADVICE)

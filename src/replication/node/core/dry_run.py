@@ -1,0 +1,166 @@
+"""Finds out what a voter could not propose now, by passing test proposals through the ledger's admission checks.
+
+Nothing is signed or committed. Each `Operation` is tried for a party that has used no quota yet, and for the parties
+and targets that have used the most. This module knows no cause of a refusal, so it also covers new admission rules.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import replace
+from enum import StrEnum
+from heapq import nlargest
+from itertools import chain
+from typing import Final
+
+from msgspec import structs
+
+from replication._util.codec import encode
+from replication._util.limits import LOCAL_OPERATOR
+from replication.api.messages import QuotaUsage, Refusal
+from replication.consensus.approval import GOVERNANCE, PERMIT
+from replication.ledger import quotas
+from replication.ledger.admission import split_evidence
+from replication.ledger.quotas import Part
+from replication.ledger.results import Outcome, Reason
+from replication.ledger.state import State
+from replication.ledger.validate import check_proposal
+from replication.node.core.quarantine import QUARANTINE, RESTRICT, REVIEW_ALL
+from replication.schema.epochs import UpdateRules
+from replication.schema.records import PendingCall, Proposal
+
+MAX_PARTIES: Final = 8
+"""The number of the largest users of each quota for which an operation is tried."""
+
+_NEWCOMER: Final = "(probe)"
+"""The client, agent and request ID of a test proposal. No real client or request can have this name."""
+
+_SALT: Final = "0" * 32
+_EVIDENCE: Final = split_evidence(QUARANTINE, encode({"text": "x" * 8192}), _SALT)[0]
+"""More than the evidence and the verdicts of a typical proposal, so that the test fails before real proposals do."""
+
+_Party = tuple[str, str]
+"""A client and one of its agents, or a client and an empty string."""
+
+
+class Operation(StrEnum):
+    """Something that a working cluster must be able to propose."""
+
+    REVIEWS = "reviews"
+    """A tool call that waits for approvers."""
+    PROPOSALS = "proposals"
+    """A restriction from a client with a TLS certificate."""
+    AUTOMATIC_HOLDS = "automatic holds"
+    HOLDS = "holds"
+    """A quarantine or a restriction on the local socket."""
+    GOVERNANCE = "governance changes"
+    """A change of the voting rules on the local socket."""
+
+
+def refusals(state: State, voter: str, now_ms: int) -> tuple[Refusal, ...]:
+    """Return what the ledger would refuse if `voter` proposed it at `now_ms`.
+
+    If an operation is refused even for a new party, the result names no individual parties for that operation.
+    """
+    state = state.at(max(now_ms, state.time_ms))
+    found: dict[tuple[Operation, str, str], Refusal] = {}
+    for operation, client, agent in dict.fromkeys(_trials(state, voter)):
+        if (operation, "", "") in found or (operation, client, "") in found:
+            continue
+        outcome = _admit(state, _proposal(state, voter, operation, client or _NEWCOMER, agent or _NEWCOMER))
+        # These two refusals are what the voters have decided, or are deciding.
+        if outcome is not None and outcome.reason not in (Reason.AGENT_BLOCKED, Reason.TARGET_LOCKED):
+            found[operation, client, agent] = Refusal(operation, outcome.reason, outcome.message, client, agent)
+    return tuple(found.values())
+
+
+def audit_log_usage(state: State, voter: str) -> Iterator[QuotaUsage]:
+    """Yield the use in bytes of a voter's parts of the audit log, and of the quotas of its largest clients and agents.
+
+    One party can take only some of a share, so that party's quota is full long before the share is.
+    """
+    if voter not in state.epoch:
+        return
+    for part in Part:
+        (key,) = quotas.COMMON if part is Part.COMMON else quotas.path(voter, part)
+        yield QuotaUsage(f"audit_log_{part}", quotas.used_bytes(state, key), max(1, quotas.part_size(state, key)))
+    for client, agent in chain(*_largest_payers(state, voter, Part.SHARE)):
+        payer = quotas.path(voter, Part.SHARE, client, agent)
+        used = quotas.used_bytes(state, payer[-1])
+        yield QuotaUsage("audit_log_client", used, max(1, used + max(0, quotas.room(state, payer))), client, agent)
+
+
+def _trials(state: State, voter: str) -> Iterator[tuple[Operation, str, str]]:
+    """Yield each operation to try with its client and its agent, which are empty for a new party."""
+    for operation in Operation:
+        yield operation, "", ""
+    clients, enforcers, accounts = _largest_payers(state, voter, Part.SHARE)
+    for client, _ in clients:
+        yield Operation.PROPOSALS, client, ""
+    for enforcer, account in (*enforcers, *_most_waiting(state), *accounts):
+        yield Operation.REVIEWS, enforcer, account
+    for group, agent in _largest_payers(state, voter, Part.HOLDS)[-1]:
+        if group == quotas.AUTOMATIC:
+            yield Operation.AUTOMATIC_HOLDS, "", agent
+    for target in _most_restricted(state):
+        for operation in (Operation.PROPOSALS, Operation.AUTOMATIC_HOLDS, Operation.HOLDS):
+            yield operation, "", target
+
+
+def _largest_payers(state: State, voter: str, part: Part) -> list[list[_Party]]:
+    """Return the largest payers of each kind within a part: clients without agents, clients with agents, and agents."""
+    prefix = f"{quotas.path(voter, part)[0]} "
+    used: dict[_Party, int] = {}
+    for key in state.charged_bytes:
+        if key.startswith(prefix):
+            client, _, agent = key.removeprefix(prefix).partition(" ")
+            used[client, agent] = quotas.used_bytes(state, key)
+    with_agents = {client for client, agent in used if agent}
+    kinds = (
+        [(client, agent) for client, agent in used if client not in with_agents],
+        [(client, agent) for client, agent in used if client in with_agents and not agent],
+        [(client, agent) for client, agent in used if agent],
+    )
+    return [nlargest(MAX_PARTIES, parties, key=used.__getitem__) for parties in kinds]
+
+
+def _most_waiting(state: State) -> list[_Party]:
+    """Return the enforcement points, and then the agents, that have the most pending calls."""
+    owners = [owner for owner, _ in state.pending_calls.most_common()]
+    enforcers = [(owner[0], "") for owner in owners if len(owner) == 1]
+    accounts = [(owner[0], owner[1]) for owner in owners if len(owner) == 2]
+    return enforcers[:MAX_PARTIES] + accounts[:MAX_PARTIES]
+
+
+def _most_restricted(state: State) -> list[str]:
+    counts = Counter({target: len(held) for target, held in state.restrictions.items()})
+    counts.update(item.proposal.target for item in state.open.values() if item.proposal.action == RESTRICT)
+    return [target for target, _ in counts.most_common(MAX_PARTIES)]
+
+
+def _proposal(state: State, voter: str, operation: Operation, client: str, agent: str) -> Proposal:
+    """Return a test proposal. Holds are tried as restrictions, which need all that a quarantine needs, and a slot."""
+    draft = Proposal(voter, _NEWCOMER, RESTRICT, agent, _EVIDENCE, 0, 0, state.time_ms, requested_by=client)
+    match operation:
+        case Operation.REVIEWS:
+            call = PendingCall(_NEWCOMER, state.time_ms, {}, fixed_parts=agent.count("/") + 1)
+            return structs.replace(draft, action=PERMIT, call=call)
+        case Operation.PROPOSALS:
+            return structs.replace(draft, restriction=REVIEW_ALL)
+        case Operation.AUTOMATIC_HOLDS:
+            return structs.replace(draft, restriction=REVIEW_ALL, requested_by="", reserve=True)
+        case Operation.HOLDS:
+            return structs.replace(draft, restriction=REVIEW_ALL, requested_by=LOCAL_OPERATOR)
+        case Operation.GOVERNANCE:
+            rules = state.epoch.rules
+            change = UpdateRules(replace(rules, allow_vote_change=not rules.allow_vote_change))
+            evidence, _ = split_evidence(GOVERNANCE, encode(change), _SALT)
+            return structs.replace(draft, action=GOVERNANCE, evidence=evidence, requested_by=LOCAL_OPERATOR)
+
+
+def _admit(state: State, proposal: Proposal) -> Outcome | None:
+    """Return the refusal of a proposal, or None. As in the `Propose` RPC, a reserve pays if the share does not."""
+    outcome = check_proposal(state, proposal).outcome
+    reserved = None if outcome is None else quotas.from_reserve(proposal, outcome.reason)
+    return outcome if reserved is None else check_proposal(state, reserved).outcome
