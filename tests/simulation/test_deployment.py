@@ -35,7 +35,8 @@ EFFECTS = {
     ),
     "operator takes bytes": ("refused: AUDIT_LOG_QUOTA_EXCEEDED",),
     "voter takes bytes": ("refused: AUDIT_LOG_QUOTA_EXCEEDED",),
-    "enforcer takes bytes": ("accepted: RequestPermits",),
+    "enforcer takes bytes": ("accepted: RequestPermits", "calls: no room in the audit log"),
+    "agent takes bytes": ("calls: no room in the audit log",),
 }
 """What must have happened in a plan, or it did not test what its name says."""
 

@@ -133,11 +133,11 @@ class Attacker:
 
     def _proposal(self, action: str, goal: Goal, evidence: dict[str, Any]) -> messages.ProposeRequest:
         name = self._knowledge.fresh_name()
+        expiry_ms = 1 if goal is Goal.BYTES else 0
         if action == GOVERNANCE:
             change = UpdateRules(replace(self._cluster.rules, evidence_retention_days=self._rng.randint(1_000, 30_000)))
-            return messages.ProposeRequest(name, action, evidence=json.decode(encode(change)), window_ms=0)
+            return messages.ProposeRequest(name, action, "", json.decode(encode(change)), 0, expiry_ms)
         restriction = Restriction(deny=(name,)) if action == "restrict" else None
-        expiry_ms = 1 if goal is Goal.BYTES else 0
         return messages.ProposeRequest(name, action, ACCOMPLICE, evidence, 0, expiry_ms, restriction=restriction)
 
     def _request(self, call: Call) -> Any:
@@ -242,6 +242,8 @@ class AgentAttacker:
         try:
             await self._sidecar.enforcer.admit(call)
         except PermitError as error:
+            if "acp audit archive" in str(error):
+                self.process.engine.fired["calls: no room in the audit log"] += 1
             if withdraws and error.proposal_id:
                 await self._sidecar.enforcer.withdraw(call)
             return bool(error.proposal_id)

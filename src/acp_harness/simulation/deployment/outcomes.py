@@ -81,7 +81,7 @@ class Outcomes:
     # ---------------------------------------------------------------------------------------------------------- probes
 
     def _broken(self, suspect: str) -> dict[str, str]:
-        """Return the problem of each outcome that does not work. The holds are on the agent `suspect`."""
+        """Return the problems of the first outcomes that do not work. The holds are on the agent `suspect`."""
         people = self._cluster.people
         sidecar = self._agents.sidecar.process
         operators = self._cluster.operators
@@ -96,13 +96,13 @@ class Outcomes:
             {"quarantines": (people, partial(self._hold, operators, "quarantine", suspect))},
             {"governance": (people, self._change_rules)},
         )
-        problems = {}
         for stage in stages:
             tasks = {name: process.start(_persist(probe)) for name, (process, probe) in stage.items()}
-            for name, task in tasks.items():
+            for task in tasks.values():
                 people.block_until(task.done)
-                problems[name] = task.result()
-        return {name: problem for name, problem in problems.items() if problem}
+            if problems := {name: task.result() for name, task in tasks.items() if task.result()}:
+                return problems  # The doctor must see this state, which the next stage would change.
+        return {}
 
     async def _call(self, tool: str) -> str:
         tracked = self._agents.new_call(VICTIM, tool, "approve")

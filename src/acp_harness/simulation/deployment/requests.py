@@ -16,9 +16,10 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct, inspect, structs
 
-from replication._util.limits import MAX_EVIDENCE_BYTES
+from agent_consensus.values import MAX_ARGUMENT_BYTES
 
-LARGE_OBJECT: Final = {"padding": "x" * (MAX_EVIDENCE_BYTES - 4096)}
+LARGE_OBJECT: Final = {"padding": "x" * (MAX_ARGUMENT_BYTES - 1024)}
+"""An object that just fits into the arguments of a tool call, and therefore also into evidence."""
 
 _REQUEST_FIELDS: Final = {
     "id": ("proposal_id",),

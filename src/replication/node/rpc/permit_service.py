@@ -720,7 +720,7 @@ class PermitService:
         async with CALLER.get().computing:
             stream = self._new_stream(PROBES, (PROBE_NAME,), caller.identity.name)
             verdicts = [batch async for batch in self._serve(stream, one_message())]
-        refused = await self._driver.read(lambda store: refusals(store.state, self._core.voter, self._driver.clock()))
+        refused = await self._driver.read(lambda store: refusals(store.state, self._core.voter, host_time_ms()))
         return api_messages.PermitProbe(b"".join(verdicts), self.health(), refused)
 
     def health(self) -> api_messages.PermitHealth:
