@@ -24,7 +24,8 @@ def measure(mode: str, enforcers: int, upload_mib: int, memory_mib: int) -> str:
     with TemporaryDirectory() as directory, single_node(Path(directory, "c"), memory_mib, policy) as cluster:
         verdicts = []
         if mode == "unfinished":
-            asyncio.run(send_unfinished_messages(cluster, enforcers, upload_mib * 2**20))
+            # gRPC refuses a message above 4 MiB, so the same number of bytes needs more senders.
+            asyncio.run(send_unfinished_messages(cluster, enforcers * upload_mib // 4, 4 * 2**20))
         else:
             verdicts = upload_from_many(cluster, enforcers, upload_mib, 1 if mode == "sequential" else enforcers)
         peaks = peak_mib(cluster)

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 from tests.e2e.conftest import MakeCluster
-from tests.support.real_cluster import Cluster, until
+from tests.support.real_cluster import Cluster, provisioned_cluster, until
 
-from replication._util.files import read_private, write_private
+from replication._util.files import read_private, write_file, write_private
 from replication.admin.enrollment.ca import renew_clients, rotate, trust
 from replication.admin.enrollment.enroll import install, renew, sign
 from replication.admin.enrollment.pins import pin
@@ -147,3 +147,12 @@ def test_revoked_tls_certificate_is_rejected_and_its_streams_end(make_cluster: M
         with pytest.raises(UnauthenticatedError):
             thief.vote(proposal.id, "approve", node="node-1")
         assert admin.vote(proposal.id, "reject", node="node-1").vote_of("node-1")
+
+
+def test_doctor_reports_revocation_lists_until_all_nodes_have_the_same_entries(tmp_path: Path) -> None:
+    with provisioned_cluster(tmp_path / "c") as cluster:
+        for node in cluster.ids[:3]:
+            write_file(cluster.node_dir(node) / "tls" / "revoked", b"name:eve\nname:mallory\n")
+        until(lambda: "node-3; no list on node-4" in " ".join(cluster.acp("doctor").out.split()), "the doctor warns")
+        write_file(cluster.node_dir("node-4") / "tls" / "revoked", b"name:mallory stolen\nname:eve\n")
+        until(lambda: "revocation" not in cluster.acp("doctor").out, "the doctor no longer warns")

@@ -739,6 +739,8 @@ class ClusterStatus(Struct, frozen=True):
     """The time from the issuing of this node's TLS certificate to its expiry."""
     renewal_error: str = ""
     """The reason why the automatic renewal of this node's TLS certificate is failing, or an empty string."""
+    revocation_digest: str = ""
+    """A digest of the entries of this node's revocation list, or an empty string if it has none."""
     volume_shortfall_bytes: int = 0
     """The space that this node's volume lacks for the voting rule `audit_log_mib`, or 0."""
 

@@ -2091,6 +2091,7 @@ class ClusterStatus(_message.Message):
     CERTIFICATE_LIFETIME_MS_FIELD_NUMBER: _builtins.int
     RENEWAL_ERROR_FIELD_NUMBER: _builtins.int
     VOLUME_SHORTFALL_BYTES_FIELD_NUMBER: _builtins.int
+    REVOCATION_DIGEST_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The ID of the cluster, which is the SHA-256 digest of its genesis file."""
     name: _builtins.str
@@ -2143,6 +2144,8 @@ class ClusterStatus(_message.Message):
     """The reason why the automatic renewal of this node's TLS certificate is failing, or empty."""
     volume_shortfall_bytes: _builtins.int
     """The space that this node's volume lacks for the voting rule `audit_log_mib`, or 0."""
+    revocation_digest: _builtins.str
+    """A digest of the entries of this node's revocation list, or empty if it has none."""
     @_builtins.property
     def voters(self) -> _containers.RepeatedCompositeFieldContainer[Global___VoterState]:
         """The state of each voter, as this node observes it."""
@@ -2205,10 +2208,11 @@ class ClusterStatus(_message.Message):
         certificate_lifetime_ms: _builtins.int = ...,
         renewal_error: _builtins.str = ...,
         volume_shortfall_bytes: _builtins.int = ...,
+        revocation_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["approver_policy", b"approver_policy", "counters", b"counters", "missing_evidence", b"missing_evidence", "policy", b"policy", "unrecorded_votes", b"unrecorded_votes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approver_policy", b"approver_policy", "can_progress", b"can_progress", "certificate_expires_ms", b"certificate_expires_ms", "certificate_lifetime_ms", b"certificate_lifetime_ms", "clock_ms", b"clock_ms", "clock_skew_ms", b"clock_skew_ms", "cluster_id", b"cluster_id", "commit_quorum", b"commit_quorum", "coordinator", b"coordinator", "counters", b"counters", "epoch", b"epoch", "f", b"f", "max_status_list_age_ms", b"max_status_list_age_ms", "missing_evidence", b"missing_evidence", "n", b"n", "name", b"name", "node_id", b"node_id", "pending_commands", b"pending_commands", "pinned_keys", b"pinned_keys", "policy", b"policy", "renewal_error", b"renewal_error", "shadow_mode", b"shadow_mode", "signing_disabled_reason", b"signing_disabled_reason", "status_list_age_ms", b"status_list_age_ms", "suspected", b"suspected", "tally_quorum", b"tally_quorum", "unrecorded_votes", b"unrecorded_votes", "version", b"version", "view", b"view", "volume_shortfall_bytes", b"volume_shortfall_bytes", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approver_policy", b"approver_policy", "can_progress", b"can_progress", "certificate_expires_ms", b"certificate_expires_ms", "certificate_lifetime_ms", b"certificate_lifetime_ms", "clock_ms", b"clock_ms", "clock_skew_ms", b"clock_skew_ms", "cluster_id", b"cluster_id", "commit_quorum", b"commit_quorum", "coordinator", b"coordinator", "counters", b"counters", "epoch", b"epoch", "f", b"f", "max_status_list_age_ms", b"max_status_list_age_ms", "missing_evidence", b"missing_evidence", "n", b"n", "name", b"name", "node_id", b"node_id", "pending_commands", b"pending_commands", "pinned_keys", b"pinned_keys", "policy", b"policy", "renewal_error", b"renewal_error", "revocation_digest", b"revocation_digest", "shadow_mode", b"shadow_mode", "signing_disabled_reason", b"signing_disabled_reason", "status_list_age_ms", b"status_list_age_ms", "suspected", b"suspected", "tally_quorum", b"tally_quorum", "unrecorded_votes", b"unrecorded_votes", "version", b"version", "view", b"view", "volume_shortfall_bytes", b"volume_shortfall_bytes", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -272,3 +272,24 @@ def test_early_vote_timestamp_comes_from_voters_own_clock() -> None:
     assert ballot is not None
     assert isinstance(ballot.body, SignedBallot)
     assert ballot.body.votes[0].voted_ms == ledger.now_ms
+
+
+@pytest.mark.parametrize("flooder", ["m1", "m3"], ids=["another voter", "another client"])
+@pytest.mark.usefixtures("fast_signatures")
+def test_ballot_with_a_backlog_of_one_party_includes_the_vote_for_another(flooder: str) -> None:
+    ledger = LedgerBuilder(rules=replace(OPEN_ENDED, max_active_proposals=10_000))
+    voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=True)
+    for start in (0, 200):
+        names = [f"junk-{number}" for number in range(start, start + 200)]
+        junk = (
+            ledger.proposal(target=name, by=flooder, requested_by=name if flooder == "m1" else "x") for name in names
+        )
+        voter.committed(ledger.block(ledger.batch(*junk)))
+    urgent = ledger.proposal(by="m3")
+    voter.committed(ledger.block(ledger.batch(urgent)))
+    for proposal in voter.policy_requests:
+        voter.policy_voted(proposal.digest, VoteValue.APPROVE, "", ledger.now_ms)
+    ballot = voter.ballot()
+    assert ballot is not None
+    assert voter.has_ordinary_votes
+    assert "m2" in ledger.block(ballot.body).state.open[urgent.digest].votes

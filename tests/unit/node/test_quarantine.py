@@ -326,6 +326,7 @@ def test_release_restarts_the_count_also_across_a_restart(voter: Voter) -> None:
     voter.denies(3, "crew/a")
     voter.denies(2, "other")
     voter.waits()
+    voter.decides("quarantine", "crew")
     voter.decides("release", "crew")
     voter.denies(2, "crew/a")
     assert not voter.proposes()
@@ -335,10 +336,44 @@ def test_release_restarts_the_count_also_across_a_restart(voter: Voter) -> None:
     assert voter.proposes() == {("quarantine", "other")}
 
 
+@pytest.mark.parametrize("hold", ["proposed", "one tool", "all tools"])
+def test_release_of_a_weaker_hold_keeps_the_count(voter: Voter, hold: str) -> None:
+    for _ in range(3):
+        voter.denies(1)
+        if hold == "proposed":
+            voter.opens("quarantine", by="m4")
+        else:
+            voter.decides("restrict", restriction=REVIEW_ALL if hold == "all tools" else Restriction(deny=("x",)))
+        voter.decides("release")
+    assert voter.proposes() == QUARANTINED
+
+
+@pytest.mark.parametrize("later_calls", [2, 3])
+def test_release_forgets_only_the_calls_before_its_hold(voter: Voter, later_calls: int) -> None:
+    voter.denies(3, "support-1")
+    voter.decides("restrict", "support-1", restriction=REVIEW_ALL)
+    voter.denies(later_calls, "support-1")
+    voter.waits()
+    voter.restart()
+    voter.waits()
+    voter.decides("release", "support-1")
+    assert voter.proposes() == ({("restrict", "support-1")} if later_calls == 3 else set())
+
+
+def test_release_closes_no_own_proposal_above_seen(voter: Voter) -> None:
+    hold = voter.opens("terminate", by="m4")
+    voter.denies(3)
+    voter.opens_own()
+    voter.commits(*voter.builder.votes(hold, approve="m1 m3 m4"))
+    voter.decides("release", seen=1)
+    assert not voter.waits().close
+
+
 def test_rejected_release_keeps_the_count(voter: Voter) -> None:
     voter.denies(3)
+    voter.decides("quarantine")
     voter.commits(*voter.builder.votes(voter.opens("release"), approve="m4", reject="m1 m3"))
-    assert voter.proposes() == QUARANTINED
+    assert sum(map(bool, voter.disk.values())) == 3
 
 
 def test_own_proposal_that_commits_after_a_release_is_closed(voter: Voter) -> None:
@@ -346,6 +381,7 @@ def test_own_proposal_that_commits_after_a_release_is_closed(voter: Voter) -> No
     ((proposal, disclosure),) = voter.waits().propose
     assert disclosure is not None
     voter.builder.disclosures[disclosure.salted] = disclosure
+    voter.decides("quarantine")
     voter.decides("release")
     voter.commits(voter.builder.batch(proposal))
     assert voter.waits() == Actions(close=[proposal.digest])

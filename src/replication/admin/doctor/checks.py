@@ -155,6 +155,7 @@ def diagnose(observed: Observations) -> list[Finding]:
             *_check_quorum(overview),
             *_check_shadow_mode(observed),
             *_check_volumes(observed),
+            *_check_revocation_lists(observed),
             *_check_nodes(observed, overview),
             *_check_membership(observed),
             *_check_audit_logs(observed),
@@ -182,6 +183,19 @@ def _check_shadow_mode(observed: Observations) -> Iterator[Finding]:
             "cluster",
             "shadow mode is on: no policy blocks a tool call",
             "Review the verdicts with acp permits. To enforce them, run acp admin rules shadow off.",
+        )
+
+
+def _check_revocation_lists(observed: Observations) -> Iterator[Finding]:
+    nodes: dict[str, list[str]] = {}
+    for node, status in sorted(observed.statuses.items()):
+        nodes.setdefault(status.revocation_digest, []).append(node)
+    if len(nodes) > 1:
+        groups = (f"{'one list' if digest else 'no list'} on {', '.join(names)}" for digest, names in nodes.items())
+        yield _warning(
+            "cluster",
+            f"the revocation lists differ, so a revoked client may still have access: {'; '.join(groups)}",
+            "Compare tls/revoked in the node directories, and add the missing entries with acp admin certs revoke.",
         )
 
 

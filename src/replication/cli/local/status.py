@@ -23,6 +23,7 @@ from replication.ui.text.status import SHADOW_MODE, ago
 from replication.verify import EpochChain
 
 NODE_LOCAL_FIELDS = {
+    "revocation_digest",
     *("counters", "signing_disabled_reason", "suspected", "can_progress", "version", "volume_shortfall_bytes"),
     *("clock_ms", "clock_skew_ms", "certificate_expires_ms", "certificate_lifetime_ms", "renewal_error", "policy"),
 }

@@ -9,7 +9,7 @@ The limit is above every threshold, so a flood cannot take the account below the
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from enum import StrEnum
 from typing import Final, TypeVar
 
@@ -47,6 +47,7 @@ class CountedCall(CanonicalStruct, frozen=True):
         root: The agent or parent to which the call also accrues. It is the call's account.
         checks: The checks of this voter's policy that denied the call.
         proposal_id: The ID of the pending call that approvers rejected.
+        audit_size: The number of audit entries before the call was counted, which orders it among the holds.
     """
 
     key: str
@@ -58,6 +59,7 @@ class CountedCall(CanonicalStruct, frozen=True):
     time_ms: int
     checks: tuple[str, ...] = ()
     proposal_id: str = ""
+    audit_size: int = 0
 
 
 _Name = TypeVar("_Name")
@@ -128,10 +130,10 @@ class CallCounts:
             self._make_room(max_calls * 3 // 4, call.time_ms)
         return True
 
-    def clear(self, family: str) -> None:
-        """Forget the calls of an agent and its sub-agents."""
+    def clear(self, family: str, where: Callable[[CountedCall], bool] = lambda _: True) -> None:
+        """Forget the calls of an agent and its sub-agents that meet a condition."""
         agents = [agent for agent in self._by_agent if covers(family, agent)]
-        self._remove([call for agent in agents for call in self._by_agent[agent].values()])
+        self._remove([call for agent in agents for call in self._by_agent[agent].values() if where(call)])
 
     def expire(self, now_ms: int) -> None:
         """Forget the calls that no longer count."""

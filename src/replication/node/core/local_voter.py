@@ -19,7 +19,7 @@ Every vote is durable before it is sent, and never changes. Sending a vote again
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
@@ -365,9 +365,10 @@ class LocalVoter:
             queue for queue, is_chosen in ((self._unsent_early, early), (self._unsent_ordinary, ordinary)) if is_chosen
         ]
         candidates = [vote for queue in queues for vote in queue.values() if self._can_still_count(vote)]
-        count = count_fitting(candidates)
-        while not self._can_afford(candidates[:count]):
-            count //= 2
+        count = self._count_sendable(candidates)
+        if count < len(candidates):
+            candidates = self._in_rotation(candidates)
+            count = self._count_sendable(candidates)
         votes = tuple(candidates[:count])
         for queue in queues:
             queue.clear()
@@ -443,6 +444,26 @@ class LocalVoter:
     def _sign_ballot(self, votes: tuple[Vote, ...]) -> SignedBallot:
         state = self._application.state
         return SignedBallot.by(self._voter, self._key, state.genesis.cluster, state.epoch.number, votes)
+
+    def _count_sendable(self, votes: list[Vote]) -> int:
+        """Return how many of the first votes fit into one ballot."""
+        count = count_fitting(votes)
+        while not self._can_afford(votes[:count]):
+            count //= 2
+        return count
+
+    def _in_rotation(self, votes: Iterable[Vote]) -> list[Vote]:
+        """Order votes so that the proposers take turns, and each proposer's clients take turns.
+
+        In the order of arrival, a quarantine would wait behind one party's flood of proposals.
+        """
+        by_proposer = defaultdict[str, dict[str, list[Vote]]](dict)
+        for vote in votes:
+            item = self._application.state.open.get(vote.proposal)
+            proposer = self._known[vote.proposal].proposer if item is None else item.proposal.proposer
+            client = "" if item is None else item.proposal.requested_by
+            by_proposer[proposer].setdefault(client, []).append(vote)
+        return _interleave(_interleave(by_client.values()) for by_client in by_proposer.values())
 
     def _can_afford(self, votes: Iterable[Vote]) -> bool:
         """Return whether a ballot fits this voter's quota even if only one vote counts. One vote always fits (§17.3).
@@ -539,6 +560,12 @@ class LocalVoter:
         self._early_vote_counts[tracked.proposer] -= 1
         if self._early_vote_counts[tracked.proposer] <= 0:
             del self._early_vote_counts[tracked.proposer]
+
+
+def _interleave(queues: Iterable[list[Vote]]) -> list[Vote]:
+    """Return the first vote of each queue, then the second vote of each queue, and so on."""
+    ranked = (pair for queue in queues for pair in enumerate(queue))
+    return [vote for _, vote in sorted(ranked, key=lambda pair: pair[0])]
 
 
 def _needs_upgrade(proposal: Proposal) -> bool:

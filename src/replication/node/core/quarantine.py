@@ -23,8 +23,11 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
+
+from msgspec.structs import replace
 
 from agent_consensus.formats.names import EVERY_TARGET, covers, lineage
 from replication._util.codec import MalformedError, digest_of, encode
@@ -40,6 +43,7 @@ from replication.policy.quarantine_settings import QuarantineSettings
 from replication.schema.permits import PermitRequest, account_of, proposed_request
 from replication.schema.records import Disclosure, PendingCall, Proposal, Tally, TallyCause
 from replication.schema.restrictions import Restriction
+from replication.schema.status_list import Hold
 from replication.storage.volume import headroom_bytes
 
 QUARANTINE: Final = "quarantine"
@@ -112,8 +116,7 @@ class Measure(NamedTuple):
         if state.blocking_hold(self.target) is not None:
             return True
         holds = (hold for name in lineage(self.target) for hold in state.status_list.holds(name))
-        restrictions = filter(None, (hold.restriction for hold in holds))
-        return self.action == RESTRICT and any("*" in (*item.review, *item.deny) for item in restrictions)
+        return self.action == RESTRICT and any(map(_restricts_all_tools, holds))
 
 
 @dataclass(slots=True)
@@ -274,7 +277,7 @@ class QuarantinePolicy:
         for tally in effects.decided:
             finished = state.block.results[tally.proposal]
             if finished.action == RELEASE and finished.decision is Decision.APPROVED:
-                self._restart_count(finished.target)
+                self._on_release(execution, finished)
             elif finished.action == PERMIT and self._is_active(state):
                 self._count_rejection(execution, tally, evidence_of)
             elif self._is_own(finished):
@@ -358,11 +361,14 @@ class QuarantinePolicy:
         enforcer = proposal.requested_by
         agent = proposal.target
         root = self._root(enforcer, agent, call.fixed_parts)
-        self._add(state, CountedCall(key, enforcer, root, agent, call.tool, Cause.REJECTED, state.time_ms, (), item.id))
+        self._add(
+            execution.base,
+            CountedCall(key, enforcer, root, agent, call.tool, Cause.REJECTED, state.time_ms, (), item.id),
+        )
 
     def _add(self, state: State, call: CountedCall) -> None:
         fit_on_disk = headroom_bytes(state.epoch.rules.audit_log_mib) // 4 // STORED_BYTES
-        if self._counts.add(call, min(self._max_calls, fit_on_disk)):
+        if self._counts.add(replace(call, audit_size=state.size), min(self._max_calls, fit_on_disk)):
             self._counted[call.cause] += 1
             self._open_cases(call, call.time_ms)
 
@@ -382,10 +388,34 @@ class QuarantinePolicy:
                 return []
         return calls if len(calls) >= self._settings.threshold else []
 
-    def _restart_count(self, family: str) -> None:
-        self._counts.clear(family)
-        self._cases = {measure: case for measure, case in self._cases.items() if not covers(family, measure.target)}
-        self._unsupported.update(digest for digest, measure in self._own.items() if covers(family, measure.target))
+    def _on_release(self, execution: Execution, release: FinishedProposal) -> None:
+        """Forget the calls to which the ended holds were the answer, so that those calls do not renew the holds.
+
+        All other calls stay. Otherwise a faulty voter could erase a count by releasing a hold that means nothing.
+        """
+        state = execution.state
+        for hold in execution.base.status_list.holds(release.target):
+            if hold.number <= release.seen:
+                self._counts.clear(release.target, partial(self._is_answer_to, hold))
+        for measure in [measure for measure in self._cases if covers(release.target, measure.target)]:
+            if not self._support(measure, state.time_ms):
+                del self._cases[measure]
+        for digest, measure in self._own.items():
+            is_seen = digest in state.open and state.open[digest].number <= release.seen
+            if is_seen and covers(release.target, measure.target) and measure not in self._cases:
+                self._unsupported.add(digest)
+        # A count that reached the threshold under the hold has no case, because the hold made it unnecessary.
+        for call in {(call.agent, call.root): call for call in self._counts}.values():
+            if covers(release.target, call.agent):
+                self._open_cases(call, state.time_ms)
+
+    def _is_answer_to(self, hold: Hold, call: CountedCall) -> bool:
+        """Return whether a hold came after a call, and is as strict as a measure that the call supports."""
+        if call.audit_size > hold.sequence:
+            return False
+        supports_restriction = call.agent != hold.target or self._settings.is_shared(call.agent)
+        is_on_root = hold.target == call.root and supports_restriction
+        return hold.action != RESTRICT or (is_on_root and _restricts_all_tools(hold))
 
     # -------------------------------------------------------------------------------------------- proposals and votes
 
@@ -501,6 +531,10 @@ class QuarantinePolicy:
         self._has_new_block = False
         own = self._own.items() if has_new_block else ()
         return [digest for digest, measure in own if digest in self._unsupported or measure.is_in_force(state)]
+
+
+def _restricts_all_tools(hold: Hold) -> bool:
+    return hold.restriction is not None and "*" in (*hold.restriction.review, *hold.restriction.deny)
 
 
 def _call_key(request: PermitRequest) -> str:

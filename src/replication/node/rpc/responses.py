@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from itertools import accumulate
 from typing import Any, Final, TypeVar, cast
 
@@ -11,7 +12,7 @@ from msgspec import Raw
 
 from agent_consensus.formats.canonical import MAX_INTEGER
 from agent_consensus.formats.names import lineage
-from replication._util.codec import encode
+from replication._util.codec import digest_of, encode
 from replication._util.limits import format_proposal_id, parse_proposal_id
 from replication._util.version import VERSION
 from replication.api import messages
@@ -330,9 +331,15 @@ def status(
         status_list_age_ms=core.status_list_age_ms(now_ms),
         max_status_list_age_ms=epoch.rules.max_status_list_age_ms,
         policy=policy_info,
+        revocation_digest=_revocation_digest(tls.files.revoked),
         volume_shortfall_bytes=volume.shortfall,
         shadow_mode=epoch.rules.shadow_mode,
     )
+
+
+@lru_cache(1)
+def _revocation_digest(entries: frozenset[str]) -> str:
+    return digest_of(sorted(entries)) if entries else ""
 
 
 def _backlog(times_ms: Sequence[int], now_ms: int) -> messages.Backlog:
