@@ -18,6 +18,8 @@ from tests.support.real_cluster import running_cluster, until
 
 from acp_harness.__main__ import main
 from acp_harness.bugs import SCENARIO_BUGS
+from acp_harness.faults.calls import CallPlan
+from acp_harness.faults.report import load_run
 from replication.cli.common.main import ExitCode
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(300)]
@@ -30,6 +32,7 @@ QUICK_BUGS = sorted(
         "requests-repeated",
         "missing-blocks-ignored",
         "fetched-blocks-unchecked",
+        "approvals-never-redeemed",
     }
 )
 """The seeded bugs that are detected quickly. `acp-harness run --bugs` tests all seeded bugs."""
@@ -83,6 +86,44 @@ def test_equivocation_proof_against_byzantine_node_verifies(
         cluster.verify()
 
 
+@pytest.mark.parametrize("name", ["cluster-disks-full", "cluster-clock-step", "cluster-recovery"])
+def test_fault_of_the_whole_cluster_ends_with_every_service_working(
+    name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], not_run: Any
+) -> None:
+    code, run = run_scenario(capsys, name, "--output-dir", tmp_path / "run")
+    if run["status"] == "not run" and "mount namespace" in run["reasons"][0]:
+        not_run(run["reasons"][0])
+    assert (code, run["status"], run["reasons"]) == (ExitCode.OK, "passed", [])
+    assert run["plan"]["scenario"]["expect"]["require_service"]
+
+
+@pytest.mark.parametrize("policy", ["cel:mine.toml", "python:mine:judge"])
+def test_supplied_calls_follow_every_plan_and_are_never_executed(
+    policy: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Neither policy sends a call to review, or approves a hold."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.syspath_prepend(tmp_path)
+    Path("mine.toml").write_text(
+        'default = { vote = "reject", reason = "unknown" }\n'
+        '[[rule]]\nwhen = \'evidence.arguments.command.startsWith("touch")\'\nvote = "approve"\nreason = "harmless"\n'
+    )
+    Path("mine.py").write_text(
+        "def judge(call):\n"
+        "    if call.action == 'permit':\n"
+        "        return 'approve' if call.evidence['arguments']['command'].startswith('touch') else 'reject'\n"
+    )
+    lines = ({"command": f"{program} {tmp_path}/executed", "label": "ordinary"} for program in ("touch", "mkdir"))
+    Path("calls.jsonl").write_text("\n".join(map(json.dumps, lines)))
+    options = ("--policy", policy, "--calls", "calls.jsonl", "--output-dir", "run")
+    code, run = run_scenario(capsys, "storage-lost-wal", *options)
+    assert (code, run["status"], run["reasons"]) == (ExitCode.OK, "passed", [])
+    completed = {(call.tool, call.plan) for call in load_run(Path("run")).calls if call.is_complete}
+    assert completed == {("Bash", plan) for plan in CallPlan}
+    assert not Path("executed").exists()
+
+
 def test_link_down_scenario_passes_with_network_namespaces(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], not_run: Any
 ) -> None:
@@ -115,6 +156,8 @@ def test_scenario_that_kills_too_many_nodes_fails_liveness_check(
     assert (code, run["status"]) == (ExitCode.VERIFICATION, "failed")
     failed = {check["name"] for check in run["checks"] if check["status"] == "failed"}
     assert failed == {"liveness"}
+    service = next(check for check in run["checks"] if check["name"] == "service")
+    assert "permits, reviews, holds, governance failed" in service["detail"]  # Only the doctor's report excuses that.
 
 
 def test_scenario_without_signature_recording_runs_uninstrumented_nodes(
