@@ -27,8 +27,8 @@ MAX_EVIDENCE_BYTES: Final = 64 * 1024
 MAX_TEXT: Final = 1024
 """The maximum length of a vote's reason or a receipt's detail, in characters."""
 
-MAX_GENESIS_BYTES: Final = 1024 * 1024
-"""The maximum size of a genesis file. A hundred voters take about 50 KiB."""
+MAX_GENESIS_BYTES: Final = 8 * 1024 * 1024
+"""The maximum size of a genesis file. A hundred voters take about 50 KiB, and a carried hold about 130 bytes."""
 
 
 DEFAULT_PAGE_SIZE: Final = 100

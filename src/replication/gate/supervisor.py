@@ -219,8 +219,7 @@ def _suspend(tree: ProcessTree, reader: _GateReader, result: GateResult, grace_s
 def _log_termination(result: GateResult) -> None:
     """Log why the agent's processes were terminated, and how long after the decision."""
     delay = ""
-    if result.holds:
-        decided_ms = min(hold.time_ms for hold in result.holds if hold.action in BLOCKING_ACTIONS)
+    if decided_ms := min((hold.time_ms for hold in result.holds if hold.action in BLOCKING_ACTIONS), default=0):
         delay = f"; the last process exited {max(0.0, time.time() - decided_ms / 1000):.2f} s after the decision"
     logger.error("terminated %s: %s%s", result.agent, result.reason, delay)
 

@@ -36,6 +36,7 @@ from replication.issuer.messages import holder_key, is_member
 from replication.issuer.registry import Grant, Record, Registry, create_registry
 from replication.issuer.tokens import MAX_TOKEN_BYTES, SECRET_BYTES, Charter, Token, token_command
 from replication.schema.genesis import parse_genesis
+from replication.schema.recovery import Predecessor
 from replication.schema.voting_rules import ClusterRules
 from replication.verify.genesis_file import load_epochs
 
@@ -52,16 +53,20 @@ class NewCluster:
         voters: The names of the founding voters.
         executors: The names of the founding executors.
         rules: The voting rules.
+        predecessor: What a successor cluster carries over, or None.
     """
 
     name: str
     voters: Sequence[str]
     executors: Sequence[str]
     rules: ClusterRules
+    predecessor: Predecessor | None = None
 
     def charter(self, invitation: Invitation) -> Charter:
         """Return the charter of this cluster under the CA that created `invitation`."""
-        return Charter(invitation, tuple(sorted(self.voters)), tuple(sorted(self.executors)), self.rules)
+        return Charter(
+            invitation, tuple(sorted(self.voters)), tuple(sorted(self.executors)), self.rules, self.predecessor
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,7 +31,7 @@ def draft_genesis(charter: Charter, requests: Mapping[str, JoinRequest]) -> Gene
         OperatorError: The charter is invalid, or two requests conflict.
     """
     founders = [requests.get(name) or _placeholder(charter, name, role) for name, role in charter.founders.items()]
-    return found(charter.invitation, founders, charter.rules)
+    return found(charter.invitation, founders, charter.rules, charter.predecessor)
 
 
 def complete(directory: IssuerDirectory, charter: Charter) -> list[str]:

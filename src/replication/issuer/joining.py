@@ -12,17 +12,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import datetime as dt
-import fcntl
-import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
 from replication._util.addresses import is_address, split_address
 from replication._util.codec import encode_pretty
-from replication._util.files import read_file, read_private, write_file, write_private
+from replication._util.files import locked_directory, read_file, read_private, write_file, write_private
 from replication._util.shell import shell_quote
 from replication.admin.enrollment import enroll as enrollment
 from replication.admin.enrollment.ca import is_ca_dir, read_enrollment_file, wrap_write_errors
@@ -199,7 +197,7 @@ async def _attempt(options: JoinOptions, report: Callable[[str], None]) -> JoinR
         _record_binding(options.directory, token)
     if not isinstance(response, Admission):
         return response.message and f"{shorten(response.message)}. This host joins as {token.name}."
-    with _locked(options.directory):
+    with locked_directory(options.directory):
         known = _saved_genesis(options.directory)
         epochs = _verify(options, token, request, response, known)
         is_identified = bool(token.cluster or options.cluster_id or known)
@@ -216,7 +214,7 @@ async def _attempt(options: JoinOptions, report: Callable[[str], None]) -> JoinR
 
 def _record_binding(directory: Path, token: Token) -> None:
     """Record that the issuer has bound the keys of an unfinished join to the token's name."""
-    with _locked(directory), wrap_write_errors(directory):
+    with locked_directory(directory), wrap_write_errors(directory):
         if (directory / UNFINISHED_FILE).exists():  # Another command may have just finished the join.
             _update(directory / UNFINISHED_FILE, f"{token.role.value} {token.name}".encode())
 
@@ -349,12 +347,16 @@ def _check_enrolled(options: JoinOptions, token: Token, roles: list[Role]) -> Id
 
 def _require_token_for(directory: Path, current: JoinResult, token: Token) -> None:
     identity = current.identity
-    is_same_cluster = token.describes(current.epochs.genesis)
-    if (identity.role, identity.name) != (token.role, token.name) or not is_same_cluster:
+    if not token.describes(current.epochs.genesis):
+        raise TokenMismatchError(
+            f"{directory} belongs to the cluster {identity.cluster}, but the token is for {token.role.value} "
+            f"{token.name} in another cluster. To join a successor cluster, stop the service, move this directory "
+            "away, and repeat the command with --cluster-id from a founder. The token was not used."
+        )
+    if (identity.role, identity.name) != (token.role, token.name):
         raise TokenMismatchError(
             f"{directory} belongs to {identity.role.value} {identity.name}, but the token is for {token.role.value} "
-            f"{token.name}{'' if is_same_cluster else ' in another cluster'}. Choose another directory. The token was "
-            "not used."
+            f"{token.name}. Choose another directory. The token was not used."
         )
 
 
@@ -365,7 +367,7 @@ def _prepare_new(options: JoinOptions, token: Token, invitation: Invitation, roo
     with wrap_write_errors(directory):
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         directory.chmod(0o700)  # The directory may have existed with a wider mode.
-    with _locked(directory), wrap_write_errors(directory):
+    with locked_directory(directory), wrap_write_errors(directory):
         if (directory / ISSUER_FILE).exists():
             raise EnrollmentError(f"Another command has just joined with {directory}. Repeat this command.")
         (directory / UNFINISHED_FILE).touch()
@@ -529,7 +531,7 @@ def _configure_joined(options: JoinOptions) -> JoinResult:
                 f"{directory} has joined for the agents {', '.join(identity.agents)}, but the token is for "
                 f"{', '.join(token.agents):.200}. To change the agents, add --rejoin. The token was not used."
             )
-    with _locked(directory):
+    with locked_directory(directory):
         options.node.apply(directory)
         _set_listen(options)
     return result
@@ -572,13 +574,3 @@ def _update(file: Path, content: bytes) -> None:
     """Write a file unless it has this content, so that a waiting host does not write to its disk every second."""
     if not file.exists() or read_enrollment_file(file) != content:
         write_file(file, content)
-
-
-@contextlib.contextmanager
-def _locked(directory: Path) -> Iterator[None]:
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
-        yield
-    finally:
-        os.close(descriptor)

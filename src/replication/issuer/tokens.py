@@ -22,6 +22,7 @@ from replication.admin.enrollment.enrollment_files import Invitation
 from replication.crypto.roles import Role
 from replication.issuer.errors import TokenMalformedError
 from replication.schema.genesis import Genesis
+from replication.schema.recovery import Predecessor
 from replication.schema.voting_rules import ClusterRules
 
 PREFIX: Final = "acp1."
@@ -35,7 +36,7 @@ MAX_TOKEN_BYTES: Final = 8 * 1024
 _CHECKSUM_BYTES: Final = 4
 
 
-class Charter(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Charter(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """The parts of a genesis file that the operator fixes before the founders generate their keys.
 
     Attributes:
@@ -43,18 +44,26 @@ class Charter(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         voters: The names of the founding voters, sorted.
         executors: The names of the founding executors, sorted.
         rules: The voting rules.
+        predecessor: What a successor cluster carries over, or None.
     """
 
     invitation: Invitation
     voters: tuple[Name, ...]
     executors: tuple[Name, ...]
     rules: ClusterRules
+    predecessor: Predecessor | None = None
 
     @classmethod
     def of(cls, genesis: Genesis) -> Charter:
         """Return the charter that a genesis file fulfills."""
         executors = sorted(executor.id for executor in genesis.epoch.executors)
-        return cls(Invitation.to(genesis), tuple(sorted(genesis.epoch.ids)), tuple(executors), genesis.epoch.rules)
+        return cls(
+            Invitation.to(genesis),
+            tuple(sorted(genesis.epoch.ids)),
+            tuple(executors),
+            genesis.epoch.rules,
+            genesis.document.predecessor,
+        )
 
     @property
     def digest(self) -> bytes:

@@ -351,7 +351,7 @@ class State:
     head: Annotated[str, FieldKind.VALUE] = ""
     """The hash of the last audit entry."""
     proposals: Annotated[int, FieldKind.VALUE] = 0
-    """The number of proposals committed since genesis."""
+    """The number of the last proposal. The holds of the genesis file take the first numbers."""
     base_height: Annotated[int, FieldKind.VALUE] = 0
     """The height of the block that started the current epoch."""
     recorded_view: Annotated[int, FieldKind.VALUE] = 0
@@ -406,6 +406,20 @@ class State:
 
     block: Annotated[BlockContext, FieldKind.PER_BLOCK] = field(default_factory=BlockContext)
     """The working data of the block at `height`."""
+
+    @classmethod
+    def initial(cls, genesis: Genesis, history: History) -> State:
+        """Return the state before the genesis entry. A successor cluster starts with holds and approvers (§17.11)."""
+        document = genesis.document
+        approvers = () if document.predecessor is None else document.predecessor.approvers
+        return cls(
+            genesis,
+            history,
+            genesis.epoch,
+            proposals=len(document.holds),
+            approvers={approver.name: approver for approver in approvers},
+            status_list=document.status_list,
+        )
 
     def at(self, time_ms: int) -> State:
         """Return a read-only snapshot of the state, for checking commands for a next block at `time_ms`.

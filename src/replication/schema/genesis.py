@@ -19,6 +19,8 @@ from replication.crypto.pki import check_ca
 from replication.crypto.roles import CertificateError
 from replication.errors import OperatorError
 from replication.schema.epochs import Epoch, ExecutorIdentity, Voter, admit
+from replication.schema.recovery import Predecessor
+from replication.schema.status_list import EMPTY, Hold, StatusList
 from replication.schema.voting_rules import ClusterRules
 
 MAX_NAME_LENGTH: Final = 64
@@ -41,6 +43,7 @@ class GenesisDocument(TaggedStruct, frozen=True, tag="genesis-4"):
     Attributes:
         nonce: 32 random bytes in hex, which every proof of possession in this cluster signs.
         ca_certificate: The PEM certificate of the CA that issues the cluster's TLS certificates.
+        predecessor: What a successor cluster carries over, or None for any other cluster.
     """
 
     name: str
@@ -50,6 +53,25 @@ class GenesisDocument(TaggedStruct, frozen=True, tag="genesis-4"):
     rules: ClusterRules
     ca_certificate: str
     executors: tuple[ExecutorIdentity, ...] = ()
+    predecessor: Predecessor | None = None
+
+    @property
+    def holds(self) -> tuple[Hold, ...]:
+        """The holds at height 0, which take the first proposal numbers."""
+        return () if self.predecessor is None else self.predecessor.initial_holds
+
+    @property
+    def status_list(self) -> StatusList:
+        """The status list at height 0."""
+        return EMPTY if self.predecessor is None else self.predecessor.initial_list
+
+    def hold_origin(self, number: int) -> str:
+        """Return a sentence on where the hold with this proposal number comes from, or "" if it is not in `holds`."""
+        if self.predecessor is None or not 1 <= number <= len(self.holds):
+            return ""
+        if number == 1:
+            return "A successor cluster sends every call to review until this restriction is released."
+        return f"The hold was {self.predecessor.holds[number - 2].former_id} in the previous cluster."
 
 
 @dataclass(frozen=True)
@@ -125,6 +147,8 @@ def parse_genesis(raw: bytes) -> Genesis:
             admit(executor, document.nonce)
         document.rules.require_satisfiable(genesis.epoch.ids)
         _check_host_names(document.voters)
+        if document.predecessor is not None:
+            document.predecessor.check()
         # The validity period is not checked, because audit logs are verified long after the CA has expired.
         check_ca(genesis.ca_certificate)
     except (MalformedError, CertificateError, ValueError) as error:

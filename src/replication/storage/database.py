@@ -246,7 +246,7 @@ def genesis_header(genesis: Genesis) -> Header:
         entries=merkle_root([bytes.fromhex(entry.hash)]).hex(),
         size=1,
         head=entry.hash,
-        state=EMPTY.root,
+        state=genesis.document.status_list.root,
     )
 
 
@@ -279,7 +279,7 @@ class Store:
         """The capacity of each cache of finished-proposal lookups. A node derives it from `memory_mib`."""
         self.commits = 0
         """The number of transactions committed since the database was opened."""
-        self.state = State(genesis, self, genesis.epoch)
+        self.state = State.initial(genesis, self)
         self.disclosures = Disclosures(connection, self.guarded, NEEDS_EVIDENCE)
         self._connection = connection
         self._failure = ""
@@ -342,6 +342,7 @@ class Store:
         apply_entry(store.state, entry)
         connection.execute("INSERT INTO blocks VALUES (0, 0, ?, '')", (encode(genesis_header(genesis)),))
         connection.execute("INSERT INTO entries VALUES (0, ?, ?)", (entry.event_type, entry.line))
+        store._write_status_list(store.state.status_list, EMPTY)
         store._write_hard_state({"signed": encode(sign_state), "checkpoint": encode(store._checkpoint())})
         connection.execute("COMMIT")
 
@@ -514,13 +515,7 @@ class Store:
         rows = [(entry.sequence, entry.event_type, entry.line) for entry in entries]
         self._connection.executemany("INSERT INTO entries VALUES (?, ?, ?)", rows)
         self._index(execution.state)
-        for key, line in execution.state.status_list.changes_since(execution.base.status_list):
-            if line is None:
-                self._connection.execute("DELETE FROM status_list WHERE name = ? AND type = ? AND slot = ?", key)
-            else:
-                self._connection.execute(
-                    "REPLACE INTO status_list VALUES (?, ?, ?, ?, ?)", _status_list_row(_decode_item(line))
-                )
+        self._write_status_list(execution.state.status_list, execution.base.status_list)
         opened = {item.number: item.proposal.evidence for item in execution.state.block.effects.opened}
         digests = {number: evidence.digest for number, evidence in opened.items() if isinstance(evidence, SaltedDigest)}
         self.disclosures.add(block, digests)
@@ -537,6 +532,15 @@ class Store:
         crosses_entry_limit = execution.size // CHECKPOINT_ENTRIES > execution.base.size // CHECKPOINT_ENTRIES
         if crosses_entry_limit or height % CHECKPOINT_BLOCKS == 0:
             self._write_hard_state({"checkpoint": encode(self._checkpoint())})
+
+    def _write_status_list(self, status_list: StatusList, stored: StatusList) -> None:
+        for key, line in status_list.changes_since(stored):
+            if line is None:
+                self._connection.execute("DELETE FROM status_list WHERE name = ? AND type = ? AND slot = ?", key)
+            else:
+                self._connection.execute(
+                    "REPLACE INTO status_list VALUES (?, ?, ?, ?, ?)", _status_list_row(_decode_item(line))
+                )
 
     def _index(self, state: State) -> None:
         """Add the most recent block of `state` to the index tables."""
@@ -792,7 +796,8 @@ class Store:
 
     def row(self, number: int) -> Row | None:
         """Return the index row of the proposal with the given number, or None."""
-        return next(iter(self.rows(number - 1, 1)), None) if 0 < number <= self.state.proposals else None
+        rows = self.rows(number - 1, 1) if 0 < number <= self.state.proposals else []
+        return next((row for row in rows if row.number == number), None)
 
     def rows(self, after: int, limit: int, *, status: str = "", due: bool = False) -> list[Row]:
         """Return up to `limit` index rows of the proposals numbered above `after`, in ascending order.

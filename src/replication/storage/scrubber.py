@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from replication._util.codec import encode
+from replication._util.limits import parse_proposal_id
 from replication.ledger.apply import apply_entry, replay_block
 from replication.ledger.state import EmptyHistory, State
 from replication.ordering.messages import check_certificate
@@ -47,7 +48,7 @@ class _Scrubber:
     def __init__(self, store: Store) -> None:
         self.height = 0
         self._store = store
-        self._state = State(store.genesis, EmptyHistory(), store.genesis.epoch)
+        self._state = State.initial(store.genesis, EmptyHistory())
         apply_entry(self._state, genesis_entry(store.genesis))
         self._parent = genesis_header(store.genesis).hash
         self._rows = Counter[str]()
@@ -86,14 +87,15 @@ class _Scrubber:
         sequence = entry.sequence
         if isinstance(data, InclusionProof):
             self._rows["proposals"] += 1
+            number = parse_proposal_id(entry.proposal_id)
             proposal = data.item
             rows = store.query(
                 "SELECT digest, request_id, action, target, entry FROM proposals WHERE number = ?",
-                self._rows["proposals"],
+                number,
             )
             is_consistent = rows == [(proposal.digest, proposal.request_id, proposal.action, proposal.target, sequence)]
             if isinstance(proposal.evidence, SaltedDigest):
-                self._check_disclosure(self._rows["proposals"], proposal.evidence, draft)
+                self._check_disclosure(number, proposal.evidence, draft)
         elif isinstance(data, Tally):
             row = self._row(data.proposal)
             status = ("expired",) if data.cause == TallyCause.EXPIRED else ("decided", "executed")

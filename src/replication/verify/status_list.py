@@ -19,7 +19,7 @@ from typing import Final
 from replication._util.codec import Digest, TaggedStruct
 from replication.schema.epochs import Epoch
 from replication.schema.records import Commit, HeadAttestation, Header, QuorumCertificate
-from replication.schema.status_list import BUCKETS, EMPTY, MAX_BUCKET_ITEMS, Item, Split, root_of
+from replication.schema.status_list import BUCKETS, MAX_BUCKET_ITEMS, Item, Split, root_of
 from replication.verify.epochs import EpochChain
 from replication.verify.errors import read, require
 
@@ -38,7 +38,8 @@ _MAX_BYTES: Final = {
 class StatusListHead(TaggedStruct, frozen=True, tag="statuslisthead"):
     """The contents of `head.json`.
 
-    `commit` is None until the cluster has committed its first block; until then the status list is empty.
+    `commit` is None until the cluster has committed its first block. Until then, the genesis file gives the status
+    list.
     """
 
     epochs: Digest
@@ -123,7 +124,7 @@ def verify_head(head: StatusListHead, known: EpochChain) -> StatusListReport:
     attested_ms = 0 if head.attestation is None else _check_attestation(head.attestation, header, known)
     if header is None:
         require(head.attestation, "no quorum has signed a status list yet")
-        return StatusListReport(known.latest, 0, attested_ms, EMPTY.root)
+        return StatusListReport(known.latest, 0, attested_ms, known.genesis.document.status_list.root)
     return StatusListReport(known.latest, header.height, max(header.time_ms, attested_ms), header.state)
 
 

@@ -58,7 +58,7 @@ from replication.verify.genesis_file import load_genesis
 
 T = TypeVar("T")
 
-MAX_FILE_BYTES: Final = 4 * 1024 * 1024
+MAX_FILE_BYTES: Final = 16 * 1024 * 1024
 """The maximum size of an enrollment file. The largest is a bundle, which contains a genesis file."""
 
 DELEGATED_FILE: Final = "ca/delegated"

@@ -85,6 +85,7 @@ from replication.policy.approvers import ApproverPolicy
 from replication.policy.settings import PolicySettings
 from replication.schema.epochs import Epoch, ExecutorIdentity, Voter
 from replication.schema.genesis import Genesis, GenesisDocument, build_genesis, parse_genesis
+from replication.schema.recovery import Predecessor
 from replication.schema.voting_rules import ClusterRules
 from replication.storage.database import Store
 from replication.verify.genesis_file import load_genesis
@@ -239,6 +240,7 @@ def create_genesis(
     executors: Sequence[Path] = (),
     rules: ClusterRules = DEFAULT_RULES,
     clients: Sequence[Role] = (Role.ADMIN,),
+    predecessor: Predecessor | None = None,
 ) -> Genesis:
     """Create a cluster's genesis file from join requests, and write a bundle for each node and executor.
 
@@ -250,6 +252,7 @@ def create_genesis(
         executors: The join request files of the executors.
         rules: The voting rules.
         clients: The roles for which client certificates are written to the CA directory.
+        predecessor: What a successor cluster carries over, or None.
 
     Raises:
         OperatorError: The cluster already exists, a request is invalid, or two requests conflict.
@@ -266,7 +269,7 @@ def create_genesis(
         for role, files in ((Role.NODE, nodes), (Role.EXECUTOR, executors))
         for file in files
     ]
-    genesis = found(invitation, requests, rules)
+    genesis = found(invitation, requests, rules, predecessor)
     with wrap_write_errors(directory):
         for join_request in sorted(requests, key=_founder_order):
             _write_bundle(genesis, ca, join_request, LEAF_DAYS)
@@ -276,7 +279,9 @@ def create_genesis(
     return genesis
 
 
-def found(invitation: Invitation, requests: Sequence[JoinRequest], rules: ClusterRules) -> Genesis:
+def found(
+    invitation: Invitation, requests: Sequence[JoinRequest], rules: ClusterRules, predecessor: Predecessor | None = None
+) -> Genesis:
     """Build the genesis file of a new cluster from the verified join requests of its nodes and executors.
 
     Raises:
@@ -299,7 +304,16 @@ def found(invitation: Invitation, requests: Sequence[JoinRequest], rules: Cluste
             for join_request in ordered
             if join_request.role is Role.EXECUTOR
         ),
+        predecessor=predecessor,
     )
+    if predecessor is not None:
+        try:
+            rules.require_satisfiable([voter.id for voter in founders.voters])
+        except ValueError as error:
+            raise EnrollmentError(
+                f"The carried voting rules do not suit these founders: {error}. Use the old voters' names, or run acp "
+                "admin recover again with --rules FILE."
+            ) from error
     return parse_genesis(build_genesis(founders))
 
 

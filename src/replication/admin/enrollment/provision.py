@@ -42,6 +42,7 @@ from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.source_record import record_source
 from replication.schema.epochs import MAX_VOTERS
 from replication.schema.genesis import Genesis
+from replication.schema.recovery import Predecessor
 from replication.schema.voting_rules import ClusterRules
 from replication.verify.genesis_file import load_genesis
 
@@ -126,6 +127,7 @@ def provision_cluster(
     rules: ClusterRules = DEFAULT_RULES,
     executors: Sequence[str] = (),
     metrics: bool = False,
+    predecessor: Predecessor | None = None,
 ) -> Genesis:
     """Create the CA, the genesis file and all node directories of a new cluster.
 
@@ -143,6 +145,7 @@ def provision_cluster(
         executors: The IDs of the executors. Each executor gets its own directory.
         metrics: Whether nodes serve metrics. A loopback node uses a free loopback port. Other nodes use port 9101,
             counting up if they share a host.
+        predecessor: What a successor cluster carries over, or None.
 
     Returns:
         The genesis file of the new cluster.
@@ -163,7 +166,7 @@ def provision_cluster(
     require_empty(directory)
     existed = directory.exists()
     try:
-        genesis = _enroll(directory, name, voters, policy_by_voter, executors, rules)
+        genesis = _enroll(directory, name, voters, policy_by_voter, executors, rules, predecessor)
         timing = TimingSettings() if hosts else _timing_on_one_machine(nodes)
         metrics_addresses = plan_metrics(addresses) if metrics else [""] * nodes
         for voter, listen in zip(voters, metrics_addresses, strict=True):
@@ -192,6 +195,7 @@ def _enroll(
     policies: Mapping[str, PolicySettings],
     executors: Sequence[str],
     rules: ClusterRules,
+    predecessor: Predecessor | None,
 ) -> Genesis:
     """Run all steps of enrollment for every host, then delete the invitation and the bundles."""
     invitation = invite(directory, name)
@@ -202,7 +206,7 @@ def _enroll(
         for id, node_dir in node_dirs.items()
     }
     genesis = create_genesis(
-        directory, [requests[id] for id in voters], [requests[id] for id in executors], rules, CLIENT_ROLES
+        directory, [requests[id] for id in voters], [requests[id] for id in executors], rules, CLIENT_ROLES, predecessor
     )
     for id, node_dir in node_dirs.items():
         policy = policies.get(id)

@@ -198,6 +198,23 @@ def restore(file: Path, path: Path, passphrase: Callable[[], str]) -> RestoredNo
     )
 
 
+def genesis_of_backup(file: Path) -> Genesis:
+    """Return the genesis file that a backup names, which proves nothing. Raise `BackupError` if it is unreadable."""
+    with _opened(file) as (_, line, _encrypted):
+        return _parse_header(file, line)[1]
+
+
+def replayed(file: Path, genesis: Genesis, database: Path) -> contextlib.closing[Store]:
+    """Verify a backup's blocks against a trusted genesis file, and return them as an open store in a new file.
+
+    Raises:
+        BackupError: The backup is truncated or fails verification.
+    """
+    with _opened(file) as (stream, line, _):
+        _replay(file, stream, genesis, _parse_header(file, line)[0].height, database)
+    return contextlib.closing(Store.open(database, genesis))
+
+
 def restore_settings(file: Path, directory: Path, passphrase: Callable[[], str]) -> list[Path]:
     """Write a backup's settings file and policy files to a directory, and return their paths. No key is written.
 

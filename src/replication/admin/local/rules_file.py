@@ -14,12 +14,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from replication._util.codec import from_builtins
+from replication._util.codec import MalformedError, decode_pretty, from_builtins
 from replication._util.files import read_file
 from replication._util.limits import MAX_GENESIS_BYTES
 from replication._util.toml import parse_toml
 from replication.admin.enrollment.provision import DEFAULT_RULES
-from replication.errors import OperatorError
+from replication.errors import CallerError, OperatorError
+from replication.schema.recovery import Predecessor, Recovery
 from replication.schema.voting_rules import ClusterRules
 
 
@@ -38,3 +39,24 @@ def read_rules(path: Path | None) -> ClusterRules:
         raise OperatorError(
             f"Invalid voting rules in {path}: {error!s:.300}. Correct the file and try again."
         ) from error
+
+
+def read_founding_options(rules: Path | None, recovery: Path | None) -> tuple[ClusterRules, Predecessor | None]:
+    """Return the voting rules of a new cluster and what it carries over, from --rules or --recovery.
+
+    Raises:
+        CallerError: Both files are given.
+        OperatorError: A file is unreadable or invalid.
+    """
+    if recovery is None:
+        return read_rules(rules), None
+    if rules is not None:
+        raise CallerError("The recovery file has the voting rules. To change them, pass --rules to acp admin recover.")
+    try:
+        document = decode_pretty(read_file(recovery, MAX_GENESIS_BYTES), Recovery)
+        document.predecessor.check()
+    except (MalformedError, ValueError) as error:
+        raise OperatorError(
+            f"{recovery} is not a valid recovery file: {error!s:.300}. Use recovery.json from acp admin recover."
+        ) from error
+    return document.rules, document.predecessor

@@ -316,6 +316,10 @@ COMMANDS: Final[Commands] = {
             ".operations.admin_rules:propose_shadow_mode",
             "Propose to switch shadow mode on or off.",
         ),
+        "admin recover": (
+            ".operations.admin_recover:recover",
+            "Prepare a successor for a cluster that has lost its quorum forever.",
+        ),
         "admin issuer": (
             "",
             """Create the issuer, and manage the tokens with which hosts join.

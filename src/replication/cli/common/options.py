@@ -92,6 +92,7 @@ ApproversOption = Annotated[
 RequestIdOption = Annotated[
     str | None, "Idempotency key. A repeated request with the same key is applied only once.", "ID"
 ]
+RecoveryOption = Annotated[Path | None, "Recovery file from 'acp admin recover', to found a successor cluster."]
 RulesOption = Annotated[
     Path | None, "TOML file with the voting rules: thresholds, voting windows and approval requirements."
 ]

@@ -13,11 +13,19 @@ from replication._util.shell import shell_quote
 from replication.admin.enrollment.provision import list_node_dirs, parse_policy, provision_cluster
 from replication.admin.local.known_clusters import remember
 from replication.admin.local.monitor_file import MonitorOptions, with_monitor_file
-from replication.admin.local.rules_file import read_rules
-from replication.cli.common.options import ApproversOption, EffectsOption, PolicyOption, ProfileOption, RulesOption
+from replication.admin.local.rules_file import read_founding_options
+from replication.cli.common.options import (
+    ApproversOption,
+    EffectsOption,
+    PolicyOption,
+    ProfileOption,
+    RecoveryOption,
+    RulesOption,
+)
 from replication.cli.common.output import CommandResult
 from replication.node.setup.config import read_config
 from replication.schema.genesis import Genesis
+from replication.ui.text.recovery import describe_succession
 
 
 def init(
@@ -37,6 +45,7 @@ def init(
     effects: EffectsOption = None,
     approvers: ApproversOption = "",
     rules: RulesOption = None,
+    recovery: RecoveryOption = None,
     executor: Annotated[
         list[str] | None, "ID of an executor to create, with its own directory. Can be repeated.", "ID"
     ] = None,
@@ -59,6 +68,7 @@ def init(
         acp init cluster --policy monitor --effects effects.toml
         acp init cluster --hosts host-a,host-b,host-c,host-d --policy cel:policy.toml
     """
+    voting_rules, predecessor = read_founding_options(rules, recovery)
     monitor = MonitorOptions.read(profile, effects)
     requested = parse_policy(policy or ("monitor" if monitor else "manual"), approvers)
     with with_monitor_file(directory, requested, monitor) as chosen:
@@ -70,7 +80,8 @@ def init(
             base_port=base_port,
             policy=chosen,
             executors=executor or (),
-            rules=read_rules(rules),
+            rules=voting_rules,
+            predecessor=predecessor,
             metrics=metrics,
         )
     remember(directory)
@@ -92,6 +103,7 @@ def _describe_new_cluster(directory: Path, genesis: Genesis, voters: Sequence[Ma
     yield from (
         f"  executor {executor.id}: {directory / 'executors' / executor.id}" for executor in genesis.epoch.executors
     )
+    yield from describe_succession(genesis)
     yield f"Store the CA key {directory / 'ca' / 'ca.key'} securely, and do not copy it to the nodes."
     if all(is_loopback(split_address(voter.address)[0]) for voter in genesis.epoch.voters):
         yield f"Start the cluster with: acp up --dir {shell_quote(directory)}"

@@ -12,11 +12,13 @@ from replication.admin.enrollment import enroll as enrollment
 from replication.admin.enrollment import pins
 from replication.admin.enrollment.node_options import NodeOptions
 from replication.admin.enrollment.provision import parse_policy
-from replication.admin.local.rules_file import read_rules
+from replication.admin.local.rules_file import read_founding_options
 from replication.api.methods import OPERATORS
-from replication.cli.common.options import ApproversOption, PolicyOption, RulesOption, parse_agent_name
+from replication.cli.common.options import ApproversOption, PolicyOption, RecoveryOption, RulesOption, parse_agent_name
 from replication.cli.common.output import CommandResult
 from replication.crypto.roles import Role
+from replication.ui.text.recovery import describe_succession
+from replication.verify.genesis_file import load_genesis
 
 NodeDirArgument = Annotated[Path, typer.Argument(metavar="NODE_DIR", help="Directory of the node or client.")]
 CaDirOption = Annotated[Path, "Directory of the certificate authority (CA)."]
@@ -72,6 +74,7 @@ def genesis(
         list[Path] | None, typer.Option(help="Join request of an executor. Can be repeated.", metavar="REQUEST")
     ] = None,
     rules: RulesOption = None,
+    recovery: RecoveryOption = None,
 ) -> CommandResult:
     """Create the genesis file of a new cluster from join requests.
 
@@ -82,7 +85,8 @@ def genesis(
     """
     executors = executor or []
     requests_by_file = {str(file): enrollment.read_request(file) for file in (*requests, *executors)}
-    new_genesis = enrollment.create_genesis(ca_dir, requests, executors, read_rules(rules))
+    voting_rules, predecessor = read_founding_options(rules, recovery)
+    new_genesis = enrollment.create_genesis(ca_dir, requests, executors, voting_rules, predecessor=predecessor)
     digests = {file: item.digest for file, item in requests_by_file.items()}
     return CommandResult(
         {"cluster_id": new_genesis.cluster, "voters": new_genesis.epoch.ids, "requests": digests},
@@ -96,6 +100,7 @@ def genesis(
                 "digest matches the digest printed on its host, then copy "
                 f"{ca_dir / 'bundles'}/NAME.bundle.json to that host."
             ),
+            *describe_succession(new_genesis),
         ),
     )
 
@@ -215,7 +220,7 @@ def installation_result(node_dir: Path, result: enrollment.EnrollmentResult) -> 
             "replace)."
         )
     name = result.identity.name
-    messages = [message]
+    messages = [message] if result.renewed else [*describe_succession(load_genesis(node_dir / "genesis.json")), message]
     if result.identity.role in OPERATORS:
         messages.append(
             "To cast a node's vote remotely, ask its operator to pin this key, unless it is pinned already: "

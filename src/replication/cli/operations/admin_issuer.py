@@ -15,9 +15,9 @@ from replication._util.shell import shell_quote
 from replication._util.times import parse_duration_ms
 from replication.admin.enrollment.ca import fingerprints, is_ca_dir, wrap_write_errors
 from replication.admin.hosts.host_services import CA_DIR, require_installed
-from replication.admin.local.rules_file import read_rules
+from replication.admin.local.rules_file import read_founding_options
 from replication.cli.common import installed_host
-from replication.cli.common.options import MAX_SECONDS, RulesOption, parse_agent_name, reject_options
+from replication.cli.common.options import MAX_SECONDS, RecoveryOption, RulesOption, parse_agent_name, reject_options
 from replication.cli.common.output import CommandResult, table
 from replication.cli.operations.admin_enroll import RoleName
 from replication.crypto import pki
@@ -53,6 +53,7 @@ def create(
     executor: Annotated[list[str] | None, "Name of a founding executor. Can be repeated.", "NAME"] = None,
     name: Annotated[str | None, "Display name of the new cluster. Default: agent-consensus."] = None,
     rules: RulesOption = None,
+    recovery: RecoveryOption = None,
     lifetime: Annotated[str, "Lifetime of the TLS certificates that the issuer signs.", "DURATION"] = "90d",
     expires: Annotated[
         str | None, f"Time after which the founders' unused tokens expire. Default: {DEFAULT_EXPIRES}.", "DURATION"
@@ -76,10 +77,18 @@ def create(
     """
     cluster = None
     if voter:
-        cluster = NewCluster(name or "agent-consensus", voter, executor or (), read_rules(rules))
+        cluster = NewCluster(name or "agent-consensus", voter, executor or (), *read_founding_options(rules, recovery))
     else:
         reason = "no cluster is founded without --voter"
-        reject_options(reason, executor=executor or None, name=name, rules=rules, expires=expires, token_dir=token_dir)
+        reject_options(
+            reason,
+            executor=executor or None,
+            name=name,
+            rules=rules,
+            recovery=recovery,
+            expires=expires,
+            token_dir=token_dir,
+        )
     plan = IssuerPlan(address, parse_lifetime(lifetime), cluster)
     expires_ms = parse_duration(expires or DEFAULT_EXPIRES, "--expires")
     ca_dir = _select_ca_dir(ca_dir, issuer_dir)

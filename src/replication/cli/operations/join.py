@@ -27,6 +27,7 @@ from replication.issuer import joining
 from replication.issuer.joining import JoinOptions, JoinResult
 from replication.issuer.messages import member_named
 from replication.ui.text.describe import fingerprint
+from replication.ui.text.recovery import describe_succession
 
 
 def join(
@@ -168,7 +169,7 @@ def join_result(options: JoinOptions, result: JoinResult, next_step: str) -> Com
 def _comparisons(result: JoinResult) -> list[str]:
     """Return the lines that tell the operator what to check, because only the issuer has vouched for it."""
     identity = result.identity
-    lines = []
+    lines = describe_succession(result.epochs.genesis)
     if len(result.epochs.pins) > 1:
         lines.append(f"Trusted epoch: {result.epochs.pins[-1]}")
     if result.proposal_id is not None:

@@ -126,16 +126,27 @@ def _details(store: Store, holds: Sequence[HoldSummary]) -> list[HoldDetail]:
 
 def _detail(store: Store, hold: HoldSummary) -> HoldDetail:
     number = parse_proposal_id(hold.proposal_id)
-    (row,) = store.rows(number - 1, 1)
-    proposal = store.proposal_of(row.entry)
-    evidence = evidence_text(proposal.evidence, store.disclosures.get(number))
-    return HoldDetail(
+    detail = partial(
+        HoldDetail,
         proposal_id=hold.proposal_id,
         action=hold.action,  # type: ignore[arg-type]  # The action of a hold is one of `HOLD_ACTIONS`.
         target=hold.target,
         pending=hold.pending,
         restriction=hold.restriction,
         proposer=hold.proposer,
+    )
+    if origin := store.genesis.document.hold_origin(number):
+        return detail(
+            since_ms=store.genesis.created_ms,
+            requested_by="",
+            is_automatic=False,
+            reason=origin,
+            is_evidence_missing=False,
+        )
+    (row,) = store.rows(number - 1, 1)
+    proposal = store.proposal_of(row.entry)
+    evidence = evidence_text(proposal.evidence, store.disclosures.get(number))
+    return detail(
         since_ms=store.entry(row.entry if hold.pending or row.tally is None else row.tally).time_ms,
         requested_by=proposal.requested_by,
         is_automatic=proposal.request_id.startswith(REQUEST_PREFIX) and not proposal.requested_by,

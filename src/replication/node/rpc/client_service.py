@@ -635,11 +635,10 @@ def _evidence(request: messages.ProposeRequest) -> bytes:
 def _row(store: Store, proposal_id: str) -> Row:
     row = store.row(parse_proposal_id(proposal_id))
     if row is None:
-        raise RequestRejectedError(
-            Reason.UNKNOWN_PROPOSAL,
-            f"Proposal {proposal_id} does not exist. Run `acp proposal list` to see the proposals.",
-            metadata={"proposal_id": proposal_id},
-        )
+        message = f"Proposal {proposal_id} does not exist. Run `acp proposal list` to see the proposals."
+        if origin := store.genesis.document.hold_origin(parse_proposal_id(proposal_id)):
+            message = f"{proposal_id} is a hold from the genesis file, and has no proposal. {origin} Run `acp agents`."
+        raise RequestRejectedError(Reason.UNKNOWN_PROPOSAL, message, metadata={"proposal_id": proposal_id})
     return row
 
 

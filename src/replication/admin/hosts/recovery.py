@@ -1,0 +1,289 @@
+"""Prepares a successor cluster from what is left of a cluster: backups, node directories and status lists.
+
+No source is trusted. Each is verified against the old genesis file, and then against the epoch proofs of the others,
+so one source that knows of a membership change exposes a history that retired keys have signed.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from msgspec import structs
+
+from replication._util.codec import encode_pretty
+from replication._util.files import atomic_write, locked_directory, sync_directory, write_file
+from replication._util.limits import MAX_GENESIS_BYTES
+from replication.admin.hosts.backups import back_up, genesis_of_backup, replayed
+from replication.errors import OperatorError, ReplicationError
+from replication.gate.cache import StatusListCache
+from replication.node.setup.directory import NodeDirectory
+from replication.schema.genesis import Genesis
+from replication.schema.records import Header
+from replication.schema.recovery import CarriedHold, Predecessor, Recovery, number_holds
+from replication.schema.status_list import Approver, Hold, Item, Split, StatusList
+from replication.schema.voting_rules import ClusterRules
+from replication.storage.database import genesis_header
+from replication.storage.proofs import epoch_proofs, export_lines
+from replication.verify.epochs import EpochChain
+from replication.verify.errors import require
+from replication.verify.genesis_file import load_epochs, load_genesis
+from replication.verify.status_list import HEAD_FILE, file_name, read_bucket, read_digests, read_head, verify_head
+
+RECOVERY_FILE: Final = "recovery.json"
+OLD_GENESIS_FILE: Final = "old-genesis.json"
+OLD_LOG_FILE: Final = "old-audit-log.jsonl"
+
+MAX_RECOVERY_BYTES: Final = MAX_GENESIS_BYTES * 3 // 4
+"""The largest recovery file. The rest of a genesis file is for the founders."""
+
+
+class RecoveryError(OperatorError, reason="RECOVERY_REFUSED"):
+    """A successor cluster could not be prepared from the given sources, and nothing was changed.
+
+    A source is missing or belongs to another cluster, the sources are incomplete, or the output already exists.
+    Correct or omit the source that the message names.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """The verified content of one backup, node directory or status list directory.
+
+    Attributes:
+        header: The header of the source's last block.
+        time_ms: The last time at which a quorum confirmed the status list, or 0 if the source has no signature.
+        items: The status list after that block.
+        has_log: Whether the source also has the audit log up to that block.
+    """
+
+    path: Path
+    epochs: EpochChain
+    header: Header
+    time_ms: int
+    items: Sequence[Item]
+    has_log: bool
+
+    @property
+    def rank(self) -> tuple[int, int, int]:
+        """A sort key that is greater for a newer source. Time only orders copies of one block: a clock can be wrong."""
+        return self.header.epoch, self.header.height, self.time_ms
+
+
+@dataclass(frozen=True, slots=True)
+class PreparedRecovery:
+    """The result of a recovery. `sources` are sorted newest first, and the first one supplies the status list."""
+
+    recovery: Recovery
+    sources: Sequence[Source]
+
+
+def claimed_genesis(paths: Sequence[Path]) -> tuple[Path, Genesis]:
+    """Return the first source that has a genesis file, and that file. The caller must check the cluster ID.
+
+    Raises:
+        OperatorError: No source has a genesis file, or a source is unreadable.
+    """
+    for path in paths:
+        if not path.is_dir():
+            return path, genesis_of_backup(path)
+        if (path / "genesis.json").exists():
+            return path, load_genesis(path / "genesis.json")
+    raise RecoveryError("No source contains the old genesis file. Specify --genesis FILE.")
+
+
+def prepare_recovery(
+    paths: Sequence[Path], genesis: Genesis, output: Path, *, rules: ClusterRules | None = None, pin: str = ""
+) -> PreparedRecovery:
+    """Verify the sources, and create a directory with the recovery file and the old audit log.
+
+    The directory appears completely or not at all, so an interrupted call can be repeated.
+
+    Args:
+        paths: Backup files, node directories, and directories with a status list.
+        genesis: The genesis file of the old cluster.
+        output: The directory to create. It may exist if it is empty or has the same recovery file.
+        rules: The voting rules that replace those of the old cluster, or None.
+        pin: An epoch as NUMBER:DIGEST that the sources must prove, or an empty string.
+
+    Raises:
+        OperatorError: A source is unusable or forged, two sources conflict, or the output cannot be written.
+    """
+    output = output.resolve()
+    draft = output.parent / f".{output.name}.unfinished"
+    try:
+        with locked_directory(output.parent):
+            shutil.rmtree(draft, ignore_errors=True)
+            draft.mkdir(mode=0o700)
+            try:
+                prepared = _prepare(paths, genesis, draft, rules, pin)
+                _publish(draft, output)
+            finally:
+                shutil.rmtree(draft, ignore_errors=True)
+    except OSError as error:
+        raise RecoveryError(
+            f"Cannot use {error.filename or output}: {error.strerror}. Check the path and the free disk space."
+        ) from error
+    return prepared
+
+
+def _prepare(
+    paths: Sequence[Path], genesis: Genesis, draft: Path, rules: ClusterRules | None, pin: str
+) -> PreparedRecovery:
+    sources: list[Source] = []
+    log = genesis_header(genesis)
+    for path in (part for given in paths for part in _parts(given)):
+        if (path / HEAD_FILE).exists():
+            with _refusing(path):
+                sources.append(_read_status_list(path, genesis))
+        else:
+            sources.append(_read_log(path, genesis, draft, log.height))
+            log = max(log, sources[-1].header, key=lambda header: header.height)
+    sources.sort(key=lambda source: source.rank, reverse=True)
+    epochs = _merge_epochs(sources, paths, genesis)
+    if pin and pin not in epochs.pins:
+        raise RecoveryError(f"The sources do not lead to --epoch {pin:.100}. They are outdated or forged. Add another.")
+    _check_sources(sources, epochs)
+    recovery = Recovery(_predecessor(sources[0], log), rules or epochs.latest.rules)
+    text = encode_pretty(recovery)
+    if len(text) > MAX_RECOVERY_BYTES:
+        raise RecoveryError(
+            f"The {len(recovery.predecessor.holds)} holds take {len(text)} bytes, and a genesis file has room for "
+            f"{MAX_RECOVERY_BYTES}. Found an ordinary cluster, and propose the holds before you start the agents."
+        )
+    write_file(draft / OLD_GENESIS_FILE, genesis.raw, RecoveryError)
+    write_file(draft / RECOVERY_FILE, text, RecoveryError)
+    return PreparedRecovery(recovery, sources)
+
+
+@contextmanager
+def _refusing(source: object) -> Iterator[None]:
+    """Report a failed verification as a `RecoveryError` that names the source."""
+    try:
+        yield
+    except ReplicationError as error:
+        raise RecoveryError(f"{source}: {error}. Nothing was changed. Omit a damaged or forged source.") from error
+
+
+def _parts(path: Path) -> list[Path]:
+    """Return a backup file, or the node directories and status list directories in and directly below a directory."""
+    if not path.is_dir():
+        return [path]
+    directories = (path, *sorted(filter(Path.is_dir, path.iterdir())))
+    parts = [item for item in directories if (item / HEAD_FILE).exists() or NodeDirectory(item).ledger.exists()]
+    if not parts:
+        raise RecoveryError(
+            f"{path} has neither a node's database nor a status list ({HEAD_FILE}). Omit it, and name each backup file."
+        )
+    return parts
+
+
+def _read_log(path: Path, genesis: Genesis, draft: Path, exported_height: int) -> Source:
+    """Verify the audit log of a backup or a node, and export it if it is longer than the log exported so far."""
+    scratch = draft / "scratch"
+    scratch.mkdir()
+    _, claimed = claimed_genesis([path])
+    if claimed.cluster != genesis.cluster:
+        raise RecoveryError(f"{path} belongs to the cluster {claimed.cluster}, not to {genesis.cluster}. Omit it.")
+    backup = path
+    if path.is_dir():  # A node's database is no more trusted than a backup, and the node may be running.
+        backup = scratch / f"{path.name}.backup"
+        back_up(path, backup, None)
+    with replayed(backup, genesis, scratch / "ledger.db") as store:
+        header, _ = store.head()
+        epochs = EpochChain(genesis)
+        epochs.follow(tuple(epoch_proofs(store, store.state.epoch.number)))
+        contents = (read_bucket(bucket.text) for bucket in store.state.status_list.walk())
+        items = [item for content in contents if not isinstance(content, Split) for item in content]
+        if header.height > exported_height:
+            with atomic_write(draft / OLD_LOG_FILE, RecoveryError, private=True) as stream:
+                stream.writelines(export_lines(store, 0, header.height, header.height))
+    shutil.rmtree(scratch)
+    return Source(path, epochs, header, header.time_ms if header.height else 0, items, has_log=True)
+
+
+def _read_status_list(path: Path, genesis: Genesis) -> Source:
+    cache = StatusListCache(path)
+    head = read_head(cache.read(HEAD_FILE))
+    epochs = EpochChain.read(cache.read(file_name("epochs", head.epochs)), genesis)
+    report = verify_head(head, epochs)
+    items = list(_items(cache, read_digests(cache.read(file_name("digests", report.root)))))
+    header = genesis_header(genesis) if head.commit is None else head.commit.record.header
+    return Source(path, epochs, header, report.time_ms, items, has_log=False)
+
+
+def _items(cache: StatusListCache, digests: Iterable[str]) -> Iterator[Item]:
+    remaining = set(digests)
+    seen = set[str]()
+    while remaining:
+        seen.add(digest := remaining.pop())
+        content = read_bucket(cache.read(file_name("bucket", digest)))
+        if isinstance(content, Split):
+            remaining |= set(content.branches) - seen
+        else:
+            yield from content
+
+
+def _merge_epochs(sources: Sequence[Source], paths: Sequence[Path], genesis: Genesis) -> EpochChain:
+    """Return all epochs that any source proves, and raise `RecoveryError` if two proofs conflict."""
+    chains = [(source.path, source.epochs) for source in sources]
+    for directory in sorted(filter(Path.is_dir, {*paths, *(source.path for source in sources)})):
+        with _refusing(directory):
+            chains.append((directory, load_epochs(directory, genesis)))
+        for file in directory.glob(file_name("epochs", "*")):
+            with suppress(ReplicationError):  # As in a sidecar, a leftover file counts only if it verifies.
+                chains.append((file, EpochChain.read(StatusListCache(directory).read(file.name), genesis)))
+    longest_path, longest = max(chains, key=lambda pair: len(pair[1].proofs))
+    for path, chain in chains:
+        with _refusing(f"{path} conflicts with {longest_path}"):
+            longest.learn(chain)
+    return longest
+
+
+def _check_sources(sources: Sequence[Source], epochs: EpochChain) -> None:
+    """Check that the sources fit the merged epochs and each other, and that the newest is from the latest epoch."""
+    by_height: dict[int, Source] = {}
+    for source in sources:
+        header = source.header
+        other = by_height.setdefault(header.height, source)
+        with _refusing(source.path):
+            epochs.check_block(header)
+            # Retired keys can also put the number of a later epoch into a header.
+            is_signed_by_voters = header.voters == epochs.at(header.epoch).digest
+            require(is_signed_by_voters, f"retired keys signed block {header.height}")
+            require(header == other.header, f"{other.path} has another block {header.height}")
+    newest = sources[0]
+    if not newest.time_ms:
+        raise RecoveryError(
+            "No source has a block or a signed status list. Add a backup that was made without --keys-only, or the "
+            "directory of a sidecar."
+        )
+    if epochs.ends and newest.header.height < epochs.ends[-1].height:
+        raise RecoveryError(
+            f"A source proves that epoch {epochs.latest.number} began after block {epochs.ends[-1].height}, but the "
+            f"newest status list is from block {newest.header.height}. Add a newer source."
+        )
+
+
+def _predecessor(newest: Source, log: Header) -> Predecessor:
+    listed = sorted((item for item in newest.items if isinstance(item, Hold)), key=lambda hold: hold.number)
+    holds = tuple(CarriedHold(hold.action, hold.target, hold.proposal_id, hold.restriction) for hold in listed)
+    enrolled = sorted((item for item in newest.items if isinstance(item, Approver)), key=lambda item: item.name)
+    approvers = tuple(structs.replace(approver, sequence=0) for approver in enrolled)
+    root = StatusList.of((*number_holds(holds), *approvers)).root
+    header = newest.header
+    return Predecessor(header.cluster, log.height, log.head, header.height, header.hash, root, holds, approvers)
+
+
+def _publish(draft: Path, output: Path) -> None:
+    existing = output / RECOVERY_FILE
+    if existing.exists() and existing.read_bytes() == (draft / RECOVERY_FILE).read_bytes():
+        return
+    if output.exists() and any(output.iterdir()):
+        raise RecoveryError(f"{output} exists and has other content than these sources give. Choose a new directory.")
+    draft.replace(output)
+    sync_directory(output.parent)
