@@ -320,11 +320,3 @@ groups:
           summary: Node {{ $labels.instance }} cannot commit its verdicts to the audit log.
           description: The oldest verdict has waited for {{ $value | humanizeDuration }}. After ten minutes, the node stops signing verdicts.
           runbook: deploy/docs/operate/troubleshooting.md#unblock-a-voter
-      - alert: AcpClockSetBack
-        expr: acp_protocol_clock_lead_seconds > 5
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          summary: The clock of node {{ $labels.instance }} was set back.
-          description: The node's protocol clock is still {{ $value | humanizeDuration }} ahead. Restart the node.
-          runbook: deploy/docs/operate/troubleshooting.md#recover-from-wrong-clocks

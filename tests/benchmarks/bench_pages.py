@@ -34,8 +34,9 @@ from replication.activity.agents import AgentFilter, get_agent, list_agents
 from replication.activity.calls import CallFilter, count_calls, follow_calls, list_calls
 from replication.client import AsyncClient, ClientConfig
 from replication.errors import PermitPendingError
+from replication.node.runtime.driver import host_time_ms
 from replication.node.setup.directory import NodeDirectory
-from replication.node.verdicts.verdict_keeper import LOG_FILE, host_time_ms
+from replication.node.verdicts.verdict_keeper import LOG_FILE
 from replication.schema.permits import MINUTE_MS, PermitVerdict, VerdictValue
 from replication.schema.voting_rules import ClusterRules
 from replication.storage.verdict_log import REJECTED_ENTRY, VerdictLog

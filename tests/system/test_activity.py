@@ -19,7 +19,7 @@ from replication.activity.calls import CallCounts, count_calls
 from replication.cli.common.main import ExitCode
 from replication.client import AsyncClient
 from replication.errors import PermitDeniedError, PermitPendingError
-from replication.node.verdicts.verdict_keeper import host_time_ms
+from replication.node.runtime.driver import host_time_ms
 
 ALLOWED, REVIEWED, DENIED = 900, 2000, 9000
 

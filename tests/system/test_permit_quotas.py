@@ -171,7 +171,9 @@ def test_hold_answers_queued_requests_and_clears_denials_of_family(cluster: Clus
             hold = client.propose("quarantine", "crew", wait_for_decision=True)
             verdicts = stream.verdicts(queued)
         assert {(verdict.value, hold.id in verdict.reason) for verdict in verdicts} == {("deny", True)}
-        assert before.state_ms < hold.decided_ms <= verdicts[0].state_ms
+        report = client.certificate(hold.id).report
+        assert report is not None
+        assert before.height < report.height <= verdicts[0].height
         assert stream.ask("crew/a").value == "deny"
         client.propose("release", "crew", wait_for_decision=True)
         assert stream.ask("crew/a").value == "allow"

@@ -531,8 +531,6 @@ class PermitHealth(Struct, frozen=True):
     """The problems of about the last five minutes."""
     uncommitted_ms: Number = 0
     """The age of the oldest verdict whose Merkle root is not in the audit log."""
-    clock_lead_ms: Number = 0
-    """How far the node's protocol clock is ahead of its host's clock, after the host's clock was set back."""
     is_recording: bool = False
     """Whether the node's configuration sets `permits.record`."""
     roots_left_ms: Number | None = None

@@ -82,19 +82,31 @@ class StatusListClock:
     Each verified status list proves that its timestamp has passed, and a monotonic clock measures the time since then.
     The age is the greater of this estimate and the age by the wall clock. Setting the host's clock back therefore helps
     neither a mirror that stops updating nor one that replays old status lists in order. A reboot resets the estimate.
+    A clock repair starts a new estimate.
     """
 
     def __init__(self) -> None:
-        self._offset_ms = -math.inf
-        """A lower bound on how far the cluster's time is ahead of `steady_ms`."""
+        self._offsets_ms = {0: -math.inf}
+        """A lower bound on how far the cluster's time is ahead of `steady_ms`, by `Epoch.repaired`.
+
+        The most recently advanced bound is last.
+        """
 
     def observe(self, report: StatusListReport) -> None:
         """Advance the clock to the timestamp of a verified status list."""
-        self._offset_ms = max(self._offset_ms, report.time_ms - steady_ms())
+        self._advance(report.epoch.repaired, report.time_ms - steady_ms())
+
+    def _advance(self, repaired: int, offset_ms: float) -> None:
+        offsets_ms = self._offsets_ms.copy()  # Threads share a gate.
+        offsets_ms[repaired] = max(offsets_ms.pop(repaired, -math.inf), offset_ms)
+        self._offsets_ms = offsets_ms
+
+    def _proven_ms(self, report: StatusListReport) -> float:
+        return steady_ms() + self._offsets_ms.get(report.epoch.repaired, -math.inf)
 
     def age_seconds(self, report: StatusListReport) -> float:
         """Return the age of a verified status list in seconds."""
-        return (max(wall_ms(), steady_ms() + self._offset_ms) - report.time_ms) / 1000
+        return (max(wall_ms(), self._proven_ms(report)) - report.time_ms) / 1000
 
     def require_fresh(self, report: StatusListReport) -> None:
         """Check that a status list is neither older than the voting rules allow nor dated in the future.
@@ -104,15 +116,20 @@ class StatusListClock:
         """
         rules = report.epoch.rules
         age = self.age_seconds(report)
-        ahead_ms = report.time_ms - wall_ms()
+        is_stale = age * 1000 > rules.max_status_list_age_ms
+        # A status list also looks stale if an earlier one had a false time.
+        ahead_ms = (self._proven_ms(report) if is_stale else report.time_ms) - wall_ms()
         # A faulty coordinator can date a block one clock bound ahead of the voters, and this host can be one bound
         # behind them.
         if ahead_ms > 2 * rules.max_clock_skew_ms:
             raise StatusListUnusableError(
                 "ahead",
-                (f"the status list is {ahead_ms / 1000:.0f} s ahead of this host's clock. Correct the host's clock"),
+                f"the status list is {ahead_ms / 1000:.0f} s ahead of this host's clock. Correct the host's clock. If "
+                "it is correct, the nodes' clocks were ahead: correct them, and run `acp admin repair-clock`",
             )
-        if age * 1000 > rules.max_status_list_age_ms:
+        if not report.time_ms:
+            raise StatusListUnusableError("stale", "a clock repair has voided the status list. Wait for the next one")
+        if is_stale:
             raise StatusListUnusableError(
                 "stale",
                 (
@@ -128,14 +145,16 @@ class StatusListClock:
         This can only increase a measured age.
         """
         with suppress(OSError, ValueError):
-            boot, offset_ms = _read_regular_file(directory.path / CLOCK_FILE, MAX_CLOCK_BYTES).decode("ascii").split()
+            saved = _read_regular_file(directory.path / CLOCK_FILE, MAX_CLOCK_BYTES)
+            boot, repaired, offset_ms = saved.decode("ascii").split()
             if boot == _boot_id():
-                self._offset_ms = max(self._offset_ms, float(offset_ms))
+                self._advance(int(repaired), float(offset_ms))
 
     @property
     def text(self) -> bytes:
         """The clock's state as text, which is saved in `CLOCK_FILE` and restored by `load`."""
-        return f"{_boot_id()} {self._offset_ms}".encode()
+        repaired, offset_ms = next(reversed(self._offsets_ms.items()))
+        return f"{_boot_id()} {repaired} {offset_ms}".encode()
 
 
 @cache

@@ -42,6 +42,7 @@ from replication.schema.records import (
     Approval,
     ApprovedChange,
     Batch,
+    ClockRepaired,
     CommittedBallot,
     CountedApproval,
     DeviceStatement,
@@ -94,6 +95,8 @@ def apply_entry(state: State, entry: Entry) -> None:
         for digest in [digest for digest, item in state.open.items() if data.accused in item.votes]:
             state.writable(digest).poll.cast(data.accused, VoteValue.ABSTAIN)
             state.block.touched[digest] = None
+    elif isinstance(data, ClockRepaired):
+        _repair_times(state, entry)
     elif isinstance(data, ApprovedChange):
         finished = state.finished(data.proposal)
         if finished is not None:
@@ -140,6 +143,8 @@ def _charge(state: State, entry: Entry) -> None:
         quotas.charge(state, quotas.record_payer(state, data, size), size)
     elif isinstance(data, Equivocation):  # The block may store a whole ballot that has no other entry.
         quotas.charge(state, quotas.COMMON, size + MAX_COMMAND_BYTES)
+    elif isinstance(data, ClockRepaired):
+        quotas.charge(state, quotas.COMMON, size)
 
 
 def _charge_proposal(state: State, proposal: Proposal, batch: Batch, size: int) -> None:
@@ -329,7 +334,7 @@ def _apply_approval(state: State, proposal: Proposal, tally: Entry) -> None:
     elif action in HOLD_ACTIONS:
         if action in BLOCKING_ACTIONS:
             state.block.effects.held.append(target)
-        hold = Hold(*decision, proposal.proposer, proposal.restriction)
+        hold = Hold(*decision, proposal.proposer, proposal.restriction, state.height)
         if (listed := state.status_list.get(Hold, target, hold.slot)) is not None:
             # Keep the hold with the higher number, regardless of approval order, because ending it needs a higher
             # `seen`.
@@ -347,6 +352,19 @@ def _apply_approval(state: State, proposal: Proposal, tally: Entry) -> None:
 def _end_hold(state: State, hold: Hold) -> None:
     """Remove a hold and its pending action, so that a delayed executor does not terminate a released agent."""
     state.status_list = state.status_list.without(Hold, hold.target, hold.slot).without(PendingAction, hold.proposal_id)
+
+
+def _repair_times(state: State, entry: Entry) -> None:
+    """Lower every later time in the state to the time of a clock repair (§17.11)."""
+    now_ms = entry.time_ms
+    state.repairs = (*state.repairs, (entry.sequence, now_ms))
+    state.rejoined_ms = {voter: min(time_ms, now_ms) for voter, time_ms in state.rejoined_ms.items()}
+    for item in state.status_list.items():
+        if not isinstance(item, Approver) and item.time_ms > now_ms:
+            state.status_list = state.status_list.with_item(structs.replace(item, time_ms=now_ms))
+    # A withheld device request would otherwise become valid when its false time arrives.
+    for name, approver in state.approvers.items():
+        _set_approver(state, name, structs.replace(approver, sequence=entry.sequence))
 
 
 def _begin_epoch(state: State, change: Approvable | Join) -> None:

@@ -49,6 +49,7 @@ def proposal_for(
         for voter, proof in permit.verdicts.items()
         if (carried := carry(proof)) is not None
         and proof.verdict.is_about(request)
+        and proof.verdict.epoch >= epoch.repaired
         and proof.verifies(request.cluster, epoch.key(voter) or b"")
     }
     evidence = encode(request.evidence)
@@ -96,6 +97,8 @@ def call_error(proposal: Proposal, epoch: Epoch, cluster: str) -> str:
     for voter, proof in carried_proofs(proposal, call).items():
         if not proof.verifies(cluster, epoch.key(voter) or b""):
             return f"the verdict of {voter} is not validly signed for this call"
+        if proof.verdict.epoch < epoch.repaired:
+            return f"a clock repair has voided the verdict of {voter}"
     return ""
 
 

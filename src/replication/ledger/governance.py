@@ -14,6 +14,7 @@ from replication.schema.epochs import (
     Approvable,
     ChangeError,
     Remove,
+    RepairClock,
     Replace,
     UpdateRules,
     apply_change,
@@ -33,6 +34,7 @@ REMOVAL_SUBJECT: Final = "a removal"
 
 
 _RULES_SUBJECT: Final = ""
+_CLOCK_SUBJECT: Final = "the clock"
 
 
 def change_bytes(proposal: Proposal) -> bytes:
@@ -66,6 +68,8 @@ def subjects_of(proposal: Proposal) -> set[str]:
             return {removed_id, REMOVAL_SUBJECT}  # Two removals may each leave enough voters, but too few together.
         case UpdateRules():
             return {_RULES_SUBJECT}
+        case RepairClock():
+            return {_CLOCK_SUBJECT}
 
 
 def change_error(state: State, proposal: Proposal) -> str | None:

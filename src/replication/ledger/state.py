@@ -356,6 +356,8 @@ class State:
     """The height of the block that started the current epoch."""
     recorded_view: Annotated[int, FieldKind.VALUE] = 0
     """The highest view of the current epoch whose coordinator is recorded in the audit log."""
+    repairs: Annotated[tuple[tuple[int, int], ...], FieldKind.VALUE] = ()
+    """The audit sequence number and the block time of each clock repair. See `corrected_ms`."""
     former_rules: Annotated[tuple[tuple[int, ClusterRules], ...], FieldKind.VALUE] = ()
     """The replaced voting rules that may still govern open proposals, oldest first, each with its last epoch."""
     approvers: Annotated[Mapping[str, Approver], FieldKind.VALUE] = field(default_factory=dict)
@@ -454,12 +456,27 @@ class State:
         return 0 < self.height == self.base_height
 
     @property
+    def awaits_repair(self) -> bool:
+        """Whether the last block approved a clock repair, so that the next block may go back in time (§17.11)."""
+        return self.begins_epoch and self.epoch.repaired == self.epoch.number
+
+    @property
+    def floor_ms(self) -> int:
+        """The time that the time of the next block must exceed."""
+        return 0 if self.awaits_repair else self.time_ms or self.genesis.created_ms
+
+    def corrected_ms(self, time_ms: int, sequence: int) -> int:
+        """Return the time of the audit entry `sequence`, lowered to the time of each later clock repair."""
+        return min([time_ms, *(repair_ms for entry, repair_ms in self.repairs if entry > sequence)])
+
+    @property
     def next_deadline_ms(self) -> int | None:
         """The block time after which a block is required even without commands, or None.
 
-        The value is the earliest proposal deadline, or 0 if an epoch change has settled an open proposal.
+        The value is the earliest proposal deadline, or 0 if an epoch change has settled an open proposal or is a
+        clock repair.
         """
-        if self.begins_epoch and any(item.poll.settled() for item in self.open.values()):
+        if self.awaits_repair or (self.begins_epoch and any(item.poll.settled() for item in self.open.values())):
             return 0
         return self.deadlines[0][0] if self.deadlines else None
 

@@ -386,6 +386,8 @@ def _not_open(finished: FinishedProposal) -> CheckResult:
         message = f"{finished.id} was superseded by a newer decision. Propose the change again if it is still needed"
     elif finished.cause == TallyCause.WITHDRAWN:
         message = f"{finished.id} was withdrawn, because the agent no longer waits for the tool call"
+    elif finished.cause == TallyCause.CLOCK_REPAIR:
+        message = f"{finished.id} was ended by a clock repair. Propose it again if it is still needed"
     elif finished.cause == TallyCause.BLOCKED:
         message = f"{finished.id} was closed, because its agent was quarantined or terminated"
     return _reject(Reason.PROPOSAL_NOT_OPEN, message, finished.id, finished.tally)
@@ -588,10 +590,11 @@ def _check_receipt(state: State, executor: str, record: Receipt) -> CheckResult:
             known.id,
         )
     # §17.6: an approval does not authorize an action that was executed earlier.
-    if record.executed_ms < known.decided_ms:
+    decided_ms = state.corrected_ms(known.decided_ms, known.tally)
+    if record.executed_ms < decided_ms:
         message = (
             f"the receipt reports execution at {record.executed_ms} ms, before {known.id} was approved at "
-            f"{known.decided_ms} ms. If the execution time is wrong, correct the clock of {executor}"
+            f"{decided_ms} ms. If the execution time is wrong, correct the clock of {executor}"
         )
         return _reject(Reason.NOT_APPROVED, message, known.id)
     # §17.6: limits are per executor, so that one executor cannot block the receipts of another.

@@ -53,6 +53,8 @@ class ReplicaStatus(Protocol):
     @property
     def grace_ms(self) -> int: ...
 
+    def host_ms(self, now_ms: int) -> int: ...
+
 
 class SendFunction(Protocol):
     """A function that queues a message for one peer, or for all peers if `to` is None."""
@@ -157,8 +159,9 @@ class BlockBuilder(Generic[E_]):
         self.mempool.defer(self._select().early)
         overdue_ms = pacemaker.busy_timeout_ms // 2
         # The coordinator is also not timed on commands that are invalid according to its own clock.
+        host_ms = self._replica.host_ms(now_ms)
         self.mempool.restart_blocked_timers(
-            now_ms, overdue_ms, lambda command: self._application.is_valid_for_all_clocks(command, now_ms)
+            now_ms, overdue_ms, lambda command: self._application.is_valid_for_all_clocks(command, host_ms)
         )
         self.resend(now_ms, pacemaker.repeat_ms * 5)
         if now_ms - pacemaker.entered_ms >= overdue_ms:

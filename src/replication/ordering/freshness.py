@@ -41,7 +41,7 @@ class Freshness:
         """
         return self._newest if self._newest is not None and self._newest.record.block == head.hash else None
 
-    def due_ms(self, head: Header, commit: Signed[Commit] | None) -> int | None:
+    def due_ms(self, head: Header, commit: Signed[Commit] | None, now_ms: int) -> int | None:
         """Return the time at which this replica should sign its next attestation of the newest block.
 
         The result is None if the replica must wait for the next commit before it may sign.
@@ -49,10 +49,11 @@ class Freshness:
         Args:
             head: The header of the last committed block.
             commit: The last COMMIT that this replica has signed.
+            now_ms: The host's time, which is before the last attestation if the clock was set back.
         """
         if commit is not None and commit.record.height > head.height:
             return None  # That block may be committed on other replicas, and may contain a quarantine.
-        if self.own is not None and self.own.record.block == head.hash:
+        if self.own is not None and self.own.record.block == head.hash and self.own.record.time_ms <= now_ms:
             return self.own.record.time_ms + self._interval_ms
         # A certified header proves its own time, so a busy cluster needs few attestations. Block 0 has no certificate.
         return self._rounded(head.time_ms) + self._interval_ms if head.height else 0

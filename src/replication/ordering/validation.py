@@ -82,15 +82,15 @@ def check_shape(block: Block, cluster: str, epoch: Epoch) -> None:
         raise BlockRefusedError(f"block {block.height} has {count} commands; the limit is {limits.MAX_BLOCK_COMMANDS}")
 
 
-def check_time(sender: str, block: Block, head: Header, now_ms: int, max_clock_skew_ms: int, transit_ms: int) -> None:
+def check_time(sender: str, block: Block, floor_ms: int, now_ms: int, max_clock_skew_ms: int, transit_ms: int) -> None:
     """Check that the timestamp of a new block is close to the local clock (§4.2).
 
     Voting windows run on block time, so without this check a coordinator could close or extend them at will.
-    `transit_ms` is the longest time that the block may have taken to arrive.
+    `transit_ms` is the longest time that the block may have taken to arrive. The timestamp must exceed `floor_ms`.
     """
-    earliest = max(head.time_ms + 1, now_ms - max_clock_skew_ms - transit_ms)
+    earliest = max(floor_ms + 1, now_ms - max_clock_skew_ms - transit_ms)
     # The parent may be dated ahead of the local clock, and a correct coordinator has to date its block later still.
-    latest = max(head.time_ms + 1, now_ms + max_clock_skew_ms)
+    latest = max(floor_ms + 1, now_ms + max_clock_skew_ms)
     if not earliest <= block.header.time_ms <= latest:
         raise BlockRefusedError(
             f"block {block.height} from {sender} has timestamp {block.header.time_ms} ms, outside the range {earliest} "

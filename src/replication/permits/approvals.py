@@ -22,7 +22,7 @@ from replication.schema.permits import Permit
 from replication.schema.records import MAX_REASON, Approval, Vote
 from replication.verify.certificate import DecisionCertificate, verify_certificate
 from replication.verify.errors import require
-from replication.verify.permits import verify_permit
+from replication.verify.permits import check_approval
 
 APPROVAL_REQUEST_SECONDS: Final = 5.0
 """The time limit of one voter's RequestApproval or WithdrawApproval call."""
@@ -103,8 +103,7 @@ class Approvals:
     def _approved(self, permit: Permit, status: ApprovalStatus, voters: Epoch) -> Review:
         require(status.certificate, "the voter reported an approval without a decision certificate")
         approved = structs.replace(permit, certificate=status.certificate, excerpts=())
-        verify_permit(approved, self._genesis, voters)
-        return Review(Decision.APPROVED, verify_certificate(status.certificate, self._genesis).proposal_id, approved)
+        return Review(Decision.APPROVED, check_approval(approved, self._genesis, voters).proposal_id, approved)
 
     def _agreed(self, statuses: dict[str, ApprovalStatus], voters: Epoch) -> Review | None:
         """Return the status that more than f voters reported, or None."""

@@ -37,8 +37,8 @@ class VerdictCollector:
     Args:
         request: The permit request.
         voters: The current epoch.
-        newest_hold_ms: The time of the newest hold on the agent, or 0. A voter that has not yet applied that hold
-            cannot allow the call.
+        newest_hold_height: The height of the newest hold on the agent, or 0. A voter that has not yet applied that
+            hold cannot allow the call.
         transcript: The transcript to which the request commits, or None.
     """
 
@@ -49,7 +49,7 @@ class VerdictCollector:
         "_reasons",
         "_verdicts",
         "missing",
-        "newest_hold_ms",
+        "newest_hold_height",
         "objections",
         "request",
         "transcript",
@@ -57,12 +57,12 @@ class VerdictCollector:
     )
 
     def __init__(
-        self, request: PermitRequest, voters: Epoch, newest_hold_ms: int = 0, transcript: Transcript | None = None
+        self, request: PermitRequest, voters: Epoch, newest_hold_height: int = 0, transcript: Transcript | None = None
     ) -> None:
         self.request = request
         self.transcript = transcript
         self.voters = voters
-        self.newest_hold_ms = newest_hold_ms
+        self.newest_hold_height = newest_hold_height
         self.missing = set(voters.ids)
         """The IDs of the voters that have not responded yet."""
         self.objections: dict[str, PermitVerdict] = {}
@@ -90,7 +90,9 @@ class VerdictCollector:
             self._reasons[voter] = verdict.reason
             if verdict.effect == _DENY:
                 self._denials[voter] = verdict.reason
-        elif verdict.state_ms < self.newest_hold_ms:
+        elif verdict.epoch < self.voters.repaired:
+            self._reasons[voter] = "the voter has not yet applied the clock repair"
+        elif verdict.height < self.newest_hold_height:
             self._reasons[voter] = "the voter has not yet applied the newest hold on the agent"
         elif value == _ALLOW:
             self._verdicts[voter] = batch, index

@@ -46,6 +46,7 @@ from replication.consensus.approval import APPROVER
 from replication.crypto.pki import identity_from_certificate
 from replication.errors import (
     InvalidToolCallError,
+    OperatorError,
     PermitDeniedError,
     PermitError,
     PermitPendingError,
@@ -57,7 +58,7 @@ from replication.errors import (
 from replication.gate.gate import Gate, GateResult
 from replication.permits.approvals import Approvals, Review
 from replication.permits.collector import VerdictCollector
-from replication.permits.redemption import check_permit, newest_hold_ms
+from replication.permits.redemption import check_permit, newest_hold_height
 from replication.permits.store import STORE_FILE, CallState, CallStore, StoredCall, now_ms
 from replication.permits.transport import PermitTransport
 from replication.schema.permits import Permit, PermitRequest, read_envelope, summarize_reasons, withdrawal_hash
@@ -227,7 +228,7 @@ class PermitEnforcer:
         # This process may have been suspended while it waited.
         if now_ms() > permit.request.requested_ms + collector.voters.rules.permit_ttl_ms:
             raise _error(PermitUnavailableError, call, "the verdicts have expired")
-        is_current = newest_hold_ms(self._require_running(call)) <= collector.newest_hold_ms
+        is_current = newest_hold_height(self._require_running(call)) <= collector.newest_hold_height
         return permit if is_current and collector.is_allowed else None
 
     def _may_be_stored(self, call: ToolCall) -> bool:
@@ -261,7 +262,9 @@ class PermitEnforcer:
             raise _error(InvalidToolCallError, call, error) from error
         except ReplicationError as error:
             raise _error(PermitUnavailableError, call, error) from error
-        return Evaluation(call, VerdictCollector(request, voters, newest_hold_ms(status), transcript), withdrawal_key)
+        return Evaluation(
+            call, VerdictCollector(request, voters, newest_hold_height(status), transcript), withdrawal_key
+        )
 
     def _require_running(self, call: ToolCall) -> GateResult:
         status = self.gate.check(call.agent)
@@ -277,7 +280,7 @@ class PermitEnforcer:
     async def _make_pending(self, call: ToolCall, evaluation: Evaluation) -> StoredCall | None:
         """Store a call that needs review. Return None if a new hold requires another evaluation instead."""
         collector = evaluation.collector
-        if collector.is_allowed or newest_hold_ms(self._require_running(call)) > collector.newest_hold_ms:
+        if collector.is_allowed or newest_hold_height(self._require_running(call)) > collector.newest_hold_height:
             return None
         request = collector.request
         keep_until_ms = request.requested_ms + _lifetime_ms(collector.voters.rules)
@@ -289,7 +292,7 @@ class PermitEnforcer:
             keep_until_ms,
             reasons=collector.reasons,
         )
-        stored = await self._stored(self._store.add, pending)
+        stored = await self._stored(self._store.add, pending, collector.voters.repaired)
         if stored is None:
             self._submit_later(request.account)
             raise _error(PermitUnavailableError, call, f"too many calls of {request.account} are waiting for approvers")
@@ -429,8 +432,12 @@ class PermitEnforcer:
 
 
 async def _sleep_until(time_ms: int) -> None:
+    """Wait until the host's clock reaches a time. Raise `OperatorError` if that clock is set back meanwhile."""
+    started_ms = now_ms()
     while (remaining_ms := time_ms - now_ms()) > 0:  # A sleep can end slightly early.
         await asyncio.sleep(remaining_ms / 1000)
+        if now_ms() < started_ms:
+            raise OperatorError("this host's clock was set back. Retry the call")
 
 
 def _lifetime_ms(rules: ClusterRules) -> int:

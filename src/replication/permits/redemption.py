@@ -13,9 +13,9 @@ from replication.verify.errors import require
 from replication.verify.permits import check_verdicts, verify_permit
 
 
-def newest_hold_ms(status: GateResult) -> int:
-    """Return the time of the newest hold on an agent or its parents, or 0 if there is none."""
-    return max(hold.time_ms for hold in status.holds) if status.holds else 0
+def newest_hold_height(status: GateResult) -> int:
+    """Return the block height of the newest hold on an agent or its parents, or 0 if there is none."""
+    return max(hold.height for hold in status.holds) if status.holds else 0
 
 
 def check_permit(permit: Permit, genesis: Genesis, voters: Epoch, status: GateResult, now_ms: int) -> tuple[int, int]:
@@ -39,8 +39,8 @@ def check_permit(permit: Permit, genesis: Genesis, voters: Epoch, status: GateRe
     if max(issued_ms, permit.request.requested_ms) > now_ms + voters.rules.max_clock_skew_ms:
         raise OperatorError("the permit is dated in the future. Check the clocks of this host and the nodes")
     require(now_ms <= expires_ms, "the permit has expired")
-    if hold_ms := newest_hold_ms(status):
-        current = {voter: proof for voter, proof in permit.verdicts.items() if proof.verdict.state_ms >= hold_ms}
+    if hold_height := newest_hold_height(status):
+        current = {voter: proof for voter, proof in permit.verdicts.items() if proof.verdict.height >= hold_height}
         values = (VerdictValue.ALLOW, VerdictValue.REVIEW) if permit.certificate else (VerdictValue.ALLOW,)
         try:
             check_verdicts(structs.replace(permit, verdicts=current), genesis.cluster, voters, values)

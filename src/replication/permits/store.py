@@ -44,7 +44,7 @@ _SCHEMA: Final = (
     "CREATE TABLE IF NOT EXISTS calls (key TEXT PRIMARY KEY, queue TEXT, keep_until_ms INTEGER, call BLOB)",
     "CREATE INDEX IF NOT EXISTS calls_by_queue ON calls (queue) WHERE queue NOT NULL",
     "CREATE INDEX IF NOT EXISTS calls_by_age ON calls (keep_until_ms)",
-    "CREATE TABLE IF NOT EXISTS horizon AS SELECT 0 AS replaced_ms",
+    "CREATE TABLE IF NOT EXISTS horizon AS SELECT 0 AS replaced_ms, 0 AS repaired",
 )
 
 
@@ -118,14 +118,15 @@ class CallStore:
         with self._transaction() as database:
             return _find(database, key)
 
-    def add(self, call: StoredCall) -> StoredCall | None:
-        """Store a new pending call.
+    def add(self, call: StoredCall, repaired: int = 0) -> StoredCall | None:
+        """Store a new pending call. `repaired` is the `Epoch.repaired` under which the call got its verdicts.
 
         Returns:
             The call that is now stored under the key, which is an identical call if that was stored first. None if the
             account has too many queued calls.
         """
         with self._transaction() as database:
+            _lower_times(database, repaired)
             if database.execute("DELETE FROM calls WHERE keep_until_ms < ?", (now_ms(),)).rowcount:
                 self._keys = _keys(database)
             existing = _find(database, call.key)
@@ -258,6 +259,13 @@ def _begin_again(database: sqlite3.Connection) -> None:
     database.execute("UPDATE horizon SET replaced_ms = max(replaced_ms, ?)", (now_ms(),))
     database.commit()  # This change must last even if the caller's transaction is rolled back.
     database.execute("BEGIN IMMEDIATE")
+
+
+def _lower_times(database: sqlite3.Connection, repaired: int) -> None:
+    """Lower the times that a wrong clock left, once per clock repair. The repair has voided all earlier approvals."""
+    query = "UPDATE horizon SET replaced_ms = min(replaced_ms, ?1), repaired = ?2 WHERE repaired < ?2"
+    if database.execute(query, (now_ms(), repaired)).rowcount:
+        database.execute("UPDATE calls SET keep_until_ms = min(keep_until_ms, ?)", (now_ms() + KEEP_FINISHED_MS,))
 
 
 def _keys(database: sqlite3.Connection) -> set[str]:

@@ -112,10 +112,15 @@ class Epoch:
     executors: tuple[ExecutorIdentity, ...] = ()
     pending_voters: tuple[Voter, ...] = ()
     revision: int = 0
-    """The number of changes so far to the voters, rules, executors and pending voters.
+    """The number of changes so far to the voters, rules, executors and pending voters, and of clock repairs.
 
     Without this counter, reverting a change would restore an earlier digest, and both changes could be omitted from the
     proof of a later epoch.
+    """
+    repaired: int = 0
+    """The number of the epoch that the latest clock repair began, or 0.
+
+    The verdicts, permits, approvals and status lists of earlier epochs are void.
     """
 
     def __post_init__(self) -> None:
@@ -189,7 +194,7 @@ class Epoch:
     def digest(self) -> str:
         """The SHA-256 digest of the epoch's configuration.
 
-        It covers all fields except `number`, so it stays the same when a voter rejoins after losing its disk.
+        It covers no epoch number, so it stays the same when a voter rejoins after losing its disk.
         """
         return digest_of((self.voters, self.rules, self.executors, self.pending_voters, self.revision))
 
@@ -258,6 +263,13 @@ class UpdateRules(TaggedStruct, frozen=True, tag="updaterules"):
     rules: ClusterRules
 
 
+class RepairClock(TaggedStruct, frozen=True, tag="repairclock"):
+    """A governance change that lets block time go back to the voters' clocks.
+
+    It names no time, so nobody can choose a time by delaying the decision.
+    """
+
+
 class Join(TaggedStruct, frozen=True, tag="join"):
     """The epoch change by which a pending voter joins, or a voter rejoins after losing its disk.
 
@@ -268,7 +280,7 @@ class Join(TaggedStruct, frozen=True, tag="join"):
     incarnation: Digest
 
 
-Approvable = Add | Remove | Replace | AddExecutor | UpdateRules
+Approvable = Add | Remove | Replace | AddExecutor | UpdateRules | RepairClock
 """The changes that a `governance` proposal can contain as its evidence."""
 
 
@@ -307,6 +319,8 @@ def apply_change(epoch: Epoch, change: Approvable | Join, nonce: str) -> Epoch:
                         f"protocol_version must be {version} or {version + 1}, got {rules.protocol_version}"
                     )
                 changed = replace(epoch, rules=rules)
+            case RepairClock():
+                changed = replace(epoch, repaired=epoch.number + 1)
             case Join(voter_id):
                 pending_voter = epoch.pending_voter(voter_id)
                 if pending_voter is not None:

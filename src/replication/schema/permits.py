@@ -228,10 +228,11 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
 
     `number` identifies the verdict in the voter's verdict log.
 
-    The verdict repeats the request fields by which auditors search. `state_ms` is the block time of the newest state
-    whose holds the voter applied.
+    The verdict repeats the request fields by which auditors search.
 
     Attributes:
+        epoch: The voter's current epoch. A later clock repair voids the verdict.
+        height: The height of the newest block whose holds the voter applied.
         excerpt: The digest of the `Excerpt` that explains an objection, or an empty string.
         shadow: In shadow mode, the value that the voter would have signed otherwise. `reason` and `excerpt` then
             explain that value. It is None outside shadow mode, and for a call that a hold denies.
@@ -245,7 +246,8 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
     requested_ms: Annotated[int, Meta(ge=0, le=2**47)]  # bounded so that it formats as a date
     value: VerdictValue
     reason: Annotated[str, Meta(max_length=MAX_REASON)] = ""
-    state_ms: Number = 0
+    epoch: Number = 0
+    height: Number = 0
     excerpt: ExcerptDigest = ""
     shadow: VerdictValue | None = None
 
@@ -256,13 +258,16 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
         number: int,
         value: VerdictValue,
         reason: str,
-        state_ms: int = 0,
+        position: tuple[int, int] = (0, 0),
         excerpt: Excerpt | None = None,
         shadow: VerdictValue | None = None,
     ) -> PermitVerdict:
-        """Create a verdict on `request`, truncating the reason to `MAX_REASON` characters."""
+        """Create a verdict on `request`, truncating the reason to `MAX_REASON` characters.
+
+        `position` is the verdict's epoch and height.
+        """
         digest = "" if excerpt is None else excerpt.digest
-        return cls(number, *request.subject, value, reason[:MAX_REASON], state_ms, digest, shadow)
+        return cls(number, *request.subject, value, reason[:MAX_REASON], *position, digest, shadow)
 
     @property
     def effect(self) -> VerdictValue:
@@ -408,7 +413,8 @@ def carry(proof: VerdictProof) -> CarriedVerdict | None:
         verdict.number,
         "allow" if verdict.value == VerdictValue.ALLOW else "review",
         verdict.reason,
-        verdict.state_ms,
+        verdict.epoch,
+        verdict.height,
         proof.index,
         proof.size,
         proof.path,
@@ -431,7 +437,8 @@ def carried_proofs(proposal: Proposal, call: PendingCall) -> dict[str, VerdictPr
                 *subject,
                 VerdictValue(carried.value),
                 carried.reason,
-                carried.state_ms,
+                carried.epoch,
+                carried.height,
                 carried.excerpt,
                 None if carried.shadow is None else VerdictValue(carried.shadow),
             ),

@@ -233,7 +233,8 @@ class CarriedVerdict(CanonicalStruct, frozen=True):
     number: Number
     value: Literal["allow", "review"]
     reason: Annotated[str, Meta(max_length=MAX_REASON)]
-    state_ms: Number
+    epoch: Number
+    height: Number
     index: Number
     size: Number
     path: Annotated[tuple[Digest, ...], Meta(max_length=MAX_BATCH_PATH)]
@@ -918,6 +919,8 @@ class AuditEventType(StrEnum):
     """An approver added or removed a device."""
     VERDICTS = "verdicts"
     """A voter committed the Merkle root of a segment of its permit verdict log."""
+    CLOCK = "clock"
+    """An approved clock repair set block time to the voters' clocks."""
 
 
 class TallyCause(StrEnum):
@@ -939,6 +942,8 @@ class TallyCause(StrEnum):
     """The enforcement point withdrew the pending call. The decision is `no_quorum`."""
     BLOCKED = "blocked"
     """An approved quarantine or terminate closed the pending call. The decision is `no_quorum`."""
+    CLOCK_REPAIR = "clock_repair"
+    """A clock repair ended all open proposals. The decision is `no_quorum`."""
 
 
 class Equivocation(TaggedStruct, frozen=True, tag="equivocation"):
@@ -1024,13 +1029,26 @@ class ApprovedChange(TaggedStruct, frozen=True, tag="approvedchange"):
     change: Raw
 
 
+class ClockRepaired(TaggedStruct, frozen=True, tag="clockrepaired"):
+    """The data of the first audit entry after a clock repair. The entry's timestamp is the new block time."""
+
+
 class ClusterCreated(TaggedStruct, frozen=True, tag="clustercreated"):
     """The data of audit entry 0, which contains the cluster ID."""
 
     cluster: Digest
 
 
-Data = ClusterCreated | InclusionProof[Proposal] | CommittedBallot | Tally | Signed | Equivocation | ApprovedChange
+Data = (
+    ClusterCreated
+    | InclusionProof[Proposal]
+    | CommittedBallot
+    | Tally
+    | Signed
+    | Equivocation
+    | ApprovedChange
+    | ClockRepaired
+)
 
 
 class Entry(CanonicalStruct, frozen=True):

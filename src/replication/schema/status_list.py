@@ -57,6 +57,7 @@ class _DecisionItem(TaggedStruct, frozen=True, tag="decision"):
     """Base class of status list items that result from an approved proposal.
 
     `proposal` is the proposal's digest. `sequence` and `time_ms` are the sequence number and block time of its tally.
+    A clock repair lowers a later `time_ms` to its own time.
     """
 
     action: str
@@ -82,6 +83,8 @@ class Hold(_DecisionItem, frozen=True, tag="hold"):
 
     proposer: Name
     restriction: Restriction | None = None
+    height: Number = 0
+    """The height of the block that approved the hold. A verdict with a lower height does not count for the target."""
 
     @property
     def slot(self) -> str:
@@ -314,6 +317,11 @@ class StatusList:
     def walk(self) -> Iterator[Bucket]:
         """Iterate over all buckets, including the branches of split buckets."""
         return (descendant for bucket in self.buckets for descendant in bucket.walk())
+
+    def items(self) -> Iterator[Item]:
+        """Decode and yield every item."""
+        lines = (line for bucket in self.walk() for line in bucket.lines.values())
+        return (decode(line, Item) for line in lines)  # type: ignore[arg-type]  # a union
 
     def line(self, key: Key) -> bytes | None:
         """Return the canonical JSON of the item with this key, or None."""

@@ -519,6 +519,8 @@ class Store:
         opened = {item.number: item.proposal.evidence for item in execution.state.block.effects.opened}
         digests = {number: evidence.digest for number, evidence in opened.items() if isinstance(evidence, SaltedDigest)}
         self.disclosures.add(block, digests)
+        if execution.base.awaits_repair:
+            self.disclosures.lower_times(block.header.time_ms)
         for entry in entries:
             self._newest[entry.sequence] = entry
             self._newest_bytes += len(entry.line)

@@ -102,7 +102,7 @@ class Disclosures:
         numbers = list[int]()
         size = 0
         for number, time_ms, is_needed, length in rows:
-            if time_ms >= cutoff_ms:  # Block time never decreases, so all later rows are newer.
+            if time_ms >= cutoff_ms:  # `lower_times` keeps the rows in the order of their times.
                 return numbers, 0
             if not is_needed:
                 numbers.append(number)
@@ -122,6 +122,10 @@ class Disclosures:
         slots = self._append({number: lines[digest] for number, digest in digests.items() if digest in lines})
         rows = [(number, *position, digest, slots.get(number)) for number, digest in digests.items()]
         self._connection.executemany("INSERT INTO evidence VALUES (?, ?, ?, ?, ?)", rows)
+
+    def lower_times(self, repair_ms: int) -> None:
+        """Date all later evidence at the time of a clock repair, from which its retention period then counts."""
+        self._connection.execute("UPDATE evidence SET time_ms = ?1 WHERE time_ms > ?1", (repair_ms,))
 
     def fill(self, number: int, line: bytes) -> None:
         """Store a proposal's evidence that was fetched from a peer, if the evidence is still missing.

@@ -73,7 +73,7 @@ class _Unwritten:
 
 
 class SeenAgents:
-    """The table of agents. `write`, `resize` and `expire` must run inside a transaction on `connection`."""
+    """The table of agents. Methods that write must run inside a transaction on `connection`."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         connection.executescript(_TABLES)
@@ -137,6 +137,10 @@ class SeenAgents:
         for _ in range(min(self._rows.total() - self._max_rows, EXPIRY_ROWS)):
             self._delete_oldest(self._rows.most_common(1)[0][0], 1, "true")
         return self._rows.total() > self._max_rows
+
+    def lower_times(self, now_ms: int) -> None:
+        """Replace every time after `now_ms` with `now_ms`."""
+        self._execute("UPDATE agents SET first_ms = min(first_ms, ?1), last_ms = ?1 WHERE last_ms > ?1", (now_ms,))
 
     def expire(self, expired_ms: int) -> None:
         """Delete some of the agents that were last seen up to `expired_ms`."""

@@ -30,7 +30,9 @@ def status_list_time_ms(state: State, attestation: QuorumCertificate[HeadAttesta
     return max(state.time_ms if state.height else 0, 0 if attestation is None else attestation.record.time_ms)
 
 
-def status_list_version(state: State, attestation: QuorumCertificate[HeadAttestation] | None) -> tuple[str, int, int]:
+def status_list_version(
+    state: State, attestation: QuorumCertificate[HeadAttestation] | None
+) -> tuple[str, int, bool, int]:
     """Return a value that changes whenever clients should download the status list's signed head again.
 
     The value changes with the status list, with the epoch, and once per attestation interval, but not with every block.
@@ -38,6 +40,7 @@ def status_list_version(state: State, attestation: QuorumCertificate[HeadAttesta
     return (
         state.status_list.root,
         state.epoch.number,
+        state.awaits_repair,
         status_list_time_ms(state, attestation) // state.epoch.rules.attestation_interval_ms,
     )
 

@@ -604,6 +604,15 @@ class VerdictLog:
                 self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)")
         return has_more or budget <= 0, dropped
 
+    def lower_times(self, now_ms: int) -> None:
+        """After a clock repair, keep false times from delaying the expiry of verdicts. Signed times stay."""
+        self.seal()
+        with guarded(self._path), self._connection:
+            execute = self._connection.execute
+            execute("UPDATE segments SET began_ms = min(began_ms, ?1), ended_ms = ?1 WHERE ended_ms > ?1", (now_ms,))
+            execute("DELETE FROM counts WHERE minute > ?", (now_ms // MINUTE_MS,))
+            self.agents.lower_times(now_ms)
+
     def _limit_wal(self, checkpoint_bytes: int) -> None:
         self._checkpoint_bytes = checkpoint_bytes
         self._connection.execute(f"PRAGMA wal_autocheckpoint = {max(checkpoint_bytes // PAGE_BYTES, 1)}")

@@ -149,6 +149,8 @@ class _TallyCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TallyCause
     """The enforcement point withdrew the tool call."""
     TALLY_CAUSE_BLOCKED: _TallyCause.ValueType  # 8
     """An approved quarantine or terminate closed the tool call."""
+    TALLY_CAUSE_CLOCK_REPAIR: _TallyCause.ValueType  # 9
+    """A clock repair ended all open proposals."""
 
 class TallyCause(_TallyCause, metaclass=_TallyCauseEnumTypeWrapper):
     """The reason why voting on a proposal ended."""
@@ -171,6 +173,8 @@ TALLY_CAUSE_WITHDRAWN: TallyCause.ValueType  # 7
 """The enforcement point withdrew the tool call."""
 TALLY_CAUSE_BLOCKED: TallyCause.ValueType  # 8
 """An approved quarantine or terminate closed the tool call."""
+TALLY_CAUSE_CLOCK_REPAIR: TallyCause.ValueType  # 9
+"""A clock repair ended all open proposals."""
 Global___TallyCause: _TypeAlias = TallyCause  # noqa: Y015
 
 class _ExecutionOutcome:
@@ -3045,13 +3049,10 @@ class PermitHealth(_message.Message):
     QUOTAS_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
     UNCOMMITTED_MS_FIELD_NUMBER: _builtins.int
-    CLOCK_LEAD_MS_FIELD_NUMBER: _builtins.int
     IS_RECORDING_FIELD_NUMBER: _builtins.int
     ROOTS_LEFT_MS_FIELD_NUMBER: _builtins.int
     uncommitted_ms: _builtins.int
     """The age of the oldest verdict whose Merkle root is not in the audit log, or 0."""
-    clock_lead_ms: _builtins.int
-    """How far the node's protocol clock is ahead of its host's clock, after the host's clock was set back."""
     is_recording: _builtins.bool
     """Whether the node's configuration sets `permits.record`."""
     roots_left_ms: _builtins.int
@@ -3070,13 +3071,12 @@ class PermitHealth(_message.Message):
         quotas: _abc.Iterable[Global___QuotaUsage] | None = ...,
         problems: _abc.Iterable[Global___PermitProblem] | None = ...,
         uncommitted_ms: _builtins.int = ...,
-        clock_lead_ms: _builtins.int = ...,
         is_recording: _builtins.bool = ...,
         roots_left_ms: _builtins.int | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_roots_left_ms", b"_roots_left_ms", "roots_left_ms", b"roots_left_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_roots_left_ms", b"_roots_left_ms", "clock_lead_ms", b"clock_lead_ms", "is_recording", b"is_recording", "problems", b"problems", "quotas", b"quotas", "roots_left_ms", b"roots_left_ms", "uncommitted_ms", b"uncommitted_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_roots_left_ms", b"_roots_left_ms", "is_recording", b"is_recording", "problems", b"problems", "quotas", b"quotas", "roots_left_ms", b"roots_left_ms", "uncommitted_ms", b"uncommitted_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__roots_left_ms: _TypeAlias = _typing.Literal["roots_left_ms"]  # noqa: Y015
     _WhichOneofArgType__roots_left_ms: _TypeAlias = _typing.Literal["_roots_left_ms", b"_roots_left_ms"]  # noqa: Y015

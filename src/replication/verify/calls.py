@@ -31,6 +31,7 @@ def check_call(proposal: Proposal, epoch: Epoch, cluster: str) -> None:
     )
     for voter, proof in carried_proofs(proposal, call).items():
         require(proof.verifies(cluster, epoch.key(voter) or b""), f"the verdict of {voter} is not validly signed")
+        require(proof.verdict.epoch >= epoch.repaired, f"the verdict of {voter} is from before a clock repair")
     needed = commit_quorum_size(epoch.n)
     require(len(call.verdicts) >= needed, f"the pending call has {len(call.verdicts)} verdicts, but needs {needed}")
 

@@ -16,7 +16,18 @@ from dataclasses import replace
 from replication._util.codec import Digest, MalformedError, Number, TaggedStruct, decode, digest_of, encode
 from replication.crypto.merkle import root_from_path
 from replication.errors import VerificationError
-from replication.schema.epochs import Add, AddExecutor, Approvable, Epoch, Remove, Replace, UpdateRules, Voter, admit
+from replication.schema.epochs import (
+    Add,
+    AddExecutor,
+    Approvable,
+    Epoch,
+    Remove,
+    RepairClock,
+    Replace,
+    UpdateRules,
+    Voter,
+    admit,
+)
 from replication.schema.genesis import Genesis
 from replication.schema.records import (
     ApprovedChange,
@@ -345,7 +356,10 @@ def epoch_after_change(epoch: Epoch, evidence: bytes, genesis: Genesis) -> Epoch
             step = change.rules.protocol_version - rules.protocol_version
             require(0 <= step <= 1, "the protocol version decreases or skips a version")
             rules = change.rules
-        after = Epoch(epoch.number, tuple[Voter, ...](voters), rules, executors, pending_voters, epoch.revision)
+        repaired = epoch.number + 1 if isinstance(change, RepairClock) else epoch.repaired
+        after = Epoch(
+            epoch.number, tuple[Voter, ...](voters), rules, executors, pending_voters, epoch.revision, repaired
+        )
         rules.require_satisfiable(after.ids, len(pending_voters))  # validation of voting rules is shared with the nodes
     except (MalformedError, ValueError) as error:
         raise VerificationError(f"the governance change cannot be applied: {error}") from error

@@ -21,7 +21,7 @@ from replication.schema.permits import (
     VerdictValue,
 )
 from replication.schema.records import Commit, Entry, Excerpt, QuorumCertificate, Signed, VerdictRoot
-from replication.verify.certificate import DecisionCertificate, verify_certificate
+from replication.verify.certificate import CertificateReport, DecisionCertificate, verify_certificate
 from replication.verify.epochs import EpochChain, EpochProof, check_inclusion
 from replication.verify.errors import read, require
 from replication.verify.tally import commit_quorum_size
@@ -49,8 +49,9 @@ def verify_permit(permit: Permit, genesis: Genesis, voters: Epoch) -> tuple[int,
         VerificationError: The permit does not allow the call.
     """
     if permit.certificate:
-        decided_ms = _check_approval(permit, genesis, voters)
-        return decided_ms, decided_ms + voters.rules.approved_permit_ttl_ms
+        report = check_approval(permit, genesis, voters)
+        require(report.epoch >= voters.repaired, "a clock repair has voided the approval")
+        return report.time_ms, report.time_ms + voters.rules.approved_permit_ttl_ms
     check_verdicts(permit, genesis.cluster, voters, (VerdictValue.ALLOW,))
     return permit.request.requested_ms, permit.request.requested_ms + voters.rules.permit_ttl_ms
 
@@ -64,6 +65,7 @@ def check_verdicts(permit: Permit, cluster: str, voters: Epoch, values: Collecti
     require(permit.request.cluster == cluster, "the permit is from another cluster")
     count = sum(
         proof.verdict.value in values
+        and proof.verdict.epoch >= voters.repaired
         and proof.verdict.is_about(permit.request)
         and proof.verifies(cluster, voters.key(voter) or b"")
         for voter, proof in permit.verdicts.items()
@@ -72,7 +74,12 @@ def check_verdicts(permit: Permit, cluster: str, voters: Epoch, values: Collecti
     require(count >= needed, f"{count} voters signed {' or '.join(values)} for this tool call, but {needed} are needed")
 
 
-def _check_approval(permit: Permit, genesis: Genesis, voters: Epoch) -> int:
+def check_approval(permit: Permit, genesis: Genesis, voters: Epoch) -> CertificateReport:
+    """Verify that a permit's decision certificate approved its call. The approval may have expired or become void.
+
+    Raises:
+        VerificationError: The certificate is invalid, or does not approve this call.
+    """
     request = permit.request
     report = verify_certificate(permit.certificate, genesis)
     decided = (report.action, report.request_id, report.evidence is not None)
@@ -83,7 +90,7 @@ def _check_approval(permit: Permit, genesis: Genesis, voters: Epoch) -> int:
     statements = read(permit.certificate.encode(), DecisionCertificate).commit.statements
     present = sum(statement.verifies(voters.key(statement.signer) or b"") for statement in statements)
     require(3 * present >= voters.n, "too few signers of the decision certificate are still voters")
-    return report.time_ms
+    return report
 
 
 class RootProof(CanonicalStruct, frozen=True):

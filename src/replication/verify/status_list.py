@@ -125,7 +125,9 @@ def verify_head(head: StatusListHead, known: EpochChain) -> StatusListReport:
     if header is None:
         require(head.attestation, "no quorum has signed a status list yet")
         return StatusListReport(known.latest, 0, attested_ms, known.genesis.document.status_list.root)
-    return StatusListReport(known.latest, header.height, max(header.time_ms, attested_ms), header.state)
+    # The block that approved a clock repair still has a false time, at which its status list must not become fresh.
+    time_ms = 0 if header.epoch < known.latest.repaired else max(header.time_ms, attested_ms)
+    return StatusListReport(known.latest, header.height, time_ms, header.state)
 
 
 def _check_attestation(

@@ -160,7 +160,7 @@ def test_verify_page_accepts_pending_call_with_withheld_excerpts_and_shadow_verd
     builder = LedgerBuilder(key=real_key)
     request = builder.request()
     excerpt = excerpt_of(request, "Request: pay the rent")
-    verdicts = (PermitVerdict.to(request, 1, VerdictValue.REVIEW, "", 0, excerpt, VerdictValue.DENY),)
+    verdicts = (PermitVerdict.to(request, 1, VerdictValue.REVIEW, "", (0, 0), excerpt, VerdictValue.DENY),)
     proofs = {voter: SignedVerdicts.by(key, request.cluster, verdicts).proof(0) for voter, key in builder.keys.items()}
     proposal = builder.pending_call(Permit(request, proofs, excerpts=(excerpt,)))
     builder.block(builder.batch(proposal), *builder.votes(proposal, "m1 m2 m3 m4"))

@@ -49,7 +49,9 @@ def collected(builder: LedgerBuilder, request: PermitRequest, texts: Iterable[st
     collector = VerdictCollector(request, builder.epoch)
     for voter, text in zip(builder.epoch.ids, texts, strict=True):
         excerpt = excerpt_of(request, text) if text else None
-        verdict = PermitVerdict.to(request, 2**52, REVIEW if text else VerdictValue.ALLOW, reason, 2**46, excerpt)
+        verdict = PermitVerdict.to(
+            request, 2**52, REVIEW if text else VerdictValue.ALLOW, reason, (2**46, 2**46), excerpt
+        )
         batch = SignedVerdicts.by(builder.keys[voter], request.cluster, (verdict,), (excerpt,) if excerpt else ())
         collector.add(voter, batch, 0)
     return collector.permit()
@@ -148,7 +150,7 @@ def test_full_batch_of_largest_verdicts_and_excerpts_is_accepted_by_enforcement_
     builder = LedgerBuilder()
     request = builder.request("a" * 256, tool="\0" * 256, enforcer="e" * 64)
     excerpt = excerpt_of(request, "\0" * MAX_EXCERPT)
-    verdict = PermitVerdict.to(request, 2**52, REVIEW, "\0" * 200, 2**52, excerpt, REVIEW)
+    verdict = PermitVerdict.to(request, 2**52, REVIEW, "\0" * 200, (2**52, 2**52), excerpt, REVIEW)
     batch = SignedVerdicts((verdict,) * MAX_ITEMS, bytes(64), (excerpt,) * MAX_ITEMS)
     assert len(encode(batch)) <= MAX_VERDICTS_BYTES
 
@@ -156,7 +158,7 @@ def test_full_batch_of_largest_verdicts_and_excerpts_is_accepted_by_enforcement_
 def test_verdict_log_after_a_crash_keeps_excerpts_and_charges_their_account(tmp_path: Path) -> None:
     request = LedgerBuilder().request()
     excerpt = excerpt_of(request, "a\tb\n" * 150)
-    verdict = PermitVerdict.to(request, 1, VerdictValue.DENY, "", 0, excerpt)
+    verdict = PermitVerdict.to(request, 1, VerdictValue.DENY, "", (0, 0), excerpt)
     crashed = VerdictLog(tmp_path / "log")
     crashed.append("gateway", ["agent-7"], [verdict], 1, [excerpt])
     log = VerdictLog(tmp_path / "log")

@@ -31,6 +31,7 @@ class LedgerDriver:
         self.has_quorum = True
         self.core = SimpleNamespace(
             voter="m1",
+            replica=SimpleNamespace(host_ms=lambda now_ms: now_ms),
             genesis=self.builder.genesis,
             application=self.builder.application,
             propose=self._commit,

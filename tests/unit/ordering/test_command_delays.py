@@ -240,6 +240,7 @@ def test_commands_pending_at_epoch_change_do_not_disrupt_next_epoch(kind: type) 
     new_key = epochs.Voter("m3", key.public_key, epochs.prove_possession(key, "m3", world.genesis.nonce))
     changes: dict[type, object] = {
         epochs.Add: epochs.Add(epochs.Voter(*identity)),
+        epochs.RepairClock: epochs.RepairClock(),
         epochs.Remove: epochs.Remove("m3"),
         epochs.Replace: epochs.Replace("m3", new_key),
         epochs.AddExecutor: epochs.AddExecutor(epochs.ExecutorIdentity(*identity)),

@@ -132,10 +132,10 @@ def test_committing_old_block_triggers_attestation_renewal() -> None:
     collector = Collector()
     now_ms = collector.head.time_ms + 5 * INTERVAL_MS
     collector.freshness.sign(collector.head, now_ms)
-    assert now_ms < (collector.freshness.due_ms(collector.head, None) or 0) <= now_ms + INTERVAL_MS
+    assert now_ms < (collector.freshness.due_ms(collector.head, None, now_ms) or 0) <= now_ms + INTERVAL_MS
     reproposed = replace(collector.head, height=2)
     due_ms = collector.freshness.due_ms(
-        reproposed, Signed.by("m1", collector.builder.keys["m1"], Commit(reproposed, 0))
+        reproposed, Signed.by("m1", collector.builder.keys["m1"], Commit(reproposed, 0)), now_ms
     )
     assert due_ms is not None
     assert due_ms <= now_ms

@@ -151,7 +151,6 @@ def test_check_probe_accepts_only_the_voters_signature_on_this_probe() -> None:
         (ProbeResult("", PermitHealth((QuotaUsage("audit_log_client", 8, 10),))), ["warning"]),
         (ProbeResult("", PermitHealth(roots_left_ms=0)), ["warning"]),
         (ProbeResult("", PermitHealth(uncommitted_ms=300_000)), ["warning"]),
-        (ProbeResult("", PermitHealth(clock_lead_ms=60_000)), ["warning"]),
         (ProbeResult("", answer=describe_evaluation(failed_evaluation("", "raised KeyError"))), ["warning"]),
         (ProbeResult("", answer=describe_evaluation(Evaluation(None, cause="no rule matched"))), []),
         (ProbeResult("the node is not signing"), ["critical", "warning"]),

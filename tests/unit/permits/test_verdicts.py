@@ -202,7 +202,7 @@ def test_permit_client_rejects_arguments_given_as_json_text() -> None:
 def test_verdict_from_before_the_newest_hold_does_not_count() -> None:
     builder = LedgerBuilder()
     request = call()
-    collector = VerdictCollector(request, builder.epoch, newest_hold_ms=1)
+    collector = VerdictCollector(request, builder.epoch, newest_hold_height=1)
     for voter in builder.epoch.ids:
         collector.add(voter, signed(builder, voter, request), 0)
     assert collector.outcome == VerdictValue.ERROR

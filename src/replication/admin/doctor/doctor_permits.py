@@ -23,9 +23,6 @@ FULL_RATIO: Final = 0.8
 UNCOMMITTED_WARNING_MS: Final = MAX_UNCOMMITTED_VERDICT_MS // 3
 """The age of an uncommitted verdict at which the doctor reports a warning. A correct node commits within a minute."""
 
-MAX_CLOCK_LEAD_MS: Final = 5_000
-"""How far a node's protocol clock may be ahead of its host's clock before the doctor reports a warning."""
-
 _CLOCK_ADVICE: Final = "Run a time service such as chrony or systemd-timesyncd on the node's host and on its clients."
 _AGENT_ADVICE: Final = "Issue a TLS certificate that names the agent, or investigate the enforcement point."
 _POLICY_ADVICE: Final = "Read the policy's errors in the node's log, and check the policy with acp policy test."
@@ -174,14 +171,6 @@ def _check_health(node: str, health: PermitHealth) -> Iterator[Finding]:
             f"the node has not committed its verdicts for {health.uncommitted_ms // 1000} s, and stops signing "
             f"verdicts after {MAX_UNCOMMITTED_VERDICT_MS // 1000} s",
             "Restore the quorum, or run `acp audit archive` if the voter's reserve for verdict roots is spent.",
-        )
-    if health.clock_lead_ms > MAX_CLOCK_LEAD_MS:
-        yield Finding(
-            Severity.WARNING,
-            node,
-            f"the host's clock was set back, and the node's protocol clock is still {health.clock_lead_ms // 1000} s "
-            "ahead",
-            "Check that the host's clock is correct, and restart the node.",
         )
 
 

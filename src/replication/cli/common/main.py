@@ -299,6 +299,10 @@ COMMANDS: Final[Commands] = {
             ".operations.admin_approvers:remove_device",
             "Remove a device from your approver account.",
         ),
+        "admin repair-clock": (
+            ".operations.admin_clock:repair_clock",
+            "Propose to set block time back to the voters' clocks.",
+        ),
         "admin rules": (
             "",
             """Show or change the voting rules.

@@ -38,7 +38,8 @@ from replication.cli.common.output import CommandResult, note
 from replication.cli.common.signals import StoppableRunner, interruptible, until_first_ends
 from replication.cli.local import up_shadow
 from replication.client import ClientConfig, wait_until_ready
-from replication.errors import CallerError, OperatorError
+from replication.errors import CallerError, OperatorError, ReplicationError
+from replication.gate.cache import StatusListUnusableError
 from replication.gate.gate import Gate
 from replication.policy.engine import read_rules
 from replication.policy.monitor.findings import Profile
@@ -171,10 +172,21 @@ async def _wait_for_gate(directory: Path, cluster: LocalCluster, seconds: float)
     gate = Gate.from_directory(directory)
     deadline = time.monotonic() + seconds
     while (result := gate.check_all()).status is AgentStatus.UNVERIFIABLE:
+        if _is_ahead(gate):  # The repair needs running nodes.
+            note(f"All tool calls are blocked, because {result.reason} with --dir {shell_quote(directory)}.")
+            return
         cluster.require_alive()
         if time.monotonic() > deadline:
             raise OperatorError(f"No valid status list was published within {seconds:g} s: {result.reason}.")
         await asyncio.sleep(0.05)
+
+
+def _is_ahead(gate: Gate) -> bool:
+    try:
+        gate.voters()
+    except ReplicationError as error:
+        return isinstance(error, StatusListUnusableError) and error.cause == "ahead"
+    return False
 
 
 def _create(

@@ -13,6 +13,8 @@ from collections.abc import Callable, Iterable, Iterator
 from enum import StrEnum
 from typing import Final, TypeVar
 
+from msgspec.structs import replace
+
 from agent_consensus.formats.names import covers
 from replication._util.codec import CanonicalStruct, decode, encode
 from replication._util.ratelimit import fair_shares
@@ -134,6 +136,12 @@ class CallCounts:
         """Forget the calls of an agent and its sub-agents that meet a condition."""
         agents = [agent for agent in self._by_agent if covers(family, agent)]
         self._remove([call for agent in agents for call in self._by_agent[agent].values() if where(call)])
+
+    def lower_times(self, repair_ms: int) -> None:
+        """Date every later call at the time of a clock repair, so that it counts for one more window."""
+        for call in [replace(call, time_ms=repair_ms) for call in self if call.time_ms > repair_ms]:
+            self._insert(call)
+            self.writes[STORAGE_PREFIX + call.key] = encode(call)
 
     def expire(self, now_ms: int) -> None:
         """Forget the calls that no longer count."""

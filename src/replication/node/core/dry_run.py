@@ -63,7 +63,7 @@ def refusals(state: State, voter: str, now_ms: int) -> tuple[Refusal, ...]:
 
     If an operation is refused even for a new party, the result names no individual parties for that operation.
     """
-    state = state.at(max(now_ms, state.time_ms))
+    state = state.at(max(now_ms, state.floor_ms))
     found: dict[tuple[Operation, str, str], Refusal] = {}
     for operation, client, agent in dict.fromkeys(_trials(state, voter)):
         if (operation, "", "") in found or (operation, client, "") in found:

@@ -169,6 +169,8 @@ class LocalVoter:
             The digests of the ballots that no longer need to be committed.
         """
         self._unsent_early.clear()
+        if execution.base.awaits_repair:
+            self._forget_future(execution.state.time_ms)
         for new in execution.state.block.effects.opened:
             if (item := self._application.state.open.get(new.proposal.digest)) is not None:
                 self._on_opened(item)
@@ -440,6 +442,13 @@ class LocalVoter:
                 self._forget(digest)
 
     # ------------------------------------------------------------------------------------------------------- helpers
+
+    def _forget_future(self, repair_ms: int) -> None:
+        """Free the early vote slots that proposals from before a clock repair would keep until their false time."""
+        self._purged_ms = 0
+        for digest, tracked in list(self._known.items()):
+            if not tracked.is_open and tracked.created_ms > repair_ms + MAX_PROPOSAL_AHEAD_MS:
+                self._forget(digest)
 
     def _sign_ballot(self, votes: tuple[Vote, ...]) -> SignedBallot:
         state = self._application.state

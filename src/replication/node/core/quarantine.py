@@ -267,6 +267,9 @@ class QuarantinePolicy:
         """
         state = execution.state
         effects = state.block.effects
+        if execution.base.awaits_repair:
+            self._counts.lower_times(state.time_ms)
+            self.start(state, state.time_ms)
         self._track(effects.opened, state)
         # The count may have ended while the proposal was waiting to be committed.
         opened = (item.proposal.digest for item in effects.opened if item.proposal.digest in self._own)
@@ -296,6 +299,8 @@ class QuarantinePolicy:
 
         `in_flight` returns the request IDs of this voter's proposals that are waiting to be committed.
         """
+        if now_ms < self._stepped_ms:
+            self._set_timers_back(self._stepped_ms - now_ms)
         if now_ms < self._stepped_ms + STEP_MS:
             return None
         self._stepped_ms = now_ms
@@ -316,6 +321,16 @@ class QuarantinePolicy:
             if case.is_due(now_ms):
                 actions.propose += self._take_turn(state, measure, calls, now_ms, waiting)
         return actions
+
+    def _set_timers_back(self, step_ms: int) -> None:
+        """Follow a host's clock that was set back, so that each timer keeps its remaining time."""
+        self._stepped_ms -= step_ms
+        self._saved_ms -= step_ms
+        self._expired_ms -= step_ms
+        self._slots = {key: slot._replace(until_ms=slot.until_ms - step_ms) for key, slot in self._slots.items()}
+        for case in self._cases.values():
+            if case.due_ms is not None:
+                case.due_ms -= step_ms
 
     def take_writes(self, now_ms: int, *, is_writing: bool) -> dict[str, bytes | None]:
         """Return the changes to store. They cause a write of their own at most once in `SAVE_MS`."""
@@ -493,7 +508,7 @@ class QuarantinePolicy:
             evidence=salted,
             window_ms=rules.window_ms(measure.action),
             expiry_ms=min(rules.expiry_ms(measure.action) or self._lifetime_ms, self._lifetime_ms),
-            created_ms=max(now_ms, state.time_ms),
+            created_ms=max(now_ms, state.floor_ms),
             restriction=measure.restriction,
             reserve=True,
         )

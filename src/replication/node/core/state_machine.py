@@ -238,7 +238,7 @@ class Core:
         self._require_version()
         self._started_ms = now_ms
         self.replica.start(now_ms)
-        self.quarantine.start(self.application.state, now_ms)
+        self.quarantine.start(self.application.state, self.replica.host_ms(now_ms))
 
     def _require_version(self) -> None:
         """Raise `UpgradeNeededError` if the cluster uses a newer protocol version than this release supports.
@@ -285,10 +285,10 @@ class Core:
     def status_list_age_ms(self, now_ms: int) -> int:
         """Return the time since a quorum last confirmed this node's status list, in milliseconds.
 
-        The result is at most the node's uptime, and is negative if the status list is dated after `now_ms`.
+        The result is at most the node's uptime, and is negative if the status list is ahead of the host's clock.
         """
-        age_ms = now_ms - status_list_time_ms(self.application.state, self.replica.fresh)
-        return min(age_ms, abs(now_ms - self._started_ms))  # The clock may have been set back since the start.
+        confirmed_ms = status_list_time_ms(self.application.state, self.replica.fresh)
+        return min(self.replica.host_ms(now_ms) - confirmed_ms, now_ms - self._started_ms)
 
     @property
     def missing_evidence(self) -> list[OpenProposal]:
@@ -488,7 +488,7 @@ class Core:
                 )
             )
             return
-        outcome = self.local_voter.cast(digest, value, reason, now_ms, request, requested_by)
+        outcome = self.local_voter.cast(digest, value, reason, self.replica.host_ms(now_ms), request, requested_by)
         if outcome is None:
             self._vote_waiters.setdefault(digest, []).append(ticket)
         else:
@@ -571,7 +571,9 @@ class Core:
         The list has one element per item, such as a proposal in a batch. The element is None if the outcome is not
         known yet.
         """
-        return self.application.refusals(command, now_ms) or self.application.final_outcomes(command)
+        return self.application.refusals(command, self.replica.host_ms(now_ms)) or self.application.final_outcomes(
+            command
+        )
 
     def _resolve(self, own: _Submission, outcomes: Sequence[Outcome | None]) -> bool:
         """Reply to the clients of a submitted command whose outcomes are known.
@@ -609,7 +611,7 @@ class Core:
 
         This is needed after another voter has withdrawn its duplicate of the proposal.
         """
-        return replace(proposal, created_ms=max(now_ms, self.application.state.time_ms))
+        return replace(proposal, created_ms=max(self.replica.host_ms(now_ms), self.application.state.floor_ms))
 
     def _is_decided(self, finished: FinishedProposal) -> bool:
         """Return whether the result of a finished proposal may be reported to clients as final.
@@ -651,7 +653,7 @@ class Core:
 
     def policy_voted(self, digest: str, value: VoteValue, reason: str, now_ms: int) -> None:
         """Cast the vote that the policy returned for a proposal."""
-        self.local_voter.policy_voted(digest, value, reason, now_ms)
+        self.local_voter.policy_voted(digest, value, reason, self.replica.host_ms(now_ms))
 
     def change_policy(self, *, has_policy: bool, approver_policy: ApproverPolicy | None) -> None:
         """Switch to a new policy, which evaluates the open proposals that lack this voter's vote."""
@@ -664,12 +666,12 @@ class Core:
 
     def _act_on_counts(self, now_ms: int) -> None:
         """Propose, approve and close holds as this voter's count of denied calls requires (§17.10)."""
-        actions = self.quarantine.step(self.application.state, now_ms, self._uncommitted_requests)
+        actions = self.quarantine.step(self.application.state, self.replica.host_ms(now_ms), self._uncommitted_requests)
         if actions is None:
             return
         self._queued_proposals += [(None, *proposal) for proposal in actions.propose]
         for digest, reason in actions.approve.items():
-            self.local_voter.approve_by_count(digest, reason, now_ms)
+            self.local_voter.approve_by_count(digest, reason, self.replica.host_ms(now_ms))
         for digest in actions.close:
             self._submit_record([], partial(Close, self.genesis.cluster, proposal=digest), now_ms)
 
@@ -717,7 +719,7 @@ class Core:
         # §17.10: a release and the restart of its count share one transaction, so a crash cannot separate them.
         for committed in out.committed:
             self.quarantine.committed(committed.execution, self._disclosures.get)
-        promises.update(self.quarantine.take_writes(now_ms, is_writing=bool(ready.write)))
+        promises.update(self.quarantine.take_writes(self.replica.host_ms(now_ms), is_writing=bool(ready.write)))
         # §3: a vote must be on disk before its ballot is sent. Until then it does not justify an fsync of its own.
         if ready.write or has_voted:
             promises.update(self.local_voter.writes)
@@ -757,7 +759,11 @@ class Core:
         if self._replies or self.local_voter.policy_requests or self.replica.out.announced:
             return now_ms
         times = [self._tick_ms]
-        optional = self._batch_due_ms(now_ms), self._ballot_due_ms(now_ms), self.quarantine.due_ms()
+        optional = (
+            self._batch_due_ms(now_ms),
+            self._ballot_due_ms(now_ms),
+            self.replica.timer_ms(self.quarantine.due_ms()),
+        )
         times += [due for due in optional if due is not None]
         if (
             self._submissions
@@ -944,7 +950,11 @@ class Core:
         ahead = 0
         for _, beat in self.last_contact.values():
             ahead += beat is not None and beat.epoch > epoch.number
-        return 0 if ahead > epoch.max_faulty else now_ms - epoch.rules.evidence_retention_days * DAY_MS
+        return (
+            0
+            if ahead > epoch.max_faulty
+            else self.replica.host_ms(now_ms) - epoch.rules.evidence_retention_days * DAY_MS
+        )
 
     def _fetch_blocks(self, now_ms: int) -> Fetch | None:
         """Return the next request for missing blocks, or None. Only one such request is in flight at a time (§11)."""

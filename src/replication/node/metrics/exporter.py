@@ -440,11 +440,6 @@ _SNAPSHOT_METRICS: Final = (
         "the voter stops signing verdicts.",
         lambda node: node.permits.uncommitted_ms / 1000,
     ),
-    _gauge(
-        "acp_protocol_clock_lead_seconds",
-        "How far the node's protocol clock, which never goes backward, is ahead of its host's clock.",
-        lambda node: node.permits.clock_lead_ms / 1000,
-    ),
     # Status list
     _gauge(
         "acp_node_status_list_age_seconds",

@@ -162,7 +162,7 @@ class ApprovalService:
 
     def _next_state(self) -> State:
         state = self._core.application.state
-        return state.at(max(self._driver.clock(), state.time_ms))
+        return state.at(max(self._core.replica.host_ms(self._driver.clock()), state.floor_ms))
 
     async def _look_up(self, permit: Permit) -> ApprovalStatus | None:
         return await self._driver.read(partial(_recorded_status, permit))
@@ -222,6 +222,8 @@ def _recorded_status(permit: Permit, store: Store) -> ApprovalStatus | None:
 def _end_reason(proposal_id: str, tally: Tally) -> str:
     if tally.cause == TallyCause.WITHDRAWN:
         return f"{proposal_id} was withdrawn"
+    if tally.cause == TallyCause.CLOCK_REPAIR:
+        return f"{proposal_id} was ended by a clock repair"
     if tally.cause == TallyCause.BLOCKED:
         return f"{proposal_id} was closed by {tally.blocked_by}, which blocks the agent"
     return f"{proposal_id} was not decided in time"

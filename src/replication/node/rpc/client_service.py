@@ -140,7 +140,7 @@ class ClientService:
             window_ms=rules.window_ms(request.action) if request.window_ms is None else request.window_ms,
             expiry_ms=rules.expiry_ms(request.action) if request.expiry_ms is None else request.expiry_ms,
             # Not before the newest block, in case this node's clock is behind the coordinator's.
-            created_ms=max(now_ms(), self._core.application.state.time_ms),
+            created_ms=max(now_ms(), self._core.application.state.floor_ms),
             requested_by=caller.identity.name,
             seen=seen,
             restriction=request.restriction,

@@ -41,7 +41,7 @@ from replication.node.core.restrictions import RestrictionLookup
 from replication.node.rpc.status import RequestRejectedError, RpcReason, field_error
 from replication.node.rpc.transcript_intake import Ending, TranscriptIntake
 from replication.node.runtime.caller import Caller, Context, caller_of
-from replication.node.runtime.driver import Driver
+from replication.node.runtime.driver import Driver, host_time_ms
 from replication.node.runtime.policy_queue import PolicyQueue
 from replication.node.runtime.quotas import CALLER
 from replication.node.setup.active_policy import ActivePolicy
@@ -57,7 +57,7 @@ from replication.node.verdicts.permit_quotas import (
 )
 from replication.node.verdicts.recorder import Recorder, RecordingFiles
 from replication.node.verdicts.verdict_counts import VerdictCounts
-from replication.node.verdicts.verdict_keeper import VerdictKeeper, host_time_ms
+from replication.node.verdicts.verdict_keeper import VerdictKeeper
 from replication.policy.engine import Evaluation, PolicyInput
 from replication.policy.settings import PolicyKind
 from replication.policy.worker import INLINE_INPUT_BYTES
@@ -600,14 +600,15 @@ class PermitService:
         """
         started = time.thread_time()
         now_ms = self._begin_turn()
-        state_ms = self._states[-1].time_ms
+        # The epoch is the committed one, because a clock repair for which this voter signed COMMIT may still fail.
+        position = self._states[0].epoch.number, self._states[-1].height
         batch = stream.ready[:MAX_ITEMS]
         del stream.ready[:MAX_ITEMS]
         excerpts: dict[str, Excerpt] = {}
         verdicts = tuple([
-            PermitVerdict.to(request, number, *self._judge_probe(request, outcome), state_ms)
+            PermitVerdict.to(request, number, *self._judge_probe(request, outcome), position)
             if stream.prober
-            else self._verdict(request, number, outcome, now_ms, excerpts)
+            else self._verdict(request, number, outcome, now_ms, position, excerpts)
             for number, (request, _, outcome) in enumerate(batch, self.log.next_number(now_ms))
         ])  # fmt: skip
         self.log.append(stream.owner, [account for _, account, _ in batch], verdicts, now_ms, excerpts.values())
@@ -629,6 +630,7 @@ class PermitService:
         number: int,
         outcome: Evaluation | Judgment,
         now_ms: int,
+        position: tuple[int, int],
         excerpts: dict[str, Excerpt],
     ) -> PermitVerdict:
         """Return the verdict on a tool call, and add the excerpt that it signs to `excerpts`."""
@@ -640,7 +642,7 @@ class PermitService:
         if isinstance(outcome, Evaluation) and outcome.excerpt and (shadow or judgment.value) in _OBJECTIONS:
             excerpt = excerpt_of(request, outcome.excerpt)
             excerpts[excerpt.digest] = excerpt
-        return PermitVerdict.to(request, number, *judgment, self._states[-1].time_ms, excerpt, shadow)
+        return PermitVerdict.to(request, number, *judgment, position, excerpt, shadow)
 
     def _judge(self, request: PermitRequest, outcome: Evaluation | Judgment, now_ms: int) -> Judgment:
         if isinstance(outcome, Evaluation):
@@ -656,7 +658,7 @@ class PermitService:
         return outcome
 
     def _count_denial(self, request: PermitRequest, checks: tuple[str, ...]) -> None:
-        self._core.quarantine.denied(self._core.application.state, request, checks, self._driver.clock())
+        self._core.quarantine.denied(self._core.application.state, request, checks, host_time_ms())
         self._driver.wake()
 
     def _judge_probe(self, request: PermitRequest, outcome: Evaluation | Judgment) -> Judgment:
@@ -691,6 +693,8 @@ class PermitService:
             reason = self._core.replica.signing_disabled_reason or error
             raise NotSigningError(f"The node is not signing: {reason}") from error
         if not self._states or states[0] is not self._states[0] or states[-1] is not self._states[-1]:
+            if self._states and states[0].epoch.repaired > self._states[0].epoch.repaired:
+                self._evaluator.denials.clear(EVERY_TARGET)  # They would last until their false times.
             self._states = states
             self._hold_reason.cache_clear()
             self._restriction_on.cache_clear()
@@ -732,7 +736,6 @@ class PermitService:
             quotas=tuple(fullest[quota] for quota in sorted(fullest)),
             problems=self.problems.recent(),
             uncommitted_ms=self.log.uncommitted_ms(),
-            clock_lead_ms=max(self._driver.clock() - host_time_ms(), 0),
             is_recording=self._recorder is not None,
             roots_left_ms=self.log.roots_left_ms(),
         )

@@ -31,12 +31,11 @@ from replication.errors import OperatorError, ReplicationError
 from replication.node.rpc.permit_service import PermitService
 from replication.node.rpc.pinned_keys import PinnedKeys
 from replication.node.runtime.caller import Caller
-from replication.node.runtime.driver import Driver, NodeStoppingError
+from replication.node.runtime.driver import Driver, NodeStoppingError, host_time_ms
 from replication.node.runtime.quotas import create_node_task
 from replication.node.setup.active_policy import ActivePolicy
 from replication.node.setup.config import NodeConfig, input_files, read_config
 from replication.node.setup.directory import CheckedNodeDirectory
-from replication.node.verdicts.verdict_keeper import host_time_ms
 from replication.policy.engine import PolicyError
 from replication.policy.settings import PolicyKind
 

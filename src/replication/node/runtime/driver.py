@@ -97,7 +97,6 @@ class Driver:
     Attributes:
         fatal: A future that fails with the error that stopped the driver, and otherwise never completes. The server
             awaits it and exits.
-        clock: A function that returns the current time in milliseconds.
         audit_size: The number of audit entries that are durable on this node.
         on_hold: A function that receives the target of each quarantine or termination once it is durable.
     """
@@ -115,7 +114,7 @@ class Driver:
         self.core = core
         self.counters = Totals()
         self.fatal: asyncio.Future[None] = self._loop.create_future()
-        self.clock = NodeClock()
+        self._clock = NodeClock()
         self.audit_size = core.application.state.size
         self.on_hold: Callable[[str], None] = lambda _: None
         self.inbox = AsyncInbox()
@@ -147,6 +146,12 @@ class Driver:
         self._is_writing = False
         self._is_stopping = False
         self._is_reading = False
+
+    def clock(self) -> int:
+        """Return the time of the core's timers in milliseconds, and tell the core how far it leads the host's clock."""
+        now_ms = self._clock()
+        self.core.replica.clock_lead_ms = self._clock.lead_ms
+        return now_ms
 
     # --------------------------------------------------------------------------------------------------- start and stop
 
@@ -235,7 +240,7 @@ class Driver:
             self._policy = self._queue_for(policy)
             self._evaluates_governance = policy.settings.evaluates_governance
             core.change_policy(has_policy=self._policy is not None, approver_policy=policy.approvers)
-            core.quarantine.configure(policy.quarantine, core.application.state, now_ms)
+            core.quarantine.configure(policy.quarantine, core.application.state, core.replica.host_ms(now_ms))
             activate()
             changed.set_result(None)
 
@@ -584,20 +589,29 @@ def _stopping_error() -> NodeStoppingError:
 
 
 class NodeClock:
-    """A wall clock, in milliseconds since the Unix epoch, that never goes backward.
+    """The clock of a node's timers, in milliseconds since the Unix epoch.
 
-    Block time must stay close to real time, but setting the host clock back would freeze all timers. While the host
-    clock is behind, this clock advances at half speed until the host clock catches up.
+    It follows the host's clock forward, as after a sleep. It never follows that clock backward, which would freeze all
+    timers.
+
+    Attributes:
+        lead_ms: How far the last reading was ahead of the host's clock.
     """
 
     def __init__(self) -> None:
-        self._now_ns = time.time_ns()
-        self._read_ns = time.monotonic_ns()
+        self.lead_ms = 0
+        self._offset_ns = time.time_ns() - time.monotonic_ns()
 
     def __call__(self) -> int:
-        """Return the current time in milliseconds since the Unix epoch."""
+        """Return the current time of the timers."""
+        host_ns = time.time_ns()
         monotonic_ns = time.monotonic_ns()
-        elapsed = monotonic_ns - self._read_ns
-        self._read_ns = monotonic_ns
-        self._now_ns = max(time.time_ns(), self._now_ns + elapsed // 2)
-        return self._now_ns // 1_000_000
+        self._offset_ns = max(self._offset_ns, host_ns - monotonic_ns)
+        now_ms = (monotonic_ns + self._offset_ns) // 1_000_000
+        self.lead_ms = now_ms - host_ns // 1_000_000
+        return now_ms
+
+
+def host_time_ms() -> int:
+    """Return the host's time in milliseconds since the Unix epoch. Only this time is comparable with block time."""
+    return time.time_ns() // 1_000_000

@@ -25,7 +25,7 @@ from replication.ledger.results import Reason
 from replication.ledger.state import State
 from replication.node.core import NotSigningError
 from replication.node.core.permit_evaluator import Problem
-from replication.node.runtime.driver import Driver
+from replication.node.runtime.driver import Driver, host_time_ms
 from replication.node.runtime.quotas import CALLER, READ_BATCH_SIZE
 from replication.node.setup.directory import CheckedNodeDirectory
 from replication.node.verdicts.permit_quotas import ProblemCounter
@@ -59,14 +59,6 @@ MAX_REFILLS: Final = 5
 """The number of further searches, of `MAX_PAGE_SIZE` verdicts each, that replace the reviewed calls a page omits."""
 
 _log = logging.getLogger(__name__)
-
-
-def host_time_ms() -> int:
-    """Return the time by which permit requests are judged, in milliseconds since the Unix epoch.
-
-    This is the host's clock. `NodeClock` never goes backward, so it stays ahead long after a wrong clock is corrected.
-    """
-    return time.time_ns() // 1_000_000
 
 
 def seal_interval_ms(state: State, voter: str, configured_seconds: int) -> int:
@@ -217,8 +209,13 @@ class VerdictKeeper:
         await asyncio.sleep(RETRY_SECONDS)
 
     async def _trim(self) -> None:
+        repairs = 0
         for tick in itertools.count():
             self._require_usable()
+            state = self._driver.core.application.state
+            if len(state.repairs) > repairs:
+                repairs = len(state.repairs)
+                self._file.lower_times(max(host_time_ms(), state.time_ms))
             expired_ms = 0 if tick % CHECKS_PER_EXPIRY else host_time_ms() - self._settings.retention_days * DAY_MS
             while self._trim_once(expired_ms):  # Yields between slices of work.
                 await asyncio.sleep(0)

@@ -20,7 +20,7 @@ from replication._util.plural import pluralize
 from replication.api.messages import ProposalInfo
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import RELEASE
-from replication.schema.epochs import Add, AddExecutor, Approvable, Remove, Replace, UpdateRules, Voter
+from replication.schema.epochs import Add, AddExecutor, Approvable, Remove, RepairClock, Replace, UpdateRules, Voter
 from replication.schema.records import Device, DeviceSigned, EnrollApprover, RemoveApprover
 from replication.schema.restrictions import Restriction
 from replication.schema.voting_rules import ClusterRules
@@ -155,6 +155,8 @@ def describe_change(
             )
         case RemoveApprover(approver):
             return Description(f"remove approver {approver}")
+        case RepairClock():
+            return Description("repair the clock", "ends all open proposals, and voids all unused approvals")
         case UpdateRules(new_rules):
             return Description("change the rules") if rules is None else _describe_rule_change(rules, new_rules)
 

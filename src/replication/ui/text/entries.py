@@ -17,6 +17,7 @@ from replication.schema.records import (
     Approval,
     ApprovedChange,
     AuditEventType,
+    ClockRepaired,
     CommittedBallot,
     Data,
     DeviceStatement,
@@ -125,6 +126,8 @@ def summarize_entry(entry: Entry) -> str:
             return "joins with a new database"
         case Equivocation(accused=accused) as evidence:
             return f"{accused} {describe_equivocation(evidence)}"
+        case ClockRepaired():
+            return "block time follows the voters' clocks again"
         case ApprovedChange() as change:
             return describe_change(read_change(change)).headline
     return ""

@@ -203,6 +203,8 @@ def no_quorum_reason(tally: TallyInfo) -> str:
         return "another proposal on the same subject was decided first; propose it again if it is still needed"
     if tally.cause == TallyCause.WITHDRAWN:
         return "the enforcement point withdrew the call, because the agent no longer waits for it"
+    if tally.cause == TallyCause.CLOCK_REPAIR:
+        return "a clock repair ended all open proposals; propose it again if it is still needed"
     if tally.cause == TallyCause.BLOCKED:
         return f"the call was closed by {tally.blocked_by}, which quarantined or terminated the agent"
     if not tally.quorum_met:

@@ -1,0 +1,21 @@
+"""The `acp admin repair-clock` command."""
+
+from __future__ import annotations
+
+from replication.cli.common.options import WaitOption
+from replication.cli.common.output import CommandResult
+from replication.cli.operations.admin_voters import propose_change
+from replication.client import Client
+from replication.schema.epochs import RepairClock
+
+
+def repair_clock(client: Client, wait: WaitOption = False) -> CommandResult:
+    """Propose to set block time back to the voters' clocks.
+
+    Use this command after the nodes' clocks were ahead. Correct the clocks first. The approved repair ends all open
+    proposals, and voids all unused permits and approvals. Holds stay in force.
+
+    Examples:
+        acp admin repair-clock --node node-1
+    """
+    return propose_change(client, "clock", RepairClock(), None, wait)
