@@ -43,7 +43,7 @@ STRATEGIES: Final = "strategies: "
 DEPLOYMENT: Final = "deployment: "
 """The prefix of a `Bug.family` that selects a plan of `simulation.deployment` by name."""
 
-_MAX_DEPLOYMENT_SEEDS: Final = 8
+_MAX_DEPLOYMENT_SEEDS: Final = 20
 
 _TWINS_BATCH_SIZE: Final = 50
 
@@ -435,6 +435,9 @@ BUGS: Final = (
          (_ENFORCER, "if not await self._stored(partial(self._store.finish,", "if None is await self._stored(partial(self._store.finish,")),
     _bug("withdrawal-only-sent", "the sidecar tells the voters about a withdrawal, but keeps the call redeemable", f"{DEPLOYMENT}crashes",
          (_ENFORCER, "if await self._stored(self._store.finish, stored):\n                await self._withdraw(", "if True:\n                await self._withdraw(")),
+    _bug("expired-call-only-hidden", "a call that is withdrawn while the sidecar's clock is ahead can run later", f"{DEPLOYMENT}clock of the sidecar ahead",
+         ("permits/store.py", '"DELETE FROM calls WHERE key = ? AND keep_until_ms < ?"', '"SELECT ?, ?"'),
+         ("permits/store.py", 'WHERE key = ?", (key,)).fetchone()', 'WHERE key = ? AND keep_until_ms >= ?", (key, now_ms())).fetchone()')),
     _bug("verdict-tail-lost", "a killed node loses its newest verdicts", f"{DEPLOYMENT}crashes",
          ("storage/verdict_log.py", "self._tail.readall().splitlines()", "()")),
     # Waits that a faulty voter could prolong indefinitely (deploy/docs/project/PROTOCOL.md §18).

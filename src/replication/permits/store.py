@@ -36,8 +36,8 @@ LOCK_SECONDS: Final = 20.0
 """The time to wait for another process that is using the store."""
 
 REPAIR_ADVICE: Final = (
-    "Check the directory's permissions and the disk. If the file is corrupt, delete it. Pending calls and unused "
-    "approvals must then be requested again."
+    "Check the directory's permissions and the disk. If the file is corrupt or has a wrong date, delete it. Pending "
+    "calls and unused approvals must then be requested again."
 )
 
 _SCHEMA: Final = (
@@ -116,7 +116,9 @@ class CallStore:
     def find(self, key: str) -> StoredCall | None:
         """Return the most recent call with this key, or None."""
         with self._transaction() as database:
-            return _find(database, key)
+            if (call := _find(database, key)) is None:
+                self._keys.discard(key)
+            return call
 
     def add(self, call: StoredCall, repaired: int = 0) -> StoredCall | None:
         """Store a new pending call. `repaired` is the `Epoch.repaired` under which the call got its verdicts.
@@ -234,12 +236,15 @@ def _try_lock(file: BinaryIO) -> bool:
 
 
 def inspect_store(path: Path) -> str:
-    """Return why an existing store cannot be read, or an empty string. Unlike `CallStore`, this writes nothing."""
+    """Return why an existing store cannot be used, or an empty string. Unlike `CallStore`, this writes nothing."""
     try:
         with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)) as database:
             _check_integrity(database)
+            (replaced_ms,) = database.execute("SELECT replaced_ms FROM horizon").fetchone()
     except sqlite3.Error as error:
         return str(error)
+    if (ahead_seconds := (replaced_ms - now_ms()) // 1000) > 0:
+        return f"the file is dated {ahead_seconds} s in the future, and refuses all approvals until then"
     return ""
 
 
@@ -273,7 +278,9 @@ def _keys(database: sqlite3.Connection) -> set[str]:
 
 
 def _find(database: sqlite3.Connection, key: str) -> StoredCall | None:
-    row = database.execute("SELECT call FROM calls WHERE key = ? AND keep_until_ms >= ?", (key, now_ms())).fetchone()
+    # A call that was only hidden would miss its withdrawal, and return when a wrong clock is corrected.
+    database.execute("DELETE FROM calls WHERE key = ? AND keep_until_ms < ?", (key, now_ms()))
+    row = database.execute("SELECT call FROM calls WHERE key = ?", (key,)).fetchone()
     return None if row is None else msgspec.json.decode(row[0], type=StoredCall)
 
 

@@ -203,3 +203,19 @@ def test_store_limits_queued_calls_for_each_account(bank: Bank, monkeypatch: pyt
     added = [store.add(bank.pending(agent, agent)) for agent in ("crew/1", "crew/2", "crew/3", "other")]
     assert [call is not None for call in added] == [True, True, False, True]
     assert store.queued("crew") == added[:2]
+
+
+def test_store_after_a_clock_is_set_back_does_not_revive_a_call_that_a_withdrawal_missed(bank: Bank) -> None:
+    store = bank.store_after_restart()
+    store.add(bank.pending())
+    bank.now_ms += 2 * KEEP_MS
+    assert store.find("key") is None
+    bank.now_ms -= 2 * KEEP_MS
+    assert store.find("key") is None
+
+
+def test_inspect_store_that_was_created_under_a_wrong_clock_reports_a_problem(bank: Bank) -> None:
+    bank.store_after_restart()
+    assert not store_module.inspect_store(bank.directory / STORE_FILE)
+    bank.now_ms -= KEEP_MS
+    assert store_module.inspect_store(bank.directory / STORE_FILE)
