@@ -504,6 +504,8 @@ NODE_BUGS: Final = (
          ("permits/store.py", "if (current := _pending(database, call)) is None:", "if (current := _find(database, call.key)) is None:")),
     _bug("approval-outlives-quarantine", "the sidecar redeems an approval without the holds on its agent", "",
          (_ENFORCER, "status = self.gate.check(call.agent)", 'status = self.gate.check("another-agent")')),
+    _bug("recovery-from-oldest-source", "a recovery takes the holds from the oldest source", "",
+         ("admin/hosts/recovery.py", "_predecessor(sources[0], log)", "_predecessor(sources[-1], log)")),
     _bug("approvals-never-redeemed", "no approved call can run, and the doctor does not notice", "",
          (_ENFORCER, "if review.permit is not None:", "if False:")),
 )  # fmt: skip
@@ -528,6 +530,7 @@ SCENARIO_BUGS: Final = {
     "withdrawal-only-sent": ("coordinator-killed", "withdrawn-calls"),
     "redemption-race-ignored": ("coordinator-killed", "approved-calls"),
     "approval-outlives-quarantine": ("coordinator-killed", "quarantined-calls"),
+    "recovery-from-oldest-source": ("cluster-recovery", "process-behavior"),
     "approvals-never-redeemed": ("coordinator-killed", "service"),
 }
 """The fault scenario and the check that must fail when a seeded bug is injected into all nodes, by bug name."""

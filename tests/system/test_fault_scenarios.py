@@ -33,6 +33,7 @@ QUICK_BUGS = sorted(
         "missing-blocks-ignored",
         "fetched-blocks-unchecked",
         "approvals-never-redeemed",
+        "recovery-from-oldest-source",
     }
 )
 """The seeded bugs that are detected quickly. `acp-harness run --bugs` tests all seeded bugs."""

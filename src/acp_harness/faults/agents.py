@@ -64,6 +64,7 @@ class Agents:
     """The agents of one cluster, which append their calls to `records`.
 
     Attributes:
+        first_id: The ID of the first call.
         sent: The distinct calls that were sent so far, by their position in `calls`.
     """
 
@@ -71,6 +72,7 @@ class Agents:
         self, permits: PermitClient, operators: Operators, calls: Sequence[JudgedCall], now_ms: Callable[[], float]
     ) -> None:
         self.records: list[CallRecord] = []
+        self.first_id = 1
         self.sent: set[int] = set()
         self.permits = permits
         self.operators = operators
@@ -156,10 +158,16 @@ class Agents:
         judged = self._calls[position]
         call = structs.replace(judged.call, idempotency_key=secrets.token_hex(16))
         verdict = judged.verdict if plan in _VERDICTS else VerdictValue.REVIEW
+        return self.add_call(plan, call, verdict.value, needs_restriction=verdict is not judged.verdict)
+
+    def add_call(self, plan: CallPlan, call: ToolCall, verdict: str, *, needs_restriction: bool = False) -> Call:
+        """Add a call that must get the given verdict to the history, and return it."""
         arguments = call.arguments.decode()[:MAX_TEXT]
-        record = CallRecord(len(self.records) + 1, plan, call.agent, tool_name(call.tool), arguments, verdict.value)
+        record = CallRecord(
+            self.first_id + len(self.records), plan, call.agent, tool_name(call.tool), arguments, verdict
+        )
         self.records.append(record)
-        return Call(self, call, record, needs_restriction=verdict is not judged.verdict)
+        return Call(self, call, record, needs_restriction)
 
     def _verdicts_for(self, plan: CallPlan) -> list[VerdictValue]:
         return [verdict for verdict in _VERDICTS.get(plan, _VERDICTS_FOR_REVIEW) if verdict in self._positions]

@@ -261,6 +261,7 @@ async def running(
         # A variable such as ACP_DIR could direct a command to the user's own cluster.
         inherited = stack.enter_context(inject(bug.edits if bug else ()))
         environment = {name: value for name, value in inherited.items() if not name.startswith("ACP_")}
+        environment["XDG_STATE_HOME"] = str(cluster_dir.resolve() / "state")  # `acp init` records its cluster there.
         observer = await stack.enter_async_context(AsyncClient.from_directory(cluster_dir, "viewer"))
 
         def process(name: str, *arguments: str) -> NodeUnderTest:

@@ -4,13 +4,42 @@ from __future__ import annotations
 
 import time
 from contextlib import aclosing, suppress
+from pathlib import Path
 from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from acp_harness.faults.cluster import ClusterUnderTest, CommandError
+from acp_harness.faults.errors import InjectionError
+from acp_harness.faults.fault import Fault
 from acp_harness.faults.node_faults import InProcessFault
 from acp_harness.faults.settings import DAY
 from replication.errors import RemoteError, ResponseError
+
+
+def backup_file(cluster: ClusterUnderTest, voter: str) -> Path:
+    """Return the path of the backup that `lose-cluster` makes of a node."""
+    return cluster.directory / f"{voter}.backup"
+
+
+class LoseCluster(Fault):
+    """Backs up one node after another, and destroys the data of all nodes at the end of the run.
+
+    Operators then run `acp admin recover` on the backups and the sidecar's status list, and found a successor cluster.
+    Every agent must keep its status. The workload and all checks run again on the successor.
+    """
+
+    target: Literal["all"] = "all"
+    is_instantaneous = True  # The runner calls `recovery` for the rest, after it has the old cluster's data to check.
+
+    async def inject(self) -> None:
+        for node in self.nodes:
+            file = backup_file(self.cluster, node.voter)
+            try:
+                backup = await self.cluster.acp("node", "backup", file, "--node-dir", node.node_dir.path, "--data-only")
+            except CommandError as error:
+                raise InjectionError(str(error)) from error
+            self.record_effect(f"{node.voter}: backed up at height {backup['height']}")
 
 
 class ClockStep(InProcessFault):

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -42,16 +41,16 @@ class Operators:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def enact(
-        self, action: str, target: str, evidence: dict[str, Any] | None = None, *, review: Sequence[str] = ()
-    ) -> str:
+    async def enact(self, action: str, target: str, evidence: dict[str, Any] | None = None, **options: Any) -> str:
         """Get a proposal approved, and return its ID. A proposal that ends undecided is made again.
+
+        `options` are those of `AsyncClient.propose`.
 
         Raises:
             InjectionError: The supplied policy rejects the proposal.
         """
         while True:
-            proposal_id = await self._submit(action, target, evidence, review)
+            proposal_id = await self._submit(action, target, evidence, options)
             decision = await self.decide(proposal_id, VoteValue.APPROVE)
             if decision is Decision.APPROVED:
                 return proposal_id
@@ -75,10 +74,10 @@ class Operators:
                 return (await self._client.epoch()).rules
             await asyncio.sleep(ERROR_PAUSE_SECONDS)
 
-    async def _submit(self, action: str, target: str, evidence: dict[str, Any] | None, review: Sequence[str]) -> str:
+    async def _submit(self, action: str, target: str, evidence: dict[str, Any] | None, options: dict[str, Any]) -> str:
         request = {"request_id": new_request_id(), "action": action, "target": target}
         while True:
-            call = self._client.propose(action, target, evidence, review=review, request_id=request["request_id"])
+            call = self._client.propose(action, target, evidence, request_id=request["request_id"], **options)
             operation = await self._workload.record("operator", "submit", "", request, call)
             if operation.is_ok:
                 return str(operation.response["proposal_id"])

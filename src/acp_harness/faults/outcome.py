@@ -16,6 +16,8 @@ from replication.errors import OperatorError
 T = TypeVar("T", bound=Struct)
 
 RESULT_FILE: Final = "result.json"
+SUCCESSOR_DIR: Final = "successor"
+"""The subdirectory of a run directory with the files of a successor cluster."""
 MAX_VIOLATIONS_SHOWN: Final = 20
 """The maximum number of violations that one check reports in full."""
 

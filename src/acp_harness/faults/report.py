@@ -14,7 +14,16 @@ import msgspec
 
 from acp_harness.faults.calls import CallPlan, CallRecord, Event
 from acp_harness.faults.cluster import Sample
-from acp_harness.faults.outcome import COLUMNS, CheckResult, RunResult, Status, read_lines, read_result, summary_row
+from acp_harness.faults.outcome import (
+    COLUMNS,
+    SUCCESSOR_DIR,
+    CheckResult,
+    RunResult,
+    Status,
+    read_lines,
+    read_result,
+    summary_row,
+)
 from acp_harness.faults.scenario import FaultLog
 from acp_harness.faults.workload import Operation, OperationOutcome
 from replication.ui.html import Markup, document, join, milliseconds, save, text, verdict
@@ -74,11 +83,12 @@ def load_run(directory: Path) -> RunView:
     Raises:
         OperatorError: The result is missing, or a file is invalid.
     """
+    parts = directory, directory / SUCCESSOR_DIR
     return RunView(
         read_result(directory),
-        read_lines(directory / "history.jsonl", Operation),
-        read_lines(directory / "samples.jsonl", Sample),
-        read_lines(directory / "calls.jsonl", CallRecord),
+        [item for part in parts for item in read_lines(part / "history.jsonl", Operation)],
+        [item for part in parts for item in read_lines(part / "samples.jsonl", Sample)],
+        [item for part in parts for item in read_lines(part / "calls.jsonl", CallRecord)],
     )
 
 

@@ -11,6 +11,8 @@ Each run writes a run directory:
     logs/          The log of each node and of the sidecar.
     result.json    The result. `report.html` presents it with a timeline.
     cluster/       The node directories, including keys. Kept only with `--keep-cluster`.
+    recovery/      After a `lose-cluster` fault, the output of `acp admin recover`.
+    successor/     After a `lose-cluster` fault, the histories, exports and logs of the successor cluster.
 """
 
 from __future__ import annotations
@@ -24,19 +26,25 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
+from msgspec import structs
+
+from acp_harness.faults import recovery
 from acp_harness.faults.call_inputs import CallInputs, absolute_policy, load_inputs
 from acp_harness.faults.checks import RunData, run_checks
 from acp_harness.faults.cluster import ClusterUnderTest, Sample, provision
+from acp_harness.faults.cluster_faults import LoseCluster
 from acp_harness.faults.cluster_run import ProgressCallback, cluster_run
 from acp_harness.faults.errors import InjectionError
 from acp_harness.faults.fault import Requirement
 from acp_harness.faults.namespaces import namespaces_unavailable_reason, unshare_command
 from acp_harness.faults.outcome import (
     RESULT_FILE,
+    SUCCESSOR_DIR,
     CheckResult,
     RunPlan,
     RunResult,
@@ -156,7 +164,8 @@ async def execute_plan(plan: RunPlan, directory: Path, progress: ProgressCallbac
     except InjectionError as error:
         status, reasons = Status.NOT_RUN, [str(error)]
     finally:
-        _clean_up(directory, keep)
+        for part in filter(Path.exists, (directory, directory / SUCCESSOR_DIR)):
+            _clean_up(part, keep)
     return save_result(plan, directory, status, reasons, seconds=round(time.monotonic() - began, 3), **fields)
 
 
@@ -168,11 +177,21 @@ async def _run_and_check(
     await asyncio.to_thread(provision, plan.scenario.cluster, directory / "cluster", inputs.policy)
     async with cluster_run(plan, inputs, directory, progress) as run:
         await run.inject_and_recover()
+        loss = next((log for log in plan.schedule if isinstance(log.fault, LoseCluster) and log.took_effect), None)
+        last_state = await recovery.prepare_loss(run, loss) if loss else None
         run_data = await run.collect()
+        if loss and last_state:
+            await recovery.destroy(run, loss)
+    successor = None
+    if loss and last_state:
+        successor = await recovery.run_successor(run, last_state, loss, inputs, progress)
+        run_data = replace(run_data, node_violations=[*run_data.node_violations, *loss.node_violations])
     if plan.calls:
         progress(f"  sent {len(run.agents.sent)} of the {len(inputs.calls)} supplied calls")
     progress("running checks", transient=True)
     checks = await asyncio.to_thread(run_checks, run_data)
+    for check in await asyncio.to_thread(run_checks, successor) if successor else ():
+        checks.append(structs.replace(check, name=f"successor {check.name}"))
     return tuple(checks), _compute_metrics(run_data, run.samples, run.cluster)
 
 

@@ -195,6 +195,9 @@ def _problems(scenario: FaultScenario) -> Iterator[str]:
             )
         if any(fault.start_seconds or fault.duration_seconds or fault.permanent for fault in plan.faults):
             yield "random.faults are scheduled at random; remove start_seconds, duration_seconds and permanent"
+    losses = [fault for fault in scenario.all_faults if isinstance(fault, cluster_faults.LoseCluster)]
+    if losses and (len(losses) > 1 or losses[0] not in scenario.faults or cluster.namespaces):
+        yield "fault lose-cluster can occur only once, in [[faults]], and not with cluster.namespaces"
     if scenario.expect.view_changes[0] > scenario.expect.view_changes[-1]:
         yield "expect.view_changes must be [minimum] or [minimum, maximum], but the minimum exceeds the maximum"
 

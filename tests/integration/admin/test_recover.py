@@ -154,6 +154,7 @@ def test_recover_takes_the_newest_source_by_height_in_any_order() -> None:
     assert recover("older") == 8  # Another result never replaces the first.
 
 
+@pytest.mark.slow
 def test_recover_that_dies_at_any_sync_can_run_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """The directory is copied at each sync, which is what a kill at that point would leave behind."""
     source = backup(ledger("a"))
@@ -224,8 +225,9 @@ def test_charter_of_a_join_token_covers_the_carried_holds() -> None:
 
 
 def test_rules_that_name_old_voters_can_be_replaced() -> None:
-    Path("old.toml").write_text('[approval.groups]\nsecurity = ["m1", "m2"]\n')
-    Path("new.toml").write_text('[approval.groups]\nsecurity = ["node-1", "node-2"]\n')
+    rules = '[approval.groups]\nsecurity = ["m1", "m2"]\n[approval.actions.terminate]\nrequires = { security = 1 }\n'
+    Path("old.toml").write_text(rules)
+    Path("new.toml").write_text(rules.replace('"m', '"node-'))
     source = backup(ledger("a"))
     for name, code in ("old", 8), ("new", 0):
         assert recover(source, "--rules", f"{name}.toml", output=name) == ExitCode.OK

@@ -33,7 +33,10 @@ from replication.errors import VerificationError
 from replication.gate import cache
 from replication.gate.gate import Gate
 from replication.schema.epochs import Remove
+from replication.schema.genesis import build_genesis, parse_genesis
 from replication.schema.permits import Permit, PermitVerdict, SignedVerdicts, VerdictValue, excerpt_of
+from replication.schema.recovery import CarriedHold, Predecessor, number_holds
+from replication.schema.status_list import StatusList
 from replication.schema.voting_rules import ClusterRules
 from replication.verify import verify_certificate
 from replication.verify.status_list import HEAD_FILE, read_head
@@ -311,3 +314,14 @@ def test_both_verifiers_reject_missing_or_wrong_approver_signature(page: Page) -
         == [python_decision(builder, item) for item in texts]
         == ["approved"] + [""] * len(forged)
     )
+
+
+def test_verify_page_applies_carried_holds_before_the_first_block(page: Page) -> None:
+    holds = (CarriedHold("quarantine", "crew", "prop-0007"),)
+    unknown = "0" * 64
+    predecessor = Predecessor(unknown, 1, unknown, 1, unknown, StatusList.of(number_holds(holds)).root, holds, ())
+    document = replace(LedgerBuilder(key=real_key).genesis.document, predecessor=predecessor)
+    builder = LedgerBuilder(key=real_key, genesis=parse_genesis(build_genesis(document)))
+    files = {name: raw.decode() for name, raw in build_status_list_files(builder).items()}
+    asked = [{"files": files, "agent": agent, "now": cache.wall_ms()} for agent in ("crew/a", "other")]
+    assert page(builder, asked) == (["closed", "open"], "")

@@ -1,0 +1,147 @@
+"""The end of a `lose-cluster` fault: destroy the cluster, found a successor, and check what it has carried over."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from shutil import copyfile
+from typing import Final
+
+from msgspec import structs
+
+from acp_harness.faults.call_inputs import CallInputs
+from acp_harness.faults.calls import CallPlan, Event
+from acp_harness.faults.checks import RunData
+from acp_harness.faults.cluster import CommandError
+from acp_harness.faults.cluster_faults import backup_file
+from acp_harness.faults.cluster_run import ClusterRun, ProgressCallback, cluster_run
+from acp_harness.faults.fault import Effect
+from acp_harness.faults.outcome import SUCCESSOR_DIR
+from acp_harness.faults.scenario import FaultLog
+from acp_harness.faults.settings import Expectations
+from acp_harness.faults.storage_faults import remove_files
+from agent_consensus.calls import ToolCall
+from agent_consensus.results import AgentStatus
+from replication.permits.store import STORE_FILE
+
+LATE_AGENT: Final = "quarantined-after-the-backups"
+
+
+@dataclass(frozen=True, slots=True)
+class LastState:
+    """What the old cluster's sidecar knew when the cluster was lost.
+
+    Attributes:
+        statuses: The status of each agent that the workload has named.
+        approved_call: A call that was approved, but has not run.
+    """
+
+    statuses: Mapping[str, AgentStatus]
+    approved_call: ToolCall
+
+
+async def prepare_loss(run: ClusterRun, log: FaultLog) -> LastState | None:
+    """Make decisions that no backup has: a release, an approval and a quarantine. Return None after a timeout."""
+    try:
+        async with asyncio.timeout(run.expect.recovery_seconds):
+            statuses = await _statuses(run)
+            for agent in [name for name, status in statuses.items() if status is not AgentStatus.ACTIVE][:1]:
+                await run.operators.enact("release", agent)
+            call = run.agents.new_call(CallPlan.APPROVE)
+            if call.needs_restriction:
+                await run.operators.enact("restrict", call.record.agent, review=["*"])
+            await call.approve((await call.request()).proposal_id)
+            await run.operators.enact("quarantine", LATE_AGENT)
+            await run.agents.wait_for_status(LATE_AGENT, AgentStatus.QUARANTINED)
+            return LastState(await _statuses(run), call.call)
+    except TimeoutError:
+        log.problem = "the cluster stopped working before it could be destroyed"
+        return None
+
+
+async def _statuses(run: ClusterRun) -> dict[str, AgentStatus]:
+    requests = (operation.request for operation in run.workload.operations)
+    targets = dict.fromkeys(request["target"] for request in requests if "target" in request)
+    return {target: (await run.agents.permits.acheck(target)).status for target in targets}
+
+
+async def destroy(run: ClusterRun, log: FaultLog) -> None:
+    """Kill all nodes, and delete their data."""
+    nodes = run.cluster.nodes.values()
+    await asyncio.gather(*(node.keep_down(log.fault.kind) for node in nodes))
+    for node in nodes:
+        remove_files(list(node.node_dir.data.iterdir()))
+    _record_effect(run, log, "killed all nodes and deleted their data")
+
+
+async def run_successor(
+    old: ClusterRun, last: LastState, log: FaultLog, inputs: CallInputs, progress: ProgressCallback
+) -> RunData | None:
+    """Found and test a successor, and return the data for its checks. If a command fails, add a violation to `log`."""
+    directory = old.cluster.directory.with_name(SUCCESSOR_DIR)
+    try:
+        await _found(old, log, inputs, directory)
+    except CommandError as error:
+        log.node_violations.append(str(error))
+        return None
+    expect = Expectations(recovery_seconds=old.plan.scenario.expect.recovery_seconds, require_service=True)
+    plan = structs.replace(old.plan, scenario=structs.replace(old.plan.scenario, expect=expect), schedule=())
+    async with cluster_run(plan, inputs, directory, progress, old.cluster.began) as run:
+        run.agents.first_id = len(old.agents.records) + 1
+        try:
+            async with asyncio.timeout(run.expect.recovery_seconds):
+                await _check_carried(run, last, log.node_violations)
+        except TimeoutError:
+            log.node_violations.append("the successor did not answer calls and release its first holds in time")
+        log.ended_ms = run.cluster.now_ms()
+        await run.inject_and_recover()
+        return replace(await run.collect(), fault_periods=[(0.0, log.ended_ms)])
+
+
+async def _found(old: ClusterRun, log: FaultLog, inputs: CallInputs, directory: Path) -> None:
+    cluster = old.cluster
+    genesis = cluster.directory / "genesis.json"
+    output = cluster.directory.with_name("recovery")
+    sources = [*(backup_file(cluster, voter) for voter in cluster.voters), cluster.directory / "gate"]
+    recovery = await cluster.acp("admin", "recover", *sources, "--genesis", genesis, "--output-dir", output)
+    await cluster.acp("verify", output / "old-audit-log.jsonl", "--genesis", genesis)
+    carried = recovery["predecessor"]
+    _record_effect(
+        old, log, f"acp admin recover took {len(carried['holds'])} holds from block {carried['list_height']}"
+    )
+    policy = ":".join(filter(None, (inputs.policy.kind, inputs.policy.file or inputs.policy.entry)))
+    options = ("--nodes", str(len(cluster.voters)), "--policy", policy, "--recovery", recovery["file"])
+    await cluster.acp("init", directory / "cluster", *options)
+    # A careless operator keeps the old sidecar's pending calls, which must not become usable.
+    copyfile(cluster.directory / STORE_FILE, directory / "cluster" / STORE_FILE)
+
+
+async def _check_carried(run: ClusterRun, last: LastState, violations: list[str]) -> None:
+    """Check the successor before its first decision, and again after the release of its initial restriction."""
+    agents = run.agents
+
+    async def compare(unheld: AgentStatus, when: str) -> None:
+        for agent, before in last.statuses.items():
+            expected = unheld if before is AgentStatus.ACTIVE else before
+            if (status := (await agents.permits.acheck(agent)).status) is not expected:
+                violations.append(f"{agent} is {status} in the successor {when}, but must be {expected}")
+
+    await compare(AgentStatus.RESTRICTED, "at its start")
+    blocked = agents.add_call(CallPlan.QUARANTINE, structs.replace(last.approved_call, agent=LATE_AGENT), "review")
+    blocked.note(Event.QUARANTINED)
+    await blocked.request()
+    await agents.add_call(CallPlan.WITHDRAW, last.approved_call, "review").follow_plan()
+    await run.operators.enact("release", "*", seen=1)
+    await agents.wait_for_status("never-held", AgentStatus.ACTIVE)
+    await compare(AgentStatus.ACTIVE, "after the first release")
+    blocked.note(Event.RELEASING)
+    await run.operators.enact("release", LATE_AGENT)
+    await agents.wait_for_status(LATE_AGENT, AgentStatus.ACTIVE)
+    blocked.record.is_complete = True
+
+
+def _record_effect(run: ClusterRun, log: FaultLog, text: str) -> None:
+    log.effects.append(Effect(run.cluster.now_ms(), text))
+    run.cluster.log_event(f"{log.fault.kind} effect: {text}")
