@@ -19,7 +19,12 @@ import pytest
 from tests.support.chart import CHART
 from tests.support.real_cluster import until
 
+from replication._util.codec import encode_pretty
+from replication.issuer.directory import IssuerDirectory
 from replication.issuer.tokens import parse_token
+from replication.schema.recovery import Predecessor, Recovery, number_holds
+from replication.schema.status_list import StatusList
+from replication.schema.voting_rules import ClusterRules
 
 pytestmark = pytest.mark.slow
 
@@ -119,6 +124,16 @@ def test_prepare_with_lost_volume_or_missing_root_waits_and_changes_no_secret(
         with pytest.raises(WaitingError):
             script.prepare(plan, secrets, tmp_path)
         assert secrets.data == {remaining: complete[remaining]}
+
+
+def test_prepare_with_recovery_file_founds_a_successor(script: Any, plan: Any, tmp_path: Path) -> None:
+    unknown = "0" * 64
+    predecessor = Predecessor(unknown, 1, unknown, 1, unknown, StatusList.of(number_holds(())).root, (), ())
+    text = encode_pretty(Recovery(predecessor, ClusterRules())).decode()
+    secrets = MemorySecrets()
+    for _start in range(2):
+        script.prepare(replace(plan, recovery=text), secrets, tmp_path)
+    assert IssuerDirectory(tmp_path / "issuer").settings().charter.predecessor == predecessor
 
 
 def test_prepare_after_restore_of_issuer_keeps_tokens_for_a_reinstall(script: Any, plan: Any, tmp_path: Path) -> None:

@@ -99,8 +99,10 @@ issuer:
   clusterName: ""
   # The initial voting rules, as the text of a TOML file. Default: the built-in rules.
   rules: ""
+  # For a successor cluster, the text of recovery.json from `acp admin recover`, in place of `rules`.
+  recovery: ""
   # The HOST:PORT at which hosts reach the issuer. Default: RELEASE-issuer.NAMESPACE.svc.CLUSTER_DOMAIN:7443.
-  # This value and the three above are fixed at installation.
+  # This value and the four above are fixed at installation.
   address: ""
   # The Service behind that address, as for `voter.service`.
   service:

@@ -49,6 +49,7 @@ class Plan:
     viewers: list[str]
     token_lifetime: str
     generation: int
+    recovery: str = ""
 
 
 class Secrets:
@@ -112,6 +113,9 @@ def create(plan: Plan, directory: Path, scratch: Path) -> None:
     if plan.rules:
         (scratch / "rules.toml").write_text(plan.rules)
         options.append(f"--rules={scratch / 'rules.toml'}")
+    if plan.recovery:
+        (scratch / "recovery.json").write_text(plan.recovery, encoding="utf-8")
+        options.append(f"--recovery={scratch / 'recovery.json'}")
     acp_issuer(
         directory,
         "create",

@@ -116,6 +116,7 @@ issuer.address: {{ include "acp.issuerAddress" . | quote }}
 issuer.clusterName: {{ .Values.issuer.clusterName | default .Release.Name | quote }}
 issuer.founders: {{ include "acp.founders" . | fromJsonArray | join "," | quote }}
 issuer.rules: {{ toJson .Values.issuer.rules }}
+issuer.recovery: {{ and .Values.issuer.recovery (sha256sum .Values.issuer.recovery) | quote }}
 {{- end }}
 {{- end }}
 

@@ -12,6 +12,7 @@
   "cluster_name" ($issuer.clusterName | default .Release.Name)
   "founders" (include "acp.founders" . | fromJsonArray)
   "rules" $issuer.rules
+  "recovery" $issuer.recovery
   "viewers" $viewers
   "token_lifetime" ($issuer.tokenLifetime | default "1d")
   "generation" (dig "generation" 1 $issuer) }}
