@@ -77,7 +77,8 @@ from replication.schema.restrictions import Restriction
 from replication.schema.voting_rules import ClusterRules
 from replication.storage.database import Store, Write
 from replication.storage.proofs import decision_certificate, export_lines
-from replication.verify.export import Export, ExportedBlock
+from replication.verify.checkpoint import ExportedBlock
+from replication.verify.export import Export
 
 START_MS = 1_700_000_000_000
 NONCE = "ab" * 32
@@ -333,7 +334,7 @@ class LedgerBuilder:
 
     def export(self) -> list[bytes]:
         """Return the lines of an audit log export."""
-        return list(export_lines(self.store, 0, self.height, self.height))
+        return list(export_lines(self.store))
 
     def certificate(self, number: int) -> bytes:
         """Return the decision certificate of the proposal with the given number."""

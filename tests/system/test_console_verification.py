@@ -18,7 +18,7 @@ from replication.client import AsyncClient
 from replication.errors import ConflictError, UnavailableError
 from replication.ui.console import verification
 from replication.ui.console.verification import Comparison, Verification, Verifier
-from replication.verify.export import ExportedBlock
+from replication.verify.checkpoint import ExportedBlock
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,7 @@ from tests.support.served_console import Visitor, served_console
 
 from replication.client import ClientConfig
 from replication.errors import ConflictError
-from replication.ledger.quotas import DAY_MS
+from replication.ledger.state import DAY_MS
 from replication.node.setup.directory import check_node_dir
 from replication.schema.restrictions import Restriction
 from replication.storage.database import Store, Write

@@ -34,7 +34,7 @@ from replication.schema.records import (
     Tally,
 )
 from replication.verify import verify_certificate, verify_export
-from replication.verify.export import ExportedBlock
+from replication.verify.checkpoint import ExportedBlock
 
 
 @dataclass(frozen=True)

@@ -96,12 +96,12 @@ def build_corpus() -> Corpus:
         world.run()
         store = max((host.store for host in world.correct), key=lambda store: store.state.height)
         height = store.state.height
-        corpus.export = list(export_lines(store, 0, height, height))
+        corpus.export = list(export_lines(store))
         proofs = (decision_certificate(store, number) for number in range(1, store.state.proposals + 1))
         corpus.certificates = [proof for proof in proofs if proof is not None][-6:]
         corpus.stored = [
             store.hard_state("signed"),
-            store.hard_state("checkpoint"),
+            store.hard_state("snapshot"),
             *store.hard_state_with_prefix("body ").values(),
         ]
         for start in range(1, height, max(1, height // MESSAGES_PER_KIND)):

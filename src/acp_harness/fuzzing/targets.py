@@ -31,7 +31,7 @@ from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.epochs import Approvable, ChangeError, apply_change
 from replication.schema.genesis import GenesisError, build_genesis, parse_genesis
 from replication.schema.records import Block, Header, QuorumCertificate, Signed
-from replication.storage.database import Checkpoint
+from replication.storage.database import Snapshot
 from replication.verify import CertificateReport, ExportReport, verify_certificate, verify_export
 
 _NOW: Final = dt.datetime(2026, 12, 24, tzinfo=dt.UTC)
@@ -219,7 +219,7 @@ def _calls(name: str, description: str, kinds: Sequence[tuple[type[Message], typ
 _CONFIG: Final = NodeConfig(
     "node-1", "0.0.0.0:7001", PolicySettings(PolicyKind.CEL, file="policy.toml"), peers={"node-2": "host:7001"}
 )
-_STORED: Final = SafetyState | Checkpoint | Block | Header | Signed | QuorumCertificate
+_STORED: Final = SafetyState | Snapshot | Block | Header | Signed | QuorumCertificate
 _TLS_INPUTS: Final = (NODE_CERTIFICATE, b"\0acp://" + b"ab" * 32 + b"/node/node-1", b"\1" + CA_CERTIFICATE)
 
 TARGETS: Final = {

@@ -206,7 +206,7 @@ class Checkers:
         if host is None:
             return
         store = host.store
-        lines = export_lines(store, 0, store.state.height, store.state.height)
+        lines = export_lines(store)
         try:
             report = verify_export(lines, self._world.genesis)
         except VerificationError as error:

@@ -7,6 +7,7 @@ decisions therefore comes from f + 1 matching voters, and their content from ver
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import suppress
@@ -25,6 +26,8 @@ from replication.verify.errors import read
 PAGE_SIZE: Final = 100
 
 POLL_SECONDS: Final = 1.0
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +65,11 @@ async def follow_decisions(
         if end is None:
             end = sorted((page.audit_size for page in pages.values()), reverse=True)[max_faulty]
         confirmed = _confirmed_tallies(pages, max_faulty)
+        archived = max((proof.checkpoint.size for proof in panel.epochs.proofs if proof.checkpoint), default=0)
+        if confirmed and start < archived <= confirmed[0].sequence:
+            _log.warning(
+                "audit entries %d to %d are archived; any decisions among them are skipped", start, archived - 1
+            )
         for tally in confirmed:
             yield await _fetch_decision(panel, tally)
             start = tally.sequence + 1

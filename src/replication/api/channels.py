@@ -12,7 +12,7 @@ from __future__ import annotations
 import secrets
 from typing import Final
 
-from replication._util.limits import MAX_MESSAGE_BYTES
+from replication._util.limits import MAX_MESSAGE_BYTES, MAX_RESPONSE_BYTES
 from replication.crypto.roles import server_name
 
 Options = tuple[tuple[str, int | str], ...]
@@ -56,12 +56,12 @@ RECONNECT: Final[Options] = (
 )
 
 
-def channel_options(voter_id: str, max_response_bytes: int = MAX_MESSAGE_BYTES) -> Options:
+def channel_options(voter_id: str) -> Options:
     """Return the options of a channel to a voter. TLS verifies the server against `voter_id`, not its address."""
     return (
         *_keepalive(KEEPALIVE_MS, KEEPALIVE_TIMEOUT_MS),
         ("grpc.ssl_target_name_override", server_name(voter_id)),
-        ("grpc.max_receive_message_length", max_response_bytes),
+        ("grpc.max_receive_message_length", MAX_RESPONSE_BYTES),
         ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
         *RECONNECT,
         # A restarted node may have a new IP address, which gRPC resolves only every 30 s by default.

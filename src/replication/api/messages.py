@@ -434,6 +434,12 @@ class AuditHead(Struct, frozen=True):
     audit_head: Digest
 
 
+class PreparedCheckpoint(Struct, frozen=True):
+    """A checkpoint that a node has computed, as the evidence of a governance proposal."""
+
+    evidence: dict[str, Any]
+
+
 class EpochPage(Struct, frozen=True):
     """One page of proofs of consecutive epoch changes, each an `EpochProof` in canonical JSON."""
 
@@ -1010,6 +1016,12 @@ class VerifyChainRequest(Request[ChainVerification], frozen=True):
 
 class ExportChainRequest(Request[ExportChunk], frozen=True):
     """A request to stream the whole audit log as the lines of an export file."""
+
+
+class PrepareCheckpointRequest(Request[PreparedCheckpoint], frozen=True):
+    """A request to compute the checkpoint at a height, by which the caller confirms that it has a verified archive."""
+
+    height: Number
 
 
 class RequestApprovalRequest(Request[ApprovalStatus], frozen=True):

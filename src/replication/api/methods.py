@@ -34,6 +34,7 @@ from replication.api.messages import (
     ListSeenAgentsRequest,
     ListVerdictsRequest,
     ListVotersRequest,
+    PrepareCheckpointRequest,
     ProbePermitRequest,
     ProposeRequest,
     ProveVerdictsRequest,
@@ -102,6 +103,7 @@ _ROLES: Final[Mapping[type[Any], frozenset[Role]]] = {
     GetStatusListFileRequest: READERS | ENFORCERS,  # Every agent host has a copy of the status list.
     VerifyChainRequest: READERS,
     ExportChainRequest: READERS,
+    PrepareCheckpointRequest: OPERATORS,
     RequestApprovalRequest: ENFORCERS,
     WithdrawApprovalRequest: ENFORCERS,
     ListVerdictsRequest: READERS,
@@ -116,7 +118,9 @@ _ROLES: Final[Mapping[type[Any], frozenset[Role]]] = {
     ReloadPolicyRequest: OPERATORS,
 }
 
-_RESTRICTED: Final[frozenset[type[Any]]] = frozenset({CastVoteRequest, CloseProposalRequest, ReloadPolicyRequest})
+_RESTRICTED: Final[frozenset[type[Any]]] = frozenset(
+    {CastVoteRequest, CloseProposalRequest, PrepareCheckpointRequest, ReloadPolicyRequest}
+)
 """The requests that control a voter's vote. A TLS certificate from the CA is never enough to send them."""
 
 _UNSIGNED: Final[frozenset[type[Any]]] = frozenset({GetCertificateRequest, ListEpochsRequest, GetStatusRequest})

@@ -602,7 +602,7 @@ class AsyncClient:
         certificate. Each entry arrives once and in order.
 
         Args:
-            from_sequence: The sequence number of the first entry.
+            from_sequence: The sequence number of the first entry. 0 selects the oldest entry that is not archived.
             timeout_seconds: The time limit of each connection. By default, the stream never ends.
             node: The ID of the only voter to call.
 
@@ -617,9 +617,9 @@ class AsyncClient:
                 async for entry in self._transport.stream(
                     _checked(messages.WatchRequest(next_sequence)), timeout_seconds, node
                 ):
-                    if entry.sequence != next_sequence:
+                    if next_sequence not in (0, entry.sequence):
                         raise ResponseError(f"the node sent audit entry {entry.sequence} instead of {next_sequence}")
-                    next_sequence = next_sequence + 1
+                    next_sequence = entry.sequence + 1
                     has_progressed = True
                     yield entry
                 return
@@ -897,6 +897,21 @@ class AsyncClient:
         async for chunk in self._transport.stream(messages.ExportChainRequest(), seconds, options.get("node")):
             for line in chunk.lines:
                 yield line
+
+    async def prepare_checkpoint(self, height: int, **options: Unpack[CallOptions]) -> dict[str, Any]:
+        """Make a node compute a checkpoint, and allow its voter to approve the deletion of the blocks up to it.
+
+        First save and verify that node's `export_chain`, as `acp audit archive` does. The call needs the same
+        permission as `vote`.
+
+        Args:
+            height: The height of the last block to delete.
+            **options: The call options `timeout_seconds` and `node`. The node replays its audit log meanwhile.
+
+        Returns:
+            The evidence of the governance proposal.
+        """
+        return (await self._call(messages.PrepareCheckpointRequest(height), **options)).evidence
 
     # ---------------------------------------------------------------------------------------------------------- nodes
 

@@ -143,8 +143,13 @@ class ClusterSession(VotingSession):
 
     @property
     def audit_log(self) -> list[AuditEntry]:
-        """The audit entries, oldest first. Each entry is fetched only once."""
-        while items := self.client.audit_entries(len(self._log), MAX_PAGE_SIZE).items:
+        """The audit entries, oldest first, without those that were archived before they were fetched.
+
+        Each entry is fetched only once.
+        """
+        while items := self.client.audit_entries(self._log[-1].sequence + 1 if self._log else 0, MAX_PAGE_SIZE).items:
+            if self._log and items[0].sequence > self._log[-1].sequence + 1:
+                self._log = []
             self._log += [_convert(AuditEntry, item, timestamp=seconds(item.time_ms)) for item in items]
         return list(self._log)
 
@@ -351,7 +356,10 @@ class ClusterSession(VotingSession):
         except VerificationError:
             return False
         log = self.audit_log
-        return verify_entries(log) and len(log) >= report.size and log[report.size - 1].hash == report.head
+        if not log or (log[0].sequence and not report.checkpoint):
+            return False
+        is_chain = verify_entries(log, prev_hash=log[0].prev_hash, first_sequence=log[0].sequence)
+        return is_chain and any((entry.sequence + 1, entry.hash) == (report.size, report.head) for entry in log)
 
     def _counts(self) -> dict[str, int]:
         summary = self.client.summary()

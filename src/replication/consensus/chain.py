@@ -13,16 +13,15 @@ from replication.consensus.model import AuditEntry
 from replication.errors import CanonicalJSONError
 
 
-def verify_entries(entries: Sequence[AuditEntry], start: int = 0, prev_hash: str = "") -> bool:
+def verify_entries(entries: Sequence[AuditEntry], start: int = 0, prev_hash: str = "", first_sequence: int = 0) -> bool:
     """Return whether the audit entries from index `start` onward form an unbroken hash chain.
 
     `prev_hash` is the hash of the entry before `start`, or "" if `start` is 0.
 
-    Recomputes every hash and checks every link and sequence number (entry i has sequence i). Never raises: an entry
-    that cannot be hashed is a broken one.
+    Recomputes every hash and checks every link and sequence number (entry i has `first_sequence` + i). Never raises:
+    an entry that cannot be hashed is a broken one.
     """
-    for sequence in range(start, len(entries)):
-        entry = entries[sequence]
+    for sequence, entry in enumerate(entries[start:], first_sequence + start):
         try:
             is_linked = isinstance(entry, AuditEntry) and (entry.sequence, entry.prev_hash) == (sequence, prev_hash)
             if not is_linked or entry.hash != entry.compute_hash(prev_hash):

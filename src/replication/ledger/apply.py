@@ -35,6 +35,7 @@ from replication.ledger.state import (
 from replication.ordering.limits import MAX_COMMAND_BYTES
 from replication.schema.epochs import (
     Approvable,
+    Checkpoint,
     Join,
     apply_change,
 )
@@ -384,6 +385,8 @@ def _begin_epoch(state: State, change: Approvable | Join) -> None:
             former for former in (*state.former_rules, (old.number, old.rules)) if former[0] >= oldest
         )
     state.epoch = new
+    if isinstance(change, Checkpoint):
+        quotas.refund(state, change.freed)
     quotas.resize_shares(state)
     state.base_height = state.height
     state.recorded_view = 0

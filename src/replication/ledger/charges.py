@@ -48,9 +48,19 @@ def entry_bytes(length: int) -> int:
     return row_bytes(length) + _INDEX_BYTES + length
 
 
+def header_length(n: int) -> int:
+    """Return the length of the longest block header together with its commit certificate."""
+    return 1536 + 160 * n
+
+
+def index_bytes(target: str) -> int:
+    """Return the charge for the index rows of a proposal with the given target."""
+    return 1024 + 4 * len(target)
+
+
 def block_bytes(n: int) -> int:
     """Return the charge for a block without its commands: the header, the commit certificate and a partly used page."""
-    return 1536 + 160 * n + PAGE_BYTES
+    return header_length(n) + PAGE_BYTES
 
 
 def alone_bytes(length: int, n: int) -> int:
@@ -64,7 +74,7 @@ def proposal_bytes(proposal: Proposal, n: int) -> int:
     An approval adds a hold and a pending action to the status list. For a governance change, it adds another entry and
     the proof of the epoch.
     """
-    size = 1024 + 4 * len(proposal.target)
+    size = index_bytes(proposal.target)
     if isinstance(proposal.evidence, SaltedDigest):
         size += row_bytes(proposal.evidence.length)
     if proposal.action != PERMIT:

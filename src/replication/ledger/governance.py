@@ -13,6 +13,7 @@ from replication.schema.epochs import (
     AddExecutor,
     Approvable,
     ChangeError,
+    Checkpoint,
     Remove,
     RepairClock,
     Replace,
@@ -35,6 +36,7 @@ REMOVAL_SUBJECT: Final = "a removal"
 
 _RULES_SUBJECT: Final = ""
 _CLOCK_SUBJECT: Final = "the clock"
+_CHECKPOINT_SUBJECT: Final = "a checkpoint"
 
 
 def change_bytes(proposal: Proposal) -> bytes:
@@ -66,6 +68,8 @@ def subjects_of(proposal: Proposal) -> set[str]:
             return {old, new.id}
         case Remove(removed_id):
             return {removed_id, REMOVAL_SUBJECT}  # Two removals may each leave enough voters, but too few together.
+        case Checkpoint():
+            return {_CHECKPOINT_SUBJECT}  # Two checkpoints would return the same space twice.
         case UpdateRules():
             return {_RULES_SUBJECT}
         case RepairClock():

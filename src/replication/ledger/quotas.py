@@ -26,11 +26,9 @@ from replication.consensus.approval import APPROVER, GOVERNANCE
 from replication.consensus.holds import BLOCKING_ACTIONS, STATUS_ACTIONS
 from replication.ledger import charges
 from replication.ledger.results import Reason
-from replication.ledger.state import Payer, State
+from replication.ledger.state import DAY_MS, Payer, State
 from replication.schema.permits import account_of
 from replication.schema.records import Approval, Proposal, Receipt, Rejoin, Relay, Signed, VerdictRoot
-
-DAY_MS: Final = 24 * 3600 * 1000
 
 RESERVE_DAYS: Final = 30
 """The time for which a voter makes its reserve for verdict roots last."""
@@ -255,7 +253,6 @@ def refund(state: State, freed: Mapping[str, int]) -> None:
         if left >= (1 if key == part else charges.PAGE_BYTES):
             charged[key] = left
     state.charged_bytes = charged
-    resize_shares(state)
 
 
 def resize_shares(state: State) -> None:

@@ -36,11 +36,19 @@ from replication.schema.records import (
     approver_change,
 )
 from replication.schema.restrictions import Restriction
-from replication.schema.status_list import EMPTY, Approver, Hold, StatusList
+from replication.schema.status_list import EMPTY, Approver, Hold, PendingAction, StatusList
 from replication.schema.voting_rules import MAX_LIFETIME_MS, ClusterRules
 
 CLUSTER_ACTOR: Final = "cluster"
 """The actor ID of audit entries that no voter signed, such as tallies."""
+
+DAY_MS: Final = 24 * 3600 * 1000
+
+REMEMBERED_DAYS: Final = 8
+"""The number of full days with blocks for which the ledger remembers a finished proposal (§19).
+
+A call can be submitted for at most a week, so a forgotten call cannot be proposed again.
+"""
 
 Payer = tuple[str, ...]
 """The keys of the quotas that pay for something, from a part of the audit log down to a client. See `quotas`."""
@@ -88,6 +96,12 @@ class OpenProposal:
     """The latest vote of each voter, by voter ID."""
     approvals: Mapping[str, CountedApproval] = field(default_factory=dict)
     """The votes of approvers, by name. Copies share the mapping, so `count_approvals` replaces it."""
+
+    @property
+    def entries(self) -> list[int]:
+        """The sequence numbers of the audit entries with the proposal, its counted votes and its approvals."""
+        votes = [vote.entry for vote in self.votes.values()]
+        return [self.entry, *votes, *(approval.entry for approval in self.approvals.values())]
 
     def copy(self) -> OpenProposal:
         """Return an independent copy of the open proposal, in time proportional to the number of votes."""
@@ -266,7 +280,7 @@ class Effects:
 
 @dataclass(slots=True)
 class BlockContext:
-    """The working data of one block. Every block starts with a new context, and checkpoints never include it."""
+    """The working data of one block. Every block starts with a new context, and snapshots never include it."""
 
     last_batch_root: str = ""
     """The Merkle root of the batch that contained the block's most recent proposal."""
@@ -299,13 +313,13 @@ class FieldKind(Enum):
     """
 
     EXTERNAL = auto()
-    """A value that drafts share and that checkpoints omit, because the store supplies it at startup."""
+    """A value that drafts share and that snapshots omit, because the store supplies it at startup."""
     VALUE = auto()
-    """An immutable value that drafts share and that checkpoints save."""
+    """An immutable value that drafts share and that snapshots save."""
     TABLE = auto()
     """A dictionary that drafts copy and that is saved like a value."""
     PER_VOTER = auto()
-    """A dictionary by voter ID that drafts copy and that checkpoints save.
+    """A dictionary by voter ID that drafts copy and that snapshots save.
 
     A new epoch drops the items of voters that left or changed their key (§17.7).
     """
@@ -320,8 +334,8 @@ class FieldKind(Enum):
         return self in (FieldKind.TABLE, FieldKind.PER_VOTER, FieldKind.OPEN_PROPOSALS)
 
     @property
-    def is_checkpointed(self) -> bool:
-        """Whether checkpoints save the field."""
+    def is_saved(self) -> bool:
+        """Whether snapshots save the field."""
         return self in (FieldKind.VALUE, FieldKind.TABLE, FieldKind.PER_VOTER)
 
 
@@ -333,7 +347,7 @@ class State:
     draft, so changes are never merged or rolled back.
 
     Every field declares its `FieldKind`. The copy that `draft` makes, the pruning at an epoch change and the contents
-    of a checkpoint all derive from that declaration. A field without a kind fails at import.
+    of a snapshot all derive from that declaration. A field without a kind fails at import.
     """
 
     genesis: Annotated[Genesis, FieldKind.EXTERNAL]
@@ -367,6 +381,9 @@ class State:
     """
     status_list: Annotated[StatusList, FieldKind.EXTERNAL] = EMPTY
     """The holds, the approvers, and the approved decisions that await an executor."""
+
+    days: Annotated[tuple[tuple[int, int], ...], FieldKind.VALUE] = ((0, 0),)
+    """The block time and the number of audit entries at the start of each remembered day, oldest first."""
 
     charged_bytes: Annotated[dict[str, int], FieldKind.TABLE] = field(default_factory=dict)
     """The bytes of the audit log that are charged to each key of a `Payer`."""
@@ -431,6 +448,7 @@ class State:
         view = copy(self)
         view.height = self.height + 1
         view.time_ms = time_ms
+        view.days = self._days_at(time_ms)
         view.block = BlockContext(results=self.block.results)  # The store may not have these results yet.
         return view
 
@@ -439,6 +457,7 @@ class State:
         draft = copy(self)
         draft.height = self.height + 1
         draft.time_ms = time_ms
+        draft.days = self._days_at(time_ms)
         for name in _COPIED_FIELDS:
             setattr(draft, name, copy(getattr(self, name)))
         # The store now has the proposals that the previous block finished, so their request IDs can leave memory.
@@ -449,6 +468,12 @@ class State:
         # §17.7: with new voters or weights, the existing votes may settle any open proposal.
         draft.block = BlockContext(touched=dict.fromkeys(self.open) if self.begins_epoch else {})
         return draft
+
+    def _days_at(self, time_ms: int) -> tuple[tuple[int, int], ...]:
+        """Return `days` for the next block. A jump of block time counts as one day, so a wrong clock loses little."""
+        if abs(time_ms - self.days[-1][0]) < DAY_MS:
+            return self.days
+        return (*self.days[-REMEMBERED_DAYS:], (time_ms, self.size))
 
     @property
     def begins_epoch(self) -> bool:
@@ -485,8 +510,16 @@ class State:
         return self.block.results.get(digest) or self.history.finished(digest)
 
     def known(self, digest: str) -> OpenProposal | FinishedProposal | None:
-        """Return the open or finished proposal with the given digest, or None."""
-        return self.open.get(digest) or self.finished(digest)
+        """Return the open or remembered proposal with the given digest, or None."""
+        known = self.open.get(digest) or self.finished(digest)
+        return None if isinstance(known, FinishedProposal) and not self.remembers(known) else known
+
+    def remembers(self, finished: FinishedProposal) -> bool:
+        """Return whether a finished proposal can still affect a command (§19).
+
+        Nodes delete archived blocks at different times, so execution must not depend on what a node still has.
+        """
+        return finished.tally >= self.days[0][1] or self.status_list.get(PendingAction, finished.id) is not None
 
     def requested(self, request_id: str) -> list[OpenProposal | FinishedProposal]:
         """Return the open and finished proposals that have the given request ID."""
@@ -593,8 +626,8 @@ _COPIED_FIELDS: Final = tuple(name for name, (_, kind) in _FIELDS.items() if kin
 PER_VOTER_FIELDS: Final = tuple(name for name, (_, kind) in _FIELDS.items() if kind is FieldKind.PER_VOTER)
 """The names of the `State` fields from which a new epoch removes former voters."""
 
-CHECKPOINT_FIELDS: Final = {name: field_type for name, (field_type, kind) in _FIELDS.items() if kind.is_checkpointed}
-"""The types of the `State` fields that a checkpoint saves, by field name."""
+SNAPSHOT_FIELDS: Final = {name: field_type for name, (field_type, kind) in _FIELDS.items() if kind.is_saved}
+"""The types of the `State` fields that a snapshot saves, by field name."""
 
 
 def is_withdrawn(known: OpenProposal | FinishedProposal | None) -> bool:

@@ -15,7 +15,7 @@ from functools import cached_property
 from typing import Final
 
 from replication._util.addresses import is_address
-from replication._util.codec import Digest, Name, TaggedStruct, digest_of, signing_input
+from replication._util.codec import Digest, MalformedError, Name, Number, TaggedStruct, decode, digest_of, signing_input
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.rules import Electorate, Poll, VotingRules, commit_quorum, max_byzantine_faults
 from replication.crypto.keys import PUBLIC_KEY_SIZE, Signer, validate_public_key, verify
@@ -270,6 +270,35 @@ class RepairClock(TaggedStruct, frozen=True, tag="repairclock"):
     """
 
 
+class Checkpoint(TaggedStruct, frozen=True, tag="checkpoint"):
+    """A governance change that lets nodes replace the blocks up to `height` with the state at that height.
+
+    The ledger cannot check these values. A correct voter approves only a checkpoint that it has computed itself.
+
+    Attributes:
+        size: The number of audit entries up to that block.
+        head: The hash of the last of those entries.
+        state: The SHA-256 of the state's content (see `verify.checkpoint`).
+        length: The size of the state in bytes.
+        freed: The bytes that each part of the audit log gets back, by the part's key (see `ledger.quotas`).
+    """
+
+    height: Number
+    size: Number
+    head: Digest
+    state: Digest
+    length: Number
+    freed: dict[str, Number]
+
+
+def read_checkpoint(change: bytes) -> Checkpoint | None:
+    """Return the checkpoint in the canonical JSON of a governance change, or None for any other change."""
+    try:
+        return decode(change, Checkpoint)
+    except MalformedError:
+        return None
+
+
 class Join(TaggedStruct, frozen=True, tag="join"):
     """The epoch change by which a pending voter joins, or a voter rejoins after losing its disk.
 
@@ -280,7 +309,7 @@ class Join(TaggedStruct, frozen=True, tag="join"):
     incarnation: Digest
 
 
-Approvable = Add | Remove | Replace | AddExecutor | UpdateRules | RepairClock
+Approvable = Add | Remove | Replace | AddExecutor | UpdateRules | RepairClock | Checkpoint
 """The changes that a `governance` proposal can contain as its evidence."""
 
 
@@ -321,6 +350,8 @@ def apply_change(epoch: Epoch, change: Approvable | Join, nonce: str) -> Epoch:
                 changed = replace(epoch, rules=rules)
             case RepairClock():
                 changed = replace(epoch, repaired=epoch.number + 1)
+            case Checkpoint():
+                return replace(epoch, number=epoch.number + 1, revision=epoch.revision + 1)
             case Join(voter_id):
                 pending_voter = epoch.pending_voter(voter_id)
                 if pending_voter is not None:

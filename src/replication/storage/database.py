@@ -10,9 +10,11 @@
 * **Durability.** Each `Write` is one transaction. The database uses a write-ahead log with `synchronous = FULL`, and is
   created with `synchronous = EXTRA`. A write without hard state is synced together with the next write that has some.
   After a failed write, the state of the disk is unknown, so the store rejects all further use.
-* **Startup time does not grow with history.** The store saves a checkpoint every `CHECKPOINT_BLOCKS` blocks. Startup
-  verifies the checkpoint, the hard state, the later blocks, and the last commit certificate unless its block ended an
+* **Startup time does not grow with history.** The store saves a snapshot every `SNAPSHOT_BLOCKS` blocks. Startup
+  verifies the snapshot, the hard state, the later blocks, and the last commit certificate unless its block ended an
   epoch. `scrubber` verifies the rest in the background.
+* **Checkpoint.** The `checkpoint` table has the state that replaces the blocks up to the store's `base`. Of those
+  blocks, only the headers and entries that the state lists remain (see `checkpoints`).
 * **A missing file means a lost disk**, never that nothing has been signed, because the file is created together with
   the node directory. A rollback of the whole file can be detected only with the help of other nodes (§9).
 """
@@ -22,9 +24,11 @@ from __future__ import annotations
 import os
 import sqlite3
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from copy import copy
 from dataclasses import dataclass, field, replace
+from enum import IntEnum
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final, Self, TypeVar, cast
@@ -38,10 +42,18 @@ from replication._util.files import sync_directory
 from replication.consensus.analysis import AgreementCounts
 from replication.consensus.approval import GOVERNANCE
 from replication.crypto.merkle import Tree, leaf_hash, merkle_root
-from replication.errors import InvariantError, OperatorError, StorageError
+from replication.errors import CallerError, InvariantError, OperatorError, StorageError, VerificationError
 from replication.ledger.apply import apply_entry, replay_block
 from replication.ledger.execution import Execution
-from replication.ledger.state import CHECKPOINT_FIELDS, CLUSTER_ACTOR, FinishedProposal, RecordedReceipt, State
+from replication.ledger.state import (
+    CLUSTER_ACTOR,
+    SNAPSHOT_FIELDS,
+    FinishedProposal,
+    History,
+    OpenProposal,
+    RecordedReceipt,
+    State,
+)
 from replication.ordering.messages import check_certificate
 from replication.ordering.replica import Committed, Restored
 from replication.ordering.safety_rules import SafetyState
@@ -69,14 +81,15 @@ from replication.schema.records import (
 )
 from replication.schema.status_list import EMPTY, Approver, Item, Key, StatusList, key_of
 from replication.storage.evidence import TABLES, Disclosures
+from replication.verify.checkpoint import KeptBlock, ProposalRecord, SnapshotPart
 from replication.verify.epochs import EpochProof
 
 T = TypeVar("T")
 
-CHECKPOINT_BLOCKS: Final = 256
-"""The maximum number of blocks between two checkpoints, and therefore the maximum that startup replays."""
-CHECKPOINT_ENTRIES: Final = 16_384
-"""The number of audit entries between two checkpoints. Startup replays at most this many entries plus one block."""
+SNAPSHOT_BLOCKS: Final = 256
+"""The maximum number of blocks between two snapshots, and therefore the maximum that startup replays."""
+SNAPSHOT_ENTRIES: Final = 16_384
+"""The number of audit entries between two snapshots. Startup replays at most this many entries plus one block."""
 
 _APPLICATION_ID: Final = 0x41435034
 _CACHE_ITEMS: Final = 65_536
@@ -105,9 +118,10 @@ CREATE TABLE blocks (height INTEGER PRIMARY KEY, first INTEGER NOT NULL, block B
 CREATE TABLE entries (sequence INTEGER PRIMARY KEY, event_type TEXT NOT NULL, line BLOB NOT NULL);
 CREATE INDEX by_type ON entries (event_type);
 CREATE INDEX block_of_entry ON blocks (first, height);
-CREATE TABLE proposals (number INTEGER PRIMARY KEY, digest TEXT NOT NULL UNIQUE, request_id TEXT NOT NULL,
+CREATE TABLE proposals (number INTEGER PRIMARY KEY, digest TEXT NOT NULL, request_id TEXT NOT NULL,
     action TEXT NOT NULL, target TEXT NOT NULL, entry INTEGER NOT NULL, tally INTEGER, status TEXT NOT NULL,
-    decision TEXT NOT NULL, reports TEXT NOT NULL);
+    decision TEXT NOT NULL, reports TEXT NOT NULL, archived INTEGER NOT NULL);
+CREATE INDEX by_digest ON proposals (digest);
 CREATE INDEX requests ON proposals (request_id);
 CREATE INDEX by_status ON proposals (status, number);
 CREATE TABLE status_list (name TEXT NOT NULL, type TEXT NOT NULL, slot TEXT NOT NULL, proposal INTEGER NOT NULL,
@@ -117,10 +131,23 @@ CREATE INDEX holds_by_action ON status_list (iif(slot GLOB 'prop-*', 'restrict',
     WHERE type = 'hold';
 CREATE TABLE epochs (epoch INTEGER PRIMARY KEY, link BLOB NOT NULL);
 CREATE TABLE ballots (voter TEXT NOT NULL, entry INTEGER NOT NULL, PRIMARY KEY (voter, entry)) WITHOUT ROWID;
+CREATE TABLE checkpoint (height INTEGER NOT NULL, position INTEGER NOT NULL, line BLOB NOT NULL,
+    UNIQUE (height, position));
 CREATE TABLE hard_state (name TEXT PRIMARY KEY, value BLOB NOT NULL, hash BLOB NOT NULL) WITHOUT ROWID;
 """
 
-_READ_ERRORS: Final = (sqlite3.Error, MalformedError, UnicodeDecodeError, ValueError, TypeError, KeyError, IndexError)
+INSERT_PROPOSAL: Final = "INSERT INTO proposals VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+
+_READ_ERRORS: Final = (
+    sqlite3.Error,
+    MalformedError,
+    VerificationError,
+    UnicodeDecodeError,
+    ValueError,
+    TypeError,
+    KeyError,
+    IndexError,
+)
 _DISK_ERROR_CODES: Final = {sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_PERM,
                         sqlite3.SQLITE_READONLY, sqlite3.SQLITE_BUSY}  # fmt: skip
 
@@ -150,9 +177,45 @@ class StoreMissingError(OperatorError, reason="DATABASE_MISSING"):
     """
 
 
+class ArchivedError(CallerError, reason="ARCHIVED"):
+    """The proposal, block or audit entry is older than the node's checkpoint, and the node has deleted it.
+
+    Read it in the files that `acp audit archive` wrote, for example with `acp audit report --from FILE`.
+    """
+
+
+class Section(IntEnum):
+    """The position in the `checkpoint` table at which each kind of line starts.
+
+    A record's position adds its proposal's number, and a kept block's position adds its height.
+    """
+
+    PROOFS = 0
+    SNAPSHOT = 1 << 50
+    ITEMS = 2 << 50
+    RECORDS = 3 << 50
+    BLOCKS = 4 << 50
+
+
+@dataclass(frozen=True, slots=True)
+class Base:
+    """The last archived block, from which a store's audit log continues. All numbers are 0 without a checkpoint."""
+
+    height: int = 0
+    size: int = 0
+    epoch: int = 0
+    is_pruned: bool = True
+    """Whether the deletion of the archived blocks has finished."""
+
+    @classmethod
+    def at(cls, header: Header, *, is_pruned: bool) -> Base:
+        """Return the base for a checkpoint at the given block."""
+        return cls(header.height, header.size, header.epoch, is_pruned)
+
+
 @dataclass(slots=True)
 class Counts:
-    """Cumulative statistics for the whole audit log, saved with each checkpoint."""
+    """Cumulative statistics for the whole audit log, saved with each snapshot."""
 
     decisions: Counter[str] = field(default_factory=Counter)
     """The number of finished proposals by decision. Expired proposals are counted under "expired"."""
@@ -171,11 +234,11 @@ class Counts:
             self.agreement.retain(state.epoch.ids)  # Drop former voters so that memory stays bounded.
 
 
-SavedState: Final = defstruct("SavedState", list(CHECKPOINT_FIELDS.items()), bases=(CanonicalStruct,), frozen=True)
-"""The part of `State` that a checkpoint saves, generated from the field declarations of `State`."""
+SavedState: Final = defstruct("SavedState", list(SNAPSHOT_FIELDS.items()), bases=(CanonicalStruct,), frozen=True)
+"""The part of `State` that a snapshot saves, generated from the field declarations of `State`."""
 
 
-class Checkpoint(TaggedStruct, frozen=True, tag="checkpoint"):
+class Snapshot(TaggedStruct, frozen=True, tag="snapshot"):
     """A snapshot of the state and the statistics after one block, from which a node resumes at startup."""
 
     state: SavedState  # type: ignore[valid-type]  # The class is generated at import.
@@ -184,6 +247,17 @@ class Checkpoint(TaggedStruct, frozen=True, tag="checkpoint"):
     decisions: dict[str, int]
     executed: int
     agreement: dict[str, Any]
+
+
+def snapshot_of(state: State, counts: Counts) -> Snapshot:
+    """Return the snapshot of a state and its statistics."""
+    return Snapshot(
+        state=SavedState(**{name: getattr(state, name) for name in SNAPSHOT_FIELDS}),
+        open=tuple(sorted({sequence for item in state.open.values() for sequence in item.entries})),
+        decisions=dict(counts.decisions),
+        executed=counts.executed,
+        agreement=counts.agreement.facts(),
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -274,6 +348,7 @@ class Store:
         """Wrap a connection without restoring the state. Callers should use `open` or `attach`."""
         self.path = path
         self.genesis = genesis
+        self.base = Base()
         self.counts = Counts()
         self.cache_items = _CACHE_ITEMS
         """The capacity of each cache of finished-proposal lookups. A node derives it from `memory_mib`."""
@@ -335,6 +410,7 @@ class Store:
     @classmethod
     def format(cls, connection: sqlite3.Connection, genesis: Genesis, sign_state: SafetyState) -> None:
         """Create the tables, block 0 and the initial hard state in an empty database."""
+        connection.execute("PRAGMA auto_vacuum = INCREMENTAL")  # Otherwise deleting rows never shrinks the file.
         connection.execute(f"PRAGMA application_id = {_APPLICATION_ID}")
         connection.executescript(f"BEGIN; {_TABLES} {TABLES}")
         store = cls(Path(), genesis, connection)
@@ -343,7 +419,8 @@ class Store:
         connection.execute("INSERT INTO blocks VALUES (0, 0, ?, '')", (encode(genesis_header(genesis)),))
         connection.execute("INSERT INTO entries VALUES (0, ?, ?)", (entry.event_type, entry.line))
         store._write_status_list(store.state.status_list, EMPTY)
-        store._write_hard_state({"signed": encode(sign_state), "checkpoint": encode(store._checkpoint())})
+        store._write_hard_state({"signed": encode(sign_state)})
+        store.set_base(Base())
         connection.execute("COMMIT")
 
     @classmethod
@@ -408,8 +485,9 @@ class Store:
         for name, value, digest in execute("SELECT name, value, hash FROM hard_state"):
             if _checksum(name, value) != digest:
                 raise ValueError(f"the hard state item {name[:80]!r} does not match its checksum")
-        checkpoint = decode(self.hard_state("checkpoint"), Checkpoint)
-        self._load_checkpoint(checkpoint)
+        snapshot = decode(self.hard_state("snapshot"), Snapshot)
+        self.base = decode(self.hard_state("base"), Base)
+        self.state, self.counts = self._load_snapshot(snapshot, self)
         for height in range(self.state.height + 1, self.last_height() + 1):
             self._replay(height)
         head, certificate = self.head()
@@ -419,28 +497,26 @@ class Store:
             check_certificate(certificate, Commit, self.genesis.cluster, self.state.epoch)
         self.state.status_list = self._read_status_list(
             head.state
-        )  # The replay covers only the changes since the checkpoint, so load the complete status list from its table.
+        )  # The replay covers only the changes since the snapshot, so load the complete status list from its table.
 
     def _read_status_list(self, root: str) -> StatusList:
         """Load the status list from its table. Raise `ValueError` unless it has the given root."""
         rows = self.query("SELECT name, type, slot, proposal, item FROM status_list")
-        items = [_decode_item(line) for *_, line in rows]
+        items = [decode_item(line) for *_, line in rows]
         status_list = StatusList.of(items)
         if status_list.root != root or rows != [_status_list_row(item) for item in items]:
             raise ValueError("the stored status list does not match the last block")
         return status_list
 
-    def _load_checkpoint(self, checkpoint: Checkpoint) -> None:
-        """Restore the state from a checkpoint, and rebuild the open proposals from their audit entries."""
-        saved = {name: getattr(checkpoint.state, name) for name in CHECKPOINT_FIELDS}
+    def _load_snapshot(self, snapshot: Snapshot, history: History) -> tuple[State, Counts]:
+        """Return the state of a snapshot without its status list, and rebuild the open proposals from their entries."""
+        saved = {name: getattr(snapshot.state, name) for name in SNAPSHOT_FIELDS}
         # Rebuild on copies of the saved fields. Otherwise, this node alone would charge the authors' quotas twice.
-        self.state = replace(self.state, **{name: copy(value) for name, value in saved.items()})
-        for entry in [self.entry(sequence) for sequence in checkpoint.open]:
-            apply_entry(self.state, entry)
-        self.state = replace(self.state, **saved)  # Discard the changes that the rebuild made to the saved fields.
-        self.counts = Counts(
-            Counter(checkpoint.decisions), checkpoint.executed, AgreementCounts.of(checkpoint.agreement)
-        )
+        state = State(self.genesis, history, **{name: copy(value) for name, value in saved.items()})
+        for sequence in snapshot.open:
+            apply_entry(state, self.entry(sequence))
+        counts = Counts(Counter(snapshot.decisions), snapshot.executed, AgreementCounts.of(snapshot.agreement))
+        return replace(state, **saved), counts  # Discard the changes that the rebuild made to the saved fields.
 
     def _replay(self, height: int) -> None:
         """Apply a stored block to the state and verify the hashes of its audit entries."""
@@ -462,8 +538,7 @@ class Store:
             StoreError: The disk failed.
             InvariantError: A block does not follow the last stored block.
         """
-        self._require_usable()
-        try:
+        with self._stopping_on_error():
             self._connection.execute(f"PRAGMA synchronous = {'FULL' if write.needs_sync else 'NORMAL'}")
             self._connection.execute("BEGIN IMMEDIATE")
             for committed in write.committed:
@@ -477,6 +552,13 @@ class Store:
             # The erased pages remain on disk until a WAL checkpoint. After a crash, `_restore` runs the checkpoint.
             if write.erased:
                 self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+        self.commits += 1
+
+    @contextmanager
+    def _stopping_on_error(self) -> Iterator[None]:
+        self._require_usable()
+        try:
+            yield
         except sqlite3.Error as error:
             self._failure = str(error)
             raise StoreError(
@@ -486,7 +568,6 @@ class Store:
         except BaseException as error:
             self._failure = f"a write was interrupted: {error!s:.200}"
             raise
-        self.commits += 1
 
     def _erase(self, numbers: Sequence[int]) -> None:
         self.disclosures.erase(numbers)
@@ -531,9 +612,9 @@ class Store:
             self._connection.execute("INSERT INTO epochs VALUES (?, ?)", (execution.base.epoch.number, proof))
         self.counts.add(execution.state)
         self.state = execution.state
-        crosses_entry_limit = execution.size // CHECKPOINT_ENTRIES > execution.base.size // CHECKPOINT_ENTRIES
-        if crosses_entry_limit or height % CHECKPOINT_BLOCKS == 0:
-            self._write_hard_state({"checkpoint": encode(self._checkpoint())})
+        crosses_entry_limit = execution.size // SNAPSHOT_ENTRIES > execution.base.size // SNAPSHOT_ENTRIES
+        if crosses_entry_limit or height % SNAPSHOT_BLOCKS == 0:
+            self._write_hard_state({"snapshot": encode(self._snapshot())})
 
     def _write_status_list(self, status_list: StatusList, stored: StatusList) -> None:
         for key, line in status_list.changes_since(stored):
@@ -541,40 +622,27 @@ class Store:
                 self._connection.execute("DELETE FROM status_list WHERE name = ? AND type = ? AND slot = ?", key)
             else:
                 self._connection.execute(
-                    "REPLACE INTO status_list VALUES (?, ?, ?, ?, ?)", _status_list_row(_decode_item(line))
+                    "REPLACE INTO status_list VALUES (?, ?, ?, ?, ?)", _status_list_row(decode_item(line))
                 )
 
     def _index(self, state: State) -> None:
         """Add the most recent block of `state` to the index tables."""
-        new = []
-        changed = {}
-        for digest, finished in state.block.results.items():
-            reports = " ".join(str(receipt.entry) for receipt in finished.receipts)
-            changed[digest] = (finished.tally, finished.status, finished.decision.value, reports)
+        changed = dict(state.block.results)
+        for digest, finished in changed.items():
             self._cache(self._recent, digest, finished)
             self._unfinished.pop(digest, None)
             self._requests.pop(finished.request_id, None)
         # Most proposals are decided in the same block, so their row is written only once.
-        for item in state.block.effects.opened:
-            proposal = item.proposal
-            outcome = changed.pop(proposal.digest, (None, "open", "pending", ""))
-            new.append(
-                (
-                    item.number,
-                    proposal.digest,
-                    proposal.request_id,
-                    proposal.action,
-                    proposal.target,
-                    item.entry,
-                    *outcome,
-                )
-            )
+        new = [
+            finished_row(changed.pop(item.proposal.digest)) if item.proposal.digest in changed else _open_row(item)
+            for item in state.block.effects.opened
+        ]
         ballots = [(cast.ballot.signer, sequence) for sequence, cast in state.block.effects.ballots.items()]
         connection = self._connection
-        connection.executemany("INSERT INTO proposals VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", new)
+        connection.executemany(INSERT_PROPOSAL, new)
         connection.executemany(
-            "UPDATE proposals SET tally = ?, status = ?, decision = ?, reports = ? WHERE digest = ?",
-            [(*outcome, digest) for digest, outcome in changed.items()],
+            "UPDATE proposals SET tally = ?, status = ?, decision = ?, reports = ? WHERE number = ?",
+            [(*_outcome(finished), finished.number) for finished in changed.values()],
         )
         connection.executemany("INSERT INTO ballots VALUES (?, ?)", ballots)
 
@@ -585,18 +653,95 @@ class Store:
         if deleted:
             self._connection.executemany("DELETE FROM hard_state WHERE name = ?", deleted)
 
-    def _checkpoint(self) -> Checkpoint:
-        state = self.state
-        counts = self.counts
-        sequences = {item.entry for item in state.open.values()}
-        sequences.update(vote.entry for item in state.open.values() for vote in item.votes.values())
-        sequences.update(approval.entry for item in state.open.values() for approval in item.approvals.values())
-        return Checkpoint(
-            state=SavedState(**{name: getattr(state, name) for name in CHECKPOINT_FIELDS}),
-            open=tuple(sorted(sequences)),
-            decisions=dict(counts.decisions),
-            executed=counts.executed,
-            agreement=counts.agreement.facts(),
+    def _snapshot(self) -> Snapshot:
+        return snapshot_of(self.state, self.counts)
+
+    # The checkpoint.
+
+    @contextmanager
+    def maintenance(self) -> Iterator[sqlite3.Connection]:
+        """Run one transaction that changes no replicated state. After any error, the store rejects all further use."""
+        with self._stopping_on_error():
+            self._connection.execute("BEGIN IMMEDIATE")
+            yield self._connection
+            self._connection.execute("COMMIT")
+            # The next transaction then reuses the write-ahead log, which a full volume may have no room to extend.
+            self._connection.execute("PRAGMA wal_checkpoint(RESTART)")
+
+    def release_free_pages(self, count: int) -> bool:
+        """Return up to `count` unused pages to the file system, and return whether any were unused."""
+        [(free,)] = self.query("PRAGMA freelist_count")
+        with self._stopping_on_error():
+            self._connection.executescript(f"PRAGMA incremental_vacuum({count})")
+        self.empty_write_ahead_log()
+        return bool(free)
+
+    def empty_write_ahead_log(self) -> None:
+        """Move all committed changes durably into the database file."""
+        self.query("PRAGMA wal_checkpoint(TRUNCATE)")
+
+    def add_state_line(self, height: int, position: int, line: bytes) -> None:
+        """Store a line of the state of the checkpoint at `height`, during `maintenance`."""
+        self._connection.execute("REPLACE INTO checkpoint VALUES (?, ?, ?)", (height, position, line))
+
+    def set_base(self, base: Base) -> None:
+        """Switch to a checkpoint whose state is stored, during `maintenance`. Startup then needs no earlier block."""
+        self.base = base
+        self._write_hard_state({"base": encode(base), "snapshot": encode(self._snapshot())})
+
+    def start_at(self, base: Base) -> None:
+        """Make the stored state of a checkpoint the current state of a new store, during `maintenance`."""
+        self.base = base
+        self.state, self.counts = self.base_state(self)
+        self.set_base(base)
+        query = (
+            "UPDATE evidence SET time_ms = MIN(time_ms, ?) WHERE height IN (SELECT height FROM blocks WHERE first < ?)"
+        )
+        self._connection.executemany(query, [(time_ms, sequence) for sequence, time_ms in self.state.repairs])
+        self._connection.executemany(INSERT_PROPOSAL, map(_open_row, self.state.open.values()))
+        self._write_status_list(self.state.status_list, self.genesis.document.status_list)
+
+    def base_state(self, history: History) -> tuple[State, Counts]:
+        """Return the state and the statistics after the block at the base."""
+        if not self.base.height:
+            state = State.initial(self.genesis, history)
+            apply_entry(state, genesis_entry(self.genesis))
+            return state, Counts()
+        text = "".join(decode(line, SnapshotPart).text for line in self._section(Section.SNAPSHOT, Section.ITEMS))
+        state, counts = self._load_snapshot(decode(text.encode(), Snapshot), history)
+        state.status_list = StatusList.of(map(decode_item, self._section(Section.ITEMS, Section.RECORDS)))
+        return state, counts
+
+    def _section(self, start: int, end: int) -> list[bytes]:
+        query = "SELECT line FROM checkpoint WHERE height = ? AND position >= ? AND position < ? ORDER BY position"
+        return [line for (line,) in self.query(query, self.base.height, start, end)]
+
+    def state_line(self, position: int) -> bytes | None:
+        """Return one line of the state at the base, or None."""
+        return next(iter(self._section(position, position + 1)), None)
+
+    def record(self, number: int) -> ProposalRecord | None:
+        """Return the short record of a proposal that ended before the base, or None."""
+        line = self.state_line(Section.RECORDS + number)
+        return None if line is None else decode(line, ProposalRecord)
+
+    def require_block(self, height: int) -> None:
+        """Raise `ArchivedError` if the store no longer has the whole block at a height above 0."""
+        if 0 < height <= self.base.height:
+            raise ArchivedError(f"Block {height} is archived. The node has the blocks after {self.base.height}.")
+
+    def merkle_paths(self, height: int, entries: Sequence[Entry]) -> KeptBlock:
+        """Return the Merkle paths of some entries of a block. Of an archived block, they must be kept entries."""
+        header = self.block(height)[0].header
+        indexes = [self.locate(entry.sequence)[1] for entry in entries]
+        if (line := self.state_line(Section.BLOCKS + height)) is not None:
+            kept = decode(line, KeptBlock)
+            paths = dict(kept.paths)
+            return structs.replace(kept, paths=tuple((index, paths[index]) for index in indexes))
+        hashes = [leaf_hash(bytes.fromhex(entry.hash)) for entry in self.entries_of(height)]
+        tree = Tree(hashes)
+        return KeptBlock(
+            header.hash, len(hashes), tuple((index, tuple(map(bytes.hex, tree.path(index)))) for index in indexes)
         )
 
     # Lookups for the ledger.
@@ -605,12 +750,11 @@ class Store:
         """Return the decided or expired proposal with the given digest, or None."""
         if digest in self._recent or digest in self._unfinished:
             return self._recent.get(digest)
-        rows = self.query(f"SELECT {_ROW_COLUMNS} FROM proposals WHERE digest = ?", digest)  # noqa: S608  # constants
-        row = _row(rows[0]) if rows else None
-        if row is None or row.tally is None or row.tally >= self.state.size:
+        finished = self.finished_at(digest, self.state.size)
+        if finished is None:
             self._cache(self._unfinished, digest, None)
             return None
-        return self._cache(self._recent, digest, self._finished(row, row.tally))
+        return self._cache(self._recent, digest, finished)
 
     def requested(self, request_id: str) -> list[str]:
         """Return the digests of the finished proposals that have the given request ID."""
@@ -619,18 +763,34 @@ class Store:
         rows = self.query("SELECT digest FROM proposals WHERE request_id = ? AND tally IS NOT NULL", request_id)
         return self._cache(self._requests, request_id, [digest for (digest,) in rows])
 
-    def _finished(self, row: Row, tally_sequence: int) -> FinishedProposal:
-        entry = self.entry(tally_sequence)
-        proof = self.data(row.entry, InclusionProof)
-        if not isinstance(tally := entry.data, Tally):
-            raise StoreDamagedError(f"audit entry {tally_sequence} in {self.path} is not a tally")
-        proposal = cast("Proposal", proof.item)
-        finished = FinishedProposal.from_tally(proposal, proof.signed.record.root, row.entry, entry, tally)
-        receipts = tuple(self.receipt_of(sequence) for sequence in row.reports if sequence < self.state.size)
-        # During the replay at startup, the index is ahead of the state, so later receipts must not count yet.
-        is_done = proposal.action == GOVERNANCE or any(receipt.outcome == "succeeded" for receipt in receipts)
+    def finished_at(self, digest: str, size: int) -> FinishedProposal | None:
+        """Return a finished proposal as it was when the audit log had `size` entries, or None.
+
+        During a replay, the index is ahead of the state, so later tallies and receipts must not count yet.
+        """
+        query = f"SELECT {ROW_COLUMNS} FROM proposals WHERE digest = ? AND tally < ? ORDER BY number DESC"  # noqa: S608  # constants
+        row = next(map(read_row, self.query(query, digest, size)), None)
+        finished = None if row is None else self._first_summary(row)
+        if row is None or finished is None:
+            return None
+        later = (self.receipt_of(sequence) for sequence in row.reports if self.base.size <= sequence < size)
+        receipts = (*finished.receipts, *later)
+        is_done = finished.action == GOVERNANCE or any(receipt.outcome == "succeeded" for receipt in receipts)
         status = "executed" if row.status == "executed" and is_done else finished.status
         return structs.replace(finished, status=status, receipts=receipts)
+
+    def _first_summary(self, row: Row) -> FinishedProposal | None:
+        """Return a proposal as it was after its tally or at the base, whichever is later."""
+        if row.tally is None or row.tally < self.base.size:
+            record = self.record(row.number)
+            return None if record is None else decode(bytes(record.summary), FinishedProposal)
+        proof = self.data(row.entry, InclusionProof)
+        entry = self.entry(row.tally)
+        if not isinstance(tally := entry.data, Tally):
+            raise StoreDamagedError(f"audit entry {row.tally} in {self.path} is not a tally")
+        return FinishedProposal.from_tally(
+            cast("Proposal", proof.item), proof.signed.record.root, row.entry, entry, tally
+        )
 
     # Hard state, blocks and audit entries.
 
@@ -684,6 +844,7 @@ class Store:
     def _raw_block(self, height: int) -> tuple[bytes, bytes]:
         rows = self.query("SELECT block, certificate FROM blocks WHERE height = ?", height)
         if not rows:
+            self.require_block(height)
             raise StoreDamagedError(f"block {height} is missing from {self.path}")
         raw, certificate = rows[0]
         return raw, certificate
@@ -693,10 +854,16 @@ class Store:
 
         The blocks start at `from_height` and include the attachments that this node still has. The result fits into
         `max_bytes`, except that it always includes the first block if that block exists.
+
+        Of an archived block, the result has at most the header and the evidence that is still needed.
         """
+        first = max(from_height, 1)
+        last = self.last_height()
+        if first <= self.base.height:
+            last = first if self.state_line(Section.BLOCKS + first) else 0
         page: list[tuple[bytes, bytes]] = []
         size = 0
-        for height in range(max(from_height, 1), self.last_height() + 1):
+        for height in range(first, last + 1):
             block, certificate = self._raw_block(height)
             if attachments := self.disclosures.of_block(height):
                 # "attachments" is the first key in canonical order.
@@ -709,6 +876,7 @@ class Store:
 
     def entries_of(self, height: int) -> list[Entry]:
         """Return the audit entries of the block at the given height."""
+        self.require_block(height)
         query = "SELECT first FROM blocks WHERE height IN (?, ?) ORDER BY height"
         firsts = [first for (first,) in self.query(query, height, height + 1)]
         first, end = (*firsts, MAX_INTEGER, MAX_INTEGER)[:2]  # The last block owns all remaining entries.
@@ -755,17 +923,20 @@ class Store:
     def entries(self, start: int, limit: int, event_type: str = "") -> list[tuple[int, Entry]]:
         """Return up to `limit` audit entries from sequence number `start`, each with the height of its block.
 
-        If `event_type` is given, only entries of that type are returned.
+        If `event_type` is given, only entries of that type are returned. Archived entries are skipped, except for the
+        changes of epoch and the equivocation proofs that the checkpoint keeps.
         """
+        if event_type not in (AuditEventType.GOVERNANCE, AuditEventType.EQUIVOCATION):
+            start = max(start, self.base.size)
         condition = "event_type = ? AND " * bool(event_type) + "sequence >= ?"
         entries = self._read_entries(condition, *[event_type] * bool(event_type), start, limit=limit)
         return [(self.locate(entry.sequence)[0], entry) for entry in entries]
 
     def entries_before(self, end: int, limit: int, event_type: str = "") -> list[tuple[int, Entry]]:
         """Return up to `limit` audit entries below sequence number `end`, newest first, as `entries` does."""
-        condition = "event_type = ? AND " * bool(event_type) + "sequence < ?"
+        condition = "event_type = ? AND " * bool(event_type) + "sequence >= ? AND sequence < ?"
         query = f"SELECT sequence FROM entries WHERE {condition} ORDER BY sequence DESC LIMIT ?"  # noqa: S608  # constants
-        rows = self.query(query, *[event_type] * bool(event_type), end, limit)
+        rows = self.query(query, *[event_type] * bool(event_type), self.base.size, end, limit)
         return [(self.locate(sequence)[0], self.entry(sequence)) for (sequence,) in rows]
 
     def data(self, sequence: int, kind: type[T]) -> T:
@@ -797,9 +968,13 @@ class Store:
     # Paginated queries.
 
     def row(self, number: int) -> Row | None:
-        """Return the index row of the proposal with the given number, or None."""
-        rows = self.rows(number - 1, 1) if 0 < number <= self.state.proposals else []
-        return next((row for row in rows if row.number == number), None)
+        """Return the index row of the proposal with the given number, or None if it is unknown or archived."""
+        query = f"SELECT {ROW_COLUMNS} FROM proposals WHERE number = ? AND NOT archived"  # noqa: S608  # constants
+        row = next(map(read_row, self.query(query, number)), None) if 0 < number <= self.state.proposals else None
+        if row is None or row.tally is None or row.tally >= self.base.size:
+            return row
+        record = self.record(number)  # The row may be waiting for its deletion.
+        return row if record is not None and record.is_kept else None
 
     def rows(self, after: int, limit: int, *, status: str = "", due: bool = False) -> list[Row]:
         """Return up to `limit` index rows of the proposals numbered above `after`, in ascending order.
@@ -809,9 +984,9 @@ class Store:
         tables, order = (
             ("status_list JOIN proposals ON number = proposal", "proposal") if due else ("proposals", "number")
         )
-        conditions = ["status = ?"] * bool(status) + ["type = 'pendingaction'"] * due + [f"{order} > ?"]
-        query = f"SELECT {_ROW_COLUMNS} FROM {tables} WHERE {' AND '.join(conditions)} ORDER BY {order} LIMIT ?"  # noqa: S608
-        return [_row(columns) for columns in self.query(query, *([status] * bool(status)), after, limit)]
+        conditions = ["status = ?"] * bool(status) + ["type = 'pendingaction'"] * due + [f"{order} > ?", "NOT archived"]
+        query = f"SELECT {ROW_COLUMNS} FROM {tables} WHERE {' AND '.join(conditions)} ORDER BY {order} LIMIT ?"  # noqa: S608
+        return [read_row(columns) for columns in self.query(query, *([status] * bool(status)), after, limit)]
 
     def open_rows(self, after: int, limit: int, *, permits: bool) -> list[Row]:
         """Return up to `limit` index rows of the open proposals numbered above `after`, in ascending order.
@@ -819,10 +994,10 @@ class Store:
         `permits` selects either the pending tool calls or all other proposals.
         """
         query = (
-            f"SELECT {_ROW_COLUMNS} FROM proposals WHERE status = 'open' AND number > ? AND (action = 'permit') = ? "  # noqa: S608
+            f"SELECT {ROW_COLUMNS} FROM proposals WHERE status = 'open' AND number > ? AND (action = 'permit') = ? "  # noqa: S608
             "ORDER BY number LIMIT ?"
         )
-        return [_row(columns) for columns in self.query(query, after, permits, limit)]
+        return [read_row(columns) for columns in self.query(query, after, permits, limit)]
 
     def held_targets(self, action: str, prefix: str, after: str, limit: int) -> list[str]:
         """Return up to `limit` targets of the holds with one action, in tree order (see `families.tree_key`).
@@ -846,7 +1021,7 @@ class Store:
         """
         line = self.state.status_list.line(key)
         rows = self.query("SELECT * FROM status_list WHERE name = ? AND type = ? AND slot = ?", *key)
-        if rows != ([] if line is None else [_status_list_row(_decode_item(line))]):
+        if rows != ([] if line is None else [_status_list_row(decode_item(line))]):
             raise ValueError(f"the stored status list item {key[0]!r} of type {key[1]} does not match the audit log")
 
     def search(self, numbers: range, limit: int, *, agent: str = "", action: str = "", decision: str = "") -> list[Row]:
@@ -855,12 +1030,12 @@ class Store:
         `agent` also matches its sub-agents. An empty filter matches every proposal.
         """
         query = (
-            f"SELECT {_ROW_COLUMNS} FROM proposals WHERE number >= ? AND number < ? AND status != 'open' "  # noqa: S608
+            f"SELECT {ROW_COLUMNS} FROM proposals WHERE number >= ? AND number < ? AND status != 'open' "  # noqa: S608
             "AND (? = '' OR instr(target || '/', ? || '/') = 1) AND ? IN ('', action) AND ? IN ('', decision) "
-            "ORDER BY number DESC LIMIT ?"
+            "AND NOT archived ORDER BY number DESC LIMIT ?"
         )
         rows = self.query(query, numbers.start, numbers.stop, agent, agent, action, decision, limit)
-        return [_row(columns) for columns in rows]
+        return [read_row(columns) for columns in rows]
 
     def permit_proposals(self, requests: Sequence[str]) -> list[tuple[str, int, str]]:
         """Return the request digest, the number and the decision of the proposal for each permit request with one."""
@@ -934,8 +1109,26 @@ class Store:
             ) from error
 
 
-def _decode_item(line: bytes) -> Item:
+def decode_item(line: bytes) -> Item:
+    """Parse the canonical JSON of a status list item."""
     return decode(line, Item)  # type: ignore[arg-type]  # mypy does not accept a union as a type.
+
+
+def finished_row(finished: FinishedProposal, *, is_archived: bool = False) -> tuple[object, ...]:
+    """Return the values of `INSERT_PROPOSAL` for a finished proposal."""
+    subject = finished.digest, finished.request_id, finished.action, finished.target
+    return finished.number, *subject, finished.entry, *_outcome(finished), is_archived
+
+
+def _outcome(finished: FinishedProposal) -> tuple[int, str, str, str]:
+    reports = " ".join(str(receipt.entry) for receipt in finished.receipts)
+    return finished.tally, finished.status, finished.decision.value, reports
+
+
+def _open_row(item: OpenProposal) -> tuple[object, ...]:
+    proposal = item.proposal
+    subject = proposal.digest, proposal.request_id, proposal.action, proposal.target
+    return item.number, *subject, item.entry, None, "open", "pending", "", False
 
 
 def _status_list_row(item: Item) -> tuple[str, str, str, int, bytes]:
@@ -947,9 +1140,10 @@ def _checksum(name: str, value: bytes) -> bytes:
     return sha256(name.encode() + b"\0" + value).digest()
 
 
-_ROW_COLUMNS: Final = "number, entry, tally, status, decision, reports"
+ROW_COLUMNS: Final = "number, entry, tally, status, decision, reports"
 
 
-def _row(columns: tuple[Any, ...]) -> Row:
+def read_row(columns: tuple[Any, ...]) -> Row:
+    """Convert the `ROW_COLUMNS` of the proposal index."""
     number, entry, tally, status, decision, reports = columns
     return Row(number, entry, tally, status, decision, tuple(int(report) for report in reports.split()))

@@ -9,7 +9,7 @@ holds the bytes.
 The tables are separate because of how SQLite deletes data. With `secure_delete`, SQLite overwrites the space of a
 deleted row, but rebalancing a B-tree leaves stale copies of moved rows in unused parts of pages. Rows in `disclosures`
 therefore never move: they are only appended, and are erased by setting them to an empty value. Neither operation causes
-rebalancing.
+rebalancing. After a checkpoint, the remaining evidence is appended again, and the empty rows before it are deleted.
 """
 
 from __future__ import annotations
@@ -30,6 +30,9 @@ CREATE INDEX evidence_of_block ON evidence (height);
 CREATE INDEX missing ON evidence (height) WHERE slot IS NULL;
 CREATE TABLE disclosures (slot INTEGER PRIMARY KEY, line BLOB NOT NULL);
 """
+
+BOUNDARY_ROWS: Final = 4096
+"""The number of empty rows between deleted rows and evidence. They fill more pages than one rebalancing involves."""
 
 SCAN_ROWS: Final = 1024
 """The maximum number of rows that one erasure step examines. Ordering is blocked during a step."""
@@ -146,6 +149,20 @@ class Disclosures:
         slot = "(SELECT slot FROM evidence WHERE number = ?)"
         self._connection.executemany(f"UPDATE disclosures SET line = x'' WHERE slot = {slot}", rows)  # noqa: S608  # a constant
         self._connection.executemany("DELETE FROM evidence WHERE number = ?", rows)
+
+    def add_boundary(self) -> int:
+        """Append empty rows, and return the slot of the first. Earlier rows can be deleted once all are empty."""
+        return self._append(dict.fromkeys(range(BOUNDARY_ROWS), b""))[0]
+
+    def move_to_end(self, number: int) -> int:
+        """Append a proposal's evidence again, overwrite the old row, and return the number of bytes written."""
+        (line,) = self._lines("number", number)
+        execute = self._connection.execute
+        execute(
+            "UPDATE disclosures SET line = x'' WHERE slot = (SELECT slot FROM evidence WHERE number = ?)", (number,)
+        )
+        execute("UPDATE evidence SET slot = ? WHERE number = ?", (self._append({number: line})[number], number))
+        return 2 * len(line)
 
     def _append(self, lines: Mapping[int, bytes]) -> dict[int, int]:
         """Append evidence to the `disclosures` table, and return the new row IDs by proposal number."""

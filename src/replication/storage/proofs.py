@@ -20,14 +20,16 @@ from replication.schema.records import (
     Vote,
 )
 from replication.storage.database import Store, merkle_path
+from replication.storage.state_transfer import state_lines
 from replication.verify.certificate import DecisionCertificate
+from replication.verify.checkpoint import ExportedBlock
 from replication.verify.epochs import EpochProof
-from replication.verify.export import Export, ExportedBlock
+from replication.verify.export import Export
 from replication.verify.permits import RootProof
 
 
 def decision_certificate(store: Store, number: int) -> bytes | None:
-    """Return a proposal's decision certificate as one line of JSON, or None if the proposal is unknown or open."""
+    """Return a proposal's decision certificate as a line of JSON, or None if it is unknown, open or archived."""
     row = store.row(number)
     if row is None or row.tally is None:
         return None
@@ -36,15 +38,15 @@ def decision_certificate(store: Store, number: int) -> bytes | None:
     block, commit = store.block(height)
     if commit is None:
         return None
-    entries = store.entries_of(height)
+    inclusion = store.merkle_paths(height, [store.entry(row.tally)])
     disclosure = store.disclosures.get(number)
     certificate = DecisionCertificate(
         cluster=store.genesis.cluster,
         commit=commit,
         tally=store.entry(row.tally),
         index=index,
-        size=len(entries),
-        path=merkle_path(entries, index),
+        size=inclusion.size,
+        path=inclusion.paths[0][1],
         proposal=store.data(row.entry, InclusionProof),
         votes=tuple(
             _vote(store.data(vote.entry, CommittedBallot).ballot, tally.proposal) for vote in tally.votes.values()
@@ -65,9 +67,9 @@ def epoch_proofs(store: Store, epoch: int, first: int = 0) -> Iterator[EpochProo
 def root_proof(store: Store, sequence: int) -> RootProof | None:
     """Return the proof that the audit log contains the Merkle root of a group of verdicts.
 
-    `sequence` is the sequence number of the root's audit entry. Return None if this node does not have that entry yet.
+    `sequence` is the sequence number of the root's audit entry. Return None if this node does not have that entry.
     """
-    if sequence >= store.state.size:
+    if not store.base.size <= sequence < store.state.size:
         return None
     height, index = store.locate(sequence)
     commit = store.block(height)[1]
@@ -77,17 +79,18 @@ def root_proof(store: Store, sequence: int) -> RootProof | None:
     return RootProof(commit, entries[index], index, len(entries), merkle_path(entries, index))
 
 
-def export_lines(store: Store, first: int, last: int, end: int) -> Iterator[bytes]:
-    """Yield one part of an audit log export as JSON lines.
+def export_lines(store: Store) -> Iterator[bytes]:
+    """Yield the JSON lines of an export of the audit log. The log may grow between two lines.
 
-    The part covers blocks `first` to `last`. The whole export ends at height `end`.
-
-    The header line is included if `first` is 0. This lets a caller export a growing audit log in parts.
+    Raises:
+        ArchivedError: A new checkpoint has replaced lines that were not read yet.
     """
-    if first == 0:
-        last_header = store.block(end)[0].header
-        yield encode(Export(last_header.cluster, end, last_header.size, last_header.head)) + b"\n"
-    for height in range(first, last + 1):
+    base = store.base.height
+    last = store.head()[0]
+    yield encode(Export(last.cluster, last.height, last.size, last.head, base)) + b"\n"
+    for line in state_lines(store, base):
+        yield line + b"\n"
+    for height in range(base + 1 if base else 0, last.height + 1):
         block, commit = store.block(height)
         header = block.header if commit is None else None
         disclosures = tuple(decode(bytes(line), Disclosure) for line in store.disclosures.of_block(height))

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from replication._util.codec import encode
 from replication._util.limits import parse_proposal_id
-from replication.ledger.apply import apply_entry, replay_block
+from replication.ledger.apply import replay_block
 from replication.ledger.state import EmptyHistory, State
 from replication.ordering.messages import check_certificate
 from replication.schema.records import (
@@ -25,19 +25,40 @@ from replication.schema.records import (
     Tally,
     TallyCause,
 )
-from replication.storage.database import NEEDS_EVIDENCE, Row, Store, epoch_proof, genesis_entry, genesis_header
+from replication.storage.database import (
+    NEEDS_EVIDENCE,
+    ROW_COLUMNS,
+    Row,
+    Store,
+    epoch_proof,
+    genesis_entry,
+    genesis_header,
+    read_row,
+)
+from replication.storage.state_transfer import state_lines
+from replication.verify.checkpoint import StateVerifier
 
 
 def scrub(store: Store) -> Iterator[int]:
     """Verify the database one block at a time, and yield the height of each verified block.
 
-    The audit log may grow between steps.
+    The audit log may grow between steps. The verification ends early when a checkpoint replaces blocks.
 
     Raises:
         StoreDamagedError: The database is corrupt. The store then rejects all further use.
     """
-    scrubber = _Scrubber(store)
-    while scrubber.height < store.last_height():
+    base = store.base
+    if not base.is_pruned:
+        return
+    verifier = StateVerifier(store.genesis)
+    lines = state_lines(store, base.height)
+    while base.height and not verifier.is_complete:
+        store.guarded(lambda: verifier.read(next(lines, b"")))
+        yield base.height
+        if store.base != base:
+            return
+    scrubber = store.guarded(lambda: _Scrubber(store))
+    while scrubber.height < store.last_height() and store.base == base:
         store.guarded(scrubber.next_block)
         if scrubber.height == store.last_height():
             store.guarded(scrubber.finish)
@@ -46,12 +67,15 @@ def scrub(store: Store) -> Iterator[int]:
 
 class _Scrubber:
     def __init__(self, store: Store) -> None:
-        self.height = 0
+        self.height = store.base.height
         self._store = store
-        self._state = State.initial(store.genesis, EmptyHistory())
-        apply_entry(self._state, genesis_entry(store.genesis))
-        self._parent = genesis_header(store.genesis).hash
-        self._rows = Counter[str]()
+        self._state, _ = store.base_state(EmptyHistory())
+        self._parent = (store.block(self.height)[0].header if self.height else genesis_header(store.genesis)).hash
+        self._rows = Counter(epochs=self._state.epoch.revision)
+        earlier = self._state.proposals
+        self._rows["proposals"] = store.query("SELECT COUNT(*) FROM proposals WHERE number <= ?", earlier)[0][0]
+        for (reports,) in store.query("SELECT reports FROM proposals WHERE number <= ? AND reports <> ''", earlier):
+            self._rows["reports"] += sum(int(report) < store.base.size for report in reports.split())
 
     def next_block(self) -> None:
         """Verify the next block and its index rows."""
@@ -97,12 +121,12 @@ class _Scrubber:
             if isinstance(proposal.evidence, SaltedDigest):
                 self._check_disclosure(number, proposal.evidence, draft)
         elif isinstance(data, Tally):
-            row = self._row(data.proposal)
+            row = self._row(entry, data.proposal)
             status = ("expired",) if data.cause == TallyCause.EXPIRED else ("decided", "executed")
             is_consistent = (row.tally, row.decision) == (sequence, data.decision) and row.status in status
         elif isinstance(data, Signed) and isinstance(data.record, Receipt):
             succeeded = data.record.outcome == "succeeded"
-            row = self._row(data.record.proposal)
+            row = self._row(entry, data.record.proposal)
             is_consistent = sequence in row.reports and (row.status == "executed" or not succeeded)
             self._rows["reports"] += 1
         elif isinstance(data, CommittedBallot):
@@ -128,9 +152,9 @@ class _Scrubber:
             raise ValueError(f"the evidence row of proposal {number} does not match its block")
         store.disclosures.get(number)  # Reading the evidence verifies its digest.
 
-    def _row(self, digest: str) -> Row:
-        rows = self._store.query("SELECT number FROM proposals WHERE digest = ?", digest)
-        row = self._store.row(rows[0][0]) if rows else None
+    def _row(self, entry: Entry, digest: str) -> Row:
+        query = f"SELECT {ROW_COLUMNS} FROM proposals WHERE digest = ? AND number = ?"  # noqa: S608  # constants
+        row = next(map(read_row, self._store.query(query, digest, parse_proposal_id(entry.proposal_id))), None)
         if row is None:
             raise ValueError(f"proposal {digest} is missing from the index")
         return row
@@ -138,7 +162,7 @@ class _Scrubber:
     def finish(self) -> None:
         """Check that the genesis entry is intact and that the indexes contain no extra rows."""
         store = self._store
-        if store.entries_of(0) != [genesis_entry(store.genesis)]:
+        if store.entry(0) != genesis_entry(store.genesis):
             raise ValueError("the genesis entry is missing from the audit log or was modified")
         self._rows["status_list"] = sum(bucket.count for bucket in self._state.status_list.buckets)
         for table in ("proposals", "status_list", "ballots", "epochs"):

@@ -1806,6 +1806,50 @@ class EntryPage(_message.Message):
 Global___EntryPage: _TypeAlias = EntryPage  # noqa: Y015
 
 @_typing.final
+class PrepareCheckpointRequest(_message.Message):
+    """A request to compute a checkpoint."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEIGHT_FIELD_NUMBER: _builtins.int
+    height: _builtins.int
+    """The height of the last block that the checkpoint replaces."""
+    def __init__(
+        self,
+        *,
+        height: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["height", b"height"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PrepareCheckpointRequest: _TypeAlias = PrepareCheckpointRequest  # noqa: Y015
+
+@_typing.final
+class PreparedCheckpoint(_message.Message):
+    """A checkpoint that a node has computed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EVIDENCE_JSON_FIELD_NUMBER: _builtins.int
+    evidence_json: _builtins.str
+    """The checkpoint as a JSON object, which is the evidence of its governance proposal."""
+    def __init__(
+        self,
+        *,
+        evidence_json: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evidence_json", b"evidence_json"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PreparedCheckpoint: _TypeAlias = PreparedCheckpoint  # noqa: Y015
+
+@_typing.final
 class AuditHead(_message.Message):
     """The end of a node's audit log."""
 

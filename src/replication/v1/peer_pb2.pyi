@@ -71,18 +71,24 @@ class FetchBlocksRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     FROM_HEIGHT_FIELD_NUMBER: _builtins.int
+    STATE_POSITION_FIELD_NUMBER: _builtins.int
     from_height: _builtins.int
     """The height of the first block to return."""
+    state_position: _builtins.int
+    """If set, the request is for the state of the checkpoint at from_height, from this position on. The first is 0."""
     def __init__(
         self,
         *,
         from_height: _builtins.int = ...,
+        state_position: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_state_position", b"_state_position", "state_position", b"state_position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_height", b"from_height"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_state_position", b"_state_position", "from_height", b"from_height", "state_position", b"state_position"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__state_position: _TypeAlias = _typing.Literal["state_position"]  # noqa: Y015
+    _WhichOneofArgType__state_position: _TypeAlias = _typing.Literal["_state_position", b"_state_position"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__state_position) -> _WhichOneofReturnType__state_position | None: ...
 
 Global___FetchBlocksRequest: _TypeAlias = FetchBlocksRequest  # noqa: Y015
 
@@ -94,21 +100,35 @@ class BlockPage(_message.Message):
 
     BLOCKS_FIELD_NUMBER: _builtins.int
     HEIGHT_FIELD_NUMBER: _builtins.int
+    CHECKPOINT_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    STATE_POSITION_FIELD_NUMBER: _builtins.int
     height: _builtins.int
     """The height of the responding node's latest committed block."""
+    checkpoint: _builtins.int
+    """The height of the node's checkpoint, or 0. Up to that height, a page has at most a header and evidence."""
+    state_position: _builtins.int
+    """The position of the next page of the state."""
     @_builtins.property
     def blocks(self) -> _containers.RepeatedCompositeFieldContainer[Global___CommittedBlock]:
         """The blocks, in order of height."""
+
+    @_builtins.property
+    def state(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The requested lines of the checkpoint's state, each in canonical JSON."""
 
     def __init__(
         self,
         *,
         blocks: _abc.Iterable[Global___CommittedBlock] | None = ...,
         height: _builtins.int = ...,
+        checkpoint: _builtins.int = ...,
+        state: _abc.Iterable[_builtins.bytes] | None = ...,
+        state_position: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "height", b"height"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "checkpoint", b"checkpoint", "height", b"height", "state", b"state", "state_position", b"state_position"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

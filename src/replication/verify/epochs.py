@@ -13,13 +13,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from replication._util.codec import Digest, MalformedError, Number, TaggedStruct, decode, digest_of, encode
+from replication._util.codec import Digest, MalformedError, Number, TaggedStruct, cached, decode, digest_of, encode
 from replication.crypto.merkle import root_from_path
 from replication.errors import VerificationError
 from replication.schema.epochs import (
     Add,
     AddExecutor,
     Approvable,
+    Checkpoint,
     Epoch,
     Remove,
     RepairClock,
@@ -27,6 +28,7 @@ from replication.schema.epochs import (
     UpdateRules,
     Voter,
     admit,
+    read_checkpoint,
 )
 from replication.schema.genesis import Genesis
 from replication.schema.records import (
@@ -55,6 +57,12 @@ class EpochProof(TaggedStruct, frozen=True, tag="epochproof"):
     index: Number
     size: Number
     path: tuple[Digest, ...]
+
+    @cached
+    def checkpoint(self) -> Checkpoint | None:
+        """The checkpoint that the entry applies, or None for any other change."""
+        data = self.entry.data
+        return read_checkpoint(bytes(data.change)) if isinstance(data, ApprovedChange) else None
 
 
 def read_epoch_proofs(raws: Iterable[bytes]) -> tuple[EpochProof, ...]:
@@ -363,7 +371,7 @@ def epoch_after_change(epoch: Epoch, evidence: bytes, genesis: Genesis) -> Epoch
         rules.require_satisfiable(after.ids, len(pending_voters))  # validation of voting rules is shared with the nodes
     except (MalformedError, ValueError) as error:
         raise VerificationError(f"the governance change cannot be applied: {error}") from error
-    require(after != epoch, "the governance change would have no effect")
+    require(after != epoch or isinstance(change, Checkpoint), "the governance change would have no effect")
     unanimous = Count.of(after, "governance", "", "", dict.fromkeys(after.ids, "approve"), ())
     require(
         unanimous.decision == "approved", "the governance change would make all further governance changes impossible"

@@ -36,6 +36,8 @@ class LogStatus(StrEnum):
     """No proof was provided, and the verdict is at most ten minutes old."""
     MISSING = "missing"
     """No proof was provided, although the verdict is more than ten minutes old."""
+    ARCHIVED = "archived"
+    """No proof was provided, and the verdict is older than a checkpoint, so its Merkle root may be in an archive."""
     CONTRADICTED = "contradicted"
     """The voter is proven to have committed a different verdict under the same number."""
 
@@ -222,6 +224,8 @@ def verify_audit(audit: PermitAudit, genesis: Genesis, known: EpochChain | None 
             recorded[excerpt.voter, verdict.number].add(verdict.line)
     texts = {item.digest: item.text for excerpt in audit.excerpts for item in excerpt.explanations}
 
+    archived_ms = max((proof.entry.time_ms for proof in epoch_chain.proofs if proof.checkpoint), default=-1)
+
     def audited(voter: str, verdict: PermitVerdict, logged: Collection[bytes]) -> AuditedVerdict:
         text = texts.get(verdict.excerpt, "")
         if logged:
@@ -231,6 +235,8 @@ def verify_audit(audit: PermitAudit, genesis: Genesis, known: EpochChain | None 
         # voters look late.
         is_time_checked = verdict.value in (VerdictValue.ALLOW, VerdictValue.REVIEW)
         signed_ms = verdict.requested_ms if is_time_checked else verdict.number // 1000
+        if signed_ms <= archived_ms:
+            return AuditedVerdict(voter, verdict, LogStatus.ARCHIVED, text)
         is_late = audit.time_ms - signed_ms > MAX_UNCOMMITTED_VERDICT_MS
         return AuditedVerdict(voter, verdict, LogStatus.MISSING if is_late else LogStatus.PENDING, text)
 

@@ -379,15 +379,15 @@ def test_unverified_nodes_exchange_heights_blocks_and_the_newest_commit_certific
             await until(lambda: bool(b.received and b.unverified))
             assert b.received[0] == (UNVERIFIED_PEERS, certificate)
             assert (a.unverified, b.unverified) == ({"b (unverified)": 0}, {"a (unverified)": a.height})
-            assert await b.links.fetch_blocks("a (unverified)", 1) == ([], a.height)
-            assert await a.links.fetch_blocks("b (unverified)", 1) == ([], 0)
+            assert await b.links.fetch_blocks("a (unverified)", 1) == ([], a.height, 0)
+            assert await a.links.fetch_blocks("b (unverified)", 1) == ([], 0, 0)
             with pytest.raises(PeerError, match="did not prove"):
                 await b.links.fetch_blocks("a", 1)
             assert (a.connected, b.connected, a.received) == ([], [], [])
             b.epoch = epoch_of({**net.keys, "a": cast("SigningKey", a.keys.key)})
             b.connect(a)
             await until(lambda: (a.connected, b.connected) == (["b"], ["a"]))
-            assert await b.links.fetch_blocks("a", 1) == ([], a.height)
+            assert await b.links.fetch_blocks("a", 1) == ([], a.height, 0)
 
     asyncio.run(work())
 

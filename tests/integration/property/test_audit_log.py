@@ -8,13 +8,14 @@ from __future__ import annotations
 import random
 import sqlite3
 from collections.abc import Callable, Iterator
-from dataclasses import fields
+from dataclasses import fields, replace
 from typing import Any
 
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from tests.support.approvers import Phone
+from tests.support.checkpoints import catch_up, installed, new_store, prepare
 from tests.support.ledger_builder import LedgerBuilder
 
 from acp_harness.simulation.signatures import FastKey
@@ -22,7 +23,7 @@ from replication._util.codec import decode, encode
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.crypto.keys import Signer
 from replication.ledger.application import VotingApplication
-from replication.ledger.state import OpenProposal, State
+from replication.ledger.state import DAY_MS, OpenProposal, State
 from replication.ledger.validate import check_command
 from replication.ordering.application import Body, CommandError
 from replication.ordering.safety_rules import SafetyState
@@ -47,7 +48,9 @@ from replication.schema.records import (
     Vote,
 )
 from replication.schema.voting_rules import ClusterRules
+from replication.storage.checkpoints import prune
 from replication.storage.database import Store
+from replication.storage.proofs import export_lines
 from replication.storage.scrubber import scrub
 from replication.verify import verify_certificate, verify_export
 
@@ -305,11 +308,11 @@ def test_node_restarted_at_any_height_computes_same_blocks(seed: int, restart: i
 
 
 @pytest.mark.parametrize("blocks_apart", [1, 4])
-def test_state_restored_from_checkpoint_equals_state_of_running_node(
+def test_state_restored_from_snapshot_equals_state_of_running_node(
     blocks_apart: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Startup rebuilds open proposals by applying their audit entries again, possibly in a later epoch."""
-    monkeypatch.setattr("replication.storage.database.CHECKPOINT_BLOCKS", blocks_apart)
+    monkeypatch.setattr("replication.storage.database.SNAPSHOT_BLOCKS", blocks_apart)
     compared = {field.name for field in fields(State)} - {"block", "history", "status_list", "open"}
 
     def comparable(running: State) -> dict[str, Any]:
@@ -329,6 +332,38 @@ def test_state_restored_from_checkpoint_equals_state_of_running_node(
             builder = stream.run(1)
             started = Store.attach(builder.store._connection, builder.genesis)
             assert comparable(started.state) == comparable(builder.store.state), (seed, builder.height)
+
+
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 30))])
+def test_nodes_that_prune_at_any_time_or_start_from_a_checkpoint_agree(seed: int) -> None:
+    stream = CommandStream(seed)
+    builder = stream.builder
+    unpruned = new_store(builder)
+    archives = []
+    for _ in range(3):
+        for _ in range(10):
+            builder.now_ms += stream.rng.choice((0, DAY_MS))
+            stream.run(2)
+        checkpoint = prepare(builder.store)
+        archives += builder.export()
+        stream.run(3)
+        proposal = builder.proposal("governance", "", by=builder.epoch.ids[-1], evidence=checkpoint, reserve=True)
+        builder.block(builder.batch(proposal), *builder.votes(proposal, " ".join(builder.epoch.ids), reason="yes"))
+        for _ in prune(builder.store):
+            stream.run(int(stream.rng.random() < 0.03))
+        if builder.store.base.height != checkpoint.height:  # The random rules or faulty voters prevented it.
+            break
+        report = verify_export(builder.export(), builder.genesis)
+        assert verify_export(archives + builder.export(), builder.genesis) == replace(report, checkpoint=0)
+        assert verify_export(export_lines(catch_up(unpruned, builder)), builder.genesis) == replace(
+            report, checkpoint=0
+        )
+        for store in catch_up(installed(builder), builder), Store.attach(builder.store._connection, builder.genesis):
+            assert list(export_lines(store)) == builder.export()
+            assert prepare(store) == prepare(builder.store)
+            assert list(scrub(store))[-1] == builder.height
+    list(prune(catch_up(unpruned, builder)))
+    assert list(export_lines(unpruned)) == builder.export()
 
 
 @given(seeds)

@@ -210,14 +210,14 @@ class Adversary:
         return state
 
 
-@pytest.mark.parametrize("checkpoint_blocks", [1, 4])
+@pytest.mark.parametrize("snapshot_blocks", [1, 4])
 def test_hold_and_release_guarantees_survive_random_event_orders(
-    checkpoint_blocks: int, monkeypatch: pytest.MonkeyPatch
+    snapshot_blocks: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("replication.storage.database.CHECKPOINT_BLOCKS", checkpoint_blocks)
+    monkeypatch.setattr("replication.storage.database.SNAPSHOT_BLOCKS", snapshot_blocks)
     reached = Counter[str]()
     for seed in SEEDS:
-        adversary = Adversary(1_000 * checkpoint_blocks + seed, reached)
+        adversary = Adversary(1_000 * snapshot_blocks + seed, reached)
         for _ in range(BLOCKS):
             adversary.step()
         verify_export(adversary.builder.export(), adversary.builder.genesis)

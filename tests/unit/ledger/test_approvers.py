@@ -284,7 +284,7 @@ def test_rules_that_require_approvers_for_governance_are_rejected() -> None:
 
 @pytest.mark.parametrize("every", [1, 3, 256])
 def test_restart_restores_approvers_approvals_and_rules(monkeypatch: pytest.MonkeyPatch, every: int) -> None:
-    monkeypatch.setattr("replication.storage.database.CHECKPOINT_BLOCKS", every)
+    monkeypatch.setattr("replication.storage.database.SNAPSHOT_BLOCKS", every)
     write = Store.write
 
     def summarize(store: Store) -> object:

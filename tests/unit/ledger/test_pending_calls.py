@@ -30,7 +30,7 @@ from replication.storage.scrubber import scrub
 from replication.ui.text.entries import summarize_entry
 from replication.verify import verify_certificate, verify_export
 from replication.verify.certificate import DecisionCertificate
-from replication.verify.export import ExportedBlock
+from replication.verify.checkpoint import ExportedBlock
 from replication.verify.permits import PermitAudit, verify_permit
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")

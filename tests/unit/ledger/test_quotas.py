@@ -19,6 +19,7 @@ from replication.ledger import charges, quotas
 from replication.ledger.admission import MAX_MIXED_BATCH_BYTES, count_fitting
 from replication.ledger.quotas import Part
 from replication.ledger.results import Reason
+from replication.ledger.state import DAY_MS
 from replication.ledger.validate import check_proposal
 from replication.node.core.local_voter import LocalVoter
 from replication.node.verdicts.verdict_keeper import seal_interval_ms
@@ -227,7 +228,7 @@ def test_default_reserve_for_roots_lasts_30_days(voters: int, longest_seconds: i
     fill(builder, ("m1 share",))
     interval_ms = seal_interval_ms(state, "m1", 1)
     assert interval_ms <= 1000 * longest_seconds
-    assert quotas.roots_left(state, "m1") * interval_ms >= 30 * quotas.DAY_MS
+    assert quotas.roots_left(state, "m1") * interval_ms >= 30 * DAY_MS
 
 
 @pytest.mark.parametrize("change", ["remove", "replace", "add", "shrink"])

@@ -1,4 +1,4 @@
-"""Tests that drafts, epoch changes and checkpoints handle every field of `State`."""
+"""Tests that drafts, epoch changes and snapshots handle every field of `State`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from replication._util.codec import decode, encode
 from replication.consensus.approval import ApprovalRules
 from replication.ledger.state import BlockContext, FieldKind, State, declared_fields
 from replication.schema.epochs import Remove
-from replication.storage.database import Checkpoint, Store
+from replication.storage.database import Snapshot, Store
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
@@ -49,8 +49,8 @@ def test_sharing_a_mutable_field_between_ledger_state_copies_raises_type_error()
         declared_fields(StateWithSharedDictionary)
 
 
-def test_checkpoints_omit_only_the_expected_ledger_state_fields() -> None:
-    """A state field that checkpoints omit needs its own restore code in `Store`."""
+def test_snapshots_omit_only_the_expected_ledger_state_fields() -> None:
+    """A state field that snapshots omit needs its own restore code in `Store`."""
     assert names_of(FieldKind.EXTERNAL, FieldKind.PER_BLOCK) == ["genesis", "history", "status_list", "block"]
 
 
@@ -82,15 +82,15 @@ def test_removing_a_voter_deletes_its_entries_from_ledger_state(name: str) -> No
     assert ("m5" in remaining, "m6" in remaining) == (True, False)
 
 
-def test_checkpoint_saves_all_plain_and_per_voter_fields_of_ledger_state() -> None:
+def test_snapshot_saves_all_plain_and_per_voter_fields_of_ledger_state() -> None:
     store = sample_ledger().store
-    saved = decode(encode(store._checkpoint()), Checkpoint).state
+    saved = decode(encode(store._snapshot()), Snapshot).state
     for name in names_of(FieldKind.VALUE, FieldKind.PER_VOTER):
         assert getattr(saved, name) == getattr(store.state, name), name
 
 
-def test_restart_from_checkpoint_rebuilds_every_open_proposal_index(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("replication.storage.database.CHECKPOINT_BLOCKS", 1)
+def test_restart_from_snapshot_rebuilds_every_open_proposal_index(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("replication.storage.database.SNAPSHOT_BLOCKS", 1)
     builder = LedgerBuilder(rules=replace(OPEN_ENDED, approval=ApprovalRules(lock_targets=True)))
     builder.block(builder.batch(builder.proposal(), builder.pending_call(builder.request())))
     running = builder.store.state

@@ -114,7 +114,7 @@ def test_status_list_root_matches_specification_in_any_insertion_order() -> None
     ],
 )
 def test_store_detects_damaged_status_list_table(damage: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(database, "CHECKPOINT_BLOCKS", 3)
+    monkeypatch.setattr(database, "SNAPSHOT_BLOCKS", 3)
     builder = LedgerBuilder()
     for decision in ("terminate a", "terminate b", "restrict c", "restrict a", "release b"):
         builder.decide(*decision.split())

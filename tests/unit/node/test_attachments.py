@@ -13,8 +13,8 @@ from tests.support.small_world import SmallWorld
 from acp_harness.simulation.scenario import Faulty
 from replication._util.codec import encode
 from replication.errors import PeerError
-from replication.ledger.quotas import DAY_MS
 from replication.ledger.results import Outcome
+from replication.ledger.state import DAY_MS
 from replication.ordering.limits import MAX_BLOCK_BYTES
 from replication.ordering.messages import Agenda, CommandOffer, Heartbeat, Proposed, read_message
 from replication.schema.records import (

@@ -15,7 +15,8 @@ from tests.support.permits import permit_for, request_for, signed
 
 from replication.crypto.merkle import Tree, leaf_hash, merkle_root
 from replication.errors import StorageError, VerificationError
-from replication.ledger import quotas, results, validate
+from replication.ledger import results, validate
+from replication.ledger.state import DAY_MS
 from replication.schema.permits import (
     MAX_UNCOMMITTED_VERDICT_MS,
     MerkleStep,
@@ -318,7 +319,7 @@ def test_permit_audit_reports_missing_and_contradicted_verdicts(tmp_path: Path) 
         excerpts.append(LogExcerpt(voter, verdicts, root_proof(builder.store, entry.sequence)))
     uncommitted = replace(excerpts[1], voter="m3", root=None)
     permit = permit_for(builder, request)
-    audit = PermitAudit(NOW + 29 * quotas.DAY_MS, (), (*excerpts, uncommitted), (permit,))
+    audit = PermitAudit(NOW + 29 * DAY_MS, (), (*excerpts, uncommitted), (permit,))
     assert [verdict.status for verdict in verify_audit(audit, builder.genesis)] == [
         "committed",
         "contradicted",

@@ -20,8 +20,8 @@ from replication.schema.epochs import Remove
 from replication.schema.genesis import Genesis
 from replication.schema.records import Entry, InclusionProof, Proposal
 from replication.storage.database import (
-    CHECKPOINT_BLOCKS,
-    Checkpoint,
+    SNAPSHOT_BLOCKS,
+    Snapshot,
     Store,
     StoreDamagedError,
     StoreError,
@@ -101,7 +101,7 @@ def test_store_open_with_database_of_other_cluster_raises_damaged_error(path: Pa
 
 def test_store_after_reopening_has_same_state(path: Path) -> None:
     builder = builder_on_disk(path)
-    for number in range(CHECKPOINT_BLOCKS + 20):
+    for number in range(SNAPSHOT_BLOCKS + 20):
         builder.block(
             builder.batch(builder.proposal(target=f"agent-{number % 5}"))
         ) if number % 9 == 0 else builder.decide()
@@ -405,17 +405,17 @@ def test_unknown_digest_lookups_do_not_evict_cached_proposals(monkeypatch: pytes
     assert builder.store.finished(digest) is known
 
 
-def test_block_with_many_entries_triggers_early_checkpoint(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("replication.storage.database.CHECKPOINT_ENTRIES", 20)
+def test_block_with_many_entries_triggers_early_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("replication.storage.database.SNAPSHOT_ENTRIES", 20)
     builder = LedgerBuilder()
     builder.block(builder.batch(*(builder.proposal() for _ in range(20))))
-    saved: Any = decode(builder.store.hard_state("checkpoint"), Checkpoint).state
+    saved: Any = decode(builder.store.hard_state("snapshot"), Snapshot).state
     assert saved.height == 1
 
 
 def test_restart_does_not_charge_audit_log_quota_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     """A restarted node that charged quotas twice would reject proposals that other nodes accept, and diverge."""
-    monkeypatch.setattr("replication.storage.database.CHECKPOINT_BLOCKS", 1)
+    monkeypatch.setattr("replication.storage.database.SNAPSHOT_BLOCKS", 1)
     builder = LedgerBuilder()
     builder.block(builder.batch(builder.proposal()))
     assert (

@@ -23,7 +23,7 @@ from replication.schema.records import Block, Disclosure, Inline, SaltedDigest
 from replication.storage.database import Store, StoreDamagedError, Write
 from replication.storage.scrubber import scrub
 from replication.verify import verify_certificate, verify_export
-from replication.verify.export import ExportedBlock
+from replication.verify.checkpoint import ExportedBlock
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 

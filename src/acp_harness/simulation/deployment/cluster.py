@@ -37,7 +37,7 @@ from replication.errors import RemoteError, StorageError
 from replication.ledger.state import State
 from replication.node.metrics.probes import StartupProbes
 from replication.node.runtime.driver import Driver
-from replication.node.server import Node
+from replication.node.server import Node, open_store
 from replication.node.setup.active_policy import ActivePolicy
 from replication.node.setup.config import TimingSettings
 from replication.node.setup.directory import open_node_dir
@@ -135,7 +135,7 @@ class NodeHost:
     async def _serve(self) -> None:
         with (
             open_node_dir(self.directory) as checked,
-            closing(Store.open(checked.node_dir.ledger, checked.genesis)) as store,
+            closing(open_store(checked)) as store,
         ):
             self._observe(store)
             node = Node(checked, ActivePolicy(checked.config, self.directory), store)

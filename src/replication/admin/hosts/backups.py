@@ -7,7 +7,7 @@ A backup is a single file with three parts:
   encrypted with a passphrase. It also has a self-contained copy of the node's settings and policy files, wherever
   the originals are. The line is empty in a backup without keys.
 * Every committed block and its commit certificate, one line each. This part is optional, because the other nodes have
-  the same blocks.
+  the same blocks. After a checkpoint, the lines of its state replace the archived blocks.
 
 If the node is running, the blocks are fetched through its local socket, so that only the node ever opens its database.
 
@@ -31,9 +31,10 @@ import secrets
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
+from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, NamedTuple
 
 import grpc
 
@@ -43,7 +44,7 @@ from replication._util.files import atomic_write, read_file, seal, unseal, write
 from replication.admin.hosts.health import local_channel
 from replication.crypto.keys import SigningKey
 from replication.crypto.renewal_messages import ISSUER_FILE
-from replication.errors import OperatorError, PeerError
+from replication.errors import OperatorError, PeerError, VerificationError
 from replication.ledger.application import VotingApplication
 from replication.node.runtime.peers import FETCH_BYTES, fetching
 from replication.node.setup.config import (
@@ -69,7 +70,9 @@ from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis, parse_genesis
 from replication.schema.records import Block, QuorumCertificate
 from replication.storage.database import Store, Write
+from replication.storage.state_transfer import Installer, state_lines
 from replication.v1 import peer_pb2
+from replication.verify.epochs import EpochChain
 from replication.verify.genesis_file import EPOCHS_FILE, load_genesis
 
 MAX_LINE_BYTES: Final = 16 * 1024 * 1024
@@ -82,7 +85,13 @@ TOKEN_FILE: Final = "policy.token"  # noqa: S105  # a file name
 _SETTINGS_COPY: Final = "restored-settings/"
 """The directory of the self-contained copy of the settings, in a backup and in a node directory that needs the copy."""
 
-_CertifiedBlocks = Iterator[tuple[bytes, bytes]]
+
+class _Log(NamedTuple):
+    """The audit log in a backup: its last height, the height of its checkpoint, and its lines."""
+
+    height: int = 0
+    checkpoint: int = 0
+    lines: Iterable[bytes] = ()
 
 
 class BackupError(OperatorError, reason="BACKUP_REFUSED"):
@@ -99,6 +108,7 @@ class _BackupHeader(TaggedStruct, frozen=True, tag="backup"):
     genesis: str
     height: Number
     created_ms: Number
+    checkpoint: Number = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,17 +163,20 @@ def back_up(
         )
     checked = check_node_dir(path, allow_expired=True)
     if not with_audit_log:
-        return _write_backup(checked, file, 0, iter(()), passphrase)
+        return _write_backup(checked, file, _Log(), passphrase)
     if may_lock:
         with (
             contextlib.suppress(NodeDirectoryInUseError),
             open_node_dir(path, allow_expired=True),
             contextlib.closing(Store.open(checked.node_dir.ledger, checked.genesis)) as store,
         ):
-            return _write_backup(checked, file, store.state.height, _stored_blocks(store), passphrase)
+            return _write_backup(
+                checked, file, _Log(store.state.height, store.base.height, _stored_lines(store)), passphrase
+            )
     with local_channel(checked) as channel:
-        height = _fetch_page(channel, MAX_INTEGER).height
-        return _write_backup(checked, file, height, _fetched_blocks(channel, height), passphrase)
+        page = _fetch_page(channel, MAX_INTEGER)
+        lines = _fetched_lines(channel, page.checkpoint, page.height)
+        return _write_backup(checked, file, _Log(page.height, page.checkpoint, lines), passphrase)
 
 
 def restore(file: Path, path: Path, passphrase: Callable[[], str]) -> RestoredNodeDirectory:
@@ -189,7 +202,7 @@ def restore(file: Path, path: Path, passphrase: Callable[[], str]) -> RestoredNo
         header, genesis = _parse_header(file, line)
         missing = [str(item.relative_to(path)) for item in node_dir.required if not item.exists()]
         files = _select_files(node_dir, _decrypt_files(file, line, encrypted, passphrase, missing)) if missing else {}
-        address = _restore(file, stream, genesis, header.height, node_dir, files)
+        address = _restore(file, stream, genesis, header, node_dir, files)
     config = read_config(node_dir.config)
     created = dt.datetime.fromtimestamp(header.created_ms / 1000, dt.UTC)
     problems = (*external_policy_warnings(config), *_startup_errors(node_dir))
@@ -211,7 +224,7 @@ def replayed(file: Path, genesis: Genesis, database: Path) -> contextlib.closing
         BackupError: The backup is truncated or fails verification.
     """
     with _opened(file) as (stream, line, _):
-        _replay(file, stream, genesis, _parse_header(file, line)[0].height, database)
+        _replay(file, stream, genesis, _parse_header(file, line)[0], database)
     return contextlib.closing(Store.open(database, genesis))
 
 
@@ -318,7 +331,12 @@ def _decrypt_files(
 
 
 def _restore(
-    file: Path, stream: BinaryIO, genesis: Genesis, height: int, node_dir: NodeDirectory, files: dict[str, str]
+    file: Path,
+    stream: BinaryIO,
+    genesis: Genesis,
+    header: _BackupHeader,
+    node_dir: NodeDirectory,
+    files: dict[str, str],
 ) -> str | None:
     """Restore a node's database and any missing files, and return the node's address as a voter.
 
@@ -329,7 +347,7 @@ def _restore(
     parent = next(filter(Path.exists, (node_dir.data, node_dir.path)), node_dir.path.parent)
     with TemporaryDirectory(prefix=".restore.", dir=parent) as directory:
         draft = Path(directory) / "ledger.db"
-        epoch = _replay(file, stream, genesis, height, draft)
+        epoch = _replay(file, stream, genesis, header, draft)
         for subdirectory in (node_dir.path, node_dir.path / "keys", node_dir.path / "tls", node_dir.data):
             subdirectory.mkdir(mode=0o700, exist_ok=True)
         for name, text in files.items():
@@ -342,16 +360,19 @@ def _restore(
     return None if voter is None else voter.address
 
 
-def _replay(file: Path, stream: BinaryIO, genesis: Genesis, height: int, target: Path) -> Epoch:
+def _replay(file: Path, stream: BinaryIO, genesis: Genesis, header: _BackupHeader, target: Path) -> Epoch:
     """Verify and execute every block of a backup into a new database at `target`, and return the last epoch.
 
     The replica that does this has a throwaway key and is not a voter.
     """
     Store.create(target, genesis, SafetyState(0, secrets.token_hex(32)))
     with contextlib.closing(Store.open(target, genesis)) as store:
+        if header.checkpoint:
+            _install_state(file, stream, store)
+        height = header.height
         application = VotingApplication(store.state)
         replica = Replica("", genesis.cluster, SigningKey.generate(), application, store.restored(""))
-        for number in range(1, height + 1):
+        for number in range(store.state.height + 1, height + 1):
             block, certificate = (stream.readline(MAX_LINE_BYTES) for _ in range(2))
             if not certificate.endswith(b"\n"):
                 raise BackupError(f"Backup {file} is truncated at block {number} of {height}.")
@@ -370,6 +391,14 @@ def _replay(file: Path, stream: BinaryIO, genesis: Genesis, height: int, target:
     with target.open("rb+") as written:
         os.fsync(written.fileno())
     return epoch
+
+
+def _install_state(file: Path, stream: BinaryIO, store: Store) -> None:
+    installer = Installer(store, EpochChain(store.genesis), store.head()[0])
+    try:
+        installer.add(iter(lambda: None if installer.is_complete else stream.readline(MAX_LINE_BYTES), None))
+    except VerificationError as error:
+        raise BackupError(f"The checkpoint in backup {file} failed verification: {error}") from error
 
 
 def _files_to_encrypt(checked: CheckedNodeDirectory) -> dict[str, str]:
@@ -410,38 +439,41 @@ def _read_text(file: Path) -> str:
         raise BackupError(f"{file} is not UTF-8 text (byte {error.start}). Correct or remove the file.") from error
 
 
-def _write_backup(
-    checked: CheckedNodeDirectory, file: Path, height: int, blocks: _CertifiedBlocks, passphrase: str | None
-) -> int:
-    line = encode(_BackupHeader(checked.genesis.raw.decode(), height, time.time_ns() // 10**6))
+def _write_backup(checked: CheckedNodeDirectory, file: Path, log: _Log, passphrase: str | None) -> int:
+    line = encode(_BackupHeader(checked.genesis.raw.decode(), log.height, time.time_ns() // 10**6, log.checkpoint))
     encrypted = b"" if passphrase is None else seal(json.dumps(_files_to_encrypt(checked)).encode(), passphrase, line)
     with atomic_write(file, BackupError, private=True) as stream:
         stream.write(line + b"\n" + base64.b64encode(encrypted) + b"\n")
-        for block, certificate in blocks:
-            stream.write(block + b"\n" + certificate + b"\n")
-    return height
+        stream.writelines(text + b"\n" for text in log.lines)
+    return log.height
 
 
-def _stored_blocks(store: Store) -> _CertifiedBlocks:
-    height = 1
+def _stored_lines(store: Store) -> Iterator[bytes]:
+    yield from state_lines(store, store.base.height)
+    height = store.base.height + 1
     while page := store.blocks(height, FETCH_BYTES):
-        yield from page
+        yield from chain.from_iterable(page)
         height += len(page)
 
 
-def _fetched_blocks(channel: grpc.Channel, height: int) -> _CertifiedBlocks:
-    number = 1
+def _fetched_lines(channel: grpc.Channel, checkpoint: int, height: int) -> Iterator[bytes]:
+    position = 0
+    while checkpoint and (page := _fetch_page(channel, checkpoint, position)).state:
+        yield from page.state
+        position = page.state_position
+    number = checkpoint + 1
     while number <= height:
-        page = _fetch_page(channel, number).blocks
-        if not page:
-            raise BackupError(f"The running node did not return block {number} of {height}.")
-        yield from ((item.block, item.certificate) for item in page[: height + 1 - number])
-        number += len(page)
+        page = _fetch_page(channel, number)
+        if not page.blocks or page.checkpoint >= number:
+            raise BackupError(f"The running node did not return block {number} of {height}. Run the backup again.")
+        for item in page.blocks[: height + 1 - number]:
+            yield from (item.block, item.certificate)
+        number += len(page.blocks)
 
 
-def _fetch_page(channel: grpc.Channel, height: int) -> peer_pb2.BlockPage:
-    """Fetch a page of committed blocks from the running node, starting at `height`."""
-    request = peer_pb2.FetchBlocksRequest(from_height=height)
+def _fetch_page(channel: grpc.Channel, height: int, state_position: int | None = None) -> peer_pb2.BlockPage:
+    """Fetch a page of the running node's blocks from `height` on, or of its state at `height`."""
+    request = peer_pb2.FetchBlocksRequest(from_height=height, state_position=state_position)
     try:
         page: peer_pb2.BlockPage = fetching(channel)(request, timeout=RPC_TIMEOUT_SECONDS, wait_for_ready=True)
     except grpc.RpcError as error:

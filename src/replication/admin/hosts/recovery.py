@@ -201,7 +201,7 @@ def _read_log(path: Path, genesis: Genesis, draft: Path, exported_height: int) -
         items = [item for content in contents if not isinstance(content, Split) for item in content]
         if header.height > exported_height:
             with atomic_write(draft / OLD_LOG_FILE, RecoveryError, private=True) as stream:
-                stream.writelines(export_lines(store, 0, header.height, header.height))
+                stream.writelines(export_lines(store))
     shutil.rmtree(scratch)
     return Source(path, epochs, header, header.time_ms if header.height else 0, items, has_log=True)
 

@@ -31,17 +31,17 @@ from replication.ui.text.holds import release_scope
 from replication.verify import CertificateReport, EpochChain, verify_certificate, verify_export
 from replication.verify.certificate import MAX_CERTIFICATE_BYTES, DecisionCertificate
 from replication.verify.epochs import EpochsFile
-from replication.verify.errors import read
+from replication.verify.errors import read, require
 from replication.verify.export import MAX_LINE_BYTES, is_export
 from replication.verify.permits import PermitAudit
 from replication.verify.status_list import HEAD_FILE, file_name, read_head
 
 
 def verify(
-    file: Annotated[
-        Path,
+    files: Annotated[
+        list[Path],
         typer.Argument(
-            metavar="FILE",
+            metavar="FILE...",
             help="Decision certificate, audit log export, or proofs saved by 'acp permits'. Use - for stdin.",
         ),
     ],
@@ -58,7 +58,8 @@ def verify(
 ) -> CommandResult:
     """Verify a decision certificate or an audit log export offline.
 
-    Verification needs only the genesis file. The command exits with code 7 if verification fails.
+    Verification needs only the genesis file. The command exits with code 7 if verification fails. To verify
+    archives and a later export as one chain, list them with the oldest first.
 
     The genesis file alone cannot show that a key has been retired, so an attacker who steals a quorum of retired keys
     can forge a certificate. Use --epochs to reject retired keys.
@@ -66,15 +67,19 @@ def verify(
     Examples:
         acp verify decision.json --genesis genesis.json
         acp verify audit.jsonl --dir cluster --epochs cluster/gate
+        acp verify archives/node-1-*.jsonl audit.jsonl --genesis genesis.json
     """
     trusted = load_trusted_genesis(genesis, directory)
     known_epochs = None if epochs is None else load_epochs(epochs, trusted)
-    lines = read_lines(file)
+    lines = chain.from_iterable(map(read_lines, files))
     first = next(lines, b"")
     if is_export(first):
         fields = {"valid": True, **to_builtins(verify_export(chain([first], lines), trusted, known_epochs))}
         conclusion = "The audit log is valid: every signature, tally and commit was verified."
+        if fields["checkpoint"]:
+            conclusion += f" The blocks up to {fields['checkpoint']} are in earlier archives, and were not read."
         return CommandResult(fields, pairs(fields), result_line(conclusion))
+    require(len(files) == 1, f"{files[0]} is not an archive or an export. Verify other files one at a time.")
     content = join_chunks(chain([first], lines), MAX_CERTIFICATE_BYTES)
     if content.rstrip().endswith(b'"type":"permitaudit"}'):
         return audit_report(read(content, PermitAudit), trusted, known_epochs)

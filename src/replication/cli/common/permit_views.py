@@ -34,7 +34,7 @@ UNCHECKED: Final = "unchecked"
 _VALUES: Final = (VerdictValue.ALLOW, VerdictValue.REVIEW, VerdictValue.DENY, VerdictValue.ERROR)
 _BRIEF_COLUMNS: Final = ("time", "outcome", "agent", "tool", "reason", "dissent", "audit status")
 _WIDE_COLUMNS: Final = ("time", "tool", "agent", "outcome", *_VALUES, "review result", "audit status", "reason")
-_USUAL_STATUSES: Final = (LogStatus.COMMITTED, LogStatus.PENDING)
+_USUAL_STATUSES: Final = (LogStatus.COMMITTED, LogStatus.PENDING, LogStatus.ARCHIVED)
 _COMBINED_VERDICTS: Final = {
     Outcome.ALLOWED: VerdictValue.ALLOW,
     Outcome.DENIED: VerdictValue.DENY,
@@ -221,7 +221,7 @@ def _statuses_by_voter(call: Call, audited: Iterable[AuditedVerdict]) -> dict[st
 def _audit_status(call: Call, audited: Iterable[AuditedVerdict]) -> list[str]:
     statuses = _statuses_by_voter(call, audited)
     distinct = set(statuses.values())
-    if distinct in ({LogStatus.COMMITTED}, {LogStatus.PENDING}):
+    if len(distinct) == 1 and distinct.issubset(_USUAL_STATUSES):
         return list(distinct)
     return [f"{voter} {status}" for voter, status in statuses.items()]
 

@@ -312,6 +312,8 @@ def _fetch_hashes(client: Client, statuses: Mapping[str, ClusterStatus], seconds
             except (RemoteError, ResponseError, UsageError):
                 return
             hashes[size][node] = page.items[0].hash if page.items else ""
+            if page.items and page.items[0].sequence >= size:  # The node has archived that entry.
+                del hashes[size][node]
 
     with ThreadPoolExecutor(max_workers=len(statuses) or 1) as threads:
         lengths = prefixes_to_compare(statuses)

@@ -35,6 +35,7 @@ from replication.ledger.admission import count_fitting, read_command
 from replication.ledger.application import VotingApplication
 from replication.ledger.charges import ballot_length
 from replication.ledger.execution import Execution
+from replication.ledger.governance import change_bytes
 from replication.ledger.quotas import longest_ballot
 from replication.ledger.results import Outcome, Reason, refused
 from replication.ledger.state import OpenProposal
@@ -49,7 +50,7 @@ from replication.node.core.verdict_memory import STRICTNESS, VerdictMemory, voti
 from replication.ordering.application import Command
 from replication.ordering.limits import MAX_PENDING_PER_VOTER
 from replication.policy.approvers import ApproverPolicy
-from replication.schema.epochs import UpdateRules
+from replication.schema.epochs import Checkpoint, UpdateRules, read_checkpoint
 from replication.schema.permits import VerdictValue
 from replication.schema.records import Inline, PendingCall, Proposal, SignedBallot, SignedBatch, Vote
 
@@ -114,6 +115,8 @@ class LocalVoter:
         """The digests of the pending calls on which this voter has just signed its first verdict."""
         self.verdicts = VerdictMemory(self.late_verdicts.append)
         """This voter's recent verdicts. The node records every verdict here when it signs the verdict."""
+        self.archived: Checkpoint | None = None
+        """The only checkpoint that this voter may approve: the one for which its operator has written an archive."""
         self._voter = voter
         self._key = key
         self._application = application
@@ -303,6 +306,8 @@ class LocalVoter:
         # A proposal that needs an upgrade is evaluated again when the node restarts with the newer release.
         if item is not None and (self._voter in item.votes or _needs_upgrade(item.proposal)):
             return
+        if item is not None and _checkpoint_in(item.proposal) is not None:
+            return
         # A verdict or a policy's result can arrive after the approvers have rejected the proposal.
         veto = self._approvers_vote(item) if item is not None and value is VoteValue.APPROVE else None
         if veto is not None and veto[0] is VoteValue.REJECT:
@@ -333,6 +338,11 @@ class LocalVoter:
             message = (
                 f"{self._voter} supports protocol versions only up to {PROTOCOL_VERSION}. Upgrade the node before "
                 "you approve this proposal."
+            )
+            return refused(Reason.GOVERNANCE_REFUSED, message, item.id)
+        if value is VoteValue.APPROVE and _checkpoint_in(item.proposal) not in (None, self.archived):
+            message = (
+                f"{item.id} deletes blocks. Approve it with `acp audit archive`, which first saves and checks them."
             )
             return refused(Reason.GOVERNANCE_REFUSED, message, item.id)
         recorded = item.votes.get(self._voter)
@@ -425,6 +435,7 @@ class LocalVoter:
     def begin_epoch(self) -> None:
         """Requeue the uncommitted votes at the start of an epoch, because the previous epoch's ballots are invalid."""
         self._ballots.clear()
+        self.archived = None  # The change may have been a checkpoint, whose space must not be returned again.
         for item in self._application.state.open.values():
             self._resubmit_vote(item)
         # Also runs at startup; f or the group may have changed.
@@ -575,6 +586,10 @@ def _interleave(queues: Iterable[list[Vote]]) -> list[Vote]:
     """Return the first vote of each queue, then the second vote of each queue, and so on."""
     ranked = (pair for queue in queues for pair in enumerate(queue))
     return [vote for _, vote in sorted(ranked, key=lambda pair: pair[0])]
+
+
+def _checkpoint_in(proposal: Proposal) -> Checkpoint | None:
+    return read_checkpoint(change_bytes(proposal)) if proposal.action == GOVERNANCE else None
 
 
 def _needs_upgrade(proposal: Proposal) -> bool:

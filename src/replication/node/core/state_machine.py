@@ -38,9 +38,8 @@ from replication.errors import OperatorError, PeerError, ReplicationError
 from replication.ledger.admission import count_fitting
 from replication.ledger.application import VotingApplication
 from replication.ledger.execution import Execution
-from replication.ledger.quotas import DAY_MS
 from replication.ledger.results import Outcome, Reason, refused
-from replication.ledger.state import FinishedProposal, OpenProposal, State, is_withdrawn
+from replication.ledger.state import DAY_MS, FinishedProposal, OpenProposal, State, is_withdrawn
 from replication.node.core.local_voter import LocalVoter
 from replication.node.core.quarantine import QuarantinePolicy
 from replication.ordering.application import Command, CommandError

@@ -214,7 +214,10 @@ def _recorded_status(permit: Permit, store: Store) -> ApprovalStatus | None:
     known = find_call(store.state, permit.request.digest)
     if not isinstance(known, FinishedProposal):
         return None if known is None else ApprovalStatus(known.id, Decision.PENDING)
-    certificate = decision_certificate(store, known.number) or b""
+    certificate = decision_certificate(store, known.number)
+    if certificate is None:  # A checkpoint keeps an approval for as long as it can be used.
+        decision = Decision.NO_QUORUM if known.decision is Decision.APPROVED else known.decision
+        return ApprovalStatus(known.id, decision, reason=f"{known.id} has ended and is archived")
     reason = _end_reason(known.id, store.data(known.tally, Tally)) if known.decision is Decision.NO_QUORUM else ""
     return ApprovalStatus(known.id, known.decision, certificate.decode(), reason)
 

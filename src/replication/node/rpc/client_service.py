@@ -46,12 +46,13 @@ from replication.node.runtime import quotas
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.counters import expect_timeout
 from replication.node.runtime.driver import READ_PAUSE_FACTOR, Driver, NoQuorumError
+from replication.node.runtime.log_keeper import LogKeeper
 from replication.node.runtime.quotas import CALLER, PAGE_BYTES, READ_BATCH_SIZE, create_node_task
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
 from replication.schema.records import Close, DeviceStatement, Disclosure, Proposal, Receipt, Relay, Signed
 from replication.schema.restrictions import restriction_error
-from replication.storage.database import StoreDamagedError
+from replication.storage.database import ArchivedError, StoreDamagedError
 from replication.storage.proofs import decision_certificate, epoch_proofs, export_lines
 from replication.verify import verify_export
 
@@ -85,7 +86,9 @@ class ClientService:
         driver: Driver,
         pinned_keys: PinnedKeys,
         status: Callable[[], messages.ClusterStatus],
+        keeper: LogKeeper,
     ) -> None:
+        self._keeper = keeper
         self._voter = voter
         self._genesis = genesis
         self._driver = driver
@@ -356,7 +359,7 @@ class ClientService:
 
     async def watch(self, request: messages.WatchRequest, _caller: Caller) -> AsyncIterator[EntryInfo]:
         """Stream audit entries as they are committed, until the caller cancels."""
-        next_sequence = request.from_sequence
+        next_sequence = request.from_sequence or await self._driver.read(lambda store: store.base.size)
         while True:
             await self._driver.wait_beyond(next_sequence)
             for entry in await self._newest(next_sequence):
@@ -479,10 +482,18 @@ class ClientService:
         self, _request: messages.ExportChainRequest, _caller: Caller
     ) -> AsyncIterator[messages.ExportChunk]:
         """Stream an export of the audit log as it was when the call began."""
-        end = (await self._driver.read(lambda store: store.head()[0])).height
-        for first, last in _parts(end):
-            for part in _bounded(await self._lines(first, last, end)):
+        export = await self._driver.read(export_lines)
+        while lines := await self._lines(export):
+            for part in _bounded(lines):
                 yield part
+
+    async def prepare_checkpoint(
+        self, request: messages.PrepareCheckpointRequest, caller: Caller
+    ) -> messages.PreparedCheckpoint:
+        """Compute a checkpoint, and allow this voter to approve it. The caller needs the permission to vote."""
+        self._pinned_keys.require(caller)
+        checkpoint = await create_node_task(self._keeper.prepare(request.height))
+        return messages.PreparedCheckpoint(responses.as_json(encode(checkpoint)))
 
     # -------------------------------------------------------------------------------------------------------- cluster
 
@@ -552,22 +563,25 @@ class ClientService:
                 self._tail = {entry.sequence: entry for entry in entries}
             return [entry for cursor, entry in self._tail.items() if cursor >= start]
 
-    async def _lines(self, first: int, last: int, end: int) -> list[bytes]:
-        return await self._driver.read(lambda store: list(export_lines(store, first, last, end)))
+    async def _lines(self, export: Iterator[bytes]) -> list[bytes]:
+        return await self._driver.read(lambda _: list(islice(export, EXPORT_BLOCKS)))
 
     async def _verify(self) -> messages.ChainVerification:
         """Export this node's audit log and check the export with the offline verifier.
 
         The verifier runs in a thread so that the node keeps serving.
         """
-        head = await self._driver.read(lambda store: store.head()[0])
+        export = await self._driver.read(export_lines)
+        head, first = await self._driver.read(lambda store: (store.head()[0], next(export)))
         loop = asyncio.get_running_loop()
 
         def lines() -> Iterator[bytes]:
-            for first, last in _parts(head.height):
+            part = [first]
+            while part:
                 started = time.thread_time()
                 size = self._driver.audit_size
-                yield from asyncio.run_coroutine_threadsafe(self._lines(first, last, head.height), loop).result()
+                yield from part
+                part = asyncio.run_coroutine_threadsafe(self._lines(export), loop).result()
                 # This thread competes with the loop for the interpreter, and any viewer can keep it running.
                 if self._core.replica.pending_count or self._driver.audit_size > size:
                     time.sleep(READ_PAUSE_FACTOR * (time.thread_time() - started))
@@ -633,7 +647,10 @@ def _evidence(request: messages.ProposeRequest) -> bytes:
 
 
 def _row(store: Store, proposal_id: str) -> Row:
-    row = store.row(parse_proposal_id(proposal_id))
+    number = parse_proposal_id(proposal_id)
+    row = store.row(number)
+    if row is None and len(store.genesis.document.holds) < number <= store.state.proposals:
+        raise ArchivedError(f"{proposal_id} is archived. Read its archive with `acp audit report --from FILE`.")
     if row is None:
         message = f"Proposal {proposal_id} does not exist. Run `acp proposal list` to see the proposals."
         if origin := store.genesis.document.hold_origin(parse_proposal_id(proposal_id)):
@@ -643,15 +660,9 @@ def _row(store: Store, proposal_id: str) -> Row:
 
 
 def _entries(store: Store, start: int) -> list[EntryInfo]:
+    if start < store.base.size:
+        raise ArchivedError(f"Audit entry {start} is archived. Start at entry {store.base.size} or later.")
     return [responses.entry(store, height, entry) for height, entry in store.entries(start, READ_BATCH_SIZE)]
-
-
-def _parts(end: int) -> Iterator[tuple[int, int]]:
-    """Split an audit log export into ranges of block heights, one for each database read.
-
-    Each range is yielded as its first and last height.
-    """
-    return ((first, min(first + EXPORT_BLOCKS - 1, end)) for first in range(0, end + 1, EXPORT_BLOCKS))
 
 
 def _bounded(lines: list[bytes]) -> Iterator[messages.ExportChunk]:

@@ -35,6 +35,7 @@ from replication.node.runtime.caller import Caller, Context, caller_of
 from replication.node.runtime.peers import EXCHANGE_PATH, FETCH_BYTES, HEIGHT_BYTES, HEIGHT_KEY
 from replication.node.setup.voter_keys import VoterKeys
 from replication.ordering.messages import PROOF_BYTES
+from replication.storage.state_transfer import state_page
 from replication.v1 import peer_pb2
 
 if TYPE_CHECKING:
@@ -153,15 +154,18 @@ class PeerService:
         return peer_pb2.ExchangeResponse()
 
     async def fetch_blocks(self, request: peer_pb2.FetchBlocksRequest, context: Context) -> peer_pb2.BlockPage:
-        """Return a page of committed blocks with their commit certificates. Any node of the cluster may call this."""
+        """Return a page of committed blocks, or of a checkpoint's state. Any node of the cluster may call this."""
         first = min(request.from_height, MAX_INTEGER)  # Above any real height, and within SQLite's integer range.
 
         def page(store: Store) -> peer_pb2.BlockPage:
+            if request.HasField("state_position"):
+                lines, position = state_page(store, first, min(request.state_position, MAX_INTEGER))
+                return peer_pb2.BlockPage(state=lines, state_position=position)
             blocks = [
                 peer_pb2.CommittedBlock(block=block, certificate=proof)
                 for block, proof in store.blocks(first, FETCH_BYTES)
             ]
-            return peer_pb2.BlockPage(blocks=blocks, height=store.state.height)
+            return peer_pb2.BlockPage(blocks=blocks, height=store.state.height, checkpoint=store.base.height)
 
         caller = caller_of(context)
         has_own_quota = caller.is_local or bool(self._proven_key(caller, context))

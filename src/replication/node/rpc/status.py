@@ -35,6 +35,7 @@ from replication.errors import (
 from replication.ledger.results import Reason
 from replication.node.core import NotSigningError
 from replication.node.runtime.driver import NodeStoppingError, NoQuorumError
+from replication.storage.database import ArchivedError
 
 MAX_MESSAGE_CHARACTERS: Final = 1_000
 """The maximum length of an error message. The message appears twice in the HTTP/2 trailers, which are limited to 8 KiB.
@@ -229,6 +230,7 @@ _REASONS: Final[Mapping[grpc.StatusCode, tuple[str, ...]]] = {
         RpcReason.DEADLINE_REQUIRED,
     ),
     grpc.StatusCode.NOT_FOUND: (
+        ArchivedError.reason,
         Reason.UNKNOWN_DEVICE,
         Reason.UNKNOWN_PROPOSAL,
         RpcReason.UNKNOWN_FILE,

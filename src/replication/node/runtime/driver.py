@@ -137,6 +137,9 @@ class Driver:
         """Fetched pages that the core has not consumed yet, as tuples of request, blocks and the peer's reported
         height.
         """
+        self._checkpoints: dict[str, int] = {}
+        """The checkpoint height of each peer that has archived the blocks that this node needs, in order of arrival."""
+        self._checkpoint_offered = asyncio.Event()
         self._fetches: set[asyncio.Task[None]] = set()
         self._worker = ThreadPoolExecutor(1, "store")
         self._input = asyncio.Event()
@@ -542,11 +545,24 @@ class Driver:
         """Request a page of blocks from a peer. A timeout or an error counts as an empty page."""
         try:
             async with asyncio.timeout(fetch.timeout_ms / 1000):
-                self._pages.append((fetch, *await self._connections.fetch_blocks(fetch.peer, fetch.height)))
+                blocks, height, checkpoint = await self._connections.fetch_blocks(fetch.peer, fetch.height)
+            if checkpoint >= fetch.height and not fetch.is_for_evidence:
+                self._checkpoints[fetch.peer] = checkpoint
+                self._checkpoint_offered.set()
+                blocks = []
+            self._pages.append((fetch, blocks, height))
         except (TimeoutError, PeerError) as error:
             _log.debug("failed to fetch blocks from %s: %s", fetch.peer, error)
             self._pages.append((fetch, (), 0))
         self._input.set()
+
+    async def offered_checkpoint(self) -> tuple[str, int]:
+        """Wait for a peer that claims to have archived this node's next block. Return it with the claimed height."""
+        while not self._checkpoints:
+            self._checkpoint_offered.clear()
+            await self._checkpoint_offered.wait()
+        peer = next(iter(self._checkpoints))
+        return peer, self._checkpoints.pop(peer)
 
     def _feed_pages(self, now_ms: int) -> None:
         while self._pages and not self.core.is_full:

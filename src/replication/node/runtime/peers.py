@@ -23,6 +23,7 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from replication._util.codec import TaggedStruct, decode, encode
+from replication._util.limits import MAX_MESSAGE_BYTES
 from replication.api.channels import channel_options
 from replication.api.key_proofs import (
     CHALLENGE_KEY,
@@ -166,7 +167,7 @@ def read_page(page: peer_pb2.BlockPage | None, from_height: int) -> list[tuple[B
     Raises:
         PeerError: The page is malformed, or a block is too large or has the wrong height.
     """
-    if page is None:
+    if page is None or page.ByteSize() > MAX_MESSAGE_BYTES:  # Only a page of a state can be larger.
         raise PeerError("The peer's response is not a page of blocks")
     blocks = []
     for height, item in enumerate(page.blocks, from_height):
@@ -250,8 +251,8 @@ class PeerConnections:
         elif to in self._streams:
             self._streams[to].queue.put(frame_of(message))
 
-    async def fetch_blocks(self, peer: str, from_height: int) -> tuple[list[tuple[Block, QuorumCertificate]], int]:
-        """Fetch a page of committed blocks starting at `from_height`, and return it with the peer's height.
+    async def fetch_blocks(self, peer: str, from_height: int) -> tuple[list[tuple[Block, QuorumCertificate]], int, int]:
+        """Fetch a page of blocks from `from_height` on, and return it with the peer's height and checkpoint height.
 
         `peer` is a voter ID, or the name of an unverified peer.
 
@@ -259,14 +260,22 @@ class PeerConnections:
             PeerUnreachableError: The peer did not respond in time.
             PeerError: The response cannot be decoded, or lacks the voter's signature.
         """
+        page = await self._fetch(peer, peer_pb2.FetchBlocksRequest(from_height=from_height))
+        return read_page(page, from_height), page.height, page.checkpoint
+
+    async def fetch_state(self, peer: str, height: int, position: int) -> tuple[list[bytes], int]:
+        """Fetch unverified lines of the state at `height`, and the next position. Errors are as in `fetch_blocks`."""
+        page = await self._fetch(peer, peer_pb2.FetchBlocksRequest(from_height=height, state_position=position))
+        return list(page.state), page.state_position
+
+    async def _fetch(self, peer: str, query: peer_pb2.FetchBlocksRequest) -> peer_pb2.BlockPage:
         stream = self._streams.get(peer.removesuffix(UNVERIFIED))
         if stream is None:
             raise PeerUnreachableError(f"Cannot fetch blocks from {peer}, which is not a voter in the current epoch")
         try:
-            page = await stream.fetch(from_height, must_be_signed=peer == stream.peer)
+            return await stream.fetch(query, must_be_signed=peer == stream.peer)
         except grpc.aio.AioRpcError as error:
             raise PeerUnreachableError(f"Failed to fetch blocks from {peer}: {_format_rpc_error(error)}") from error
-        return read_page(page, from_height), page.height
 
     @property
     def queues(self) -> dict[str, SendQueue]:
@@ -316,10 +325,10 @@ class _PeerStream:
             await self._task
         await self._connection.channel.close()
 
-    async def fetch(self, from_height: int, *, must_be_signed: bool) -> peer_pb2.BlockPage:
+    async def fetch(self, query: peer_pb2.FetchBlocksRequest, *, must_be_signed: bool) -> peer_pb2.BlockPage:
         """Request a page of blocks. gRPC can reconnect between two calls, so the stream's proof does not cover it."""
         connection = self._connection
-        request = peer_pb2.FetchBlocksRequest(from_height=from_height).SerializeToString()
+        request = query.SerializeToString()
         challenge = new_challenge()
         method: Any = connection.channel.unary_unary(FETCH_BLOCKS_PATH)
         call = method(request, timeout=FETCH_SECONDS, metadata=connection.metadata(challenge))

@@ -20,9 +20,9 @@ from replication._util.ratelimit import RateLimiter
 from replication.api import messages
 from replication.api.messages import Decision, QuotaUsage
 from replication.errors import StorageError
-from replication.ledger.quotas import DAY_MS, root_interval_ms, roots_left
+from replication.ledger.quotas import root_interval_ms, roots_left
 from replication.ledger.results import Reason
-from replication.ledger.state import State
+from replication.ledger.state import DAY_MS, State
 from replication.node.core import NotSigningError
 from replication.node.core.permit_evaluator import Problem
 from replication.node.runtime.driver import Driver, host_time_ms

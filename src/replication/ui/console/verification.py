@@ -20,13 +20,15 @@ from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 import msgspec
 
-from replication._util.codec import MalformedError, decode
+from replication._util.codec import MalformedError, decode, type_tag
 from replication.api.messages import AuditHead
 from replication.client import AsyncClient
 from replication.errors import ConflictError, OperatorError, ReplicationError, UnavailableError
 from replication.schema.genesis import Genesis
+from replication.schema.records import Commit, Header, QuorumCertificate
 from replication.verify import ExportReport
-from replication.verify.export import Export, ExportedBlock
+from replication.verify.checkpoint import ExportedBlock
+from replication.verify.export import Export
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
@@ -161,24 +163,21 @@ class Verifier:
     async def _lines(self, job: Verification, prefixes: dict[int, tuple[int, str] | None]) -> AsyncGenerator[bytes]:
         """Yield the lines of the export, and store the log's size and head at each height in `prefixes`."""
         stream = self._client.export_chain(node=job.source, timeout_seconds=EXPORT_SECONDS)
-        height = -1
         async with aclosing(cast("AsyncGenerator[str]", stream)):
             while (line := await _next_line(stream, job.source)) is not None:
-                with suppress(MalformedError):  # The verifier reports it.
-                    if height < 0:
+                with suppress(MalformedError, msgspec.DecodeError, RecursionError):  # The verifier reports it.
+                    if not job.total_blocks:
                         job.total_blocks = decode(line, Export).height + 1
-                    elif height in prefixes:
-                        block = decode(line, ExportedBlock)
-                        header = block.commit.record.header if block.commit else block.header
-                        prefixes[height] = None if header is None else (header.size, header.head)
-                height += 1
-                job.blocks = height
+                    elif header := _header_of(line):
+                        job.blocks = header.height + 1
+                        if header.height in prefixes:
+                            prefixes[header.height] = header.size, header.head
                 yield line
 
     async def _compare(
         self, voter: str, head: AuditHead | None, report: ExportReport, prefixes: Mapping[int, tuple[int, str] | None]
     ) -> Comparison:
-        if head is None:
+        if head is None or head.height < report.checkpoint:
             return Comparison.UNKNOWN
         if head.height <= report.height:
             if prefixes[head.height] != (head.audit_size, head.audit_head):
@@ -192,6 +191,21 @@ class Verifier:
         except ReplicationError:
             return Comparison.UNKNOWN
         return Comparison.AHEAD if [entry.hash for entry in page.items] == [report.head] else Comparison.DIFFERENT
+
+
+class _BlockStart(msgspec.Struct):
+    """The fields of an exported line that contain a block's header. Decoding skips the entries."""
+
+    commit: QuorumCertificate[Commit] | None = None
+    header: Header | None = None
+    type: str = ""
+
+
+def _header_of(line: bytes) -> Header | None:
+    block = msgspec.json.decode(line, type=_BlockStart)
+    if block.type != type_tag(ExportedBlock):
+        return None
+    return block.commit.record.header if block.commit else block.header
 
 
 async def _next_line(stream: AsyncIterator[str], source: str) -> bytes | None:

@@ -20,7 +20,17 @@ from replication._util.plural import pluralize
 from replication.api.messages import ProposalInfo
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import RELEASE
-from replication.schema.epochs import Add, AddExecutor, Approvable, Remove, RepairClock, Replace, UpdateRules, Voter
+from replication.schema.epochs import (
+    Add,
+    AddExecutor,
+    Approvable,
+    Checkpoint,
+    Remove,
+    RepairClock,
+    Replace,
+    UpdateRules,
+    Voter,
+)
 from replication.schema.records import Device, DeviceSigned, EnrollApprover, RemoveApprover
 from replication.schema.restrictions import Restriction
 from replication.schema.voting_rules import ClusterRules
@@ -153,6 +163,8 @@ def describe_change(
             return Description(
                 f"enroll {change.approver}", f"their only device will be {device_description}", differences
             )
+        case Checkpoint(height):
+            return Description(f"delete the blocks up to {height}", "approve it with acp audit archive")
         case RemoveApprover(approver):
             return Description(f"remove approver {approver}")
         case RepairClock():

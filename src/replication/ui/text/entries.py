@@ -39,7 +39,9 @@ from replication.schema.records import (
 from replication.ui.text.calls import render_restriction
 from replication.ui.text.describe import describe_change, describe_target, device_text, fingerprint
 from replication.ui.text.labels import label
-from replication.verify.export import Export, ExportedBlock
+from replication.verify.checkpoint import ExportedBlock, StateLine
+from replication.verify.errors import read
+from replication.verify.export import Export
 
 HISTORY_EVENT_TYPES = ("governance", "equivocation")
 """The entry types that a report needs from the whole audit log, even if it covers only the newest entries."""
@@ -85,13 +87,14 @@ class ExportedEntries:
 
     def watch(self, lines: Iterable[bytes]) -> Iterator[bytes]:
         """Yield the lines of an export unchanged, and collect their audit entries."""
-        for number, line in enumerate(lines):
+        for line in lines:
             yield line
-            raw = line.removesuffix(b"\n")
-            if number == 0:
-                self.start = max(0, decode(raw, Export).size - self._last)
+            block = read(line, Export | StateLine)  # type: ignore[arg-type]  # A union is no type.
+            if isinstance(block, Export):
+                self.start = max(0, block.size - self._last)
+                self.entries = []
+            if not isinstance(block, ExportedBlock):
                 continue
-            block = decode(raw, ExportedBlock)
             entries = block.entries
             if entries and entries[-1].sequence >= self.start:
                 self.evidence |= block.disclosed()

@@ -1,0 +1,264 @@
+"""Tests of what a checkpoint keeps, forgets and frees, and of forged states and archives."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from contextlib import closing
+from itertools import count, islice, repeat
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+from tests.support.checkpoints import archive_all, catch_up, installed, new_store, prepare
+from tests.support.ledger_builder import LedgerBuilder
+
+from replication._util.codec import decode, encode
+from replication.consensus.model import VoteValue
+from replication.errors import InvariantError, VerificationError
+from replication.ledger import quotas
+from replication.ledger.results import Reason
+from replication.ledger.state import DAY_MS, REMEMBERED_DAYS
+from replication.node.core.local_voter import LocalVoter
+from replication.node.runtime.log_keeper import require_range
+from replication.ordering.safety_rules import SafetyState
+from replication.schema.epochs import ChangeError, Remove
+from replication.storage.checkpoints import prune
+from replication.storage.database import ArchivedError, Store, StoreDamagedError, Write
+from replication.storage.proofs import decision_certificate, epoch_proofs, export_lines
+from replication.storage.scrubber import scrub
+from replication.storage.state_transfer import Installer, adopt_fetched, fetched_path, state_lines
+from replication.verify import EpochChain, verify_certificate, verify_export
+from replication.verify.checkpoint import SnapshotPart
+
+pytestmark = pytest.mark.usefixtures("fast_signatures")
+
+
+@pytest.fixture
+def builder(fast_signatures: None) -> LedgerBuilder:
+    """Provide a ledger with a hold, a pending action, an approved call, a rejection and an open proposal."""
+    builder = LedgerBuilder()
+    builder.decide("quarantine", "held")
+    builder.decide("terminate", "doomed")
+    builder.approved_permit(builder.request())
+    builder.decide(reject=True, request_id="rejected")
+    undecided = builder.proposal()
+    builder.block(builder.batch(undecided), *builder.votes(undecided, "m1"))
+    return builder
+
+
+def reason(builder: LedgerBuilder, command: object) -> str:
+    [[outcome]] = builder.block(command).outcomes.values()  # type: ignore[arg-type]
+    return outcome.reason
+
+
+def state_of(builder: LedgerBuilder) -> list[bytes]:
+    return list(state_lines(builder.store, builder.store.base.height))
+
+
+def size_of(store: Store) -> int:
+    return len(store._connection.serialize())
+
+
+def test_checkpoint_keeps_what_is_in_force_open_or_redeemable(builder: LedgerBuilder) -> None:
+    certificates = [builder.certificate(number) for number in (1, 2, 3, 4)]
+    (undecided,) = builder.store.state.open.values()
+    archive_all(builder)
+    archive_all(builder)
+    builder.block(*builder.votes(undecided.proposal, "m2 m3"))
+    for store in builder.store, catch_up(installed(builder), builder):
+        assert [decision_certificate(store, number) for number in (1, 2, 3, 4)] == [*certificates[:3], None]
+        assert verify_certificate(decision_certificate(store, 5) or b"", builder.genesis).evidence == {"seen": "it"}
+        assert store.disclosures.get(4) is None
+        with pytest.raises(ArchivedError):
+            store.entries_of(1)
+    known = EpochChain(builder.genesis)
+    verify_export(builder.export(), builder.genesis, known)
+    assert verify_certificate(certificates[3], builder.genesis, known).decision == "rejected"
+
+
+@pytest.mark.parametrize(
+    ("days", "step_ms", "expected"),
+    [(REMEMBERED_DAYS, DAY_MS, Reason.REQUEST_ID_REUSED), (1, 400 * DAY_MS, Reason.REQUEST_ID_REUSED), (9, DAY_MS, "")],
+)
+@pytest.mark.parametrize("is_archived", [False, True])
+def test_request_id_is_forgotten_by_days_and_not_by_an_archive(
+    builder: LedgerBuilder, days: int, step_ms: int, expected: str, *, is_archived: bool
+) -> None:
+    terminate = builder.store.proposal_of(builder.store.rows(1, 1)[0].entry)
+    for _ in range(days):
+        builder.block(after_ms=step_ms)
+    if is_archived:
+        archive_all(builder)
+        assert (builder.store.record(4) is None) == (not expected)
+    assert reason(builder, builder.batch(builder.proposal("escalate", request_id="rejected"))) == expected
+    assert reason(builder, builder.receipt("m1", terminate)) == ""
+
+
+def test_archived_withdrawn_call_cannot_be_proposed_again(builder: LedgerBuilder) -> None:
+    request = builder.request()
+    builder.block(builder.batch(builder.pending_call(request, withdrawal_key="secret")))
+    archive_all(builder)
+    assert reason(builder, builder.batch(builder.pending_call(request, by="m4"))) == Reason.DUPLICATE
+
+
+@pytest.mark.parametrize("is_rejected", [True, False])
+def test_checkpoint_shrinks_the_file_and_keeps_the_rest_charged(builder: LedgerBuilder, *, is_rejected: bool) -> None:
+    archive_all(builder)
+    fixed = size_of(builder.store)
+    for number in range(150):
+        builder.decide("quarantine", f"agent-{number}", reject=is_rejected, evidence={"text": "x" * 2100})
+    before = size_of(builder.store) - fixed, quotas.usage(builder.store.state)["m1 share"]
+    archive_all(builder)
+    stored, charged = size_of(builder.store) - fixed, quotas.usage(builder.store.state)["m1 share"]
+    assert stored <= charged
+    assert not is_rejected or (stored < before[0] // 6 and charged < before[1] // 6)
+
+
+def test_evidence_leaves_no_copy_after_a_checkpoint_and_an_erasure(builder: LedgerBuilder) -> None:
+    rng = random.Random(1)
+    for number in range(300):
+        evidence = {"text": "MARKER" * rng.randint(1, 200)}
+        builder.decide("quarantine", f"agent-{number}", reject=rng.random() < 0.8, evidence=evidence)
+    archive_all(builder)
+    assert b"MARKER" in builder.store._connection.serialize()
+    builder.store.write(Write(erased=list(range(6, 306))))
+    assert b"MARKER" not in builder.store._connection.serialize()
+
+
+def test_pruning_that_is_killed_at_any_step_resumes(builder: LedgerBuilder, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("replication.storage.checkpoints.STEP_ROWS", 2)
+    archive_all(builder)
+    for steps in count(1):
+        store = catch_up(new_store(builder), builder)
+        is_finished = len(list(islice(prune(store), steps))) < steps
+        restarted = Store.attach(store._connection, builder.genesis)
+        verify_export(export_lines(restarted), builder.genesis)
+        list(prune(restarted))
+        assert list(export_lines(restarted)) == builder.export()
+        assert list(scrub(restarted))[-1] == builder.height
+        if is_finished:
+            break
+
+
+def test_node_with_another_state_than_the_checkpoint_deletes_nothing(builder: LedgerBuilder) -> None:
+    builder.change(replace(prepare(builder.store), state="0" * 64))
+    with pytest.raises(InvariantError):
+        list(prune(builder.store))
+    assert verify_export(builder.export(), builder.genesis).checkpoint == 0
+
+
+def test_damaged_state_is_found_by_the_scrubber(builder: LedgerBuilder) -> None:
+    archive_all(builder)
+    builder.store.query("UPDATE checkpoint SET line = CAST(replace(line, 'rejected', 'approved') AS BLOB)")
+    with pytest.raises(StoreDamagedError):
+        list(scrub(builder.store))
+
+
+def test_space_is_returned_only_once(builder: LedgerBuilder) -> None:
+    checkpoint = prepare(builder.store)
+    second = builder.proposal("governance", "", by="m4", evidence=checkpoint)
+    builder.block(builder.batch(second))
+    builder.change(checkpoint)
+    assert second.digest not in builder.store.state.open
+    with pytest.raises(ChangeError):
+        require_range(builder.store, builder.height)
+    list(prune(builder.store))
+    require_range(builder.store, builder.height)
+    for height in builder.height - 1, builder.height + 1:
+        with pytest.raises(ChangeError):
+            require_range(builder.store, height)
+
+
+def test_voter_approves_only_the_checkpoint_that_it_has_archived(builder: LedgerBuilder) -> None:
+    voter = LocalVoter("m2", builder.keys["m2"], builder.application, has_policy=True)
+    checkpoint = prepare(builder.store)
+    changes = checkpoint, replace(checkpoint, freed={"m4 share": 2**40})
+    genuine, forged = proposals = [builder.proposal("governance", "", by="m4", evidence=item) for item in changes]
+    voter.committed(builder.block(builder.batch(*proposals)))
+
+    def is_cast(digest: str) -> bool:
+        return voter.cast(digest, VoteValue.APPROVE, "", builder.now_ms) is None
+
+    voter.policy_voted(genuine.digest, VoteValue.APPROVE, "approves everything", builder.now_ms)
+    assert voter.ballot() is None
+    voter.archived = checkpoint
+    voter.begin_epoch()
+    assert not is_cast(genuine.digest)
+    voter.archived = checkpoint
+    assert (is_cast(forged.digest), is_cast(genuine.digest)) == (False, True)
+
+
+def changed_copies(lines: list[bytes]) -> Iterator[list[bytes]]:
+    """Yield copies in which one line is missing, is repeated, or has one changed byte."""
+    rng = random.Random(0)
+    for index, line in enumerate(lines):
+        positions = rng.sample(range(len(line) - 1), 4)
+        flipped = ([line[:at] + bytes([line[at] ^ 1]) + line[at + 1 :]] for at in positions)
+        for replacement in [], *flipped, *([[line, line]] if index < len(lines) - 1 else []):
+            yield [*lines[:index], *replacement, *lines[index + 1 :]]
+
+
+def test_forged_state_is_not_installed(builder: LedgerBuilder) -> None:
+    archive_all(builder)
+    lines = state_of(builder)
+    for forged in *changed_copies(lines), [line.replace(b'"rejected"', b'"approved"') for line in lines]:
+        with pytest.raises(VerificationError):
+            installed(builder, forged)
+
+
+def test_endless_state_ends_at_the_approved_length(builder: LedgerBuilder) -> None:
+    archive_all(builder)
+    junk = repeat(encode(SnapshotPart("x" * 10_000)), 100)
+    lines = iter([state_of(builder)[0], *junk])
+    with pytest.raises(VerificationError):
+        installed(builder, lines)
+    assert len(list(lines)) > 90
+
+
+@pytest.mark.parametrize("knows", ["a later block", "a change of voters"])
+def test_state_that_contradicts_the_node_is_not_installed(builder: LedgerBuilder, knows: str) -> None:
+    archive_all(builder)
+    store = new_store(builder)
+    known = EpochChain(builder.genesis)
+    if knows == "a change of voters":
+        genuine = LedgerBuilder()
+        genuine.change(Remove("m1"))
+        known.follow(tuple(epoch_proofs(genuine.store, 1)))
+    head = (builder.store if knows == "a later block" else store).head()[0]
+    with pytest.raises(VerificationError):
+        Installer(store, known, head).add(state_of(builder))
+
+
+def test_chain_of_archives_with_any_change_fails(builder: LedgerBuilder) -> None:
+    first = archive_all(builder)
+    second = archive_all(builder)
+    rest = builder.export()
+    assert verify_export(first + second + rest, builder.genesis).checkpoint == 0
+    assert verify_export(rest, builder.genesis).checkpoint == builder.store.base.height
+    fork = LedgerBuilder()
+    for _ in range(len(first) - 2):
+        fork.decide()
+    for lines in first + rest, second + first, fork.export() + second, *changed_copies(first + second):
+        with pytest.raises(VerificationError):
+            verify_export(lines, builder.genesis)
+
+
+@pytest.mark.parametrize("is_behind", [True, False])
+def test_fetched_state_keeps_what_the_voter_has_signed(
+    builder: LedgerBuilder, tmp_path: Path, *, is_behind: bool
+) -> None:
+    archive_all(builder)
+    archive_all(builder)
+    path = tmp_path / "ledger.db"
+    Store.create(path, builder.genesis, SafetyState(0, "ab" * 32))
+    Store.create(fetched_path(path), builder.genesis)
+    with closing(Store.open(path, builder.genesis)) as old:
+        (old if is_behind else catch_up(old, builder)).write(Write(hard_state={"vote 1": b"cast"}))
+    installed(builder, store=Store.open(fetched_path(path), builder.genesis)).close()
+    adopt_fetched(path, builder.genesis)
+    assert list(tmp_path.iterdir()) == [path]
+    with closing(Store.open(path, builder.genesis)) as store:
+        assert store.state.height == (builder.store.base.height if is_behind else builder.height)
+        assert decode(store.hard_state("signed"), SafetyState) == SafetyState(int(is_behind), "ab" * 32)
+        assert store.hard_state("vote 1") == b"cast"
