@@ -118,7 +118,7 @@ def provoke_quarantines(cluster: Cluster) -> None:
                 permits.permit(f"offender-{next(names)}", "wipe", {}, wait=False)
         with cluster.client() as client:
             until(lambda: not list(client.list_proposals("open")), "the automatic holds are decided")
-        findings = cluster.acp("doctor", "--json").json["findings"]
+        findings = cluster.acp("doctor", "--json").json
         return any("automatic holds are refused" in str(item) and ", ".join(CORRECT) in str(item) for item in findings)
 
     until(is_spent, "the reserves for automatic holds are spent")

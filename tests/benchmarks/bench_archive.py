@@ -1,0 +1,61 @@
+"""Measures restart, backup and verification before and after an archive, for two lengths of history.
+
+    python -m tests.benchmarks.bench_archive
+
+The history is older than the ledger remembers, and the same number of decisions follows it in both cases. Times are
+CPU time.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from unittest.mock import patch
+
+from tests.support.checkpoints import prepare
+from tests.support.ledger_builder import LedgerBuilder, real_key
+
+from replication.admin.hosts.backups import _stored_lines
+from replication.ledger.state import DAY_MS, REMEMBERED_DAYS
+from replication.storage.checkpoints import prune
+from replication.storage.database import Store
+from replication.verify import verify_export
+
+HISTORIES = (512, 4096)
+REMAINING = 100
+
+
+def cpu_ms(work: Callable[[], object]) -> float:
+    started = time.process_time()
+    work()
+    return 1000 * (time.process_time() - started)
+
+
+def describe(builder: LedgerBuilder) -> str:
+    connection = builder.store._connection
+    restart = cpu_ms(lambda: Store.attach(connection, builder.genesis))
+    verification = cpu_ms(lambda: verify_export(builder.export(), builder.genesis))
+    return (
+        f"database {len(connection.serialize()) // 1000:,} KB, restart {restart:.0f} ms, "
+        f"backup {sum(map(len, _stored_lines(builder.store))) // 1000:,} KB, verification {verification:,.0f} ms"
+    )
+
+
+def measure(history: int) -> None:
+    builder = LedgerBuilder(key=real_key)
+    for _ in range(history):
+        builder.decide(reject=True)
+    for _ in range(REMEMBERED_DAYS + 1):
+        builder.block(after_ms=DAY_MS)
+    print(f"{history:,} decisions: {describe(builder)}")
+    builder.change(prepare(builder.store))
+    print(f"  applying the checkpoint: {cpu_ms(lambda: list(prune(builder.store))):,.0f} ms")
+    for _ in range(REMAINING):
+        builder.decide(reject=True)
+    print(f"  archived, with {REMAINING} later decisions: {describe(builder)}")
+
+
+if __name__ == "__main__":
+    with patch("replication.schema.genesis.check_ca"):  # The builder's genesis file has no certificate authority.
+        for length in HISTORIES:
+            measure(length)
