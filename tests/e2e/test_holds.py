@@ -115,10 +115,13 @@ def test_release_does_not_end_hold_approved_while_request_is_in_flight(
 
 
 @pytest.mark.parametrize("options", [(), ("--seen", "1")])
-def test_release_of_agent_without_holds_prints_warning(cluster: Cluster, options: tuple[str, ...]) -> None:
+def test_release_of_agent_without_holds_is_refused_unless_it_may_be_a_retry(
+    cluster: Cluster, options: tuple[str, ...]
+) -> None:
     cluster.decide("spelled")
     cluster.settle()
-    result = cluster.acp("propose", "release", "misspelled", *options, "--wait")
+    assert cluster.acp("propose", "release", "misspelled", *options).code == ExitCode.USAGE
+    result = cluster.acp("propose", "release", "misspelled", f"--request-id=typo-{len(options)}", "--wait")
     assert "Warning: this release ends no holds" in result.out + result.err
 
 

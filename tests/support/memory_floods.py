@@ -104,9 +104,11 @@ def upload_from_many(cluster: Cluster, enforcers: int, mib: int, at_once: int) -
 async def send_unfinished_messages(cluster: Cluster, enforcers: int, size: int) -> None:
     """Send all but the last byte of a message of `size` bytes from each of many enforcement points, and disconnect."""
 
-    async def send(number: int) -> tuple[Connection, asyncio.Task[None]]:
+    async def connect(number: int) -> Connection:
         context = tls_context(*cluster.issue(Role.ENFORCER, f"host-{number}", agents=("*",)))
-        connection = await Connection.open(cluster.genesis.epoch.voters[0].address, context)
+        return await Connection.open(cluster.genesis.epoch.voters[0].address, context)
+
+    async def send(connection: Connection) -> tuple[Connection, asyncio.Task[None]]:
         running = asyncio.create_task(connection.run())
         stream = connection.call(REQUEST_PERMITS_PATH, b"", announced=size)
         left = size - 1
@@ -118,6 +120,7 @@ async def send_unfinished_messages(cluster: Cluster, enforcers: int, size: int) 
             await asyncio.sleep(0)
         return connection, running
 
-    for connection, running in await asyncio.gather(*map(send, range(enforcers))):
+    connections = [await connect(number) for number in range(enforcers)]
+    for connection, running in await asyncio.gather(*map(send, connections)):
         connection.close()
         await running

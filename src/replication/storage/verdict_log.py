@@ -330,8 +330,8 @@ class VerdictLog:
 
     @property
     def has_grown(self) -> bool:
-        """Whether the database has received verdicts since the last `trim`."""
-        return self._appended_bytes > 0
+        """Whether the database has received enough verdicts to need another `trim`."""
+        return self._appended_bytes > self._checkpoint_bytes // 4
 
     @property
     def unrecorded_since_ms(self) -> int | None:

@@ -237,7 +237,7 @@ def test_close_and_receipt_commands_update_the_proposal(acp: Run) -> None:
 
 def test_proposal_list_and_show_display_proposals(acp: Run) -> None:
     acp("propose", "escalate", "agent-1", "--wait")
-    acp("propose", "release", "agent-2")
+    acp("propose", "release", "agent-2", "--request-id", "second")
     assert [item["id"] for item in acp("proposal", "list", "--json").json] == ["prop-0001", "prop-0002"]
     assert [item["id"] for item in acp("proposal", "list", "--open", "--json").json] == ["prop-0002"]
     assert "agent-2" in acp("proposal", "list").out

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -114,6 +114,8 @@ def propose(
     holds = [hold for hold in client.holds(target) if hold.target == target] if is_release else []
     if keep is not None:
         seen = _seen_below(holds, target, keep)
+    if is_release and request_id is None:  # A retry finds no hold, because its first attempt has ended them.
+        _require_hold(holds, target, seen)
     content = parse_evidence(evidence) if evidence else None
     durations = {"window_ms": to_milliseconds(window, "--window"), "expiry_ms": to_milliseconds(expiry, "--expiry")}
     # Read the membership first. An error after the write would wrongly suggest that the proposal failed.
@@ -145,6 +147,15 @@ def proposal_result(proposal: ProposalInfo, messages: Iterable[str]) -> CommandR
     The ID goes to stdout, so that a script can vote on exactly this proposal. A terminal shows it in the messages.
     """
     return CommandResult(proposal, *(() if is_stdout_terminal() else (proposal.id,)), messages=messages)
+
+
+def _require_hold(holds: Sequence[HoldInfo], target: str, seen: int | None) -> None:
+    """Raise `CallerError` if a release would end none of the holds on its target."""
+    if not any(seen is None or parse_proposal_id(hold.proposal_id) <= seen for hold in holds):
+        raise CallerError(
+            f"This release would end no hold on {target}. Run `acp agents` to check the name and its holds. "
+            "A hold on a parent agent needs a release of that parent."
+        )
 
 
 def _seen_below(holds: list[HoldInfo], target: str, kept_id: str) -> int:
