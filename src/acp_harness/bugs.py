@@ -417,7 +417,7 @@ BUGS: Final = (
     _bug("retries-counted", "each retry of a denied call counts toward a quarantine", "offenders",
          ("node/core/quarantine.py", "digest_of((request.agent, request.tool, request.arguments))", "request.digest")),
     # Outcomes in a whole deployment.
-    _bug("audit-log-unbounded", "one party can grow the audit log until the volumes are full", f"{DEPLOYMENT}voter takes bytes",
+    _bug("audit-log-fills-volume", "one party can grow the audit log until the volumes are full", f"{DEPLOYMENT}voter takes bytes",
          ("ledger/quotas.py", "return allowance(who, part_size(state, who[0]), lambda key: used_bytes(state, key))", "return 2**40")),
     _bug("verdict-log-ignores-volume", "the verdict log is not trimmed by the free space", f"{DEPLOYMENT}enforcer takes bytes",
          ("node/verdicts/verdict_keeper.py", "self._volume().verdict_limit", "2**40")),
@@ -425,6 +425,8 @@ BUGS: Final = (
          ("ledger/validate.py", "has_slot = quotas.allowance(payer, slots,", "has_slot = quotas.allowance(payer[:1], slots,")),
     _bug("share-not-divided", "one client can take a voter's whole share of the audit log", f"{DEPLOYMENT}operator takes bytes",
          ("ledger/quotas.py", "size = left_by_others - left_by_others // 4", "size = left_by_others")),
+    _bug("repair-keeps-block-time", "block time stays ahead after a clock repair", f"{DEPLOYMENT}clocks ahead",
+         ("ledger/state.py", "return self.begins_epoch and self.epoch.repaired == self.epoch.number", "return False")),
     _bug("doctor-skips-gate-check", "the doctor accepts a status list that is dated in the future", f"{DEPLOYMENT}clocks ahead",
          ("cli/local/doctor.py", "    sync.clock.require_fresh(report)\n", "")),
     _bug("doctor-skips-admission", "the doctor does not learn what the ledger would refuse", f"{DEPLOYMENT}full audit log",

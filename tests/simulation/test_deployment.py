@@ -21,11 +21,12 @@ FIRST = int(os.environ.get("SIMULATION_FROM", "0"))
 SEEDS = range(FIRST, FIRST + math.ceil(int(os.environ.get("SIMULATION_SEEDS", "600")) / 500))
 
 WITH_EVERY_RPC = ("voter takes slots", "enforcer takes slots", "executor takes slots")
-IN_CI = ("crashes", "clocks ahead", "operator takes slots", *WITH_EVERY_RPC)
+IN_CI = ("crashes", "archives", "clocks ahead", "operator takes slots", *WITH_EVERY_RPC)
 
 EFFECTS = {
     "crashes": ("crash: node", "crash: sidecar", "partition: one process"),
     "full volumes": ("volume: a node exited",),
+    "archives": ("archive: a node fetched the checkpoint",),
     "full audit log": ("remedy: acp audit archive",),
     "clocks ahead": ("remedy: acp admin repair-clock",),
     "operator takes slots": (
@@ -62,7 +63,11 @@ def test_attackers_get_every_rpc_accepted() -> None:
 
 
 @pytest.mark.parametrize(
-    "plan", ["crashes", *(pytest.param(name, marks=pytest.mark.slow) for name in ("clocks ahead", *WITH_EVERY_RPC))]
+    "plan",
+    [
+        "crashes",
+        *(pytest.param(name, marks=pytest.mark.slow) for name in ("archives", "clocks ahead", *WITH_EVERY_RPC)),
+    ],
 )
 def test_deployment_in_another_process_with_another_hash_seed_has_the_same_trace(plan: str) -> None:
     program = f"from {run_plan.__module__} import run_plan; print(run_plan({plan!r}, {FIRST}).digest)"

@@ -3058,7 +3058,7 @@ class Refusal(_message.Message):
     CLIENT_FIELD_NUMBER: _builtins.int
     AGENT_FIELD_NUMBER: _builtins.int
     operation: _builtins.str
-    """What was tried: `reviews`, `proposals`, `automatic holds`, `holds` or `governance changes`."""
+    """The operation that the node tried: `reviews`, `proposals`, `automatic holds`, `holds` or `governance changes`."""
     reason: _builtins.str
     """The error code that a real proposal would get."""
     message: _builtins.str

@@ -111,7 +111,7 @@ class Agents:
             tracked.error = str(error)
             if error.proposal_id:
                 if not tracked.proposals:
-                    self._cluster.people.start(self._answer(tracked, error.proposal_id))
+                    self._cluster.humans.start(self._answer(tracked, error.proposal_id))
                 tracked.proposals.add(error.proposal_id)
             return False
         self._engine.fired[f"calls: {tracked.call.tool} ran"] += 1
@@ -144,7 +144,7 @@ class Agents:
             start(self._withdraw(self._reviewed_call("approve"), seconds))
         suspect = self._reviewed_call(None)
         start(self.attempt(suspect))
-        self._cluster.people.start(self._quarantine(suspect.call.agent, seconds))
+        self._cluster.humans.start(self._quarantine(suspect.call.agent, seconds))
 
     async def retry_all(self) -> None:
         """Repeat every reviewed call, which must not run again, and then withdraw it to free its slot."""

@@ -1,4 +1,4 @@
-"""A cluster of real nodes in simulated processes, with the people who operate it.
+"""A cluster of real nodes in simulated processes, with the humans who operate it.
 
 Three invariants are checked here: correct nodes commit the same blocks, a node's files fit on its volume, and a node
 exits only if something else has filled that volume.
@@ -18,7 +18,7 @@ from typing import Final, Literal
 
 from msgspec import json
 
-from acp_harness.simulation.deployment.process import Process
+from acp_harness.simulation.deployment.process import Process, RunEnded
 from acp_harness.simulation.deployment.rpc import RpcNetwork
 from acp_harness.simulation.deployment.volume import SimulatedVolume
 from acp_harness.simulation.engine import Engine
@@ -76,7 +76,7 @@ RESTART_SECONDS: Final = 2.0
 
 
 def correct_policy(question: PolicyInput) -> str | None:
-    """Allow one tool, deny another, and leave everything else to people."""
+    """Allow one tool, deny another, and leave everything else to humans."""
     tool = question.evidence["tool"] if question.action == PERMIT else ""
     return {ALLOWED_TOOL: "approve", DENIED_TOOL: "reject"}.get(tool)
 
@@ -140,7 +140,8 @@ class NodeHost:
             self._observe(store)
             node = Node(checked, ActivePolicy(checked.config, self.directory), store)
             self.driver = node._driver
-            await node.serve(StartupProbes(""))
+            if await node.serve(StartupProbes("")):
+                self.process.engine.fired["archive: a node fetched the checkpoint"] += 1
 
     def _observe(self, store: Store) -> None:
         write_unobserved = store.write
@@ -159,7 +160,7 @@ class Cluster:
     """The processes of one run.
 
     Attributes:
-        people: The process in which operators and approvers act, and which directs the run.
+        humans: The process in which operators and approvers act, and which directs the run.
         correct: The voters that no attacker controls.
         chain: The hash of each committed block, by height.
         observers: Functions that check the state after each block.
@@ -173,7 +174,7 @@ class Cluster:
         self.directory = directory
         self.network = RpcNetwork(engine, seed)
         self.processes: list[Process] = []
-        self.people = self.new_process("people")
+        self.humans = self.new_process("humans")
         self.nodes = {voter: NodeHost(self, voter) for voter in VOTERS}
         self.correct = list[str](VOTERS)
         self.chain: dict[int, str] = {}
@@ -204,10 +205,10 @@ class Cluster:
             configure(node.directory, listen=voter.address, quarantine=QUARANTINE, timing=TIMING)
             node.start()
         self.operators = AsyncClient(self.local_config(*self.correct))
-        self.people.block(1)
+        self.humans.block(1)
         for name, key in self._devices.items():
             change = EnrollApprover(DeviceSigned.by(key, Device(self.genesis.cluster, name, "laptop", "")))
-            self.people.finish(self.govern(change, name))
+            self.humans.finish(self.govern(change, name))
 
     def committed(self, voter: str, block_hash: str, state: State) -> None:
         self.engine.note(f"{self.engine.now_us} {voter} commits {state.height} {block_hash}")
@@ -240,15 +241,22 @@ class Cluster:
     def home(self, name: str) -> Path:
         return self.directory.with_name(name)
 
-    # ---------------------------------------------------------------------------------------------------------- people
+    # ---------------------------------------------------------------------------------------------------------- humans
 
-    def acp(self, *arguments: object) -> tuple[int, str]:
-        """Run an `acp` command, and return its exit code and its standard output."""
+    def acp(self, *arguments: object) -> str:
+        """Run an `acp` command, and return its result as JSON. A command that has no result ends the run."""
         with redirect_stdout(io.StringIO()) as output, redirect_stderr(io.StringIO()) as messages:
-            code = main(list(map(str, arguments)))
+            main([*map(str, arguments), "--json"])
         if self.engine.readable:
             self.engine.lines += [f"{self.engine.now_us} acp {arguments}", output.getvalue(), messages.getvalue()]
-        return code, output.getvalue()
+        if not output.getvalue():
+            self.engine.violate("recovery", f"acp {arguments[0]} {arguments[1]} failed: {messages.getvalue()}")
+            raise RunEnded
+        return output.getvalue()
+
+    def archive(self) -> None:
+        """Let the operators of the running voters archive the audit log."""
+        self.acp("audit", "archive", self.home("archives"), "--dir", self.directory)
 
     async def govern(self, change: object, target: str = "") -> bool:
         """Propose a governance change on a local socket, vote for it, and return whether it was approved."""

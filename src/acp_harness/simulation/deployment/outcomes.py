@@ -6,7 +6,7 @@
 | `isolation` | One attacker makes no outcome impossible for anyone else |
 | `recovery` | All outcomes work after the commands that the doctor names |
 | `verdict log` | The voters still have their verdicts on every call that ran |
-| `audit log` | Each correct node's audit log passes the offline verifier |
+| `audit log` | Each correct node has caught up, and its audit log passes the offline verifier |
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Outcomes:
         self._engine = cluster.engine
         self._agents = agents
         self._remote_operator = AsyncClient(cluster.enroll(Role.OPERATOR, "alice"))
-        self._remedies = {"acp admin repair-clock": self._repair_clock, "acp audit archive": self._archive}
+        self._remedies = {"acp admin repair-clock": self._repair_clock, "acp audit archive": cluster.archive}
 
     def check(self, *, may_need_remedy: bool) -> None:
         """Check that everything works, or else that the doctor names a remedy after which everything works."""
@@ -66,9 +66,12 @@ class Outcomes:
 
     async def check_logs(self) -> None:
         operators = self._cluster.operators
+        height = max(self._cluster.chain)
+        await asyncio.sleep(1)
         for voter in self._cluster.correct:
-            if problem := (await operators.verify_chain(node=voter)).problem:
-                self._engine.violate("audit log", f"{voter}: {problem}")
+            log = await operators.verify_chain(node=voter)
+            if log.problem or log.height < height:
+                self._engine.violate("audit log", f"{voter} is at block {log.height} of {height}. {log.problem}")
             permits = [permit for permit in self._agents.permits if voter in permit.verdicts]
             requests = [permit.request for permit in permits]
             keys = tuple(CallKey(request.digest, request.enforcer, request.requested_ms) for request in requests)
@@ -82,7 +85,7 @@ class Outcomes:
 
     def _broken(self, suspect: str) -> dict[str, str]:
         """Return the problems of the first outcomes that do not work. The holds are on the agent `suspect`."""
-        people = self._cluster.people
+        humans = self._cluster.humans
         sidecar = self._agents.sidecar.process
         operators = self._cluster.operators
         stages = (
@@ -90,16 +93,16 @@ class Outcomes:
                 "permits": (sidecar, partial(self._call, ALLOWED_TOOL)),
                 "reviews": (sidecar, partial(self._call, REVIEWED_TOOL)),
                 "automatic holds": (sidecar, partial(self._automatic_hold, suspect)),
-                "restrictions": (people, partial(self._hold, self._remote_operator, "restrict", suspect)),
+                "restrictions": (humans, partial(self._hold, self._remote_operator, "restrict", suspect)),
             },
             # A quarantine would make the automatic hold unnecessary, and a new epoch would disturb the other probes.
-            {"quarantines": (people, partial(self._hold, operators, "quarantine", suspect))},
-            {"governance": (people, self._change_rules)},
+            {"quarantines": (humans, partial(self._hold, operators, "quarantine", suspect))},
+            {"governance": (humans, self._change_rules)},
         )
         for stage in stages:
             tasks = {name: process.start(_persist(probe)) for name, (process, probe) in stage.items()}
             for task in tasks.values():
-                people.block_until(task.done)
+                humans.block_until(task.done)
             if problems := {name: task.result() for name, task in tasks.items() if task.result()}:
                 return problems  # The doctor must see this state, which the next stage would change.
         return {}
@@ -143,15 +146,15 @@ class Outcomes:
     # -------------------------------------------------------------------------------------------------------- commands
 
     def _doctor(self) -> list[Finding]:
-        _, output = self._cluster.acp("doctor", "--dir", self._cluster.directory, "--json")
+        output = self._cluster.acp("doctor", "--dir", self._cluster.directory)
         findings = json.decode(output, type=list[Finding])
         return [finding for finding in findings if finding.severity is Severity.CRITICAL]
 
     def _repair_clock(self) -> None:
-        pass
-
-    def _archive(self) -> None:
-        pass
+        cluster = self._cluster
+        node = cluster.nodes[cluster.rng.choice(cluster.correct)]
+        proposal = json.decode(cluster.acp("admin", "repair-clock", "--node-dir", node.directory))
+        cluster.humans.finish(cluster.approve(proposal["id"]))
 
 
 async def _persist(probe: Callable[[], Awaitable[str]]) -> str:

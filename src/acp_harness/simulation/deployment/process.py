@@ -178,7 +178,7 @@ class Process(asyncio.BaseEventLoop):
         """Ignore the handler. A simulated process gets no signal that it could handle."""
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        # The context has a future if nobody awaited that future's error, which asyncio only logs.
+        # The context has a future if no task awaited that future's error, which asyncio only logs.
         if not self.is_dying and "future" not in context:
             self.engine.violate("crash", f"{self.name}: {context.get('exception') or context['message']!r:.500}")
 

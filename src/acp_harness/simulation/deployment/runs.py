@@ -53,7 +53,7 @@ class Plan:
 
 
 def _pause(cluster: Cluster) -> None:
-    cluster.people.block(cluster.rng.uniform(0, WORK_SECONDS / 2))
+    cluster.humans.block(cluster.rng.uniform(0, WORK_SECONDS / 2))
 
 
 def _crash(cluster: Cluster, agents: Agents) -> None:
@@ -97,7 +97,24 @@ def _fill_volumes(cluster: Cluster, agents: Agents) -> None:
         _pause(cluster)
         for node in nodes:
             node.volume.set_filled(is_filled)
-        cluster.people.block(WORK_SECONDS / 2)
+        cluster.humans.block(WORK_SECONDS / 2)
+
+
+def _archive(cluster: Cluster, agents: Agents) -> None:
+    """Archive twice during tool calls. One node misses the first archive, and one is killed just after each."""
+    absent, *others = cluster.rng.sample(list(cluster.nodes.values()), len(cluster.nodes))
+    absent.kill()
+    for returning in ([absent], []):
+        agents.work(2 * WORK_SECONDS)
+        cluster.humans.block(WORK_SECONDS)
+        cluster.archive()
+        cluster.humans.block(10 ** cluster.rng.uniform(-4, 0))
+        killed = cluster.rng.choice(others)
+        killed.kill()
+        killed.start()
+        cluster.humans.block(WORK_SECONDS)
+        for node in returning:
+            node.start()
 
 
 def _step_clocks(
@@ -115,7 +132,7 @@ def _step_clocks(
         for restart in (_kill_nodes, _kill_sidecar):
             if cluster.rng.random() < 0.3:
                 restart(cluster, agents)
-        cluster.people.block(WORK_SECONDS)
+        cluster.humans.block(WORK_SECONDS)
 
 
 # ------------------------------------------------------------------------------------------------------------- attacks
@@ -123,9 +140,9 @@ def _step_clocks(
 
 def _attack(cluster: Cluster, agents: Agents, attacker: Attacker | AgentAttacker, goal: Goal) -> None:
     agents.work(WORK_SECONDS)  # The first round gives the attacker something to read.
-    cluster.people.block(WORK_SECONDS + 1)
+    cluster.humans.block(WORK_SECONDS + 1)
     agents.work(WORK_SECONDS)
-    cluster.people.block_until(attacker.process.start(attacker.attack(goal)).done)
+    cluster.humans.block_until(attacker.process.start(attacker.attack(goal)).done)
 
 
 def _steal_certificate(role: Role, goal: Goal, cluster: Cluster, agents: Agents) -> None:
@@ -146,7 +163,7 @@ def _fill_audit_log(cluster: Cluster, agents: Agents) -> None:
     agents.work(WORK_SECONDS)
     for number in range(CROWD):
         attacker = attacker_with(cluster, Role.OPERATOR, f"thief-{number}")
-        cluster.people.block_until(attacker.process.start(attacker.flood(Goal.BYTES)).done)
+        cluster.humans.block_until(attacker.process.start(attacker.flood(Goal.BYTES)).done)
 
 
 def _attack_plans() -> Iterator[tuple[str, Plan]]:
@@ -162,6 +179,7 @@ def _attack_plans() -> Iterator[tuple[str, Plan]]:
 PLANS: Final = {
     "crashes": Plan(_crash),
     "full volumes": Plan(_fill_volumes),
+    "archives": Plan(_archive),
     "full audit log": Plan(_fill_audit_log, may_need_remedy=True),
     "clocks ahead": Plan(partial(_step_clocks, 1), may_need_remedy=True),
     "clocks behind": Plan(partial(_step_clocks, -1)),
@@ -186,7 +204,7 @@ def run_plan(name: str, seed: int, *, readable: bool = False) -> SimulationResul
         volumes = {voter: node.volume for voter, node in cluster.nodes.items()}
         with substituted(cluster.network, volumes):
             try:
-                return cluster.people.execute(partial(_result_of, cluster, PLANS[name]))
+                return cluster.humans.execute(partial(_result_of, cluster, PLANS[name]))
             finally:
                 _shut_down(cluster)
 
@@ -212,13 +230,13 @@ def _direct(cluster: Cluster, plan: Plan) -> None:
     cluster.found(has_faulty_voter=plan.has_faulty_voter, has_executor=plan.has_executor)
     agents = Agents(cluster)
     outcomes = Outcomes(cluster, agents)
-    cluster.people.block(1)
+    cluster.humans.block(1)
     plan.act(cluster, agents)
     cluster.engine.note(f"{cluster.engine.now_us} FAULTS END")
-    cluster.people.block(WORK_SECONDS)
+    cluster.humans.block(WORK_SECONDS)
     outcomes.check(may_need_remedy=plan.may_need_remedy)
     agents.sidecar.process.finish(agents.retry_all())
-    cluster.people.finish(outcomes.check_logs())
+    cluster.humans.finish(outcomes.check_logs())
 
 
 def _shut_down(cluster: Cluster) -> None:
