@@ -14,6 +14,7 @@ from acp_harness.faults.errors import InjectionError
 from acp_harness.faults.fault import Fault
 from acp_harness.faults.node_faults import InProcessFault
 from acp_harness.faults.settings import DAY
+from replication.client import AsyncClient
 from replication.errors import RemoteError, ResponseError
 
 
@@ -73,3 +74,18 @@ class ClockStep(InProcessFault):
     async def heal(self) -> None:
         for process in self.cluster.processes:
             await self.heal_node(process)
+        if self.repair:
+            await self._repair()
+
+    async def _repair(self) -> None:
+        cluster = self.cluster
+        if not any("acp admin repair-clock" in finding for finding in await cluster.critical_findings()):
+            self.log.node_violations.append("block time is ahead, but acp doctor does not name acp admin repair-clock")
+        created = await cluster.acp("admin", "repair-clock", "--dir", cluster.directory, "--node", cluster.voters[0])
+        proposal_id = created.get("id") or created["proposal_id"]  # The policies may already have approved it.
+        cluster.commanded_proposals.add(proposal_id)
+        async with AsyncClient.from_directory(cluster.directory, "admin") as admin:
+            for voter in cluster.voters:
+                with suppress(RemoteError):  # The proposal is decided before the last vote.
+                    await admin.vote(proposal_id, "approve", "the clocks are correct", node=voter)
+        self.record_effect(f"operators voted for the clock repair {proposal_id}")

@@ -195,11 +195,6 @@ class CallFilter:
         )
 
 
-def epoch_at(epochs: EpochChain, time_ms: int) -> Epoch:
-    """Return the epoch that was current at a time."""
-    return epochs.epochs[sum(end.time_ms < time_ms for end in epochs.ends)]
-
-
 def decide_call(verdicts: Mapping[str, tuple[PermitVerdict, str]], epoch: Epoch) -> Call:
     """Apply the quorum rule to the verdicts on one call, which are given with their excerpts by voter."""
     # Outside shadow mode, a Byzantine voter must not be able to present its `allow` as an objection.
@@ -226,7 +221,7 @@ def decide_calls(verdicts: Iterable[AuditedVerdict], epochs: EpochChain) -> list
     by_call = defaultdict[Subject, dict[str, tuple[PermitVerdict, str]]](dict)
     for item in sorted(verdicts, key=lambda item: (item.verdict.requested_ms, item.verdict.precedence)):
         by_call[item.verdict.subject].setdefault(item.voter, (item.verdict, item.excerpt))
-    return [decide_call(by_voter, epoch_at(epochs, subject[-1])) for subject, by_voter in by_call.items()]
+    return [decide_call(by_voter, epochs.at_time(subject[-1])) for subject, by_voter in by_call.items()]
 
 
 def confirmed_review(reports: Iterable[tuple[str, Decision]], witnesses: int) -> tuple[str, Outcome] | None:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from agent_consensus.formats.names import is_agent
 from replication._util.codec import decode
 from replication._util.limits import MAX_PAGE_SIZE
-from replication.activity.outcomes import Call, Outcome, Subject, confirmed_review, decide_call, epoch_at
+from replication.activity.outcomes import Call, Outcome, Subject, confirmed_review, decide_call
 from replication.activity.voters import VoterPanel
 from replication.api.messages import CallKey, FindCallsRequest, LoggedVerdict
 from replication.consensus.model import Decision
@@ -142,7 +142,7 @@ class CallReports:
         times = [report.logged_ms for report in chosen.values()]
         time_ms = median_low(times if len(times) % 2 else [*times, requested_ms])
         verdicts = {voter: (report.verdict, report.excerpt) for voter, report in chosen.items()}
-        epoch = epoch_at(self.panel.epochs, time_ms)
+        epoch = self.panel.epochs.at_time(time_ms)
         call = decide_call(verdicts, epoch)
         witnesses = self.panel.witnesses
         # A voter that invents a call must not be able to attach it to the approval of another call.

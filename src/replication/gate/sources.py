@@ -67,10 +67,10 @@ class DirectorySource(StatusListSource):
 
     def __init__(self, directory: StatusListCache) -> None:
         self.name = str(directory.path)
-        self._directory = directory
+        self.directory = directory
 
     async def get(self, name: str) -> bytes:
-        return self._directory.read(name)
+        return self.directory.read(name)
 
 
 class NodeSource(StatusListSource):

@@ -356,7 +356,7 @@ def _end_hold(state: State, hold: Hold) -> None:
 
 
 def _repair_times(state: State, entry: Entry) -> None:
-    """Lower every later time in the state to the time of a clock repair (§17.11)."""
+    """Lower every later time in the state to the time of a clock repair (§17.12)."""
     now_ms = entry.time_ms
     state.repairs = (*state.repairs, (entry.sequence, now_ms))
     state.rejoined_ms = {voter: min(time_ms, now_ms) for voter, time_ms in state.rejoined_ms.items()}

@@ -482,7 +482,7 @@ class State:
 
     @property
     def awaits_repair(self) -> bool:
-        """Whether the last block approved a clock repair, so that the next block may go back in time (§17.11)."""
+        """Whether the last block approved a clock repair, so that the next block may go back in time (§17.12)."""
         return self.begins_epoch and self.epoch.repaired == self.epoch.number
 
     @property

@@ -235,15 +235,18 @@ def _try_lock(file: BinaryIO) -> bool:
     return True
 
 
-def inspect_store(path: Path) -> str:
-    """Return why an existing store cannot be used, or an empty string. Unlike `CallStore`, this writes nothing."""
+def inspect_store(path: Path, repaired: int = 0) -> str:
+    """Return why an existing store cannot be used, or an empty string. Unlike `CallStore`, this writes nothing.
+
+    `repaired` is the current `Epoch.repaired`. The next pending call applies a new clock repair to the store.
+    """
     try:
         with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)) as database:
             _check_integrity(database)
-            (replaced_ms,) = database.execute("SELECT replaced_ms FROM horizon").fetchone()
+            replaced_ms, applied = database.execute("SELECT replaced_ms, repaired FROM horizon").fetchone()
     except sqlite3.Error as error:
         return str(error)
-    if (ahead_seconds := (replaced_ms - now_ms()) // 1000) > 0:
+    if repaired <= applied and (ahead_seconds := (replaced_ms - now_ms()) // 1000) > 0:
         return f"the file is dated {ahead_seconds} s in the future, and refuses all approvals until then"
     return ""
 
@@ -268,7 +271,7 @@ def _begin_again(database: sqlite3.Connection) -> None:
 
 def _lower_times(database: sqlite3.Connection, repaired: int) -> None:
     """Lower the times that a wrong clock left, once per clock repair. The repair has voided all earlier approvals."""
-    query = "UPDATE horizon SET replaced_ms = min(replaced_ms, ?1), repaired = ?2 WHERE repaired < ?2"
+    query = "UPDATE horizon SET replaced_ms = min(replaced_ms, ?1), repaired = ?2 WHERE repaired <> ?2"
     if database.execute(query, (now_ms(), repaired)).rowcount:
         database.execute("UPDATE calls SET keep_until_ms = min(keep_until_ms, ?)", (now_ms() + KEEP_FINISHED_MS,))
 

@@ -85,7 +85,7 @@ def number_holds(carried: Sequence[CarriedHold]) -> tuple[Hold, ...]:
     """Return the holds that a successor starts with: a review of every call, and then the carried holds.
 
     The review is proposal 1, so a release with `seen` = 1 ends nothing else. Each hold has the sequence number and the
-    time 0, because it is older than every verdict of the successor.
+    height 0, because it is older than every verdict of the successor.
     """
     review = CarriedHold("restrict", EVERY_TARGET, GENESIS_PROPOSER, Restriction(review=("*",)))
     return tuple(
@@ -96,6 +96,7 @@ def number_holds(carried: Sequence[CarriedHold]) -> tuple[Hold, ...]:
             proposal=digest_of(hold),
             sequence=0,
             time_ms=0,
+            height=0,
             proposer=GENESIS_PROPOSER,
             restriction=hold.restriction,
         )

@@ -155,6 +155,11 @@ class EpochChain:
         """
         return next(epoch for epoch in reversed(self.epochs) if epoch.number <= number)
 
+    def at_time(self, time_ms: int) -> Epoch:
+        """Return the last epoch that began before a time. A clock repair makes times ambiguous, so only display it."""
+        begun = (index for index, end in enumerate(self.ends, 1) if end.time_ms < time_ms)
+        return self.epochs[max(begun, default=0)]
+
     def follow(self, proofs: tuple[EpochProof, ...]) -> None:
         """Verify consecutive epoch proofs and append them to the chain.
 

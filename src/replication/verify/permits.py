@@ -224,7 +224,7 @@ def verify_audit(audit: PermitAudit, genesis: Genesis, known: EpochChain | None 
             recorded[excerpt.voter, verdict.number].add(verdict.line)
     texts = {item.digest: item.text for excerpt in audit.excerpts for item in excerpt.explanations}
 
-    archived_ms = max((proof.entry.time_ms for proof in epoch_chain.proofs if proof.checkpoint), default=-1)
+    archives = [proof.commit.record.header for proof in epoch_chain.proofs if proof.checkpoint]
 
     def audited(voter: str, verdict: PermitVerdict, logged: Collection[bytes]) -> AuditedVerdict:
         text = texts.get(verdict.excerpt, "")
@@ -235,7 +235,8 @@ def verify_audit(audit: PermitAudit, genesis: Genesis, known: EpochChain | None 
         # voters look late.
         is_time_checked = verdict.value in (VerdictValue.ALLOW, VerdictValue.REVIEW)
         signed_ms = verdict.requested_ms if is_time_checked else verdict.number // 1000
-        if signed_ms <= archived_ms:
+        # The epoch matters too, because a checkpoint from before a clock repair has a false time.
+        if any(verdict.epoch <= header.epoch and signed_ms <= header.time_ms for header in archives):
             return AuditedVerdict(voter, verdict, LogStatus.ARCHIVED, text)
         is_late = audit.time_ms - signed_ms > MAX_UNCOMMITTED_VERDICT_MS
         return AuditedVerdict(voter, verdict, LogStatus.MISSING if is_late else LogStatus.PENDING, text)

@@ -31,6 +31,7 @@ from replication.admin.enrollment.enroll import (
 from replication.admin.enrollment.enrollment_files import Bundle, parse_request
 from replication.admin.enrollment.provision import list_node_dirs, provision_cluster
 from replication.client import ClientConfig
+from replication.crypto import pki
 from replication.crypto.pki import create_ca, create_csr
 from replication.crypto.roles import Role
 from replication.errors import OperatorError
@@ -406,6 +407,22 @@ def test_replacement_node_is_configured_to_join_existing_cluster(setup: Enrollme
 def test_plan_addresses_keeps_explicit_ports() -> None:
     assert plan_addresses(2, ["a.example:7001", "b.example:9"], None) == ["a.example:7001", "b.example:9"]
     assert plan_addresses(2, ["a.example:7", "b.example"], 80) == ["a.example:7", "b.example:80"]
+
+
+def test_renew_expiring_renews_a_certificate_that_is_not_valid_yet(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory = tmp_path / "cluster"
+    provision_cluster(directory, nodes=1)
+    [node_dir] = list_node_dirs(directory)
+    authority = (directory / "ca" / "ca.crt").read_bytes(), (directory / "ca" / "ca.key").read_bytes()
+    with monkeypatch.context() as patch:
+        patch.setattr(pki, "CLOCK_ALLOWANCE", -pki.CLOCK_ALLOWANCE)
+        certificate, key = issue(*authority, check_node_dir(node_dir).genesis.cluster, Role.NODE, node_dir.name)
+    (node_dir / "tls" / "node.crt").write_bytes(certificate)
+    (node_dir / "tls" / "node.key").write_bytes(key)
+    assert renew_expiring(directory, [node_dir], within_days=0) == [node_dir]
+    check_node_dir(node_dir)
 
 
 def test_renew_expiring_renews_only_certificates_that_expire_soon(tmp_path: Path) -> None:

@@ -32,7 +32,7 @@ from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.errors import VerificationError
 from replication.gate import cache
 from replication.gate.gate import Gate
-from replication.schema.epochs import Remove
+from replication.schema.epochs import Remove, RepairClock
 from replication.schema.genesis import build_genesis, parse_genesis
 from replication.schema.permits import Permit, PermitVerdict, SignedVerdicts, VerdictValue, excerpt_of
 from replication.schema.recovery import CarriedHold, Predecessor, number_holds
@@ -325,3 +325,17 @@ def test_verify_page_applies_carried_holds_before_the_first_block(page: Page) ->
     files = {name: raw.decode() for name, raw in build_status_list_files(builder).items()}
     asked = [{"files": files, "agent": agent, "now": cache.wall_ms()} for agent in ("crew/a", "other")]
     assert page(builder, asked) == (["closed", "open"], "")
+
+
+def test_verify_page_matches_python_verifier_after_a_clock_repair(page: Page, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("replication.ledger.admission.call_error", lambda *_: "")
+    builder = LedgerBuilder(key=real_key)
+    void = builder.pending_call(builder.request())
+    builder.block(builder.batch(builder.proposal()))
+    builder.change(RepairClock())
+    builder.block(after_ms=-1_000)
+    builder.approved_permit(builder.request())
+    builder.block(builder.batch(void), *builder.votes(void, "m1 m2 m3 m4"))
+    texts = certificates(builder)
+    decisions = ["no_quorum", "approved", "approved", ""]
+    assert page(builder, texts)[0] == [python_decision(builder, text) for text in texts] == decisions

@@ -31,7 +31,7 @@ from replication.node.setup.config import format_config, parse_config
 from replication.policy.engine import PolicyResult
 from replication.policy.quarantine_settings import QuarantineSettings
 from replication.policy.settings import PolicyKind
-from replication.schema.epochs import UpdateRules
+from replication.schema.epochs import RepairClock, UpdateRules
 from replication.schema.permits import PermitRequest, VerdictValue
 from replication.schema.records import Close, Proposal
 from replication.schema.restrictions import Restriction
@@ -641,3 +641,13 @@ def test_configure_applies_new_threshold_to_calls_already_counted() -> None:
     voter.policy.configure(SETTINGS, voter.builder.application.state, voter.builder.now_ms)
     actions = voter.waits()
     assert (actions.close, actions.approve) == ([proposal.digest], {})
+
+
+def test_count_survives_a_clock_repair_that_ends_its_proposal(voter: Voter) -> None:
+    voter.builder.now_ms += 100 * WINDOW_MS
+    voter.denies(3)
+    voter.opens_own()
+    voter.decides("governance", "clock", evidence=RepairClock())
+    voter.commits(after_ms=-100 * WINDOW_MS)
+    voter.policy.step(voter.builder.application.state, voter.builder.now_ms, tuple)
+    assert voter.proposes(10_000) == QUARANTINED

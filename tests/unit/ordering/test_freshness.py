@@ -153,3 +153,10 @@ def test_too_short_max_status_list_age_is_rejected(rule: str) -> None:
     longer: dict[str, Any] = {rule: 15_001}
     with pytest.raises(ValueError, match="max_status_list_age_ms must be at least 60004"):
         ClusterRules(**longer)
+
+
+def test_attestation_is_due_after_the_clock_was_set_back() -> None:
+    collector = Collector()
+    now_ms = collector.head.time_ms + 5 * INTERVAL_MS
+    collector.freshness.sign(collector.head, now_ms + 1000 * INTERVAL_MS)
+    assert collector.freshness.due_ms(collector.head, None, now_ms) in range(now_ms)

@@ -219,3 +219,15 @@ def test_inspect_store_that_was_created_under_a_wrong_clock_reports_a_problem(ba
     assert not store_module.inspect_store(bank.directory / STORE_FILE)
     bank.now_ms -= KEEP_MS
     assert store_module.inspect_store(bank.directory / STORE_FILE)
+    assert not store_module.inspect_store(bank.directory / STORE_FILE, repaired=1)
+
+
+def test_store_that_was_replaced_while_the_clock_was_ahead_accepts_approvals_only_after_a_repair(bank: Bank) -> None:
+    (bank.directory / STORE_FILE).unlink()
+    bank.now_ms += 7 * KEEP_FINISHED_MS
+    store = bank.store_after_restart()
+    bank.now_ms -= 7 * KEEP_FINISHED_MS
+    for repaired in 0, 1:
+        call = bank.pending()
+        store.add(call, repaired)
+        assert store.finish(call, approved_ms=bank.now_ms + 1) == bool(repaired)

@@ -354,3 +354,14 @@ def test_verdict_log_roots_must_be_committed_in_order(
     root(19)
     with pytest.raises(VerificationError, match="reuses earlier"):
         verify_export(builder.export(), builder.genesis)
+
+
+def test_verdicts_with_false_times_expire_after_a_clock_repair(tmp_path: Path) -> None:
+    log = VerdictLog(tmp_path / "verdicts.db")
+    [verdict] = write(log, 1, 2 * NOW)
+    log.lower_times(NOW)
+    log.mark_recorded(1)
+    log.trim(2**30, NOW)
+    assert (log.largest_account(), log.agents.find(["agent-7"])) == (None, [])
+    assert log.next_number(NOW, 0) > verdict.number
+    log.close()

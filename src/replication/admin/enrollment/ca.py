@@ -49,6 +49,7 @@ from replication.crypto.pki import (
     key_digest,
     load_ca_bundle,
     sign_csr,
+    validity_start,
 )
 from replication.crypto.roles import SIGNING_ROLES, CertificateForeignError, Identity, Role
 from replication.errors import prefix_errors
@@ -368,6 +369,13 @@ def renew_clients(directory: Path, days: float, *, rotate_key: bool = False) -> 
     with wrap_write_errors(directory):
         ca.issue_clients(genesis, [Role(name) for name in names], days, rotate_key=rotate_key)
     return names
+
+
+def is_postdated(directory: Path, node_dir: Path) -> bool:
+    """Return whether the cluster's CA is already valid, but a TLS certificate in `node_dir` is not."""
+    files = directory / "ca" / "ca.crt", *_certificates(node_dir, _directory_role(node_dir))
+    ca_start, *starts = (validity_start(read_enrollment_file(file)) for file in files)
+    return any(ca_start <= dt.datetime.now(dt.UTC) < start for start in starts)
 
 
 def first_expiry(node_dir: Path) -> dt.datetime:

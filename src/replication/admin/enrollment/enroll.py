@@ -46,6 +46,7 @@ from replication.admin.enrollment.addresses import wildcard
 from replication.admin.enrollment.ca import (
     CertificateAuthority,
     first_expiry,
+    is_postdated,
     key_to_keep,
     load_ca,
     parse_file,
@@ -433,9 +434,16 @@ def renew_locally(
 
 
 def renew_expiring(directory: Path, node_dirs: Sequence[Path], within_days: float = 30.0) -> list[Path]:
-    """Renew the TLS certificates of a local cluster that expire within `within_days`, and return their directories."""
+    """Renew the TLS certificates of a local cluster that expire within `within_days`, and return their directories.
+
+    Certificates that were issued while the clock was ahead are renewed too.
+    """
     cutoff = dt.datetime.now(dt.UTC) + dt.timedelta(days=within_days)
-    expiring = [node_dir for node_dir in (*node_dirs, directory) if first_expiry(node_dir) < cutoff]
+    expiring = [
+        node_dir
+        for node_dir in (*node_dirs, directory)
+        if first_expiry(node_dir) < cutoff or is_postdated(directory, node_dir)
+    ]
     for node_dir in expiring:
         if node_dir == directory:
             renew_clients(directory, LEAF_DAYS)

@@ -213,7 +213,8 @@ def _read_status_list(path: Path, genesis: Genesis) -> Source:
     report = verify_head(head, epochs)
     items = list(_items(cache, read_digests(cache.read(file_name("digests", report.root)))))
     header = genesis_header(genesis) if head.commit is None else head.commit.record.header
-    return Source(path, epochs, header, report.time_ms, items, has_log=False)
+    time_ms = report.time_ms or header.time_ms  # A list that a clock repair has voided still has the right holds.
+    return Source(path, epochs, header, time_ms, items, has_log=False)
 
 
 def _items(cache: StatusListCache, digests: Iterable[str]) -> Iterator[Item]:

@@ -242,6 +242,8 @@ async def _pass_gate(genesis: Genesis, source: StatusListSource) -> tuple[float,
         ReplicationError: The source failed, or a gate would reject the status list.
     """
     sync = StatusListSync(genesis)
+    if isinstance(source, DirectorySource):  # Its gates also remember the times of earlier lists.
+        sync.clock.load(source.directory)
     try:
         report = await sync.pull(Progress(source))
     finally:

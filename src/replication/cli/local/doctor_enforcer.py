@@ -16,6 +16,7 @@ from replication.client import Client, ClientConfig, Endpoint
 from replication.crypto.pki import identity_from_certificate
 from replication.crypto.roles import Role
 from replication.errors import NotFoundError, ReplicationError
+from replication.gate.gate import Gate
 from replication.permits.store import REPAIR_ADVICE, STORE_FILE, inspect_store, now_ms
 
 _SUBJECT = "enforcer"
@@ -31,7 +32,7 @@ def check_enforcer(directory: Path | None, nodes: Sequence[Endpoint], seconds: f
     if directory is None:
         return
     store = directory / STORE_FILE
-    if _is_readable(store) and (problem := inspect_store(store)):
+    if _is_readable(store) and (problem := inspect_store(store, _repaired_epoch(directory))):
         message = f"the enforcement point cannot resume calls or redeem approvals: {problem}"
         yield Finding(Severity.CRITICAL, _SUBJECT, message, REPAIR_ADVICE)
     certificate = directory / "clients" / "enforcer.crt"
@@ -47,6 +48,13 @@ def check_enforcer(directory: Path | None, nodes: Sequence[Endpoint], seconds: f
         return
     yield from check_expiry(_SUBJECT, CertificateState.of(config), now_ms())
     yield from _check_acceptance(config, nodes, seconds)
+
+
+def _repaired_epoch(directory: Path) -> int:
+    try:
+        return Gate.from_directory(directory).voters().repaired
+    except ReplicationError:  # Another check reports the status list.
+        return 0
 
 
 def _is_readable(path: Path) -> bool:

@@ -206,12 +206,13 @@ class NotificationBuilder:
         settings = self.settings
         waited = {EventType.VOTE_NEEDED, EventType.VOTE_REMINDER}.intersection(sent)
         if proposal.decided:
-            is_late = now_ms >= proposal.decided_ms + 1000 * settings.execution_timeout_seconds
+            is_late = abs(now_ms - proposal.decided_ms) >= 1000 * settings.execution_timeout_seconds
             possible = {EventType.DECIDED: bool(waited), EventType.EXECUTION_OVERDUE: awaits_receipt and is_late}
         elif self.voter and proposal.vote_of(self.voter):
             possible = {}
         else:
-            delay_elapsed = now_ms >= proposal.created_ms + 1000 * settings.vote_delay_seconds
+            # A proposal is dated in the future while block time is ahead, and the clock repair itself needs votes.
+            delay_elapsed = abs(now_ms - proposal.created_ms) >= 1000 * settings.vote_delay_seconds
             half_elapsed = 2 * now_ms >= proposal.created_ms + proposal.ends_ms
             possible = {
                 EventType.VOTE_REMINDER: delay_elapsed and half_elapsed,

@@ -88,7 +88,7 @@ def describe_proposal(proposal: ProposalInfo, epochs: EpochChain | None = None) 
         return describe_call(proposal.target, Call(proposal.tool, None, {}))
     if epochs is None or proposal.action != GOVERNANCE:
         return describe(*parts, restriction=proposal.restriction)
-    epoch = epochs.epochs[sum(not proposal.decided or end.time_ms < proposal.decided_ms for end in epochs.ends)]
+    epoch = epochs.at_time(proposal.decided_ms) if proposal.decided else epochs.latest
     return describe(*parts, epoch.rules, epoch.voters)
 
 

@@ -19,7 +19,6 @@ from starlette.routing import Route
 from agent_consensus.formats.names import encode_name
 from replication._util.times import parse_time
 from replication.activity.calls import Call, CallCounts, CallFilter, count_calls, list_calls
-from replication.activity.outcomes import epoch_at
 from replication.errors import ReplicationError, UsageError
 from replication.ui.console import views
 from replication.ui.console.charts import Series, StackedChart, stacked_chart
@@ -179,6 +178,6 @@ def call_row(call: Call, epochs: EpochChain) -> CallRow:
         label=label(call.outcome, is_shadow=call.is_shadow) if call.is_confirmed else "Unconfirmed",
         style=tone(call.outcome) if call.is_confirmed else "odd",
         reason=views.main_reason(call),
-        silent=[voter for voter in epoch_at(epochs, call.time_ms).ids if voter not in reported],
+        silent=[voter for voter in epochs.at_time(call.time_ms).ids if voter not in reported],
         excerpts=views.label_excerpts(excerpts),
     )
