@@ -14,19 +14,22 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final
+from typing import Any, Final
+from unittest.mock import patch
 
 from acp_harness.simulation.deployment.agents import Agents
 from acp_harness.simulation.deployment.attackers import AgentAttacker, Attacker, Goal, VoterAttacker, attacker_with
-from acp_harness.simulation.deployment.cluster import RULES, Cluster
+from acp_harness.simulation.deployment.cluster import RULES, VOTERS, Cluster, NodeHost
 from acp_harness.simulation.deployment.outcomes import Outcomes
-from acp_harness.simulation.deployment.process import RunEnded
+from acp_harness.simulation.deployment.process import RunEnded, current_process
 from acp_harness.simulation.deployment.substitutes import substituted
 from acp_harness.simulation.engine import Engine
 from acp_harness.simulation.world import SimulationResult
 from replication.crypto.roles import Role
 from replication.errors import ReplicationError
 from replication.schema.voting_rules import ClusterRules
+from replication.storage import checkpoints
+from replication.storage.database import Store
 
 WORK_SECONDS: Final = 8
 """The time over which one round of tool calls is spread."""
@@ -101,20 +104,36 @@ def _fill_volumes(cluster: Cluster, agents: Agents) -> None:
 
 
 def _archive(cluster: Cluster, agents: Agents) -> None:
-    """Archive twice during tool calls. One node misses the first archive, and one is killed just after each."""
-    absent, *others = cluster.rng.sample(list(cluster.nodes.values()), len(cluster.nodes))
+    """Archive twice during tool calls. One node misses the first archive, and one is killed while it prunes."""
+    absent = cluster.nodes[cluster.rng.choice(VOTERS)]
     absent.kill()
-    for returning in ([absent], []):
-        agents.work(2 * WORK_SECONDS)
-        cluster.humans.block(WORK_SECONDS)
+    agents.work(2 * WORK_SECONDS)
+    cluster.humans.block(WORK_SECONDS)
+    cluster.archive()
+    cluster.humans.block(WORK_SECONDS)
+    absent.start()
+    agents.work(2 * WORK_SECONDS)
+    cluster.humans.block(WORK_SECONDS)
+    pruning = cluster.nodes[VOTERS[-1]]  # The command does not need the last vote.
+    with patch.object(checkpoints, "prune", partial(_prune_until_killed, checkpoints.prune, cluster, pruning)):
         cluster.archive()
-        cluster.humans.block(10 ** cluster.rng.uniform(-4, 0))
-        killed = cluster.rng.choice(others)
-        killed.kill()
-        killed.start()
-        cluster.humans.block(WORK_SECONDS)
-        for node in returning:
-            node.start()
+        cluster.humans.block(WORK_SECONDS / 2)
+    pruning.start()
+
+
+def _prune_until_killed(
+    prune: Callable[[Store], Iterator[Any]], cluster: Cluster, node: NodeHost, store: Store
+) -> Iterator[Any]:
+    """Run the steps of pruning, and kill `node` after a random step that changes its database, or at the end."""
+    base = store.base
+    is_victim = current_process() is node.process
+    for step in prune(store):
+        yield step
+        if is_victim and store.base != base and cluster.rng.random() < 0.5:
+            cluster.engine.fired["crash: while pruning"] += 1
+            break
+    if is_victim:
+        cluster.humans.call_soon(node.kill)
 
 
 def _step_clocks(

@@ -35,7 +35,7 @@ from replication.crypto import pki
 from replication.gate import gate
 from replication.node import server
 from replication.node.rpc.eviction import ConnectionEvictor
-from replication.node.runtime import quotas
+from replication.node.runtime import log_keeper, quotas
 from replication.policy import worker
 from replication.policy.engine import PolicyInput, load_python_policy
 from replication.policy.worker_main import Loaded, PolicySource
@@ -70,7 +70,7 @@ def substituted(network: RpcNetwork, volumes: Mapping[str, SimulatedVolume]) -> 
         for owner, name, substitute in substitutes:
             stack.enter_context(patch.object(owner, name, _in_processes(getattr(owner, name), substitute)))
         # The integrity check paces itself by its CPU time, and would otherwise be a fifth of a run's work.
-        stack.enter_context(patch.object(server, "SCRUB_PAUSE_SECONDS", 1.0))
+        stack.enter_context(patch.object(log_keeper, "SCRUB_PAUSE_SECONDS", 1.0))
         logger = logging.getLogger("replication")
         stack.callback(logger.setLevel, logger.level)  # Attackers change the level.
         stack.callback(logging.root.setLevel, logging.root.level)
