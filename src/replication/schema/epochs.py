@@ -266,7 +266,7 @@ class UpdateRules(TaggedStruct, frozen=True, tag="updaterules"):
 class RepairClock(TaggedStruct, frozen=True, tag="repairclock"):
     """A governance change that lets block time go back to the voters' clocks.
 
-    It names no time, so nobody can choose a time by delaying the decision.
+    It names no time, so no voter can choose a time by delaying the decision.
     """
 
 

@@ -18,7 +18,7 @@ from replication._util.codec import encode
 from replication.errors import VerificationError
 from replication.gate import cache
 from replication.gate.gate import Gate
-from replication.ledger.quotas import DAY_MS
+from replication.ledger.state import DAY_MS
 from replication.ledger.validate import REJOIN_INTERVAL_MS
 from replication.ordering.application import Body, Command, CommandError
 from replication.ordering.replica import Replica
