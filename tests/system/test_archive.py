@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 from tests.e2e.conftest import MakeCluster
@@ -13,15 +16,27 @@ from tests.support.real_cluster import Cluster, run_acp, until, wait_for_proposa
 from tests.system.test_membership import GrowingCluster
 
 from replication import connect
+from replication.activity.audit import _certificates
 from replication.admin.hosts.backups import back_up, restore
 from replication.cli.common.main import ExitCode
+from replication.client import AsyncClient, ClientConfig
 from replication.errors import RemoteError
+from replication.issuer.membership import _unless_archived
 
 ONLINE = ("node-1", "node-2", "node-3")
 
 
 def wait_until_pruned(cluster: Cluster, count: int) -> None:
     until(lambda: all(cluster.log(node).count("deleted the archived") == count for node in ONLINE), "the nodes prune")
+
+
+async def check_readers_skip_archived(config: ClientConfig, archived: str, kept: str) -> None:
+    """Check that neither the issuer nor an audit of permits stops at an archived proposal."""
+    calls: Any = [SimpleNamespace(proposal_id=name, outcome=None) for name in (archived, kept)]
+    problems: dict[str, str] = {}
+    async with AsyncClient(config) as client:
+        assert await _unless_archived(client, archived) is None
+        assert len(await _certificates(client, calls, problems)) == len(problems) == 1
 
 
 def test_archive_then_offline_and_new_voters_catch_up_and_all_verifies(
@@ -62,6 +77,7 @@ def test_archive_then_offline_and_new_voters_catch_up_and_all_verifies(
             with pytest.raises(RemoteError) as refusal:
                 read()
             assert refusal.value.reason == "ARCHIVED"
+        asyncio.run(check_readers_skip_archived(client.config, released.id, held.id))
     with connect(cluster.directory) as session:
         assert session.verify_audit_chain()
 

@@ -15,7 +15,7 @@ from replication.api.messages import ProveVerdictsRequest
 from replication.client.async_client import AsyncClient
 from replication.consensus.approval import PERMIT
 from replication.consensus.model import Decision
-from replication.errors import RemoteError, ResponseError
+from replication.errors import NotFoundError, RemoteError, ResponseError
 from replication.schema.permits import Permit
 from replication.verify import CertificateReport, EpochChain, verify_certificate
 from replication.verify.permits import LogExcerpt, PermitAudit, check_excerpt
@@ -84,13 +84,15 @@ async def _prove(panel: VoterPanel, voter: str, numbers: tuple[int, ...]) -> lis
 
 async def _certificates(client: AsyncClient, calls: Iterable[Call], problems: dict[str, str]) -> tuple[str, ...]:
     certificates = list[str]()
-    try:
-        for call in calls:
-            if call.proposal_id and call.outcome is not Outcome.REVIEW:
-                certificate = await client.certificate(call.proposal_id)
-                certificates.append(certificate.text)
-    except (RemoteError, ResponseError) as error:
-        problems["approver decisions"] = str(error)
+    for call in calls:
+        if not call.proposal_id or call.outcome is Outcome.REVIEW:
+            continue
+        try:
+            certificates.append((await client.certificate(call.proposal_id)).text)
+        except (RemoteError, ResponseError) as error:
+            problems["approver decisions"] = str(error)
+            if not isinstance(error, NotFoundError):  # An archived decision must not hide the later ones.
+                break
     return tuple(certificates)
 
 

@@ -20,7 +20,7 @@ from replication.api.messages import ProposalInfo, ProposalStatus
 from replication.client import AsyncClient, ClientConfig, Endpoint
 from replication.consensus.approval import GOVERNANCE
 from replication.crypto.roles import Role
-from replication.errors import ReplicationError
+from replication.errors import NotFoundError, ReplicationError
 from replication.issuer.directory import IssuerDirectory
 from replication.issuer.errors import IssuerUnavailableError, JoinConflictError
 from replication.issuer.messages import is_member, member_named
@@ -125,7 +125,7 @@ class Membership:
         """
         evidence = json.loads(encode(change))
         async with self._connect() as client:
-            previous = await client.get_proposal(record.proposal_id) if record.proposal_id else None
+            previous = await _unless_archived(client, record.proposal_id) if record.proposal_id else None
             if previous is None or _is_finished(previous):
                 # A repeat after a crash has the same request ID, and therefore creates no second proposal.
                 request_id = f"join-{digest_of((record.grant, record.proposal_id, change))[:32]}"
@@ -150,6 +150,16 @@ class Membership:
                 yield client
         except ReplicationError as error:
             raise IssuerUnavailableError(f"The issuer's request to the cluster failed: {error}") from error
+
+
+async def _unless_archived(client: AsyncClient, proposal_id: str) -> ProposalInfo | None:
+    """Return a proposal, or None if it has ended and is archived."""
+    try:
+        return await client.get_proposal(proposal_id)
+    except NotFoundError as error:
+        if error.reason != "ARCHIVED":
+            raise
+        return None
 
 
 def _is_finished(proposal: ProposalInfo) -> bool:

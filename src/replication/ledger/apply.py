@@ -131,8 +131,11 @@ def replay_block(state: State, header: Header, entries: Sequence[Entry]) -> Stat
 def _charge(state: State, entry: Entry) -> None:
     """Charge an audit entry to its payers, before the entry is applied (§17.3)."""
     n = state.epoch.n
-    size = charges.entry_bytes(len(entry.line)) + (0 if state.block.is_paid else charges.block_bytes(n))
-    state.block.is_paid = True
+    size = charges.entry_bytes(len(entry.line))
+    if not state.block.is_paid:
+        state.block.is_paid = True
+        size += charges.block_bytes(n)
+        quotas.forget_small_parties(state)
     data = entry.data
     if isinstance(data, InclusionProof):
         _charge_proposal(state, data.item, cast("Batch", data.signed.record), size)

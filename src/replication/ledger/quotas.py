@@ -57,6 +57,9 @@ VOTER_PARTS: Final = (Part.SHARE, Part.HOLDS, Part.ROOTS, Part.OPERATOR)
 AUTOMATIC: Final = "(automatic)"
 """The group that pays for automatic holds."""
 
+MAX_PARTIES: Final = 4096
+"""The number of keys in `State.charged_bytes` above which the smallest parties are forgotten."""
+
 _NO_VOTER: Final = "*"
 
 # ------------------------------------------------------------------------------------------------------------ payers
@@ -237,6 +240,18 @@ def charge(state: State, who: Payer, size: int) -> None:
     charged = state.charged_bytes
     for key in who:
         charged[key] = charged.get(key, 0) + size
+
+
+def forget_small_parties(state: State) -> None:
+    """Forget the smaller half of the parties if there are too many. Their bytes stay charged to the levels above.
+
+    A faulty voter can invent clients, and an enforcement point accounts. Every block copies the table, and every
+    snapshot saves it.
+    """
+    charged = state.charged_bytes
+    if len(charged) > MAX_PARTIES:
+        cutoff = sorted(charged.values())[-MAX_PARTIES // 2]
+        state.charged_bytes = usage(state) | {key: size for key, size in charged.items() if size > cutoff}
 
 
 def refund(state: State, freed: Mapping[str, int]) -> None:

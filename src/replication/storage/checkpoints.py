@@ -134,10 +134,13 @@ class _Builder:
         self._surviving[part] += charges.row_bytes(length) + charges.index_bytes(finished.target)
         if is_kept:
             tally = store.data(finished.tally, Tally)
-            self._keep(part, finished.entry, finished.tally, *(receipt.entry for receipt in finished.receipts))
+            self._keep(part, finished.entry, finished.tally)
             self._keep(part, *(vote.entry for vote in tally.votes.values()))
             self._keep(part, *(approval.entry for approval in tally.approvals.values()))
             self._keep(quotas.COMMON[0], *tally.excluded.values())
+            for receipt in finished.receipts:
+                (share,) = quotas.path(receipt.executor, quotas.Part.SHARE)
+                self._keep(share if share in self._state.charged_bytes else quotas.COMMON[0], receipt.entry)
 
     def _is_redeemable(self, finished: FinishedProposal) -> bool:
         rules = self._state.epoch.rules

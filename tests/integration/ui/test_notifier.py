@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from tests.support.webhooks import Webhook, webhook
 
 from replication.api.messages import Decision, ExecutorInfo, Membership, ProposalInfo, ProposalStatus
-from replication.errors import OperatorError, UnavailableError, UsageError
+from replication.errors import NotFoundError, OperatorError, UnavailableError, UsageError
 from replication.ui.notify import notifier
 from replication.ui.notify.messages import EventType, NotificationBuilder, NotifySettings
 from replication.ui.notify.notifier import Notifier, create_services
@@ -60,6 +60,8 @@ class FakeClient:
         return None
 
     async def get_proposal(self, name: str) -> ProposalInfo:
+        if name not in self.proposals:
+            raise NotFoundError(f"{name} is archived", reason="ARCHIVED")
         return self.proposals[name]
 
     async def list_proposals(self, status: str = "", *, unconfirmed: bool = False) -> AsyncIterator[ProposalInfo]:
@@ -117,6 +119,22 @@ def test_notifier_sends_each_event_once_across_restarts(client: FakeClient, tmp_
         assert approvers.received[0]["type"] == "warning"
     assert state.stat().st_mode & 0o777 == 0o600
     assert "127.0.0.1" not in state.read_text()
+
+
+@pytest.mark.parametrize("action", ["terminate", "permit"])
+def test_notifier_with_archived_proposal_keeps_notifying(client: FakeClient, tmp_path: Path, action: str) -> None:
+    state = tmp_path / "state"
+    first = client.open(1, action)
+
+    def advance() -> bool:
+        noted = state.read_text() if state.exists() else ""
+        if first in noted and client.proposals.pop(first, None):
+            client.open(2, action)
+        return "prop-0002" in noted
+
+    with webhook() as approvers:
+        asyncio.run(run(client, state, approvers, until=advance))
+    assert first not in state.read_text()
 
 
 def test_failing_notification_destination_does_not_delay_others(

@@ -26,6 +26,7 @@ from replication.node.verdicts.verdict_keeper import seal_interval_ms
 from replication.schema.epochs import Add, Remove, Replace, UpdateRules
 from replication.schema.records import NewView, Proposal, VerdictRoot, Vote
 from replication.schema.voting_rules import ClusterRules
+from replication.storage.database import Store
 from replication.verify import verify_export
 
 SMALL = replace(OPEN_ENDED, audit_log_mib=64)
@@ -99,6 +100,21 @@ def test_flood_by_one_party_leaves_room_for_every_other(builder: LedgerBuilder, 
     flood(builder, PARTIES[flooder])
     assert [name for name, party in PARTIES.items() if refusal(builder, party(builder))] == [flooder]
     assert refusal(builder, removal(builder)) == ""
+
+
+def test_invented_clients_are_forgotten_and_a_flooder_is_not(
+    builder: LedgerBuilder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(quotas, "MAX_PARTIES", 16)
+    flood(builder, hold("mallory"))
+    builder.block(builder.sign("m2", VerdictRoot, first=0, size=1, root="0" * 64))
+    for number in range(40):
+        builder.decide(by="m4", requested_by=f"client-{number}", reject=True)
+        assert len(builder.store.state.charged_bytes) <= 17
+    assert refusal(builder, hold("mallory")(builder)) == FULL
+    assert quotas.usage(builder.store.state).keys() == {"m1 share", "m2 share", "m4 share"}
+    restarted = Store.attach(builder.store._connection, builder.genesis)
+    assert restarted.state.charged_bytes == builder.store.state.charged_bytes
 
 
 def test_open_proposals_in_a_full_share_are_decided_within_it(builder: LedgerBuilder) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import dataclasses
 import random
 from collections.abc import Iterator
 from contextlib import closing
@@ -14,20 +16,21 @@ from tests.support.checkpoints import archive_all, catch_up, installed, new_stor
 from tests.support.ledger_builder import LedgerBuilder
 
 from replication._util.codec import decode, encode
+from replication._util.limits import LOCAL_OPERATOR, MAX_TEXT
 from replication.consensus.model import VoteValue
 from replication.errors import InvariantError, VerificationError
 from replication.ledger import quotas
 from replication.ledger.results import Reason
 from replication.ledger.state import DAY_MS, REMEMBERED_DAYS
 from replication.node.core.local_voter import LocalVoter
-from replication.node.runtime.log_keeper import require_range
+from replication.node.runtime.log_keeper import download, require_range
 from replication.ordering.safety_rules import SafetyState
-from replication.schema.epochs import ChangeError, Remove
+from replication.schema.epochs import Add, ChangeError, Remove, RepairClock, UpdateRules
 from replication.storage.checkpoints import prune
 from replication.storage.database import ArchivedError, Store, StoreDamagedError, Write
 from replication.storage.proofs import decision_certificate, epoch_proofs, export_lines
 from replication.storage.scrubber import scrub
-from replication.storage.state_transfer import Installer, adopt_fetched, fetched_path, state_lines
+from replication.storage.state_transfer import PAGE_BYTES, Installer, adopt_fetched, fetched_path, state_lines
 from replication.verify import EpochChain, verify_certificate, verify_export
 from replication.verify.checkpoint import SnapshotPart
 
@@ -100,6 +103,66 @@ def test_archived_withdrawn_call_cannot_be_proposed_again(builder: LedgerBuilder
     builder.block(builder.batch(builder.pending_call(request, withdrawal_key="secret")))
     archive_all(builder)
     assert reason(builder, builder.batch(builder.pending_call(request, by="m4"))) == Reason.DUPLICATE
+
+
+def pass_days(builder: LedgerBuilder, days: int) -> None:
+    for _ in range(days):
+        builder.block(after_ms=DAY_MS)
+
+
+def check_archive(builder: LedgerBuilder) -> None:
+    """Check that the log can be archived, and that the checkpoint's state is intact."""
+    verify_export(archive_all(builder) + builder.export(), builder.genesis)
+    list(scrub(builder.store))
+    catch_up(installed(builder), builder)
+
+
+@pytest.mark.parametrize("is_archived", [False, True])
+def test_forgotten_batch_that_returns_can_be_archived(builder: LedgerBuilder, *, is_archived: bool) -> None:
+    proposals = [builder.proposal(by="m4", created_ms=builder.now_ms + days * DAY_MS) for days in (0, 9)]
+    builder.block(builder.batch(*proposals), builder.close(proposals[0]))
+    if is_archived:
+        archive_all(builder)
+    pass_days(builder, 9)
+    builder.block(builder.batch(*proposals))
+    assert proposals[1].digest in builder.store.state.open
+    check_archive(builder)
+
+
+def test_forgotten_call_that_returns_after_a_repair_can_be_archived(builder: LedgerBuilder) -> None:
+    builder.block(after_ms=10 * DAY_MS)
+    request = builder.request()
+    builder.approved_permit(request, reject=True)
+    builder.change(RepairClock())
+    builder.block(after_ms=-10 * DAY_MS)
+    pass_days(builder, 10)
+    assert reason(builder, builder.batch(builder.pending_call(request))) == ""
+    check_archive(builder)
+
+
+def test_restrictions_from_a_smaller_cluster_can_be_archived(builder: LedgerBuilder) -> None:
+    def take_slots(**fields: object) -> None:
+        assert builder.block(builder.batch(*(builder.proposal("restrict", **fields) for _ in range(32)))).entries
+
+    builder.change(UpdateRules(dataclasses.replace(builder.epoch.rules, max_active_proposals=1000)))
+    take_slots()
+    builder.change(Add(builder.voter("x1")))
+    builder.block(builder.rejoin("x1"))
+    for client in "", LOCAL_OPERATOR:
+        take_slots(reserve=True, requested_by=client)
+    check_archive(builder)
+
+
+def test_kept_receipts_stay_charged_to_their_signer(builder: LedgerBuilder) -> None:
+    hold = builder.decide(requested_by=LOCAL_OPERATOR, reserve=True)
+    for _ in range(8):
+        builder.decide(requested_by=LOCAL_OPERATOR, reserve=True, reject=True)
+    before = prepare(builder.store).freed["m1 operator"]
+    for _ in range(8):
+        builder.block(builder.receipt("m4", hold, "failed", "\x01" * MAX_TEXT))
+    assert prepare(builder.store).freed["m1 operator"] > before - 4096  # The short record lists the receipts.
+    archive_all(builder)
+    assert quotas.usage(builder.store.state)["m4 share"] > 8 * 6 * MAX_TEXT
 
 
 @pytest.mark.parametrize("is_rejected", [True, False])
@@ -214,6 +277,18 @@ def test_endless_state_ends_at_the_approved_length(builder: LedgerBuilder) -> No
     with pytest.raises(VerificationError):
         installed(builder, lines)
     assert len(list(lines)) > 90
+
+
+@pytest.mark.parametrize("padding", [0, PAGE_BYTES])
+def test_peer_that_sends_one_line_per_page_loses_its_turn(builder: LedgerBuilder, padding: int) -> None:
+    archive_all(builder)
+    store = new_store(builder)
+
+    async def fetch(position: int) -> tuple[list[bytes], int]:
+        return [state_of(builder)[position] + b"\n" * padding], position + 1
+
+    with pytest.raises(VerificationError):
+        asyncio.run(download(fetch, Installer(store, EpochChain(builder.genesis), store.head()[0])))
 
 
 @pytest.mark.parametrize("knows", ["a later block", "a change of voters"])

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -114,7 +115,7 @@ class LogKeeper:
             try:
                 known = await self._driver.read(_epoch_chain)
                 known.learn(joined)
-                await self._download(peers, peer, height, known, draft)
+                await self._write_draft(peers, peer, height, known, draft)
             except (PeerError, VerificationError) as error:
                 _log.warning("failed to fetch the state of a checkpoint from %s: %s", peer, error)
                 continue
@@ -123,17 +124,25 @@ class LogKeeper:
             _log.info("fetched the state at height %d from %s; restarting from it", height, peer)
             return
 
-    async def _download(self, peers: PeerConnections, peer: str, height: int, known: EpochChain, draft: Path) -> None:
+    async def _write_draft(
+        self, peers: PeerConnections, peer: str, height: int, known: EpochChain, draft: Path
+    ) -> None:
         Store.create(draft, known.genesis)
         with closing(Store.open(draft, known.genesis)) as store:
             installer = Installer(store, known, after=await self._driver.read(lambda own: own.head()[0]))
-            position = 0
-            while not installer.is_complete:
-                lines, position = await peers.fetch_state(peer, height, position)
-                installer.add(lines)
-                # Each request has a deadline, so a faulty peer cannot delay the others indefinitely.
-                require(installer.is_complete or sum(map(len, lines)) >= PAGE_BYTES, "a page of the state is short")
+            await download(partial(peers.fetch_state, peer, height), installer)
             store.empty_write_ahead_log()
+
+
+async def download(fetch: Callable[[int], Awaitable[tuple[list[bytes], int]]], installer: Installer) -> None:
+    """Install a state from one peer. `fetch` returns the lines at a position, and the next position."""
+    position = 0
+    while not installer.is_complete:
+        lines, position = await fetch(position)
+        installer.add(lines)
+        # Each request has a deadline, so a faulty peer cannot delay the others indefinitely. Line endings are padding.
+        size = sum(len(line.rstrip()) for line in lines)
+        require(installer.is_complete or size >= PAGE_BYTES, "a page of the state is short")
 
 
 def _epoch_chain(store: Store) -> EpochChain:

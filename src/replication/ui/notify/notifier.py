@@ -33,7 +33,7 @@ from replication._util.files import write_private
 from replication.api.messages import Membership, ProposalInfo
 from replication.client.async_client import AsyncClient
 from replication.consensus.approval import PERMIT
-from replication.errors import OperatorError, ReplicationError, UsageError
+from replication.errors import NotFoundError, OperatorError, ReplicationError, UsageError
 from replication.ui.notify.messages import (
     MAX_NOTIFICATIONS_PER_MESSAGE,
     EventType,
@@ -235,7 +235,8 @@ class Notifier:
         for subject in self._tracked() - proposals.keys() - self._call_ids:
             if subject in self._call_ids:  # The other polling loop has found it meanwhile.
                 continue
-            proposal = await self._client.get_proposal(subject)
+            if (proposal := await self._fetch_tracked(subject)) is None:
+                continue
             if proposal.action == PERMIT:
                 self._call_ids.add(subject)
             else:
@@ -257,8 +258,19 @@ class Notifier:
         self._call_ids = (self._call_ids & self._tracked()) | calls.keys() | known.keys()
         for subject in (self._call_ids & self._tracked()) - calls.keys():
             is_final = subject in known and known[subject].decided
-            calls[subject] = known[subject] if is_final else await self._client.get_proposal(subject)
+            if (call := known[subject] if is_final else await self._fetch_tracked(subject)) is not None:
+                calls[subject] = call
         return _Snapshot(calls, frozenset(), membership)
+
+    async def _fetch_tracked(self, subject: str) -> ProposalInfo | None:
+        """Return a tracked proposal, or stop tracking it if the node does not have it, as after an archive."""
+        try:
+            return await self._client.get_proposal(subject)
+        except NotFoundError as error:
+            logger.warning("cannot report how %s ended: %s", subject, error)
+            for service in self._services:
+                service.sent.pop(subject, None)
+            return None
 
     def _tracked(self) -> set[str]:
         """Return the IDs of the proposals about which a destination was notified and may need further notifications."""
