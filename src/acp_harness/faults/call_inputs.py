@@ -81,7 +81,7 @@ class CallInputs:
 
     @property
     def approves_proposals(self) -> bool:
-        """Whether the policy approves the workload's proposals, so that nobody must vote on them."""
+        """Whether the policy approves the workload's proposals, so that no client must vote on them."""
         return bool(self.rules)
 
     def write_policy(self) -> None:
