@@ -39,14 +39,21 @@ from replication.verify.checkpoint import ExportedBlock
 
 @dataclass(frozen=True)
 class AuditLogExport:
-    """One node's exported audit log. All properties are derived from `lines`."""
+    """One node's exported audit log, after any archives. All properties are derived from `lines`."""
 
     lines: tuple[bytes, ...] = ()
 
     @cached_property
     def blocks(self) -> list[ExportedBlock]:
-        """The exported blocks. Reading this property raises MalformedError if a line is not a block."""
-        return [decode(line.removesuffix(b"\n"), ExportedBlock) for line in self.lines[1:]]
+        """The blocks, each only once. Reading this property raises MalformedError if a block is malformed."""
+        lines = (line.removesuffix(b"\n") for line in self.lines)
+        blocks = (decode(line, ExportedBlock) for line in lines if line.endswith(b'"type":"exportedblock"}'))
+        # A checkpoint repeats some archived blocks with only a part of their entries, so the longest copy counts.
+        by_height = {
+            0 if block.commit is None else block.commit.record.height: block
+            for block in sorted(blocks, key=lambda block: len(block.entries))
+        }
+        return [by_height[height] for height in sorted(by_height)]
 
     @cached_property
     def headers(self) -> list[Header]:
@@ -136,7 +143,7 @@ class RunData:
     @cached_property
     def longest(self) -> AuditLogExport:
         """The longest audit log export, or an empty export if no node responded."""
-        return max(self.exports.values(), key=lambda export: len(export.lines), default=AuditLogExport())
+        return max(self.exports.values(), key=lambda export: len(export.blocks), default=AuditLogExport())
 
     def successful(self, *kinds: str) -> list[Operation]:
         """Return the successful operations of the given kinds."""
@@ -583,7 +590,7 @@ def check_view_changes(run_data: RunData) -> Findings:
         yield f"the coordinator changed {changes} times; expected at least {limits[0]}"
     if len(limits) > 1 and changes > limits[1]:
         yield f"the coordinator changed {changes} times; expected at most {limits[1]}"
-    return len(run_data.longest.lines), f"blocks; {changes} view changes"
+    return len(run_data.longest.blocks), f"blocks; {changes} view changes"
 
 
 @check("process-behavior", "Nodes exit only if a fault allows it, and react to each fault as required.")

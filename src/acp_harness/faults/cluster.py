@@ -106,6 +106,8 @@ class ClusterUnderTest:
     sidecar_address: str
     commanded_proposals: set[str] = field(default_factory=set)
     """The IDs of the proposals that faults have made with `acp` commands."""
+    archives: list[Path] = field(default_factory=list)
+    """One archive for each checkpoint that a fault has made, oldest first."""
     began: float = field(default_factory=time.monotonic)
     """The monotonic time at which the workload started."""
     slowdown: float = 1.0

@@ -43,6 +43,26 @@ class LoseCluster(Fault):
             self.record_effect(f"{node.voter}: backed up at height {backup['height']}")
 
 
+class Archive(Fault):
+    """Runs `acp audit archive` for the running nodes, which then delete their old blocks.
+
+    The checks examine the archive and each node's remaining audit log as one chain.
+    """
+
+    target: Literal["all"] = "all"
+    is_instantaneous = True
+
+    async def inject(self) -> None:
+        cluster = self.cluster
+        result = await cluster.acp(
+            "audit", "archive", cluster.directory.with_name("archives"), "--dir", cluster.directory
+        )
+        cluster.commanded_proposals.add(result["proposal_id"])
+        if result["approved"]:
+            cluster.archives.append(Path(result["files"][0]))
+            self.record_effect(f"the voters approved the checkpoint {result['proposal_id']}")
+
+
 class ClockStep(InProcessFault):
     """Sets the clocks of all nodes and of the sidecar ahead until a block has the false time.
 
@@ -84,6 +104,9 @@ class ClockStep(InProcessFault):
         created = await cluster.acp("admin", "repair-clock", "--dir", cluster.directory, "--node", cluster.voters[0])
         proposal_id = created.get("id") or created["proposal_id"]  # The policies may already have approved it.
         cluster.commanded_proposals.add(proposal_id)
+        height = (await cluster.current_state()).height
+        for node in self.nodes:  # A node refuses a vote on a proposal that it has not committed yet.
+            await self.wait_for_height(node, height)
         async with AsyncClient.from_directory(cluster.directory, "admin") as admin:
             for voter in cluster.voters:
                 with suppress(RemoteError):  # The proposal is decided before the last vote.

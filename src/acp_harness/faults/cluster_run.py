@@ -100,7 +100,6 @@ class ClusterRun:
             data_loss_voters=self.injector.affected_voters(lambda fault: fault.destroys_data),
             sent_statements={voter: node.control_dir.sent_statements for voter, node in cluster.nodes.items()},
             unexpected_exits=[f"{voter} exited unexpectedly: {ended}" for voter, ended in exits if not ended.expected],
-            node_violations=[text for log in schedule for text in log.node_violations],
             calls=self.agents.records,
             fault_periods=[
                 (log.began_ms, log.ended_ms or self._healed_ms) for log in schedule if log.began_ms is not None
@@ -204,6 +203,7 @@ async def _fetch_results(cluster: ClusterUnderTest, voters: Collection[str], exp
     exports: dict[str, AuditLogExport] = {}
     missing: dict[str, str] = {}
     certificates: dict[tuple[str, str], str] = {}
+    archived = AuditLogExport(tuple(line for file in cluster.archives for line in file.read_bytes().splitlines(True)))
     export_dir.mkdir(exist_ok=True)
     # Without a genesis file the client does not verify responses, which leaves verification to the checks.
     async with AsyncClient(
@@ -212,13 +212,14 @@ async def _fetch_results(cluster: ClusterUnderTest, voters: Collection[str], exp
         for voter in voters:
             try:
                 lines = client.export_chain(node=voter, timeout_seconds=EXPORT_SECONDS)
-                export = AuditLogExport(tuple([f"{line}\n".encode() async for line in lines]))
+                export = AuditLogExport((*archived.lines, *[f"{line}\n".encode() async for line in lines]))
                 await asyncio.to_thread((export_dir / f"{voter}.jsonl").write_bytes, b"".join(export.lines))
                 export.headers  # noqa: B018  # Parse the export now to detect malformed lines.
                 exports[voter] = export
             except (RemoteError, ResponseError, ValueError, VerificationError) as error:
                 missing[voter] = f"{type(error).__name__}: {error}"
-        decided = list(max(exports.values(), key=lambda export: len(export.lines), default=AuditLogExport()).decisions)
+        longest = max(exports.values(), key=lambda export: len(export.blocks), default=AuditLogExport())
+        decided = [name for name in longest.decisions if name not in archived.proposals]
         for index, name in enumerate(decided[:: max(len(decided) // CERTIFICATES, 1)]):
             node = sorted(exports)[index % len(exports)]
             try:

@@ -7,7 +7,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from acp_harness.faults.cluster import ClusterState, ClusterUnderTest
+from acp_harness.faults.cluster import ClusterState, ClusterUnderTest, CommandError
 from acp_harness.faults.errors import InjectionError
 from acp_harness.faults.fault import Fault
 from acp_harness.faults.scenario import FaultLog, resolve_targets
@@ -88,6 +88,8 @@ class FaultInjector:
                 log.ended_ms = cluster.now_ms()
         except InjectionError as error:
             log.problem = str(error)
+        except CommandError as error:
+            log.node_violations.append(str(error))
         finally:
             self.active.pop(log.number, None)
         cluster.log_event(

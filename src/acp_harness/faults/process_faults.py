@@ -77,6 +77,12 @@ class ProcessFault(Fault):
             await asyncio.sleep(0.05)
         return StartupResult.TIMED_OUT
 
+    async def wait_for_height(self, node: NodeUnderTest, height: int) -> None:
+        """Wait until a running node has the block at `height`, for at most the startup timeout."""
+        await self.wait_for_startup(
+            node, lambda status: (own := status.voter(node.voter)) is None or own.height >= height
+        )
+
     async def heal_node(self, node: NodeUnderTest) -> None:
         """Restart the node and wait until it responds. A node that fails to start is a violation."""
         node.release(self.fault_id)

@@ -67,25 +67,27 @@ async def _statuses(run: ClusterRun) -> dict[str, AgentStatus]:
     return {target: (await run.agents.permits.acheck(target)).status for target in targets}
 
 
-async def destroy(run: ClusterRun, log: FaultLog) -> None:
-    """Kill all nodes, and delete their data."""
+async def replace_cluster(run: ClusterRun, log: FaultLog, inputs: CallInputs) -> bool:
+    """Destroy all nodes, and create the files of a successor. If a command fails, add a violation and return False."""
     nodes = run.cluster.nodes.values()
     await asyncio.gather(*(node.keep_down(log.fault.kind) for node in nodes))
     for node in nodes:
         remove_files(list(node.node_dir.data.iterdir()))
     _record_effect(run, log, "killed all nodes and deleted their data")
+    await run.cluster.sidecar.keep_down(log.fault.kind)
+    try:
+        await _found(run, log, inputs, run.cluster.directory.with_name(SUCCESSOR_DIR))
+    except CommandError as error:
+        log.node_violations.append(str(error))
+        return False
+    return True
 
 
 async def run_successor(
     old: ClusterRun, last: LastState, log: FaultLog, inputs: CallInputs, progress: ProgressCallback
-) -> RunData | None:
-    """Found and test a successor, and return the data for its checks. If a command fails, add a violation to `log`."""
+) -> RunData:
+    """Start and test the successor, and return the data for its checks."""
     directory = old.cluster.directory.with_name(SUCCESSOR_DIR)
-    try:
-        await _found(old, log, inputs, directory)
-    except CommandError as error:
-        log.node_violations.append(str(error))
-        return None
     expect = Expectations(recovery_seconds=old.plan.scenario.expect.recovery_seconds, require_service=True)
     plan = structs.replace(old.plan, scenario=structs.replace(old.plan.scenario, expect=expect), schedule=())
     async with cluster_run(plan, inputs, directory, progress, old.cluster.began) as run:

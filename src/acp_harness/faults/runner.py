@@ -180,12 +180,11 @@ async def _run_and_check(
         loss = next((log for log in plan.schedule if isinstance(log.fault, LoseCluster) and log.took_effect), None)
         last_state = await recovery.prepare_loss(run, loss) if loss else None
         run_data = await run.collect()
-        if loss and last_state:
-            await recovery.destroy(run, loss)
+        is_replaced = loss and last_state and await recovery.replace_cluster(run, loss, inputs)
     successor = None
-    if loss and last_state:
+    if loss and last_state and is_replaced:
         successor = await recovery.run_successor(run, last_state, loss, inputs, progress)
-        run_data = replace(run_data, node_violations=[*run_data.node_violations, *loss.node_violations])
+    run_data = replace(run_data, node_violations=[text for log in plan.schedule for text in log.node_violations])
     if plan.calls:
         progress(f"  sent {len(run.agents.sent)} of the {len(inputs.calls)} supplied calls")
     progress("running checks", transient=True)

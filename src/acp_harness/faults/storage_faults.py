@@ -67,7 +67,11 @@ class CorruptionFault(ProcessFault):
 
     async def inject_node(self, node: NodeUnderTest) -> None:
         await self.take_down(node)
-        self.record_effect(f"{node.voter}: {await asyncio.to_thread(self.corrupt, node.node_dir)}")
+        try:
+            self.record_effect(f"{node.voter}: {await asyncio.to_thread(self.corrupt, node.node_dir)}")
+        except InjectionError:
+            await super().heal_node(node)  # A fault that fails is never healed, and must not keep the node down.
+            raise
         node.allow_exit(self.fault_id)
         state = await self.wait_for_startup(node)
         if state is StartupResult.UP:
@@ -143,6 +147,10 @@ class SwapBlocks(CorruptionFault):
     @property
     def needs_repair(self) -> bool:
         return True
+
+    async def inject_node(self, node: NodeUnderTest) -> None:
+        await self.wait_for_height(node, 3)  # On a busy machine, the node may not have two blocks yet.
+        await super().inject_node(node)
 
     def corrupt(self, node_dir: NodeDirectory) -> str:
         return swap_blocks(node_dir.ledger, self.rng)
