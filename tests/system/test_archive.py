@@ -77,7 +77,7 @@ def test_archive_then_offline_and_new_voters_catch_up_and_all_verifies(
             with pytest.raises(RemoteError) as refusal:
                 read()
             assert refusal.value.reason == "ARCHIVED"
-        asyncio.run(check_readers_skip_archived(client.config, released.id, held.id))
+    asyncio.run(check_readers_skip_archived(client.config, released.id, held.id))
     with connect(cluster.directory) as session:
         assert session.verify_audit_chain()
 
@@ -100,7 +100,8 @@ def test_archive_then_offline_and_new_voters_catch_up_and_all_verifies(
         if node == "node-2":
             shutil.rmtree(cluster.node_dir(node) / "data")
             assert restore(tmp_path / f"{node}.backup", cluster.node_dir(node), str).height == height
-    recovered = run_acp("admin", "recover", str(tmp_path / "node-1.backup"), "--output-dir", str(tmp_path / "recovery"))
+    options = "--genesis", str(cluster.node_dir("node-1") / "genesis.json"), "--output-dir", str(tmp_path / "recovery")
+    recovered = run_acp("admin", "recover", str(tmp_path / "node-1.backup"), *options)
     assert recovered.code == 0, recovered
     assert "large-7" in (tmp_path / "recovery" / "recovery.json").read_text()
 

@@ -128,7 +128,7 @@ def test_notifier_with_archived_proposal_keeps_notifying(client: FakeClient, tmp
 
     def advance() -> bool:
         noted = state.read_text() if state.exists() else ""
-        if first in noted and client.proposals.pop(first, None):
+        if first in noted and client.proposals.pop(first, None) is not None:
             client.open(2, action)
         return "prop-0002" in noted
 

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from itertools import count, islice, repeat
 from pathlib import Path
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -141,7 +142,7 @@ def test_forgotten_call_that_returns_after_a_repair_can_be_archived(builder: Led
 
 
 def test_restrictions_from_a_smaller_cluster_can_be_archived(builder: LedgerBuilder) -> None:
-    def take_slots(**fields: object) -> None:
+    def take_slots(**fields: Any) -> None:
         assert builder.block(builder.batch(*(builder.proposal("restrict", **fields) for _ in range(32)))).entries
 
     builder.change(UpdateRules(dataclasses.replace(builder.epoch.rules, max_active_proposals=1000)))
