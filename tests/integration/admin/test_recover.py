@@ -140,6 +140,15 @@ def test_recover_without_the_identity_of_the_cluster_trusts_no_backup() -> None:
     assert main([*command, "--cluster-id", genesis_with().cluster]) == ExitCode.OK
 
 
+@pytest.mark.parametrize(("write", "name"), [(backup, "rescued/m1.backup"), (status_list, "rescued/host/gate")])
+def test_recover_from_a_directory_skips_no_source(write: Callable[[LedgerBuilder, str], str], name: str) -> None:
+    Path("rescued/host").mkdir(parents=True)
+    status_list(ledger("a"), "rescued/gate")
+    write(ledger("a", "b"), name)
+    prepared = prepare_recovery([Path("rescued")], genesis_with(), Path("out"))
+    assert [hold.target for hold in prepared.recovery.predecessor.holds] == ["a", "b"]
+
+
 def test_recover_takes_the_newest_source_by_height_in_any_order() -> None:
     """The list has the latest time, but is from the first epoch."""
     newest = changed()

@@ -170,14 +170,15 @@ def _refusing(source: object) -> Iterator[None]:
 
 
 def _parts(path: Path) -> list[Path]:
-    """Return a backup file, or the node directories and status list directories in and directly below a directory."""
+    """Return a backup file, or every source below a directory. A source that is skipped may have the newest hold."""
     if not path.is_dir():
         return [path]
-    directories = (path, *sorted(filter(Path.is_dir, path.iterdir())))
+    directories = (path, *sorted(filter(Path.is_dir, path.rglob("*"))))
     parts = [item for item in directories if (item / HEAD_FILE).exists() or NodeDirectory(item).ledger.exists()]
+    parts += sorted(filter(Path.is_file, path.rglob("*.backup")))
     if not parts:
         raise RecoveryError(
-            f"{path} has neither a node's database nor a status list ({HEAD_FILE}). Omit it, and name each backup file."
+            f"{path} has no node's database, status list ({HEAD_FILE}) or *.backup file. Omit it, or name its files."
         )
     return parts
 
