@@ -14,8 +14,11 @@ from functools import lru_cache
 
 import pytest
 
-from acp_harness.simulation.deployment.runs import PLANS, run_plan
+from acp_harness.simulation.deployment.agents import Agents
+from acp_harness.simulation.deployment.cluster import Cluster
+from acp_harness.simulation.deployment.runs import PLANS, Plan, run_plan
 from replication.api.methods import CALLS
+from replication.schema.epochs import RepairClock
 
 FIRST = int(os.environ.get("SIMULATION_FROM", "0"))
 SEEDS = range(FIRST, FIRST + math.ceil(int(os.environ.get("SIMULATION_SEEDS", "600")) / 500))
@@ -74,3 +77,32 @@ def test_deployment_in_another_process_with_another_hash_seed_has_the_same_trace
     environment = {**os.environ, "PYTHONHASHSEED": "4242"}
     digest = subprocess.check_output([sys.executable, "-c", program], env=environment, text=True)
     assert digest.strip() == run_once(plan, FIRST).digest
+
+
+@pytest.mark.parametrize("step_seconds", [90, pytest.param(86_400, marks=pytest.mark.slow)])
+def test_doctor_on_a_node_names_the_repair_while_only_gates_remember_a_false_time(
+    step_seconds: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The nodes' status lists are correct again, because the short step has passed or no block had the long one."""
+    observed = []
+
+    def observe(cluster: Cluster, agents: Agents) -> None:
+        findings = cluster.acp("doctor", "--node-dir", cluster.nodes["node-1"].directory)
+        status = agents.sidecar.process.execute(agents.sidecar.gate.check_all)
+        observed.append((status.allowed, "acp admin repair-clock" in findings))
+
+    def step_clocks(cluster: Cluster, agents: Agents) -> None:
+        for error_ms in 1000 * step_seconds, 0:
+            for process in cluster.processes:
+                process.clock_error_ms = error_ms
+            cluster.humans.block(8)
+        observe(cluster, agents)  # The verdicts on the probe cause a block.
+        cluster.humans.block(100)
+        observe(cluster, agents)
+        cluster.humans.finish(cluster.govern(RepairClock()))
+        cluster.humans.block(5)
+        observe(cluster, agents)
+
+    monkeypatch.setitem(PLANS, "idle step", Plan(step_clocks))
+    assert run_plan("idle step", FIRST).violations == ()
+    assert observed == [(False, True), (False, True), (True, False)]

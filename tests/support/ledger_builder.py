@@ -169,6 +169,7 @@ class LedgerBuilder:
             "window_ms": 0,
             "expiry_ms": 0,
             "created_ms": self.now_ms,
+            "repaired": self.epoch.repaired,
             **overrides,
         }
         salt = sha256(str(fields["request_id"]).encode()).hexdigest()[:32]

@@ -83,7 +83,16 @@ class ByzantineNode(ByzantineBehavior):
         signed, disclosure = split_evidence(action, evidence, self.rng.randbytes(16).hex())
         restriction = Restriction(deny=("send_*",)) if action == "restrict" else None
         proposal = Proposal(
-            self.voter, request_id, action, target, signed, 2_000, 0, self.local_ms(), restriction=restriction
+            self.voter,
+            request_id,
+            action,
+            target,
+            signed,
+            2_000,
+            0,
+            self.local_ms(),
+            restriction=restriction,
+            repaired=self._driver.core.application.epoch.repaired,
         )
 
         async def propose() -> None:

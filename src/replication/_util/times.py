@@ -1,8 +1,9 @@
-"""Points in time as users write them: an age such as `1h`, or a date and time."""
+"""A monotonic clock, and points in time as users write them: an age such as `1h`, or a date and time."""
 
 from __future__ import annotations
 
 import re
+import time
 from datetime import UTC, datetime
 from typing import Final
 
@@ -11,6 +12,17 @@ from replication.errors import UsageError
 _UNIT_MS: Final = {"s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000, "w": 604_800_000}
 _PART: Final = re.compile(r"([0-9]{1,9})([smhdw])")
 _AGE: Final = re.compile(f"(?:{_PART.pattern})+")
+
+# CLOCK_BOOTTIME includes time spent suspended.
+_STEADY_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+
+
+def steady_ms() -> float:
+    """Return the time of a monotonic clock in milliseconds.
+
+    The clock is slowed by 0.1%, which exceeds any realistic drift, so that it never runs ahead of the cluster's time.
+    """
+    return time.clock_gettime(_STEADY_CLOCK) * 999
 
 
 def parse_duration_ms(text: str, option: str) -> int:

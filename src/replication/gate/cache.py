@@ -18,6 +18,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
+from replication._util.times import steady_ms
 from replication.errors import OperatorError
 from replication.verify.status_list import HEAD_FILE, IMMUTABLE_FILE, StatusListReport, check_file, max_bytes
 
@@ -35,9 +36,6 @@ CLOCK_FILE: Final = ".clock"
 
 MAX_CLOCK_BYTES: Final = 256
 """The number of bytes that are read from `CLOCK_FILE`."""
-
-# CLOCK_BOOTTIME includes time spent suspended.
-_STEADY_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 class StatusListUnusableError(OperatorError, reason="STATUS_LIST_UNUSABLE"):
@@ -66,14 +64,6 @@ class StatusListLockedError(OperatorError, reason="STATUS_LIST_LOCKED"):
 def wall_ms() -> float:
     """Return the host's wall-clock time in milliseconds since the Unix epoch."""
     return time.time() * 1000
-
-
-def steady_ms() -> float:
-    """Return the time of a monotonic clock in milliseconds.
-
-    The clock is slowed by 0.1%, which exceeds any realistic drift, so that it never runs ahead of the cluster's time.
-    """
-    return time.clock_gettime(_STEADY_CLOCK) * 999
 
 
 class StatusListClock:

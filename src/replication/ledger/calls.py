@@ -76,6 +76,7 @@ def proposal_for(
         created_ms=now_ms,
         requested_by=request.enforcer,
         call=call,
+        repaired=epoch.repaired,
     )
     return proposal, disclosure
 

@@ -150,6 +150,9 @@ def _check_request(state: State, proposal: Proposal, payer: Payer) -> CheckResul
 
 
 def _check_age(state: State, proposal: Proposal) -> CheckResult | None:
+    # §17.12: a forgotten proposal could otherwise return at its false time, together with its approvers' signatures.
+    if proposal.repaired != state.epoch.repaired:
+        return _reject(Reason.PROPOSAL_TOO_OLD, "the proposal predates a clock repair. Create a new proposal")
     age_ms = state.time_ms - proposal.created_ms
     # §17.2: voters must remember an early vote for as long as its proposal can be committed. This limit bounds that
     # time.

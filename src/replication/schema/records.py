@@ -270,7 +270,7 @@ class Proposal(Leaf, frozen=True, tag="proposal"):
     `evidence` refers to a JSON object. A `window_ms` or `expiry_ms` of 0 sets no limit. Only a release sets `seen`: it
     ends the holds on its target whose proposal number is at most `seen` (see `consensus.holds`). Only a restrict
     proposal has a `restriction`, and only a permit proposal has a `call`. With `reserve`, the proposer pays from one of
-    its reserves instead of its share.
+    its reserves instead of its share. `repaired` is the proposer's `Epoch.repaired`.
     """
 
     proposer: Name
@@ -286,6 +286,7 @@ class Proposal(Leaf, frozen=True, tag="proposal"):
     restriction: Restriction | None = None
     call: PendingCall | None = None
     reserve: bool = False
+    repaired: Number = 0
 
     @property
     def length(self) -> int:

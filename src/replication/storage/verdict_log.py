@@ -357,6 +357,10 @@ class VerdictLog:
             return self._open.end
         # A segment starts at the current time in microseconds. Continuing from the file could reuse a number after a
         # power failure or disk loss, and two verdicts with the same number prove that the voter equivocated.
+        if recorded_end > max(self._end, 1000 * now_ms):
+            # The numbers are ahead of the clock, and their reservation was lost with the disk. The lost verdicts began
+            # at `recorded_end`, or a whole reservation later for each restart.
+            return recorded_end + RESERVED_NUMBERS // 2
         return max(1000 * now_ms, self._end, recorded_end)
 
     def append(

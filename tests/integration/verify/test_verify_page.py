@@ -335,6 +335,7 @@ def test_verify_page_matches_python_verifier_after_a_clock_repair(page: Page, mo
     builder.change(RepairClock())
     builder.block(after_ms=-1_000)
     builder.approved_permit(builder.request())
+    void = replace(void, repaired=builder.epoch.repaired)
     builder.block(builder.batch(void), *builder.votes(void, "m1 m2 m3 m4"))
     texts = certificates(builder)
     decisions = ["no_quorum", "approved", "approved", ""]

@@ -18,7 +18,7 @@ from replication._util.codec import encode
 from replication.errors import VerificationError
 from replication.gate import cache
 from replication.gate.gate import Gate
-from replication.ledger.state import DAY_MS
+from replication.ledger.state import DAY_MS, REMEMBERED_DAYS
 from replication.ledger.validate import REJOIN_INTERVAL_MS
 from replication.ordering.application import Body, Command, CommandError
 from replication.ordering.replica import Replica
@@ -129,6 +129,7 @@ def test_repair_voids_earlier_permits_approvals_and_verdicts(ahead: LedgerBuilde
 def test_call_with_earlier_verdicts_is_inadmissible(ahead: LedgerBuilder, monkeypatch: pytest.MonkeyPatch) -> None:
     call = ahead.pending_call(ahead.request())
     repair(ahead)
+    call = replace(call, repaired=ahead.epoch.repaired)
     ahead.now_ms = FALSE_MS
     with pytest.raises(CommandError):
         ahead.block(ahead.batch(call))
@@ -204,3 +205,28 @@ def test_coordinator_cannot_choose_the_time_of_a_repair(error_ms: int, monkeypat
     world.until(lambda: all(core.application.state.repairs for core in world.cores))
     [(_, repair_ms)] = world.core(1).application.state.repairs
     assert abs(repair_ms - (world.host(1).local_ms() - DAY_MS)) < 5_000
+
+
+def test_forgotten_proposal_cannot_reuse_its_approvals_when_its_false_time_arrives(
+    ahead: LedgerBuilder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    phone = Phone(ahead.genesis.cluster, "anna", key=FastKey)
+    ahead.now_ms += 365 * DAY_MS
+    ahead.decide("governance", "anna", evidence=phone.enrollment)
+    ahead.decide("quarantine")
+    release = ahead.proposal("release")
+    approval = phone.approval(release.digest)
+    ahead.block(ahead.batch(release), ahead.relay(approval))
+    repair(ahead)
+    for _ in range(REMEMBERED_DAYS + 1):
+        ahead.block(after_ms=DAY_MS)
+    archive_all(ahead)
+    ahead.now_ms = release.created_ms
+    assert [reason(ahead, ahead.batch(release)), reason(ahead, ahead.relay(approval))] == [
+        "PROPOSAL_TOO_OLD",
+        "UNKNOWN_PROPOSAL",
+    ]
+    monkeypatch.setattr("replication.ledger.validate._check_age", lambda *_: None)
+    ahead.block(ahead.batch(release))
+    with pytest.raises(VerificationError, match="clock repair"):
+        verify_export(ahead.export(), ahead.genesis)

@@ -94,6 +94,15 @@ def test_verdict_log_after_clock_step_and_power_failure_reuses_no_verdict_number
         assert log.next_number(NOW + 1000, 0) > lost[-1].number
 
 
+def test_verdict_log_after_clock_step_and_disk_loss_reuses_no_verdict_number(tmp_path: Path) -> None:
+    with closing(VerdictLog(tmp_path / "lost")) as log:
+        [committed] = write(log, 1, NOW + 86_400_000)
+        log.seal()
+        lost = write(log, 3)
+    with closing(VerdictLog(tmp_path / "new")) as log:
+        assert log.next_number(NOW + 1000, committed.number + 1) > lost[-1].number
+
+
 def test_verdict_log_after_crash_between_flush_and_truncation_has_each_verdict_once(tmp_path: Path) -> None:
     log = VerdictLog(tmp_path / "log")
     verdicts = write(log, 2, agent="a") + write(log, 2, agent="b") + write(log, 1, agent="a")

@@ -514,7 +514,7 @@ def _check_membership(observed: Observations) -> Iterator[Finding]:
 
 
 def _check_activity(observed: Observations) -> Iterator[Finding]:
-    recent = sum(observed.requested_ms - at < HOUR_MS for at in observed.view_changes_ms)
+    recent = sum(abs(observed.requested_ms - at) < HOUR_MS for at in observed.view_changes_ms)
     if recent >= VIEW_CHANGE_WARNING_COUNT:
         yield _warning(
             "cluster",

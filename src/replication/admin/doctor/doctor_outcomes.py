@@ -15,6 +15,7 @@ from replication.errors import ReplicationError
 from replication.gate.cache import StatusListUnusableError
 from replication.ledger.results import Reason
 from replication.node.core.dry_run import Operation
+from replication.schema.epochs import Epoch
 from replication.schema.voting_rules import ClusterRules
 
 ARCHIVE_ADVICE: Final = "Run acp audit archive on each voter's host, or raise the voting rule audit_log_mib."
@@ -70,6 +71,18 @@ def unusable_status_list(source: str, error: ReplicationError, advice: str) -> F
         return Finding(Severity.CRITICAL, source, message, _REPAIR_ADVICE)
     message = f"gates that use only this source are blocking all agents: {error}"
     return Finding(Severity.CRITICAL, source, message, advice)
+
+
+def diagnose_false_time(statuses: Mapping[str, ClusterStatus], epoch: Epoch) -> Iterator[Finding]:
+    """Report a false time that running gates remember, which a newly downloaded status list may no longer have.
+
+    More than f nodes must report it, because a repair ends all open proposals.
+    """
+    limit_ms = -2 * epoch.rules.max_clock_skew_ms
+    nodes = sorted(node for node, status in statuses.items() if status.status_list_age_ms < limit_ms)
+    if len(nodes) > epoch.max_faulty:
+        message = "a status list was dated in the future, and the gates that received it block all agents"
+        yield Finding(Severity.CRITICAL, ", ".join(nodes), message, _REPAIR_ADVICE)
 
 
 def diagnose_reported_ages(statuses: Mapping[str, ClusterStatus]) -> Iterator[Finding]:

@@ -32,6 +32,7 @@ from replication.admin.doctor.checks import (
 from replication.admin.doctor.doctor_outcomes import (
     NODE_ADVICE,
     PUBLISHER_ADVICE,
+    diagnose_false_time,
     diagnose_refusals,
     diagnose_reported_ages,
     unusable_status_list,
@@ -116,6 +117,7 @@ def doctor(
         sources.append(DirectorySource(StatusListCache(options.directory / "gate")))
     seconds = min(SURVEY_SECONDS, options.timeout)
     if options.directory is not None and is_enforcer(config):  # This role may not read the cluster's state.
+        note("Permits and this host's clock are not tested here. If calls fail, run acp doctor on a voter's host too.")
         findings = []
         online = config.endpoints
     else:
@@ -126,6 +128,8 @@ def doctor(
         if config.genesis is None:
             note("Without the genesis file, the status lists are not verified. Specify --dir or --node-dir.")
             findings += diagnose_reported_ages(observations.statuses)
+        else:
+            findings += diagnose_false_time(observations.statuses, observations.epoch or config.genesis.epoch)
     findings += [
         *check_enforcer(options.directory, online, options.timeout),
         *asyncio.run(_check_node_lists(config, online, options.timeout)),

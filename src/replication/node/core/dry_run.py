@@ -141,7 +141,18 @@ def _most_restricted(state: State) -> list[str]:
 
 def _proposal(state: State, voter: str, operation: Operation, client: str, agent: str) -> Proposal:
     """Return a test proposal. Holds are tried as restrictions, which need all that a quarantine needs, and a slot."""
-    draft = Proposal(voter, _NEWCOMER, RESTRICT, agent, _EVIDENCE, 0, 0, state.time_ms, requested_by=client)
+    draft = Proposal(
+        voter,
+        _NEWCOMER,
+        RESTRICT,
+        agent,
+        _EVIDENCE,
+        0,
+        0,
+        state.time_ms,
+        requested_by=client,
+        repaired=state.epoch.repaired,
+    )
     match operation:
         case Operation.REVIEWS:
             call = PendingCall(_NEWCOMER, state.time_ms, {}, fixed_parts=agent.count("/") + 1)

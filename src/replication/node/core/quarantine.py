@@ -511,6 +511,7 @@ class QuarantinePolicy:
             created_ms=max(now_ms, state.floor_ms),
             restriction=measure.restriction,
             reserve=True,
+            repaired=state.epoch.repaired,
         )
         return proposal, disclosure
 

@@ -610,7 +610,9 @@ class Core:
 
         This is needed after another voter has withdrawn its duplicate of the proposal.
         """
-        return replace(proposal, created_ms=max(self.replica.host_ms(now_ms), self.application.state.floor_ms))
+        state = self.application.state
+        created_ms = max(self.replica.host_ms(now_ms), state.floor_ms)
+        return replace(proposal, created_ms=created_ms, repaired=state.epoch.repaired)
 
     def _is_decided(self, finished: FinishedProposal) -> bool:
         """Return whether the result of a finished proposal may be reported to clients as final.

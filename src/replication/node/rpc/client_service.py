@@ -147,6 +147,7 @@ class ClientService:
             requested_by=caller.identity.name,
             seen=seen,
             restriction=request.restriction,
+            repaired=self._core.application.epoch.repaired,
         )
         if request.action == RELEASE and request.seen is None:
             release = proposal
