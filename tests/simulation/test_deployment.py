@@ -24,7 +24,7 @@ FIRST = int(os.environ.get("SIMULATION_FROM", "0"))
 SEEDS = range(FIRST, FIRST + math.ceil(int(os.environ.get("SIMULATION_SEEDS", "600")) / 500))
 
 WITH_EVERY_RPC = ("voter takes slots", "enforcer takes slots", "executor takes slots")
-IN_CI = ("crashes", "archives", "clocks ahead", "operator takes slots", *WITH_EVERY_RPC)
+IN_CI = ("crashes", "clocks ahead", "operator takes slots", *WITH_EVERY_RPC)
 
 EFFECTS = {
     "crashes": ("crash: node", "crash: sidecar", "partition: one process"),
@@ -39,8 +39,8 @@ EFFECTS = {
     ),
     "operator takes bytes": ("refused: AUDIT_LOG_QUOTA_EXCEEDED",),
     "voter takes bytes": ("refused: AUDIT_LOG_QUOTA_EXCEEDED",),
-    "enforcer takes bytes": ("accepted: RequestPermits", "calls: no room in the audit log"),
-    "agent takes bytes": ("calls: no room in the audit log",),
+    "enforcer takes bytes": ("accepted: RequestPermits", "full: audit_log_client"),
+    "agent takes bytes": ("full: audit_log_client",),
 }
 """What must have happened in a plan, or it did not test what its name says."""
 

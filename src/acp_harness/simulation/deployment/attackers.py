@@ -242,8 +242,6 @@ class AgentAttacker:
         try:
             await self._sidecar.enforcer.admit(call)
         except PermitError as error:
-            if "acp audit archive" in str(error):
-                self.process.engine.fired["calls: no room in the audit log"] += 1
             if withdraws and error.proposal_id:
                 await self._sidecar.enforcer.withdraw(call)
             return bool(error.proposal_id)

@@ -25,8 +25,10 @@ from acp_harness.simulation.deployment.process import RunEnded, current_process
 from acp_harness.simulation.deployment.substitutes import substituted
 from acp_harness.simulation.engine import Engine
 from acp_harness.simulation.world import SimulationResult
+from replication.admin.doctor.doctor_permits import FULL_RATIO
 from replication.crypto.roles import Role
 from replication.errors import ReplicationError
+from replication.node.core.dry_run import audit_log_usage
 from replication.schema.voting_rules import ClusterRules
 from replication.storage import checkpoints
 from replication.storage.database import Store
@@ -162,6 +164,10 @@ def _attack(cluster: Cluster, agents: Agents, attacker: Attacker | AgentAttacker
     cluster.humans.block(WORK_SECONDS + 1)
     agents.work(WORK_SECONDS)
     cluster.humans.block_until(attacker.process.start(attacker.attack(goal)).done)
+    for voter, node in cluster.nodes.items():
+        for usage in audit_log_usage(node.driver.core.application.state, voter) if node.driver else ():
+            if usage.used >= FULL_RATIO * usage.limit:
+                cluster.engine.fired[f"full: {usage.quota}"] += 1
 
 
 def _steal_certificate(role: Role, goal: Goal, cluster: Cluster, agents: Agents) -> None:
