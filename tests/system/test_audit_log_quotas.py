@@ -171,7 +171,7 @@ def test_floods_on_small_volumes_stop_only_their_own_party(cluster: Cluster, tmp
     for filler in fillers:
         filler.unlink()
     assert_others_are_served(cluster)
-    with cluster.client("operator") as client:
-        assert client.propose("escalate", "junk", LARGE, node="node-1", wait_for_decision=True).decided
+    with cluster.client("operator") as operator:
+        assert operator.propose("escalate", "junk", LARGE, node="node-1", wait_for_decision=True).decided
     with pytest.raises(PermitPendingError):
         cluster.permits().permit("flooder", "pay", LARGE, wait=False)
