@@ -130,6 +130,8 @@ def test_archive_with_bad_input_casts_no_vote_and_can_be_repeated(make_cluster: 
         assert refusal.value.reason == "GOVERNANCE_REFUSED"
         assert not client.get_proposal(forged.id).votes
     proposal = archive(cluster, "node-1", archives, "--proposal", "new").json["proposal_id"]
+    selected = cluster.acp("audit", "archive", str(archives), "--proposal", proposal, "--node", "node-2", "--json")
+    assert selected.json["files"] == [str(archives / "node-2-000000000000.jsonl")]
     for node in ONLINE:
         assert archive(cluster, node, archives, "--proposal", proposal).json["proposal_id"] == proposal
     cluster.kill(*cluster.ids)
@@ -137,4 +139,5 @@ def test_archive_with_bad_input_casts_no_vote_and_can_be_repeated(make_cluster: 
     with cluster.client() as client:
         until(lambda: all(client.audit_entries(node=node).items[0].sequence for node in cluster.ids), "the nodes prune")
     cluster.verify()
+    assert cluster.acp("audit", "report", "--json").json["first_entry"] > 0
     assert len(list(archives.iterdir())) == len(ONLINE)

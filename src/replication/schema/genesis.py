@@ -153,7 +153,7 @@ def parse_genesis(raw: bytes) -> Genesis:
         check_ca(genesis.ca_certificate)
     except (MalformedError, CertificateError, ValueError) as error:
         raise GenesisError(
-            f"{error}. Fix the genesis file before starting the cluster; it cannot be changed afterward."
+            f"{error}. Correct the genesis file, or the options and voting rules from which you create it."
         ) from error
     if not 1 <= len(document.name) <= MAX_NAME_LENGTH or not document.name.isprintable():
         raise GenesisError(

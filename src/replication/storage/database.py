@@ -180,7 +180,7 @@ class StoreMissingError(OperatorError, reason="DATABASE_MISSING"):
 class ArchivedError(CallerError, reason="ARCHIVED"):
     """The proposal, block or audit entry is older than the node's checkpoint, and the node has deleted it.
 
-    Read it in the files that `acp audit archive` wrote, for example with `acp audit report --from FILE`.
+    Read it in the files that `acp audit archive` wrote, for example with `acp audit report --from FILE --json`.
     """
 
 

@@ -18,7 +18,7 @@ from replication.node.core.dry_run import Operation
 from replication.schema.epochs import Epoch
 from replication.schema.voting_rules import ClusterRules
 
-ARCHIVE_ADVICE: Final = "Run acp audit archive on each voter's host, or raise the voting rule audit_log_mib."
+ARCHIVE_ADVICE: Final = "Run acp audit archive DIRECTORY on each voter's host, or raise the voting rule audit_log_mib."
 
 NODE_ADVICE: Final = (
     "Restore the quorum if nodes are down. Otherwise check the clocks and the network between the nodes, and stop the "

@@ -88,6 +88,9 @@ def archive(
 def _local_voters(client: Client, destination: Path) -> Iterator[str]:
     """Yield the running voters whose sockets the client can use, and refuse a destination in their directories."""
     statuses = client.survey()
+    if not client.config.discover_voters:  # --node selects one voter, but a survey also finds its peers.
+        selected = {endpoint.voter_id for endpoint in client.config.endpoints}
+        statuses = {voter: status for voter, status in statuses.items() if voter in selected}
     for voter, socket in sorted(client.config.sockets.items()):
         node_dir = socket.resolve().parents[len(Path(SOCKET_PATH).parts) - 1]
         if destination.resolve().is_relative_to(node_dir):
@@ -112,7 +115,11 @@ def _candidates(client: Client, voter: str, wanted: str | None) -> list[tuple[Pr
     if proposal_id and not found:
         raise CallerError(f"{proposal_id} does not propose a checkpoint. Check the ID with `acp proposal list`.")
     if proposal_id and found[0][0].decided:
-        raise CallerError(f"{proposal_id} is already decided ({found[0][0].decision.value}), and needs no more votes.")
+        raise CallerError(
+            f"{proposal_id} is already approved, so no archive was written. Copy the archive of a voter that voted."
+            if found[0][0].approved
+            else f"{proposal_id} ended without an approval. Run the command again without --proposal."
+        )
     return found
 
 

@@ -130,9 +130,9 @@ def iter_entries(client: Client, start: int = 0, kind: str = "", node: str | Non
 
 
 def export(client: Client, output: OutputOption = None) -> CommandResult | None:
-    """Export the complete audit log as JSON Lines.
+    """Export the audit log as JSON Lines.
 
-    Use `acp verify` to check the export without trusting the node that produced it.
+    The export omits archived blocks. Use `acp verify` to check it without trusting the node that produced it.
 
     Examples:
         acp audit export -o audit.jsonl

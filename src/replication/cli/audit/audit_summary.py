@@ -283,8 +283,9 @@ class ReportData:
         """Update the report data with the next audit entry."""
         self.size = entry.sequence + 1
         self.end_ms = entry.time_ms
-        if entry.sequence >= self.first:
-            self.begin_ms = self.begin_ms or entry.time_ms
+        if entry.sequence >= self.first and not self.begin_ms:
+            # The entries at the requested start may be archived.
+            self.first, self.begin_ms = entry.sequence, entry.time_ms
         match entry.data:
             case InclusionProof(item=Proposal() as proposal):
                 self._proposals[entry.proposal_id] = ProposalHistory(

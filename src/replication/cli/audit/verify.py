@@ -77,7 +77,10 @@ def verify(
         fields = {"valid": True, **to_builtins(verify_export(chain([first], lines), trusted, known_epochs))}
         conclusion = "The audit log is valid: every signature, tally and commit was verified."
         if fields["checkpoint"]:
-            conclusion += f" The blocks up to {fields['checkpoint']} are in earlier archives, and were not read."
+            conclusion = (
+                f"The audit log is valid after block {fields['checkpoint']}. The earlier blocks were not verified. "
+                "To verify them, list their archives first."
+            )
         return CommandResult(fields, pairs(fields), result_line(conclusion))
     require(len(files) == 1, f"{files[0]} is not an archive or an export. Verify other files one at a time.")
     content = join_chunks(chain([first], lines), MAX_CERTIFICATE_BYTES)

@@ -176,7 +176,7 @@ COMMANDS: Final[Commands] = {
             """,
         ),
         "audit log": (".audit.audit:log", "Show audit log entries."),
-        "audit export": (".audit.audit:export", "Export the complete audit log as JSON Lines."),
+        "audit export": (".audit.audit:export", "Export the audit log as JSON Lines."),
         "audit archive": (".audit.archive:archive", "Archive the audit log, and vote to delete the archived blocks."),
         "audit stream": (".audit.audit_stream:stream", "Stream tool calls and decisions as OCSF events in JSON Lines."),
         "audit equivocations": (".audit.audit:equivocations", "List the voters that signed conflicting statements."),

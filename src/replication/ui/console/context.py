@@ -166,7 +166,7 @@ class Console:
         try:
             return await self.ask(messages.GetProposalRequest(proposal_id))
         except (NotFoundError, UsageError):
-            raise HTTPException(404, "Proposal not found.") from None
+            raise HTTPException(404, "Proposal not found. It may be archived, or be from a previous cluster.") from None
 
     async def propose(
         self, user: ConsoleUser, action: str, target: str, evidence: Mapping[str, Any] | None = None, **options: Any
