@@ -158,7 +158,7 @@ class Peer:
         self.refused.append(sender)
 
     async def read(self, function: Callable[[Any], Any]) -> Any:
-        return function(SimpleNamespace(blocks=lambda *_: [], state=self))
+        return function(SimpleNamespace(blocks=lambda *_: [], state=self, base=SimpleNamespace(height=0)))
 
     async def newest_commit(self) -> Any:
         return self.commit

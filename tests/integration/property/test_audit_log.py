@@ -27,7 +27,7 @@ from replication.ledger.state import DAY_MS, OpenProposal, State
 from replication.ledger.validate import check_command
 from replication.ordering.application import Body, CommandError
 from replication.ordering.safety_rules import SafetyState
-from replication.schema.epochs import Add, AddExecutor, Approvable, Remove, Replace, UpdateRules
+from replication.schema.epochs import Add, AddExecutor, Approvable, Remove, RepairClock, Replace, UpdateRules
 from replication.schema.permits import PermitRequest
 from replication.schema.records import (
     AddDevice,
@@ -77,6 +77,7 @@ class CommandStream:
     def __init__(self, seed: int, key: Callable[[str], Signer] = FastKey) -> None:
         rng = random.Random(seed)
         self.rng = rng
+        self.repairs_clock = seed % 4 == 1  # A repair ends every open proposal, so most streams have none.
         self.rules = self.draw_rules({"m1", "m2"})
         voters = rng.choice((3, 4, 4, 5, 7))
         weights = [rng.choice((1, 1, 2, 5)) for _ in range(voters)]
@@ -221,7 +222,7 @@ class CommandStream:
             EnrollApprover(phone.claim),
             rng.choice((EnrollApprover(phone.claim), RemoveApprover(phone.approver))),
         ]
-        change = rng.choice(choices)
+        change = rng.choice([*choices, RepairClock()] if self.repairs_clock else choices)
         target = phone.approver if isinstance(change, EnrollApprover | RemoveApprover) else ""
         return builder.proposal("governance", target, by=voter, evidence=change, window_ms=rng.choice((0, 0, 30_000)))
 
@@ -432,4 +433,5 @@ def test_random_commands_cover_all_tally_causes_and_audit_events() -> None:
         "approval",
         "device",
         "verdicts",
+        "clock",
     }
