@@ -235,6 +235,6 @@ def test_node_after_forward_clock_step_signs_and_commits_verdicts_again(tmp_path
                     lambda: "committed" in four.acp("permits", "--wide", "--agent", "agent").out,
                     "the verdict is committed",
                 )
-                assert any("restart the node" in item["advice"] for item in four.acp("doctor", "--json").json)
+                until(lambda: not doctor(four), "the doctor reports no findings without a restart")
             finally:
                 node.kill()

@@ -343,6 +343,7 @@ class VoterAttacker(Attacker):
     async def _propose(self, proposal: Proposal, disclosure: Disclosure | None) -> bool:
         with suppress(ReplicationError):
             if (driver := self._node.driver) is not None:
+                proposal = structs.replace(proposal, repaired=driver.core.application.epoch.repaired)
                 return (await driver.ask(lambda ticket, _: driver.core.propose(ticket, proposal, disclosure))).accepted
         return False
 
