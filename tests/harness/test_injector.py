@@ -70,7 +70,8 @@ class StubCluster(ClusterUnderTest):
 
 
 def stub_cluster(directory: Path, **options: Any) -> StubCluster:
-    return StubCluster(directory, GENESIS, NODES, cast("Any", None), Links({}, 1), Namespaces(()), **options)
+    unused = cast("Any", None)
+    return StubCluster(directory, GENESIS, NODES, unused, Links({}, 1), Namespaces(()), unused, "", **options)
 
 
 @pytest.fixture(autouse=True)
