@@ -366,8 +366,20 @@ def _with_increment(body: PermitBody, transcript: Transcript, base: Transcript) 
     return structs.replace(body, transcript=TranscriptIncrement(base=base.head, entries=transcript.since(len(base))))
 
 
+def _send(request: Request) -> Steps[Reply]:
+    """Send a request, and repeat it once if the sidecar had stopped waiting for it (RFC 9110, section 15.5.9).
+
+    On a busy host, seconds can pass between connecting and sending.
+    """
+    reply = yield request
+    if reply.status == HTTPStatus.REQUEST_TIMEOUT:
+        reply = yield request
+    return reply
+
+
 def _permit(body: PermitBody, delay_seconds: float) -> Steps[Permit]:
-    reply = yield Request(body.agent, "/v1/permit", _encode(body), REQUEST_SECONDS + TRANSIT_SECONDS, delay_seconds)
+    request = Request(body.agent, "/v1/permit", _encode(body), REQUEST_SECONDS + TRANSIT_SECONDS, delay_seconds)
+    reply = yield from _send(request)
     # Only a caller that sends an identity runs the permit's arguments in place of its own.
     if reply.status == HTTPStatus.UNPROCESSABLE_ENTITY and body.identity:
         text = _decode(reply.body, Replaced).permit
@@ -381,13 +393,13 @@ def _permit(body: PermitBody, delay_seconds: float) -> Steps[Permit]:
 
 def _withdraw(call: ToolCall) -> Steps[None]:
     body = _encode(CallBody(**_fields_of(call)))
-    _result((yield Request(call.agent, "/v1/withdraw", body, WITHDRAW_SECONDS, is_cleanup=True)), dict)
+    _result((yield from _send(Request(call.agent, "/v1/withdraw", body, WITHDRAW_SECONDS, is_cleanup=True))), dict)
 
 
 def _check(agent: str) -> Steps[GateResult]:
     query = urlencode({"agent": agent}, errors="backslashreplace")
     try:
-        reply = yield Request(agent, f"/v1/status?{query}", None, STATUS_SECONDS + TRANSIT_SECONDS)
+        reply = yield from _send(Request(agent, f"/v1/status?{query}", None, STATUS_SECONDS + TRANSIT_SECONDS))
         return _result(reply, GateResult)
     except PermitError as error:
         return GateResult(agent, AgentStatus.UNVERIFIABLE, f"the agent's status cannot be verified: {error}", (), ())

@@ -240,8 +240,12 @@ class _Connection:
     async def _serve(self) -> None:
         idle_seconds = REQUEST_SECONDS
         while True:
-            async with asyncio.timeout(idle_seconds):
-                head = await self._read_head()
+            try:
+                async with asyncio.timeout(idle_seconds):
+                    head = await self._read_head()
+            except TimeoutError:  # Without a response, a slow client could not know that repeating its request is safe.
+                self._socket.send(_serialize(_TOO_LATE, "", is_reusable=False))
+                return
             exchange = self._begin(head)
             response = await self._respond(exchange, head)
             is_reusable = exchange.http.their_state is h11.DONE and isinstance(exchange.caller, Caller)
@@ -468,3 +472,7 @@ async def _not_found(request: Request) -> Response:
 
 
 _NOT_FOUND: Final = Route("", "", _not_found, is_public=True)
+_TOO_LATE: Final = replace(
+    error_response(PermitUnavailableError("the request did not reach the sidecar in time. Send it again")),
+    status=HTTPStatus.REQUEST_TIMEOUT,
+)

@@ -289,6 +289,14 @@ def test_full_backlog_delays_the_call_instead_of_failing_it(
         assert permit.result()
 
 
+def test_request_that_arrives_too_late_is_repeated_once(request_permit: Request) -> None:
+    too_late = refusal(408, "unavailable")
+    with serving(Script(too_late, ALLOWED, too_late, too_late, ALLOWED), Path("s")) as address:
+        assert request_permit(PermitClient(address))
+        with pytest.raises(PermitUnavailableError):
+            request_permit(PermitClient(address))
+
+
 def test_refusal_before_the_whole_request_is_read_is_reported(request_permit: Request) -> None:
     messages = [{"role": "user", "content": "x" * 100_000}] * 10
     with ThreadPoolExecutor(1) as pool, socket.socket(socket.AF_UNIX) as listener:

@@ -255,6 +255,19 @@ def test_connection_flood_leaves_other_agent_connected(
     run(tmp_path, scenario, max_open_requests=4)
 
 
+@pytest.mark.parametrize("start", [b"", b"POST /v1/permit HTTP/1.1\r\n"])
+def test_connection_without_a_request_in_time_gets_status_408(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, start: bytes
+) -> None:
+    monkeypatch.setattr(server, "REQUEST_SECONDS", 0.5)
+
+    async def scenario(bench: Bench) -> None:
+        assert (await bench.ask(start))[0] == 408
+        await until(lambda: not bench.server.connection_counts)
+
+    run(tmp_path, scenario)
+
+
 def test_large_body_that_never_finishes_parsing_blocks_only_its_account(tmp_path: Path) -> None:
     async def scenario(bench: Bench) -> None:
         def evaluate(agent: str, expression: str, padding: int = MAX_INLINE_BYTES) -> bytes:
