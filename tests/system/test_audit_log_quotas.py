@@ -166,7 +166,11 @@ def test_floods_on_small_volumes_stop_only_their_own_party(cluster: Cluster, tmp
     full = ledger_bytes(cluster)
     assert full < AUDIT_LOG_MIB * 2**20
     fillers = [fill(cluster.node_dir(node), leave_bytes=2**20) for node in CORRECT]
-    assert all(archive(cluster, node, tmp_path / "archives").code == 0 for node in CORRECT)
+    proposed = archive(cluster, "node-1", tmp_path / "archives")
+    assert proposed.code == 0, proposed
+    seconded = archive(cluster, "node-2", tmp_path / "archives", "--proposal", proposed.json["proposal_id"])
+    assert seconded.code == 0, seconded
+    assert seconded.json["approved"]  # Two of the three remaining voters are a quorum.
     until(lambda: ledger_bytes(cluster) < full // 4, "the archive frees the space")
     for filler in fillers:
         filler.unlink()

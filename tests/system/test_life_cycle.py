@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.pending_calls import new_agent
 from tests.support.permits import approvers_decide, bank_cluster, local_enforcer, running_sidecar, signed_form
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
 
@@ -72,10 +73,12 @@ def decide(cluster: Cluster, agent: str, vote: str = "approve") -> None:
 
 
 def test_denial_carries_the_reason_of_every_voter(cluster: Cluster, permits: PermitClient) -> None:
-    with pytest.raises(PermitDeniedError) as caught:
-        permits.permit("greedy", "pay", HUGE)
-    assert len(caught.value.reasons) >= 2
-    assert set(caught.value.reasons.items()) <= set(dict.fromkeys(cluster.ids, "too much").items())
+    def has_every_reason() -> bool:
+        with pytest.raises(PermitDeniedError) as caught:
+            permits.permit(new_agent(), "pay", HUGE)
+        return caught.value.reasons == dict.fromkeys(cluster.ids, "too much")
+
+    until(has_every_reason, "all voters respond within the grace period of a denial")
 
 
 @pytest.mark.parametrize(
