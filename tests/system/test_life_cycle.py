@@ -76,7 +76,12 @@ def test_denial_carries_the_reason_of_every_voter(cluster: Cluster, permits: Per
     def has_every_reason() -> bool:
         with pytest.raises(PermitDeniedError) as caught:
             permits.permit(new_agent(), "pay", HUGE)
-        return caught.value.reasons == dict.fromkeys(cluster.ids, "too much")
+        reasons = caught.value.reasons
+        assert set(reasons) == set(cluster.ids)
+        answers = [reason for reason in reasons.values() if reason != "no verdict arrived in time"]
+        assert len(answers) >= 2
+        assert set(answers) == {"too much"}
+        return len(answers) == len(cluster.ids)
 
     until(has_every_reason, "all voters respond within the grace period of a denial")
 
