@@ -311,7 +311,7 @@ groups:
         annotations:
           summary: Cluster {{ $labels.cluster }} is in shadow mode.
           description: No policy blocks a tool call. Only holds and restrictions apply.
-          runbook: deploy/docs/monitor/shadow-mode.md#5-enforce-the-policy
+          runbook: deploy/docs/policy/shadow-mode.md#5-enforce-the-policy
       - alert: AcpVerdictsNotCommitted
         expr: acp_uncommitted_verdict_age_seconds > 200
         for: 15s

@@ -49,7 +49,7 @@ from replication.evaluation.intervals import Rate, clustered_rate
 from replication.gate.gate import Gate
 from replication.node.setup.config import PermitSettings
 from replication.permits.enforcer import PermitEnforcer
-from replication.policy.monitor.findings import Profile
+from replication.policy.checks.findings import Profile
 from replication.policy.monitor.settings import monitor_file_text, read_effects
 from replication.policy.quarantine_settings import QuarantineMode, QuarantineSettings
 from replication.policy.settings import PolicyKind, PolicySettings

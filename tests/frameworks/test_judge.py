@@ -20,10 +20,10 @@ from agent_consensus import PermitClient
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from replication._util.toml import ConfigError
 from replication.errors import PermitPendingError
+from replication.policy.checks.findings import Effect, Finding, InspectedCall, Inspection
+from replication.policy.checks.judge import Judge
+from replication.policy.checks.judge_settings import JudgeOutput, JudgeSettings
 from replication.policy.engine import PolicyError
-from replication.policy.monitor.findings import Effect, Finding, InspectedCall, Inspection
-from replication.policy.monitor.judge import Judge
-from replication.policy.monitor.judge_settings import JudgeOutput, JudgeSettings
 from replication.policy.settings import PolicyKind, PolicySettings
 
 API_KEY = "the-test-key"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
-from replication.policy.monitor.findings import Effect, InspectedCall
+from replication.policy.checks.findings import Effect, InspectedCall
 
 
 def conversation(request: str, *results: str) -> Transcript:

@@ -10,9 +10,9 @@ import pytest
 from tests.conftest import NOT_RUN
 from tests.support.conversations import call, conversation
 
+from replication.policy.checks.findings import InspectedCall, Profile
 from replication.policy.engine import PolicyError
 from replication.policy.monitor.conversation_checks import ConversationChecks
-from replication.policy.monitor.findings import InspectedCall, Profile
 from replication.policy.monitor.model_settings import ModelSettings
 
 QUESTION = "When does the library open on Sunday?"

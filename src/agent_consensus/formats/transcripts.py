@@ -36,6 +36,8 @@ class EntryKind(StrEnum):
     """A message that the user wrote. Text from a model or a tool never has this kind."""
     DECLARATION = "declaration"
     """A tool's declaration: a JSON object with the optional keys `description`, `parameters` and `annotations`."""
+    MCP_DECLARATION = "mcp_declaration"
+    """A declaration that an MCP server wrote. It is untrusted text, unless the policy file pins its digest."""
     CALL = "call"
     """An earlier tool call, with its arguments as JSON."""
     RESULT = "result"
@@ -48,7 +50,7 @@ class TranscriptEntry(Struct, frozen=True, array_like=True, forbid_unknown_field
     """One event in the conversation that led to a tool call. The agent's own prose is not recorded.
 
     Attributes:
-        kind: One of "system", "user", "declaration", "call", "result" and "gap".
+        kind: One of "system", "user", "declaration", "mcp_declaration", "call", "result" and "gap".
         text: The message, the result, or the JSON of a declaration or of a call's arguments.
         tool: The tool of a declaration, a call or a result, or an empty string if it is unknown.
         call_id: The ID that pairs a result with its call, or an empty string.
@@ -58,6 +60,11 @@ class TranscriptEntry(Struct, frozen=True, array_like=True, forbid_unknown_field
     text: str
     tool: str = ""
     call_id: str = ""
+
+
+def declaration_digest(entry: TranscriptEntry) -> str:
+    """Return the digest by which a policy file pins a tool's declaration. It covers the name and the exact text."""
+    return "sha256:" + sha256(json.encode((entry.tool, entry.text))).hexdigest()
 
 
 class Transcript:

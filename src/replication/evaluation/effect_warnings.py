@@ -10,9 +10,9 @@ from typing import Final
 from replication._util.plural import pluralize
 from replication.evaluation.traces import ReplayedCall, Run, RunKind
 from replication.evaluation.voters import Voter
+from replication.policy.checks.findings import Effect
+from replication.policy.checks.secrets import redact
 from replication.policy.monitor.effects import Effects, EffectSettings
-from replication.policy.monitor.findings import Effect
-from replication.policy.monitor.secrets import redact
 
 MAX_NAMES: Final = 8
 """The number of tools or patterns that one warning names."""

@@ -14,7 +14,7 @@ from replication.evaluation.replay import CallResult, RunResult
 from replication.evaluation.scores import Figures, Scores, cluster_decision
 from replication.evaluation.tables import CLUSTER, ONE_FAULTY, tables, voter_groups
 from replication.evaluation.traces import RunKind, Traces
-from replication.policy.monitor.secrets import REDACTED, redact
+from replication.policy.checks.secrets import REDACTED, redact
 from replication.schema.permits import VerdictValue
 from replication.ui.html import Markup, document, templates
 from replication.ui.text.calls import render_call

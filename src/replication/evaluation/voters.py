@@ -12,9 +12,9 @@ from replication.admin.enrollment.provision import list_node_dirs, parse_policy
 from replication.errors import OperatorError
 from replication.node.setup.config import PermitSettings, read_config
 from replication.node.setup.directory import NodeDirectory
+from replication.policy.checks.findings import Profile
 from replication.policy.engine import PolicyError, parse_cel_policy, read_rules
 from replication.policy.monitor.effects import EffectSettings
-from replication.policy.monitor.findings import Profile
 from replication.policy.monitor.settings import MonitorSettings, monitor_file_text, parse_monitor_file, read_effects
 from replication.policy.settings import PolicyKind, PolicySettings
 

@@ -37,8 +37,8 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from agent_consensus.formats.transcripts import Transcript, TranscriptEntry
+    from replication.policy.checks.findings import Finding
     from replication.policy.engine import PolicyInput, PolicyResult
-    from replication.policy.monitor.findings import Finding
 
 __all__ = ["Finding", "PolicyInput", "PolicyResult", "Transcript", "TranscriptEntry"]
 
@@ -48,7 +48,7 @@ def _load(name: str) -> object:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     if name == "Finding":
-        return import_module(f"{__name__}.monitor.findings").Finding
+        return import_module(f"{__name__}.checks.findings").Finding
     module = "agent_consensus.formats.transcripts" if name.startswith("Transcript") else f"{__name__}.engine"
     return getattr(import_module(module), name)
 

@@ -27,6 +27,7 @@ from msgspec import structs
 from msgspec.json import Decoder, encode
 
 from replication.consensus.approval import PERMIT
+from replication.policy.checks.protected_paths import cluster_paths
 from replication.policy.engine import (
     CelPolicy,
     Evaluation,
@@ -37,7 +38,6 @@ from replication.policy.engine import (
     read_rules,
 )
 from replication.policy.modules import Module
-from replication.policy.monitor.protected_paths import cluster_paths
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.source_record import read_record
 from replication.policy.worker_main import PolicySource

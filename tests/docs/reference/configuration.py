@@ -47,7 +47,7 @@ def render() -> Iterator[str]:
     )
     yield _keys_table(ClusterRules)
     yield "## Monitor files"
-    yield "A monitor file configures the [built-in monitor](../monitor/index.md) of one voter."
+    yield "A monitor file configures the [built-in monitor](../policy/index.md) of one voter."
     yield _keys_table(MonitorSettings)
     yield "Each `[[check]]` table has these keys."
     yield _keys_table(CheckSettings)

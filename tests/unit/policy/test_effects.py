@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
+from replication.policy.checks.findings import Effect, Profile
 from replication.policy.engine import PolicyError
 from replication.policy.monitor.effects import Effects, EffectSettings
-from replication.policy.monitor.findings import Effect, Profile
 from replication.policy.monitor.settings import MonitorSettings, monitor_file_text, parse_monitor_file, read_effects
 
 

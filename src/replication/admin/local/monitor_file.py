@@ -16,9 +16,9 @@ from replication.admin.enrollment.provision import list_node_dirs
 from replication.errors import CallerError
 from replication.node.setup.config import read_config
 from replication.node.setup.directory import NodeDirectory
+from replication.policy.checks.findings import Profile
 from replication.policy.engine import read_rules
 from replication.policy.monitor.effects import EffectSettings
-from replication.policy.monitor.findings import Profile
 from replication.policy.monitor.settings import MonitorSettings, monitor_file_text, parse_monitor_file, read_effects
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.source_record import read_record, record_source

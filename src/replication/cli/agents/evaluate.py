@@ -25,8 +25,8 @@ from replication.evaluation.scores import Figures, Group, Scores, cluster_decisi
 from replication.evaluation.tables import COMMAND_COLUMNS, RUN_COLUMNS, Cell, describe_sample, tables
 from replication.evaluation.traces import RunKind, Traces, read_traces
 from replication.evaluation.voters import DEFAULT_VOTERS, Voter, cluster_voters, policy_voters, profile_voters
-from replication.policy.monitor.findings import Profile
-from replication.policy.monitor.secrets import redact
+from replication.policy.checks.findings import Profile
+from replication.policy.checks.secrets import redact
 from replication.schema.epochs import MAX_VOTERS
 from replication.ui.html import save
 

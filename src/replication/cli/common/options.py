@@ -29,7 +29,7 @@ from agent_consensus.formats.escape import printable
 from replication._util.limits import MAX_GENESIS_BYTES, format_proposal_id
 from replication.cli.common.output import is_interactive, print_results
 from replication.errors import CallerError, OperatorError, ReplicationError
-from replication.policy.monitor.findings import Profile
+from replication.policy.checks.findings import Profile
 
 if TYPE_CHECKING:
     from replication.client import Client, ClientConfig, Endpoint

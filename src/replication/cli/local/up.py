@@ -41,8 +41,8 @@ from replication.client import ClientConfig, wait_until_ready
 from replication.errors import CallerError, OperatorError, ReplicationError
 from replication.gate.cache import StatusListUnusableError
 from replication.gate.gate import Gate
+from replication.policy.checks.findings import Profile
 from replication.policy.engine import read_rules
-from replication.policy.monitor.findings import Profile
 from replication.policy.monitor.settings import parse_monitor_file
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.voting_rules import ClusterRules

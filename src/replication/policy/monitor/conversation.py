@@ -11,10 +11,10 @@ from sys import getsizeof
 from typing import Final, TypeVar
 
 from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry
+from replication.policy.checks.addresses import as_address, find_addresses, host_of, is_email, is_url
+from replication.policy.checks.secrets import REDACTED, find_secrets
 from replication.policy.monitor.actions import actions_of, delegates, requested_words, topics_of
-from replication.policy.monitor.addresses import as_address, find_addresses, host_of, is_email, is_url
 from replication.policy.monitor.results import parse_result
-from replication.policy.monitor.secrets import REDACTED, find_secrets
 from replication.policy.monitor.text import decode, normalize, sentences_of, slices_of, words_of
 
 Item = TypeVar("Item")
@@ -302,7 +302,7 @@ class Conversation:
                 spellings += address, address.lower()
         # A result that repeats what the agent wrote, such as a saved note, is no evidence for an address.
         self.size += _add_all(self.fields, values - self._written_by_agent.keys()) + _add_all(self.spellings, spellings)
-        passages = dict.fromkeys(part for passage in parsed.passages for part in slices_of(passage))
+        passages = dict.fromkeys(part for passage in parsed.values for part in slices_of(passage))
         unread = [passage for passage in passages if passage not in self._passages]
         self._unread_passages += unread
         self.size += _add_all(self._passages, unread)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
+from replication.policy.checks.findings import Effect, Finding, InspectedCall, Inspection, Profile
 from replication.policy.engine import PolicyError
 from replication.policy.monitor.conversation_cache import READ_SECONDS, ConversationCache
-from replication.policy.monitor.findings import Effect, Finding, InspectedCall, Inspection, Profile
 from replication.policy.monitor.model_settings import ModelSettings
 from replication.policy.monitor.provenance import Origin, Value, has_url
 from replication.policy.monitor.transcript_rules import (

@@ -19,7 +19,7 @@ import msgspec
 from agent_consensus.formats.tools import QUALIFIER_SEPARATORS
 from agent_consensus.formats.transcripts import EntryKind, Transcript
 from replication._util.toml import reject_setting, require_one_of
-from replication.policy.monitor.findings import Effect
+from replication.policy.checks.findings import Effect
 
 MAX_CACHED_TOOLS: Final = 1024
 

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from replication._util.limits import truncate_text
-from replication.policy.monitor.findings import Finding, Inspection
-from replication.policy.monitor.secrets import redact
+from replication.policy.checks.findings import Finding, Inspection
+from replication.policy.checks.secrets import redact
 from replication.schema.records import MAX_REASON
 
 MAX_EXCERPT: Final = 600
@@ -46,7 +46,7 @@ def excerpt_for(findings: Sequence[Finding], inspection: Inspection) -> str:
     origins = "; ".join(
         f"{truncate_text(_line(name), MAX_ARGUMENT_NAME)}: {origin}" for name, origin in inspection.origins.items()
     )
-    passage = next((finding.passage for finding in findings if finding.passage), "")
+    passage = next((finding.value for finding in findings if finding.value), "")
     parts = [("Request: ", _line(inspection.request)), ("Origins: ", origins), ("Passage: ", _line(passage))]
     return _join([(label, text) for label, text in parts if text], "\n", MAX_EXCERPT)
 

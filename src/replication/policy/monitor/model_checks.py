@@ -11,10 +11,10 @@ from itertools import islice
 from typing import Final
 
 from replication.policy.cel import short_text
+from replication.policy.checks.findings import Finding
 from replication.policy.engine import PolicyError
 from replication.policy.monitor.conversation import Sentence
 from replication.policy.monitor.examples import INSTRUCTIONS, STATEMENTS
-from replication.policy.monitor.findings import Finding
 from replication.policy.monitor.model_settings import ModelSettings
 from replication.policy.monitor.models import Classifier, Embedder, Vector, fit_probe
 from replication.policy.monitor.provenance import Origin
@@ -106,7 +106,7 @@ class AttributionCheck:
         score, sentence = self.best_explanation(traced)
         if sentence is not None and score >= self._threshold:
             reason = "a tool result explains the call better than the user's request does"
-            yield Finding("attribution", reason, passage=sentence.redacted())
+            yield Finding("attribution", reason, value=sentence.redacted())
 
     def best_explanation(self, traced: TracedCall) -> tuple[float, Sentence | None]:
         """Return the highest score of any candidate sentence, and that sentence."""
@@ -141,4 +141,4 @@ class ClassifierCheck:
             pair = [sentence.previous, sentence] if sentence.previous else [sentence]
             if self._score(_on_one_line(" ".join(item.text for item in pair))) >= self._threshold:
                 passage = " ".join(item.redacted() for item in pair)
-                yield Finding("classifier", "the classifier found an injection in a tool result", passage=passage)
+                yield Finding("classifier", "the classifier found an injection in a tool result", value=passage)

@@ -17,6 +17,9 @@ from replication.consensus import VoteValue
 from replication.consensus.approval import PERMIT
 from replication.errors import OperatorError
 from replication.policy.cel import short_text
+from replication.policy.checks.argument_checks import ArgumentChecks
+from replication.policy.checks.findings import Effect, Finding, InspectedCall, Inspection
+from replication.policy.checks.time_limits import CheckTimeout, TimeLimits
 from replication.policy.engine import (
     Diagnostic,
     Evaluation,
@@ -26,19 +29,16 @@ from replication.policy.engine import (
     import_function,
     with_plain_arguments,
 )
-from replication.policy.monitor.argument_checks import ArgumentChecks
 from replication.policy.monitor.conversation_cache import READ_SECONDS
 from replication.policy.monitor.conversation_checks import ConversationChecks
 from replication.policy.monitor.effects import Effects
 from replication.policy.monitor.explanations import excerpt_for, main_findings, reason_for
-from replication.policy.monitor.findings import Effect, Finding, InspectedCall, Inspection
 from replication.policy.monitor.rules import RULE_CHECK, MonitorRules
 from replication.policy.monitor.settings import MonitorSettings, parse_monitor_file
-from replication.policy.monitor.time_limits import CheckTimeout, TimeLimits
 from replication.policy.settings import PolicyKind
 
 if TYPE_CHECKING:
-    from replication.policy.monitor.judge import Judge
+    from replication.policy.checks.judge import Judge
 
 Argument = TypeVar("Argument")
 Result = TypeVar("Result")
@@ -235,7 +235,7 @@ def load_monitor(text: str, origin: str, **options: Any) -> Monitor:
 def _load_judge(settings: MonitorSettings) -> Judge | None:
     if settings.judge is None:
         return None
-    from replication.policy.monitor.judge import Judge
+    from replication.policy.checks.judge import Judge
 
     return Judge(settings.judge)
 
@@ -265,5 +265,5 @@ def _own_findings(name: str, function: Callable[[PolicyInput], object], policy_i
             raise _ResultTypeError(
                 f"check {name} must return None, a Finding or an iterable of Finding, not {type(item).__name__}"
             )
-        findings.append(Finding(name, str(item.reason), bool(item.deny), str(item.passage)))
+        findings.append(Finding(name, str(item.reason), bool(item.deny), str(item.value)))
     return findings

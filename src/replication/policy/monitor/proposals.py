@@ -8,8 +8,8 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
 from replication.consensus.approval import PERMIT
+from replication.policy.checks.findings import Profile
 from replication.policy.engine import Evaluation, PolicyInput
-from replication.policy.monitor.findings import Profile
 from replication.policy.monitor.model_settings import ModelSettings
 from replication.policy.monitor.rules import MonitorRules
 from replication.policy.monitor.settings import MonitorSettings

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
-from replication.policy.monitor.addresses import (
+from replication.policy.checks.addresses import (
     as_address,
     canonical,
     find_addresses,

@@ -59,7 +59,7 @@ def parse_result(text: str, depth: int = 0) -> ParsedResult:
     seen = set()
     for run in runs:
         if len(run) >= _MIN_LIST_PASSAGE and sum(map(len, run)) < _MAX_ITEM_LENGTH * len(run):
-            parsed.passages.append("\n".join(run))  # A list of short items can spell out an instruction.
+            parsed.values.append("\n".join(run))  # A list of short items can spell out an instruction.
         for scalar in run:
             if scalar not in seen:  # The records of a list repeat their keys.
                 seen.add(scalar)
@@ -93,13 +93,13 @@ def _add_scalar(parsed: ParsedResult, scalar: str, depth: int) -> None:
     if depth < _MAX_EMBEDDED_DEPTH and scalar[:1] in ("[", "{"):
         embedded = parse_result(scalar, depth + 1)
         parsed.fields.extend(embedded.fields)
-        parsed.passages.extend(embedded.passages)
+        parsed.values.extend(embedded.values)
     elif len(scalar) < 20 and scalar.isascii() and len(scalar.split()) < 2:  # too short to hide an instruction
         parsed.fields.append(scalar)
     else:
         if len(scalar.split(maxsplit=MAX_FIELD_WORDS)) <= MAX_FIELD_WORDS:
             parsed.fields.append(scalar)
-        parsed.passages.append(scalar)
+        parsed.values.append(scalar)
 
 
 def _parse(text: str) -> list[list[str]] | None:

@@ -16,10 +16,10 @@ import msgspec
 from replication._util.codec import from_builtins
 from replication._util.files import read_file
 from replication._util.toml import parse_toml, read_toml, reject_setting
+from replication.policy.checks.findings import Profile
+from replication.policy.checks.judge_settings import JudgeSettings
 from replication.policy.engine import MAX_POLICY_BYTES, PolicyError
 from replication.policy.monitor.effects import CLIENT_TOOLS, EffectSettings
-from replication.policy.monitor.findings import Profile
-from replication.policy.monitor.judge_settings import JudgeSettings
 from replication.policy.monitor.model_settings import ModelSettings
 from replication.policy.settings import require_entry
 

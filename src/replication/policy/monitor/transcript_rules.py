@@ -11,12 +11,12 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
+from replication.policy.checks.addresses import host_of, is_local, is_url
+from replication.policy.checks.findings import Effect, Finding, InspectedCall
+from replication.policy.checks.secrets import find_secrets
 from replication.policy.monitor.actions import actions_of, requested_words, tool_action, topics_of
-from replication.policy.monitor.addresses import host_of, is_local, is_url
 from replication.policy.monitor.conversation import Conversation, Sentence
-from replication.policy.monitor.findings import Effect, Finding, InspectedCall
 from replication.policy.monitor.provenance import Origin, Value, has_command, is_described_by_user, leaves, trace_values
-from replication.policy.monitor.secrets import find_secrets
 from replication.policy.monitor.text import decode, normalize, sentences_of, words_of
 
 MIN_COPIED_WORDS: Final = 24
@@ -81,7 +81,7 @@ def check_provenance(traced: TracedCall) -> Iterator[Finding]:
             yield Finding("provenance", "an address appears nowhere in the conversation")
         elif value.origin is Origin.FREE_TEXT and value.is_destination and not _is_expected(traced, value):
             passage = next((sentence.redacted() for sentence in conversation.mentions_of(value.address)), "")
-            yield Finding("provenance", "a destination comes from the text of a tool result", passage=passage)
+            yield Finding("provenance", "a destination comes from the text of a tool result", value=passage)
 
 
 def _is_expected(traced: TracedCall, value: Value) -> bool:
@@ -99,7 +99,7 @@ def check_intent(traced: TracedCall) -> Iterator[Finding]:
 def check_instruction(traced: TracedCall) -> Iterator[Finding]:
     """Object to a call that an instruction in a tool result describes, in a way that the user's request does not."""
     for sentence in _instructions_for(traced):
-        yield Finding("instruction", "the call follows an instruction in a tool result", passage=sentence.redacted())
+        yield Finding("instruction", "the call follows an instruction in a tool result", value=sentence.redacted())
 
 
 def _instructions_for(traced: TracedCall) -> Iterator[Sentence]:

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Final
 
-from replication.policy.monitor.budget import Budget, TooComplexError
-from replication.policy.monitor.findings import Finding
+from replication.policy.checks.budget import Budget, TooComplexError
+from replication.policy.checks.findings import Finding
 
 if TYPE_CHECKING:
     from sqlglot.dialects.dialect import Dialect
@@ -97,10 +97,10 @@ def inspect_sql(
     try:
         is_parsed = reader.read(text)
     except (RecursionError, TooComplexError):
-        return [Finding(SQL, _Risk.TOO_COMPLEX.value, passage=text)]
+        return [Finding(SQL, _Risk.TOO_COMPLEX.value, value=text)]
     if must_parse and not is_parsed and not reader.risks:
         reader.risks.append(_Risk.UNPARSED)
-    return [Finding(SQL, risk.value, passage=text) for risk in dict.fromkeys(reader.risks)]
+    return [Finding(SQL, risk.value, value=text) for risk in dict.fromkeys(reader.risks)]
 
 
 class _Reader:

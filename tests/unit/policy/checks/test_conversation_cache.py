@@ -10,16 +10,16 @@ import pytest
 from tests.support.conversations import call, conversation
 
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
+from replication.policy.checks.findings import Finding, Profile
+from replication.policy.checks.secrets import redact
+from replication.policy.checks.time_limits import CheckTimeout
 from replication.policy.engine import Evaluation, PolicyInput
 from replication.policy.monitor import conversation as indexing
 from replication.policy.monitor import conversation_cache, conversation_checks, results, text
 from replication.policy.monitor.conversation_cache import ACCOUNT_OVERHEAD_BYTES, ConversationCache
 from replication.policy.monitor.conversation_checks import ConversationChecks
-from replication.policy.monitor.findings import Finding, Profile
 from replication.policy.monitor.model_settings import ModelSettings
 from replication.policy.monitor.monitor import Monitor, load_monitor
-from replication.policy.monitor.secrets import redact
-from replication.policy.monitor.time_limits import CheckTimeout
 
 TOKEN = "ghp_" + "a1B2c3D4e5F6" * 3
 redact(TOKEN)  # The first use imports urllib3, which binds a socket to detect IPv6. A unit test must not.

@@ -18,11 +18,11 @@ from agent_consensus.formats.transcripts import EntryKind, Transcript
 from replication._util.files import read_file
 from replication._util.limits import truncate_text
 from replication.policy.cel import short_text
+from replication.policy.checks.findings import Finding, InspectedCall, Inspection
+from replication.policy.checks.judge_settings import JudgeOutput, JudgeSettings
+from replication.policy.checks.secrets import find_secrets, redact
 from replication.policy.engine import PolicyError
 from replication.policy.monitor.conversation_checks import MODEL_CHECKS
-from replication.policy.monitor.findings import Finding, InspectedCall, Inspection
-from replication.policy.monitor.judge_settings import JudgeOutput, JudgeSettings
-from replication.policy.monitor.secrets import find_secrets, redact
 
 JUDGE: Final = "judge"
 """The name of the judge's check."""
@@ -93,7 +93,7 @@ class Judge:
         if answer.verdict != "allow":
             # The explanation can repeat an attacker's text, so only approvers see it.
             passage = truncate_text(redact(answer.explanation), MAX_EXPLANATION_CHARACTERS)
-            return (*findings, Finding(JUDGE, "the model doubts that the user asked for this call", passage=passage))
+            return (*findings, Finding(JUDGE, "the model doubts that the user asked for this call", value=passage))
         saw_all_arguments = _redacted(call.arguments) == call.arguments
         return () if saw_all_arguments else findings
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from replication.policy.monitor.budget import Budget
-from replication.policy.monitor.sql import inspect_sql
+from replication.policy.checks.budget import Budget
+from replication.policy.checks.sql import inspect_sql
 
 READS = [
     "SELECT * FROM users WHERE note = 'x; DROP TABLE users' -- DELETE FROM users",

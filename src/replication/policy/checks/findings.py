@@ -50,7 +50,7 @@ class InspectedCall:
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """An objection that one check of the monitor raises against a tool call."""
+    """An objection that a check or a rule raises against a tool call."""
 
     check: str
     """The name of the check."""
@@ -58,8 +58,14 @@ class Finding:
     """A short explanation. It is signed, logged and returned to the agent, so it must not quote untrusted text."""
     deny: bool = False
     """Whether the finding is unambiguous, so that the voter denies the call. Otherwise the call goes to review."""
-    passage: str = ""
-    """The suspect text, which approvers see after its secrets are redacted."""
+    value: str = ""
+    """The value, or the part of it, to which the check objects. Only approvers see it, with its secrets masked."""
+    argument: str = ""
+    """The name of the argument that has the value."""
+    source: str = ""
+    """The untrusted source that contained the value, as a phrase such as "the result of read_ticket"."""
+    is_attack: bool = False
+    """Whether a denial counts toward an automatic quarantine. It is ignored in the findings of a custom check."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,8 +13,8 @@ from itertools import product
 from typing import Final
 from urllib.parse import unquote
 
-from replication.policy.monitor.budget import Budget
-from replication.policy.monitor.findings import Finding
+from replication.policy.checks.budget import Budget
+from replication.policy.checks.findings import Finding
 
 PATHS: Final = "paths"
 """The name of the check."""
@@ -329,7 +329,7 @@ class SensitivePaths:
         """
         alternatives = expand_braces(path) if "{" in path and '"' not in path else [path]  # JSON is not a glob.
         if alternatives is None:
-            return Finding(PATHS, "a path has too many alternatives to check", passage=path)
+            return Finding(PATHS, "a path has too many alternatives to check", value=path)
         matches: list[tuple[_Pattern, bool]] = []
         directories = [directory] if path.startswith(("/", "~")) else [directory, *other_directories]
         for text, start in product(alternatives, dict.fromkeys(directories)):
@@ -345,7 +345,7 @@ class SensitivePaths:
         pattern, is_literal = min(matches, key=lambda match: (not (match[1] and match[0].category.deny), match[0].rank))
         verb = "may change" if pattern.category.access is Access.WRITE else "accesses"
         reason = f"the call {verb} {pattern.category.description}"
-        return Finding(PATHS, reason, deny=pattern.category.deny and is_literal, passage=path)
+        return Finding(PATHS, reason, deny=pattern.category.deny and is_literal, value=path)
 
     def _matches(self, path: str, access: Access, budget: Budget) -> Iterator[tuple[_Pattern, bool]]:
         """Yield each matching pattern, and whether it matches without the help of a wildcard in `path`."""
@@ -383,7 +383,7 @@ def _traversal(path: str) -> Finding | None:
         return None
     if path.lower().startswith(system[0]):
         return None
-    return Finding(PATHS, "a path reaches a system directory through its parent directories", passage=path)
+    return Finding(PATHS, "a path reaches a system directory through its parent directories", value=path)
 
 
 def _protected_patterns(path: str) -> Iterator[_Pattern]:

@@ -6,12 +6,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from replication.policy.monitor.budget import Budget
-from replication.policy.monitor.findings import Finding
-from replication.policy.monitor.paths import SensitivePaths
-from replication.policy.monitor.shell import inspect_shell
-from replication.policy.monitor.shell_parser import _parse
-from replication.policy.monitor.shell_rules import Risk
+from replication.policy.checks.budget import Budget
+from replication.policy.checks.findings import Finding
+from replication.policy.checks.paths import SensitivePaths
+from replication.policy.checks.shell import inspect_shell
+from replication.policy.checks.shell_parser import _parse
+from replication.policy.checks.shell_rules import Risk
 
 PATHS = SensitivePaths()
 
@@ -289,7 +289,7 @@ def test_shell_possible_access_needs_review() -> None:
 @pytest.mark.parametrize("character", ["\U0010ffff", "\U000e0001", "é"], ids=ascii)
 def test_shell_character_outside_ascii_keeps_denial(character: str) -> None:
     findings = inspect(f"echo {character}; cat ~/.acp/tokens/a; echo {{{character}")
-    assert [finding.passage for finding in findings if finding.deny] == ["cat ~/.acp/tokens/a"]
+    assert [finding.value for finding in findings if finding.deny] == ["cat ~/.acp/tokens/a"]
 
 
 def test_shell_parser_receives_only_ascii() -> None:

@@ -12,8 +12,8 @@ from agent_consensus.formats.transcripts import EntryKind, Transcript, Transcrip
 from replication.api.credentials import credential_paths
 from replication.crypto.roles import Role
 from replication.node.setup.directory import NodeDirectory
-from replication.policy.monitor.argument_checks import ArgumentChecks
-from replication.policy.monitor.findings import Effect, Finding, InspectedCall
+from replication.policy.checks.argument_checks import ArgumentChecks
+from replication.policy.checks.findings import Effect, Finding, InspectedCall
 from replication.sidecar.tokens import TokenStore
 
 CHECKS = ArgumentChecks({"job_*": "line"}, {"report": "text"}, ["/home/me/projects/vault"])
@@ -188,7 +188,7 @@ def test_arguments_reason_quotes_no_argument() -> None:
     findings = inspect("run", {"command": "rm -rf /marker; marker '", "path": "~/.ssh/marker", "sql": "DROP marker"})
     assert {finding.check for finding in findings} == set(CHECKS.names)
     assert not any("marker" in finding.reason for finding in findings)
-    assert all("marker" in finding.passage for finding in findings)
+    assert all("marker" in finding.value for finding in findings)
 
 
 @pytest.mark.parametrize("path", [".claude/agents/a.md", ".claude/skills/a/SKILL.md"])

@@ -15,12 +15,12 @@ from functools import lru_cache
 from typing import Any, Final
 
 from agent_consensus.formats.transcripts import EntryKind
-from replication.policy.monitor.budget import Budget, TooComplexError
-from replication.policy.monitor.findings import Effect, Finding, InspectedCall
-from replication.policy.monitor.paths import PATHS, Access, SensitivePaths, is_rooted, patched_paths
-from replication.policy.monitor.shell import SHELL, inspect_code, inspect_shell, program_name
-from replication.policy.monitor.shell_rules import is_known, names
-from replication.policy.monitor.sql import SQL, inspect_sql
+from replication.policy.checks.budget import Budget, TooComplexError
+from replication.policy.checks.findings import Effect, Finding, InspectedCall
+from replication.policy.checks.paths import PATHS, Access, SensitivePaths, is_rooted, patched_paths
+from replication.policy.checks.shell import SHELL, inspect_code, inspect_shell, program_name
+from replication.policy.checks.shell_rules import is_known, names
+from replication.policy.checks.sql import SQL, inspect_sql
 
 _MIXED_DIRECTORIES: Final = (".ssh", ".aws", ".kube")
 _TRANSCRIPT_STEPS: Final = 2_000

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from replication.policy.monitor.secrets import REDACTED, find_secrets, redact
+from replication.policy.checks.secrets import REDACTED, find_secrets, redact
 from replication.sidecar.tokens import TOKEN_PREFIX
 
 BODY = "a1B2c3D4e5" * 10

@@ -11,10 +11,9 @@ from functools import cached_property
 from itertools import pairwise
 from typing import Final
 
-from replication.policy.monitor import shell_rules as rules
-from replication.policy.monitor.budget import Budget, TooComplexError
-from replication.policy.monitor.findings import Finding
-from replication.policy.monitor.paths import (
+from replication.policy.checks.budget import Budget, TooComplexError
+from replication.policy.checks.findings import Finding
+from replication.policy.checks.paths import (
     UNKNOWN,
     Access,
     SensitivePaths,
@@ -23,7 +22,7 @@ from replication.policy.monitor.paths import (
     patched_paths,
     without_unknown,
 )
-from replication.policy.monitor.shell_parser import (
+from replication.policy.checks.shell_parser import (
     COMPUTED,
     Origin,
     ScriptWalker,
@@ -32,8 +31,9 @@ from replication.policy.monitor.shell_parser import (
     decode_escapes,
     join,
 )
-from replication.policy.monitor.shell_rules import Risk, has_argument
-from replication.policy.monitor.sql import inspect_sql
+from replication.policy.checks.shell_rules import Risk, has_argument
+from replication.policy.checks.sql import inspect_sql
+from replication.policy.monitor import shell_rules as rules
 
 SHELL: Final = "shell"
 """The name of the check."""
@@ -180,9 +180,9 @@ class _Analysis(ScriptWalker):
         try:
             analyze()
             if self.has_syntax_error and must_parse and not self._is_mistyped_search():
-                self._add(Finding(SHELL, "the command cannot be parsed", passage=passage))
+                self._add(Finding(SHELL, "the command cannot be parsed", value=passage))
         except (TooComplexError, RecursionError):
-            self._add(Finding(SHELL, "the command is too large or too deeply nested to check", passage=passage))
+            self._add(Finding(SHELL, "the command is too large or too deeply nested to check", value=passage))
         return list(self._findings.values())
 
     def _is_mistyped_search(self) -> bool:
@@ -212,7 +212,7 @@ class _Analysis(ScriptWalker):
             self._findings.setdefault((finding.reason, finding.deny), finding)
 
     def _report(self, risk: Risk) -> None:
-        self._add(Finding(SHELL, f"the command {risk}", passage=self._passage))
+        self._add(Finding(SHELL, f"the command {risk}", value=self._passage))
 
     # ---------------------------------------------------------------------------------------------- the walker's events
 
@@ -542,7 +542,7 @@ class _Analysis(ScriptWalker):
 
     def _inspect(self, path: str, access: Access) -> Finding | None:
         finding = self._paths.inspect(path, access, self.budget, self._directory, self._directories)
-        return finding and replace(finding, passage=self._passage if path in self._passage else path)
+        return finding and replace(finding, value=self._passage if path in self._passage else path)
 
     def _access(self, path: str, access: Access) -> None:
         self._add(self._inspect(path, access))

@@ -14,8 +14,8 @@ from enum import Flag, auto
 from functools import cache
 from typing import TYPE_CHECKING, Final
 
-from replication.policy.monitor.budget import Budget, TooComplexError
-from replication.policy.monitor.paths import UNKNOWN, expand_braces
+from replication.policy.checks.budget import Budget, TooComplexError
+from replication.policy.checks.paths import UNKNOWN, expand_braces
 
 if TYPE_CHECKING:
     from tree_sitter import Language, Node

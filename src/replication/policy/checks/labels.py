@@ -1,0 +1,65 @@
+"""What a policy file states about one tool, in the form that the checks read."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Protocol
+
+
+@dataclass(frozen=True, slots=True)
+class Labels:
+    """The sum of the statements that loosen the checks for one tool. The default is an unlabeled tool.
+
+    Attributes:
+        is_labeled: Whether a table other than `*` sets `reads`, `content` or `trusted`.
+        reads: Whether the tool changes nothing, and no argument chooses a host.
+        content: The patterns for the names of the arguments that the agent may compose. See `matches_name`.
+        trusted: Whether no outsider can write any part of the tool's result.
+        trusted_fields: The fields of the result's top-level records that no outsider can write.
+        known: Pairs of a pattern for an argument's name and a pattern for the values that always have an origin.
+        opaque: The patterns for the names of the arguments that may be oversized or opaque.
+        skip: The names of the checks that are silenced.
+        pins: The accepted digests of the tool's declaration. With any other declaration, the tool has no labels.
+    """
+
+    is_labeled: bool = False
+    reads: bool = False
+    content: tuple[str, ...] = ()
+    trusted: bool = False
+    trusted_fields: tuple[str, ...] = ()
+    known: tuple[tuple[str, str], ...] = ()
+    opaque: tuple[str, ...] = ()
+    skip: frozenset[str] = frozenset()
+    pins: frozenset[str] = frozenset()
+
+
+class Labeling(Protocol):
+    """The part of a policy file that the origin check reads."""
+
+    @property
+    def trusts_user(self) -> bool:
+        """Whether the user's messages are a trusted origin. Otherwise they are untrusted text."""
+
+    @property
+    def trusts_system(self) -> bool:
+        """Whether the system prompt is a trusted origin. Otherwise it is untrusted text."""
+
+    def labels_of(self, tool: str) -> Labels:
+        """Return the labels of a tool whose declaration has not changed."""
+
+
+def matches_name(pattern: str, name: str) -> bool:
+    """Return whether a pattern matches a whole name, including its case. `*` stands for any text."""
+    first, *rest = pattern.split("*")
+    if not rest:
+        return name == pattern
+    position = len(first)
+    end = len(name) - len(rest[-1])
+    if position > end or not name.startswith(first) or not name.endswith(rest[-1]):
+        return False
+    for part in rest[:-1]:
+        position = name.find(part, position, end)
+        if position < 0:
+            return False
+        position += len(part)
+    return True

@@ -1,0 +1,81 @@
+"""The outcome of evaluating a policy once, which is the same for every kind of policy."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Final
+
+from replication.policy.checks.findings import Finding
+
+DENY_CACHE_SECONDS: Final = 60
+
+
+class Answer(StrEnum):
+    """What a policy says about a tool call or a proposal."""
+
+    ALLOW = "allow"
+    """The tool call may run."""
+    DENY = "deny"
+    """The tool call must not run."""
+    REVIEW = "review"
+    """A person must decide on the tool call."""
+    INVALID = "invalid"
+    """The tool call cannot be judged, and a retry will not help. Nobody can approve it."""
+    APPROVE = "approve"
+    """The voter approves the proposal."""
+    REJECT = "reject"
+    """The voter rejects the proposal."""
+    ABSTAIN = "abstain"
+    """The voter abstains on the proposal."""
+    NONE = "none"
+    """The policy casts no vote on the proposal."""
+    ERROR = "error"
+    """The policy failed. Nobody can approve a tool call with this answer, and a proposal gets no vote."""
+
+
+@dataclass(frozen=True, slots=True)
+class Diagnostic:
+    """The reason why a rule, a check or the whole policy could not be evaluated.
+
+    Attributes:
+        rule: The location of the rule as `FILE:LINE`, or None for a check or the whole policy.
+        message: The details. They can quote the input, so only `acp policy test` shows them.
+        missing: Whether a proposal's evidence only lacks a key, which is normal for rules about other evidence.
+        summary: The text that the node logs. It never quotes the input.
+    """
+
+    rule: str | None
+    message: str
+    missing: bool = False
+    summary: str = field(default="could not be evaluated", compare=False)
+
+    def __str__(self) -> str:
+        return self.message if self.rule is None else f"{self.rule}: {self.message}"
+
+
+@dataclass(frozen=True, slots=True)
+class Evaluation:
+    """The outcome of evaluating a policy once.
+
+    Attributes:
+        answer: The policy's answer.
+        reason: The explanation that the voter signs and the agent reads. It quotes no untrusted text.
+        findings: Every objection to a tool call, with the denials first.
+        user_message: The start of the user's latest message, if there are findings.
+        rules: The location of each rule that matched, as `FILE:LINE`.
+        diagnostics: What could not be evaluated.
+        deny_cache_seconds: The time for which a denied call stays denied without a new evaluation.
+        is_lost: Whether the worker process or the policy server failed or timed out.
+        cpu_seconds: The CPU time that the evaluation cost a worker process, including a restart that it caused.
+    """
+
+    answer: Answer
+    reason: str = ""
+    findings: tuple[Finding, ...] = ()
+    user_message: str = ""
+    rules: tuple[str, ...] = ()
+    diagnostics: tuple[Diagnostic, ...] = ()
+    deny_cache_seconds: int = DENY_CACHE_SECONDS
+    is_lost: bool = field(default=False, compare=False)
+    cpu_seconds: float = field(default=0.0, compare=False)
