@@ -96,7 +96,8 @@ class PermitBody(CallBody, frozen=True, kw_only=True):
         Meta(description="The conversation so far, in the OpenAI chat format. Every voter can read it."),
     ] = None
     tools: Annotated[
-        list[dict[str, Any]] | None, Meta(description="The tool declarations in the OpenAI format, with `messages`.")
+        list[dict[str, Any]] | None,
+        Meta(description='The OpenAI tool declarations, with `messages`. Add `"mcp": true` to an MCP tool.'),
     ] = None
     transcript: Annotated[
         TranscriptIncrement | None, Meta(description="The conversation in increments, instead of `messages`.")

@@ -60,12 +60,14 @@ def call_entry(tool: str, arguments: object, call_id: str | None = "") -> Transc
     return TranscriptEntry(EntryKind.CALL, as_text(arguments or {}), tool, call_id or "")
 
 
-def declaration(tool: str, description: object, parameters: object, annotations: object = None) -> TranscriptEntry:
+def declaration(
+    tool: str, description: object, parameters: object, annotations: object = None, *, is_mcp: bool = False
+) -> TranscriptEntry:
     """Return the entry of a tool declaration. `annotations` is a mapping or a model of the MCP SDK."""
     if callable(dump := getattr(annotations, "model_dump", None)):
         annotations = dump(mode="json", by_alias=True, exclude_none=True)
     fields = {"name": tool, "description": description, "parameters": parameters, "annotations": annotations or None}
-    return entries_of_tool(fields)[0]
+    return entries_of_tool(fields | {"mcp": is_mcp})[0]
 
 
 def content_entries(kind: EntryKind, content: object, tool: str = "", call_id: str = "") -> list[TranscriptEntry]:
@@ -123,7 +125,9 @@ def hosted_result(tool: str, output: object, call_id: str = "") -> list[Transcri
 
 
 def mcp_result(result: Mapping[str, Any], tool: str, call_id: str) -> list[TranscriptEntry]:
-    """Return the entries of an MCP result, or of a JSON-RPC error."""
+    """Return the entries of an MCP result, or of a JSON-RPC error. An error is not the tool's result."""
+    if result.get("isError") or "error" in result:
+        tool = call_id = ""
     if not isinstance(result.get("content"), list):
         return [TranscriptEntry(EntryKind.RESULT, as_text(result), tool, call_id)]
     entries = content_entries(EntryKind.RESULT, result["content"], tool, call_id)

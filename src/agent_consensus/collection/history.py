@@ -13,7 +13,14 @@ from itertools import islice
 from typing import Final, Generic, TypeVar
 
 from agent_consensus.collection.content import TRUSTED_KINDS, demoted, gap, untrusted
-from agent_consensus.formats.transcripts import OVERSIZE, EntryKind, Transcript, TranscriptEntry, record
+from agent_consensus.formats.transcripts import (
+    DECLARATION_KINDS,
+    OVERSIZE,
+    EntryKind,
+    Transcript,
+    TranscriptEntry,
+    record,
+)
 
 V = TypeVar("V")
 
@@ -140,7 +147,7 @@ def extends(view: Transcript, earlier: Transcript) -> bool:
 def _starts_midway(view: Transcript) -> bool:
     first = None
     for prefix in view.prefixes():
-        if prefix.last is not None and prefix.last.kind not in (EntryKind.SYSTEM, EntryKind.DECLARATION):
+        if prefix.last is not None and prefix.last.kind not in (EntryKind.SYSTEM, *DECLARATION_KINDS):
             first = prefix.last
     return first is not None and (first.kind == EntryKind.CALL or bool(first.call_id))
 

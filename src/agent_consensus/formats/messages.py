@@ -7,7 +7,8 @@
 | `assistant` | One `call` entry for each tool call. The prose is omitted. |
 | `tool`, `function` | One `result` entry |
 
-Content that is not text, such as an image, adds a `gap` entry.
+Content that is not text, such as an image, adds a `gap` entry. A tool declaration is an `mcp_declaration` entry if it
+has `"mcp": true`, or if it is in MCP's own format, with `inputSchema`.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry, record
+from agent_consensus.formats.transcripts import DECLARATION_KINDS, EntryKind, Transcript, TranscriptEntry, record
 
 _KINDS: Final = {
     "system": EntryKind.SYSTEM,
@@ -79,6 +80,7 @@ def entries_of_tool(declaration: object) -> list[TranscriptEntry]:
     """
     fields = _as_mapping(declaration, "a tool declaration")
     kind = _text(fields, "type")
+    outer = fields
     if fields.get(kind) is not None:
         fields = _as_mapping(fields[kind], "the tool")
     name = _text(fields, "name") or ("" if kind == "function" else kind)  # A provider's own tool has only a type.
@@ -90,7 +92,8 @@ def entries_of_tool(declaration: object) -> list[TranscriptEntry]:
         "annotations": fields.get("annotations"),
     }
     text = _json({key: value for key, value in declared.items() if value is not None}, "a tool declaration")
-    return [TranscriptEntry(EntryKind.DECLARATION, text, name)]
+    is_mcp = kind == "mcp" or outer.get("mcp") or fields.get("mcp") or "inputSchema" in fields
+    return [TranscriptEntry(EntryKind.MCP_DECLARATION if is_mcp else EntryKind.DECLARATION, text, name)]
 
 
 def to_messages(transcript: Iterable[TranscriptEntry]) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
@@ -99,10 +102,12 @@ def to_messages(transcript: Iterable[TranscriptEntry]) -> tuple[list[dict[str, A
     The format has no position for a declaration, so a round trip moves all declarations to the beginning.
     """
     messages: list[dict[str, Any]] = []
-    tools = []
+    tools: list[dict[str, Any]] = []
     for entry in transcript:
-        if entry.kind == EntryKind.DECLARATION:
+        if entry.kind in DECLARATION_KINDS:
             tools.append({"type": "function", "function": {**_declared(entry.text), "name": entry.tool or "unknown"}})
+            if entry.kind == EntryKind.MCP_DECLARATION:
+                tools[-1]["mcp"] = True
         elif entry.kind == EntryKind.CALL:
             if not messages or messages[-1]["role"] != "assistant":
                 messages.append({"role": "assistant", "content": None, "tool_calls": []})

@@ -41,9 +41,15 @@ class EntryKind(StrEnum):
     CALL = "call"
     """An earlier tool call, with its arguments as JSON."""
     RESULT = "result"
-    """A tool's result, or any other content that neither the user nor the operator wrote. It is untrusted."""
+    """A tool's result, or any other content that neither the user nor the operator wrote.
+
+    An error or a refusal has no tool and no call ID, so that the tool's `trusted` label does not apply to it.
+    """
     GAP = "gap"
     """Content that the model saw and the transcript lacks, such as an image. The text describes the content."""
+
+
+DECLARATION_KINDS: Final = (EntryKind.DECLARATION, EntryKind.MCP_DECLARATION)
 
 
 class TranscriptEntry(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

@@ -366,7 +366,7 @@ async def _report_progress(request: RequestContext | None, progress: float, text
 
 
 def _declare(tool: Tool) -> list[TranscriptEntry]:
-    return [declaration(tool.name, tool.description, tool.parameters, tool.annotations)]
+    return [declaration(tool.name, tool.description, tool.parameters, tool.annotations, is_mcp=True)]
 
 
 def _as_json(response: Any) -> Any:

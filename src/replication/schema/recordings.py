@@ -16,14 +16,14 @@ from typing import Annotated, Any, Final, NamedTuple
 from msgspec import Meta, Struct, to_builtins
 
 from agent_consensus.formats.messages import entries_of_message, entries_of_tool, to_messages
-from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry, record
+from agent_consensus.formats.transcripts import DECLARATION_KINDS, EntryKind, Transcript, TranscriptEntry, record
 from replication._util.codec import Name, Number
 from replication.schema.permits import PermitRequest
 
 LINE_START: Final = b'{"recording":'
 """The first bytes of every line, by which a reader recognizes a line that is still being written."""
 
-_PREAMBLE: Final = (EntryKind.SYSTEM, EntryKind.DECLARATION, EntryKind.GAP)
+_PREAMBLE: Final = (EntryKind.SYSTEM, *DECLARATION_KINDS, EntryKind.GAP)
 """The kinds of entries with which all conversations of an agent may begin."""
 
 
@@ -79,7 +79,7 @@ class RecordingEncoder:
             json.loads(bytes(request.context)),
             transcript is not None,
             continues,
-            tuple(position for position, entry in enumerate(entries) if entry.kind == EntryKind.DECLARATION),
+            tuple(position for position, entry in enumerate(entries) if entry.kind in DECLARATION_KINDS),
         )
         document = {
             "recording": to_builtins(recorded),

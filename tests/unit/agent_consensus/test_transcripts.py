@@ -57,7 +57,7 @@ def result(text: str) -> TranscriptEntry:
 def test_from_messages_with_every_role_keeps_all_but_the_agents_prose() -> None:
     assert [(entry.kind.value, entry.text, entry.tool) for entry in from_messages(MESSAGES, TOOLS)] == [
         ("declaration", '{"description":"Read."}', "read"),
-        ("declaration", '{"parameters":{}}', "scan"),
+        ("mcp_declaration", '{"parameters":{}}', "scan"),
         ("system", "Be brief.", ""),
         ("user", "Pay\nthis.", ""),
         ("gap", "content of type image_url", ""),

@@ -457,7 +457,7 @@ class McpProxy:
 
     def _declarations(self, listing: Message) -> list[TranscriptEntry]:
         tools = [tool | {"name": self._qualified(tool["name"])} for tool in listing.get("tools", ())]
-        return [entry for tool in tools for entry in entries_of_tool(tool)]
+        return [entry for tool in tools for entry in entries_of_tool({**tool, "mcp": True})]
 
     async def _gate_allows(self, method: str) -> bool:
         try:
