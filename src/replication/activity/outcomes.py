@@ -14,6 +14,7 @@ from replication.errors import UsageError
 from replication.permits.objections import OBJECTIONS
 from replication.schema.epochs import Epoch
 from replication.schema.permits import PermitVerdict, VerdictValue, combined_verdict
+from replication.schema.records import Explanation
 from replication.verify import EpochChain
 from replication.verify.permits import AuditedVerdict
 
@@ -86,7 +87,7 @@ BY_DECISION: Final = {
 
 @dataclass(frozen=True, slots=True)
 class VoterVerdict:
-    """One voter's verdict on a tool call. `reason` and `excerpt` are untrusted text.
+    """One voter's verdict on a tool call. `reason` and `explanation` are untrusted text.
 
     Attributes:
         value: The verdict's `PermitVerdict.effect`, or its `opinion` for a call in shadow mode.
@@ -96,7 +97,7 @@ class VoterVerdict:
     voter: str
     value: VerdictValue
     reason: str = ""
-    excerpt: str = ""
+    explanation: Explanation | None = None
     number: int = 0
 
 
@@ -195,14 +196,16 @@ class CallFilter:
         )
 
 
-def decide_call(verdicts: Mapping[str, tuple[PermitVerdict, str]], epoch: Epoch) -> Call:
-    """Apply the quorum rule to the verdicts on one call, which are given with their excerpts by voter."""
+def decide_call(verdicts: Mapping[str, tuple[PermitVerdict, Explanation | None]], epoch: Epoch) -> Call:
+    """Apply the quorum rule to the verdicts on one call, which are given with their explanations by voter."""
     # Outside shadow mode, a Byzantine voter must not be able to present its `allow` as an objection.
     in_shadow = sum(verdict.shadow is not None for verdict, _ in verdicts.values())
     is_shadow = in_shadow > (0 if epoch.rules.shadow_mode else epoch.max_faulty)
     shown = tuple(
-        VoterVerdict(voter, verdict.opinion if is_shadow else verdict.effect, verdict.reason, excerpt, verdict.number)
-        for voter, (verdict, excerpt) in sorted(verdicts.items())
+        VoterVerdict(
+            voter, verdict.opinion if is_shadow else verdict.effect, verdict.reason, explanation, verdict.number
+        )
+        for voter, (verdict, explanation) in sorted(verdicts.items())
     )
     values = [item.value for item in shown if item.voter in epoch.ids]
     outcome = _BY_VERDICT[combined_verdict(values, epoch.n, epoch.quorum)]
@@ -218,9 +221,9 @@ def decide_call(verdicts: Mapping[str, tuple[PermitVerdict, str]], epoch: Epoch)
 
 def decide_calls(verdicts: Iterable[AuditedVerdict], epochs: EpochChain) -> list[Call]:
     """Group the verdicts of a permit audit by tool call, oldest first, and apply the quorum rule to each call."""
-    by_call = defaultdict[Subject, dict[str, tuple[PermitVerdict, str]]](dict)
+    by_call = defaultdict[Subject, dict[str, tuple[PermitVerdict, Explanation | None]]](dict)
     for item in sorted(verdicts, key=lambda item: (item.verdict.requested_ms, item.verdict.precedence)):
-        by_call[item.verdict.subject].setdefault(item.voter, (item.verdict, item.excerpt))
+        by_call[item.verdict.subject].setdefault(item.voter, (item.verdict, item.explanation))
     return [decide_call(by_voter, epochs.at_time(subject[-1])) for subject, by_voter in by_call.items()]
 
 

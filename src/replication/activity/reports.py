@@ -22,6 +22,7 @@ from replication.consensus.model import Decision
 from replication.errors import ResponseError
 from replication.schema.epochs import Epoch
 from replication.schema.permits import PermitVerdict, VerdictValue
+from replication.schema.records import Explanation
 
 
 class Report(NamedTuple):
@@ -29,7 +30,7 @@ class Report(NamedTuple):
 
     verdict: PermitVerdict
     logged_ms: int
-    excerpt: str
+    explanation: Explanation | None
 
     @classmethod
     def read(cls, logged: LoggedVerdict) -> Report:
@@ -42,7 +43,7 @@ class Report(NamedTuple):
         verdict = decode(logged.verdict, PermitVerdict)
         if not is_agent(verdict.agent):
             raise ResponseError("the node returned a verdict with an invalid agent name")
-        return cls(verdict, logged.logged_ms, logged.excerpt)
+        return cls(verdict, logged.logged_ms, logged.explanation)
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,7 +142,7 @@ class CallReports:
         }
         times = [report.logged_ms for report in chosen.values()]
         time_ms = median_low(times if len(times) % 2 else [*times, requested_ms])
-        verdicts = {voter: (report.verdict, report.excerpt) for voter, report in chosen.items()}
+        verdicts = {voter: (report.verdict, report.explanation) for voter, report in chosen.items()}
         epoch = self.panel.epochs.at_time(time_ms)
         call = decide_call(verdicts, epoch)
         witnesses = self.panel.witnesses

@@ -19,7 +19,9 @@ from replication.consensus.approval import GOVERNANCE
 from replication.consensus.model import Decision as Decision
 from replication.consensus.model import ProposalStatus as ProposalStatus
 from replication.consensus.model import VoteValue as VoteValue
-from replication.schema.records import MAX_EXCERPT, TallyCause, Text
+from replication.schema.records import Explanation as Explanation
+from replication.schema.records import FindingRecord as FindingRecord
+from replication.schema.records import TallyCause, Text
 from replication.schema.restrictions import Restriction as Restriction
 
 T = TypeVar("T")
@@ -84,13 +86,13 @@ class ApprovalInfo(Struct, frozen=True):
 
 
 class VerdictInfo(Struct, frozen=True):
-    """A voter's signed verdict on the tool call of a permit proposal. `reason` and `excerpt` are untrusted text."""
+    """A voter's signed verdict on the tool call of a permit proposal. `reason` and `explanation` are untrusted."""
 
     voter_id: Name
     value: Literal["allow", "review"]
     reason: str
-    excerpt: str = ""
-    excerpt_missing: bool = False
+    explanation: Explanation | None = None
+    explanation_missing: bool = False
 
 
 class TallyInfo(Struct, frozen=True):
@@ -453,11 +455,11 @@ class StatusListFile(Struct, frozen=True):
 
 
 class LoggedVerdict(Struct, frozen=True):
-    """A `PermitVerdict` in canonical JSON, as its voter reports it. `excerpt` is untrusted text."""
+    """A `PermitVerdict` in canonical JSON, as its voter reports it. `explanation` is untrusted."""
 
     verdict: bytes
     logged_ms: Number
-    excerpt: Annotated[str, Meta(max_length=MAX_EXCERPT)] = ""
+    explanation: Explanation | None = None
 
 
 class VerdictPage(Struct, frozen=True):

@@ -44,13 +44,13 @@ from replication.errors import CanonicalJSONError
 from replication.schema.epochs import MAX_VOTERS
 from replication.schema.records import (
     MAX_BATCH_PATH,
-    MAX_EXCERPT,
     MAX_EXCERPTS_BYTES,
     MAX_ITEMS,
     MAX_REASON,
     CarriedVerdict,
     Excerpt,
     ExcerptDigest,
+    Explanation,
     Leaf,
     PendingCall,
     Proposal,
@@ -307,13 +307,13 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
         return self.subject == request.subject
 
 
-def excerpt_of(request: PermitRequest, text: str) -> Excerpt:
-    """Return a voter's excerpt for a request, truncated to `MAX_EXCERPT` characters. `text` must not be empty.
+def excerpt_of(request: PermitRequest, explanation: Explanation) -> Excerpt:
+    """Return a voter's excerpt for a request.
 
     The salt is derived from the request's nonce, so identical excerpts of different voters have the same digest.
     """
     salt = sha256(b"acp/excerpt/" + request.call_id.encode()).hexdigest()[:32]
-    return Excerpt(text[:MAX_EXCERPT].encode(errors="replace").decode(), salt)
+    return Excerpt(explanation, salt)
 
 
 def select_excerpts(

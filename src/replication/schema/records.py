@@ -63,10 +63,13 @@ MAX_BATCH_PATH: Final = 8
 MAX_REASON: Final = 200
 """The maximum length of a verdict's reason, in characters. Reasons are stored for weeks and shown to models."""
 
-MAX_EXCERPT: Final = 600
-"""The maximum length of a voter's excerpt of a transcript, in characters."""
+MAX_EXPLANATION_BYTES: Final = 8000
+"""The maximum size of a voter's explanation of one verdict, as canonical JSON."""
 
-MAX_EXCERPTS_BYTES: Final = 8 * 1024
+ELLIPSIS: Final = "\N{HORIZONTAL ELLIPSIS}"
+"""The mark of omitted text."""
+
+MAX_EXCERPTS_BYTES: Final = 16 * 1024
 """The maximum total size of the excerpts of one pending call. Any two excerpts fit."""
 
 
@@ -127,13 +130,41 @@ class Inline(TaggedStruct, frozen=True, tag="inline"):
 NO_EVIDENCE: Final = Inline(Raw(b"{}"))
 
 
-class Excerpt(CanonicalStruct, frozen=True):
-    """The part of a transcript by which a voter explains its objection to a tool call. The text is untrusted.
+class FindingRecord(CanonicalStruct, frozen=True):
+    """One objection of a check or a rule to a tool call. Every field is untrusted text.
 
-    A verdict signs only the digest. Permits therefore do not reveal the text, and nodes can erase it.
+    Attributes:
+        argument: The name of the argument that has the value, or an empty string.
+        value: The value, or the part of it, to which the check objects, or an empty string.
+        source: The untrusted source that contained the value, such as "the result of read_ticket", or an empty string.
     """
 
-    text: Annotated[str, Meta(min_length=1, max_length=MAX_EXCERPT)]
+    check: str
+    reason: str
+    argument: str
+    value: str
+    source: str
+
+
+class Explanation(CanonicalStruct, frozen=True):
+    """A voter's findings on a tool call, with the user's latest message. `omitted` counts those that did not fit."""
+
+    findings: tuple[FindingRecord, ...]
+    user_message: str
+    omitted: Number
+
+    def __post_init__(self) -> None:
+        if len(encode(self)) > MAX_EXPLANATION_BYTES:
+            raise ValueError(f"an explanation must be at most {MAX_EXPLANATION_BYTES} bytes")
+
+
+class Excerpt(CanonicalStruct, frozen=True):
+    """A salted explanation, which quotes a tool call and its transcript.
+
+    A verdict signs only the digest. Permits therefore do not reveal the explanation, and nodes can erase it.
+    """
+
+    explanation: Explanation
     salt: Salt
 
     @cached

@@ -18,7 +18,8 @@ from agent_consensus.formats.escape import concat, printable
 from agent_consensus.formats.names import lineage
 from replication._util.files import write_file
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
-from replication.ui.text.calls import Call, proposal_excerpts, render_agent, render_caller, render_restriction
+from replication.ui.text.calls import Call, render_agent, render_caller, render_restriction
+from replication.ui.text.findings import proposal_findings
 from replication.ui.text.holds import release_scope
 from replication.ui.text.labels import label, tone
 
@@ -81,7 +82,7 @@ def templates(package: str) -> Environment:
         outcome=outcome,
         render_agent=render_agent,
         render_caller=render_caller,
-        proposal_excerpts=proposal_excerpts,
+        proposal_findings=proposal_findings,
         render_restriction=render_restriction,
         scope_note=scope_note,
         page_title=page_title,

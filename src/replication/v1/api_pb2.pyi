@@ -931,34 +931,106 @@ class VerdictInfo(_message.Message):
     VOTER_ID_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
-    EXCERPT_FIELD_NUMBER: _builtins.int
-    EXCERPT_MISSING_FIELD_NUMBER: _builtins.int
+    EXPLANATION_FIELD_NUMBER: _builtins.int
+    EXPLANATION_MISSING_FIELD_NUMBER: _builtins.int
     voter_id: _builtins.str
     """The ID of the voter."""
     value: _builtins.str
     """The verdict: "allow" or "review"."""
     reason: _builtins.str
     """The voter's explanation. Treat it as untrusted text."""
-    excerpt: _builtins.str
-    """The part of the conversation by which the voter explains its verdict, or empty. Treat it as untrusted text."""
-    excerpt_missing: _builtins.bool
-    """Whether the voter signed an excerpt that the proposal does not contain, or that was erased."""
+    explanation_missing: _builtins.bool
+    """Whether the voter signed an explanation that the proposal does not contain, or that was erased."""
+    @_builtins.property
+    def explanation(self) -> Global___Explanation:
+        """The voter's findings. Absent if the voter signed none."""
+
     def __init__(
         self,
         *,
         voter_id: _builtins.str = ...,
         value: _builtins.str = ...,
         reason: _builtins.str = ...,
-        excerpt: _builtins.str = ...,
-        excerpt_missing: _builtins.bool = ...,
+        explanation: Global___Explanation | None = ...,
+        explanation_missing: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["explanation", b"explanation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["excerpt", b"excerpt", "excerpt_missing", b"excerpt_missing", "reason", b"reason", "value", b"value", "voter_id", b"voter_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["explanation", b"explanation", "explanation_missing", b"explanation_missing", "reason", b"reason", "value", b"value", "voter_id", b"voter_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___VerdictInfo: _TypeAlias = VerdictInfo  # noqa: Y015
+
+@_typing.final
+class Explanation(_message.Message):
+    """A voter's findings on a tool call. Treat all of its text as untrusted."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FINDINGS_FIELD_NUMBER: _builtins.int
+    USER_MESSAGE_FIELD_NUMBER: _builtins.int
+    OMITTED_FIELD_NUMBER: _builtins.int
+    user_message: _builtins.str
+    """The user's latest message, which may be shortened, or empty."""
+    omitted: _builtins.int
+    """The number of findings that did not fit."""
+    @_builtins.property
+    def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___FindingRecord]:
+        """The findings."""
+
+    def __init__(
+        self,
+        *,
+        findings: _abc.Iterable[Global___FindingRecord] | None = ...,
+        user_message: _builtins.str = ...,
+        omitted: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["findings", b"findings", "omitted", b"omitted", "user_message", b"user_message"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Explanation: _TypeAlias = Explanation  # noqa: Y015
+
+@_typing.final
+class FindingRecord(_message.Message):
+    """One objection of a check or a rule to a tool call."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHECK_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    ARGUMENT_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    check: _builtins.str
+    """The name of the check."""
+    reason: _builtins.str
+    """The reason for the objection."""
+    argument: _builtins.str
+    """The name of the argument that has the value, or empty."""
+    value: _builtins.str
+    """The value, or the part of it, to which the check objects, or empty."""
+    source: _builtins.str
+    """The untrusted source that contained the value, or empty."""
+    def __init__(
+        self,
+        *,
+        check: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        argument: _builtins.str = ...,
+        value: _builtins.str = ...,
+        source: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["argument", b"argument", "check", b"check", "reason", b"reason", "source", b"source", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FindingRecord: _TypeAlias = FindingRecord  # noqa: Y015
 
 @_typing.final
 class HoldInfo(_message.Message):
@@ -3270,23 +3342,25 @@ class LoggedVerdict(_message.Message):
 
     VERDICT_FIELD_NUMBER: _builtins.int
     LOGGED_MS_FIELD_NUMBER: _builtins.int
-    EXCERPT_FIELD_NUMBER: _builtins.int
+    EXPLANATION_FIELD_NUMBER: _builtins.int
     verdict: _builtins.bytes
     """The `permitverdict` record in canonical JSON."""
     logged_ms: _builtins.int
     """The time at which the node logged the verdict."""
-    excerpt: _builtins.str
-    """The part of the conversation by which the voter explains its verdict, or empty. Treat it as untrusted text."""
+    @_builtins.property
+    def explanation(self) -> Global___Explanation:
+        """The voter's findings. Absent if the voter signed none."""
+
     def __init__(
         self,
         *,
         verdict: _builtins.bytes = ...,
         logged_ms: _builtins.int = ...,
-        excerpt: _builtins.str = ...,
+        explanation: Global___Explanation | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["explanation", b"explanation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["excerpt", b"excerpt", "logged_ms", b"logged_ms", "verdict", b"verdict"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["explanation", b"explanation", "logged_ms", b"logged_ms", "verdict", b"verdict"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -20,7 +20,7 @@ from replication.schema.permits import (
     PermitVerdict,
     VerdictValue,
 )
-from replication.schema.records import Commit, Entry, Excerpt, QuorumCertificate, Signed, VerdictRoot
+from replication.schema.records import Commit, Entry, Excerpt, Explanation, QuorumCertificate, Signed, VerdictRoot
 from replication.verify.certificate import CertificateReport, DecisionCertificate, verify_certificate
 from replication.verify.epochs import EpochChain, EpochProof, check_inclusion
 from replication.verify.errors import read, require
@@ -145,13 +145,13 @@ class PermitAudit(TaggedStruct, frozen=True, tag="permitaudit"):
 class AuditedVerdict:
     """One voter's permit verdict, with the result of checking it against the audit log.
 
-    `excerpt` is the text of the excerpt that the verdict signs, or an empty string if it is not available.
+    `explanation` has the findings that the verdict signs, or is None if they are not available.
     """
 
     voter: str
     verdict: PermitVerdict
     status: LogStatus
-    excerpt: str = ""
+    explanation: Explanation | None = None
 
 
 def check_excerpt(excerpt: LogExcerpt, epoch_chain: EpochChain) -> None:
@@ -222,24 +222,24 @@ def verify_audit(audit: PermitAudit, genesis: Genesis, known: EpochChain | None 
     for excerpt, verdict in shown:
         if excerpt.root is not None:
             recorded[excerpt.voter, verdict.number].add(verdict.line)
-    texts = {item.digest: item.text for excerpt in audit.excerpts for item in excerpt.explanations}
+    explanations = {item.digest: item.explanation for excerpt in audit.excerpts for item in excerpt.explanations}
 
     archives = [proof.commit.record.header for proof in epoch_chain.proofs if proof.checkpoint]
 
     def audited(voter: str, verdict: PermitVerdict, logged: Collection[bytes]) -> AuditedVerdict:
-        text = texts.get(verdict.excerpt, "")
+        found = explanations.get(verdict.excerpt)
         if logged:
             is_only = all(line == verdict.line for line in logged)
-            return AuditedVerdict(voter, verdict, LogStatus.COMMITTED if is_only else LogStatus.CONTRADICTED, text)
+            return AuditedVerdict(voter, verdict, LogStatus.COMMITTED if is_only else LogStatus.CONTRADICTED, found)
         # A request that was not evaluated can have any timestamp, which an enforcement point could use to make correct
         # voters look late.
         is_time_checked = verdict.value in (VerdictValue.ALLOW, VerdictValue.REVIEW)
         signed_ms = verdict.requested_ms if is_time_checked else verdict.number // 1000
         # The epoch matters too, because a checkpoint from before a clock repair has a false time.
         if any(verdict.epoch <= header.epoch and signed_ms <= header.time_ms for header in archives):
-            return AuditedVerdict(voter, verdict, LogStatus.ARCHIVED, text)
+            return AuditedVerdict(voter, verdict, LogStatus.ARCHIVED, found)
         is_late = audit.time_ms - signed_ms > MAX_UNCOMMITTED_VERDICT_MS
-        return AuditedVerdict(voter, verdict, LogStatus.MISSING if is_late else LogStatus.PENDING, text)
+        return AuditedVerdict(voter, verdict, LogStatus.MISSING if is_late else LogStatus.PENDING, found)
 
     if not audit.permits:  # uncommitted verdicts are unsigned here, so they cannot contradict anything
         return [

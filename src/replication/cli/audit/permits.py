@@ -19,7 +19,7 @@ from replication.activity.voters import VoterPanel
 from replication.cli.audit.audit import write_lines
 from replication.cli.common.options import ConnectionOptions, parse_agent_name, reject_options
 from replication.cli.common.output import CommandResult, note
-from replication.cli.common.permit_views import audit_report, call_document, call_line, excerpt_lines
+from replication.cli.common.permit_views import audit_report, call_document, call_line, finding_lines
 from replication.cli.common.signals import StoppableRunner, until_stopped
 from replication.client import AsyncClient
 from replication.errors import CallerError
@@ -76,7 +76,7 @@ def permits(
     ] = False,
     outvoted: Annotated[bool, "Show only the calls that a quorum allowed although a voter objected."] = False,
     wide: Annotated[bool, "Show the exact time, each voter's verdict, all reasons and the audit status."] = False,
-    excerpts: Annotated[bool, "Also show the excerpts of the conversation that explain the objections."] = False,
+    findings: Annotated[bool, "Also show the voters' findings and the user's message."] = False,
     check: Annotated[
         Path | None,
         ("Check the permits in this file (one per line) against the audit log, instead of listing recent calls."),
@@ -104,7 +104,7 @@ def permits(
     Examples:
         acp permits --outcome denied --since 1h
         acp permits --agent agent-7 --follow
-        acp permits --outvoted --excerpts
+        acp permits --outvoted --findings
         acp permits --since 2026-01-31 -o proofs.json
     """
     if check is not None:
@@ -112,16 +112,16 @@ def permits(
         ranges = {"since": since, "until": until, "last": last, "follow": follow or None}
         reject_options("--check reads the calls from a file", **filters, **ranges)
         reject_options("--check always shows every verdict", wide=wide or None)
-        return until_stopped(_check(options, _read_permits(check), output, excerpts))
+        return until_stopped(_check(options, _read_permits(check), output, findings))
     if outvoted and outcome is not OutcomeOption.ALLOWED:
         reject_options("--outvoted selects only allowed calls", outcome=outcome)
     selection = CallFilter(agent or "", tool, outcome or "", outvoted, *_time_range(since, until))
     if follow:
         reject_options("--follow streams calls without an end and without proofs", until=until, output=output)
         reject_options("--follow always shows every verdict", wide=wide or None)
-        return _follow(options, selection, last or (0 if since else DEFAULT_CALLS), excerpts)
+        return _follow(options, selection, last or (0 if since else DEFAULT_CALLS), findings)
     count = last or (DEFAULT_CALLS_SINCE if since else DEFAULT_CALLS)
-    return until_stopped(_list(options, selection, count, output, excerpts, is_wide=wide))
+    return until_stopped(_list(options, selection, count, output, findings, is_wide=wide))
 
 
 def _time_range(since: str | None, until: str | None) -> tuple[int, int]:
@@ -151,7 +151,7 @@ async def _list(
     selection: CallFilter,
     count: int,
     output: Path | None,
-    with_excerpts: bool,
+    with_findings: bool,
     *,
     is_wide: bool,
 ) -> CommandResult:
@@ -163,19 +163,19 @@ async def _list(
         panel.problems.update({voter: text for voter, text in page.problems.items() if voter not in reporting})
         audit = await audit_calls(panel, calls)
     silent = dict.fromkeys(set(panel.voters) - reporting if calls else (), _NO_VERDICTS)
-    result = _report(audit, panel, list(calls), {**silent, **page.problems}, output, with_excerpts, is_wide=is_wide)
+    result = _report(audit, panel, list(calls), {**silent, **page.problems}, output, with_findings, is_wide=is_wide)
     if page.next:
         result.messages = [*result.messages, "Older calls may match. To see them, increase --last or use --until."]
     return result
 
 
 async def _check(
-    options: ConnectionOptions, saved: list[Permit], output: Path | None, with_excerpts: bool
+    options: ConnectionOptions, saved: list[Permit], output: Path | None, with_findings: bool
 ) -> CommandResult:
     async with _open(options) as client:
         panel = VoterPanel(client, is_patient=True)
         audit, calls = await audit_permits(panel, saved)
-    return _report(audit, panel, calls, {}, output, with_excerpts, is_wide=True)
+    return _report(audit, panel, calls, {}, output, with_findings, is_wide=True)
 
 
 def _report(
@@ -184,7 +184,7 @@ def _report(
     calls: list[Call],
     problems: dict[str, str],
     output: Path | None,
-    with_excerpts: bool,
+    with_findings: bool,
     *,
     is_wide: bool,
 ) -> CommandResult:
@@ -193,7 +193,7 @@ def _report(
         panel.epochs.genesis,
         reported=calls,
         problems=problems | panel.problems,
-        with_excerpts=with_excerpts,
+        with_findings=with_findings,
         is_wide=is_wide,
     )
     if output is not None:
@@ -202,7 +202,7 @@ def _report(
 
 
 def _follow(
-    options: ConnectionOptions, selection: CallFilter, count: int, with_excerpts: bool
+    options: ConnectionOptions, selection: CallFilter, count: int, with_findings: bool
 ) -> Iterator[CommandResult]:
     """Yield one result for each of the last `count` calls, or of all calls if it is 0, and then for each new call."""
 
@@ -213,7 +213,7 @@ def _follow(
     with StoppableRunner() as runner:  # The runner closes the generator, and with it the client.
         while True:
             call = runner.run(advance())
-            yield CommandResult(call_document(call), call_line(call), *(excerpt_lines(call) if with_excerpts else ()))
+            yield CommandResult(call_document(call), call_line(call), *(finding_lines(call) if with_findings else ()))
 
 
 async def _stream(client: AsyncClient, selection: CallFilter, count: int) -> AsyncGenerator[Call]:

@@ -15,13 +15,14 @@ from replication.activity.outcomes import Call, Outcome, Subject, decide_calls
 from replication.activity.summary import CallSummary
 from replication.cli.common.main import ExitCode
 from replication.cli.common.output import CommandResult, table
-from replication.cli.common.views import ago, excerpt_sections
+from replication.cli.common.views import ago, finding_sections
 from replication.schema.genesis import Genesis
 from replication.schema.permits import VerdictValue
 from replication.schema.records import TallyCause
 from replication.ui.html import moment
 from replication.ui.text.agents import call_reason
-from replication.ui.text.calls import render_caller, render_excerpts, render_name
+from replication.ui.text.calls import render_caller, render_name
+from replication.ui.text.findings import render_findings
 from replication.ui.text.labels import label
 from replication.verify import CertificateReport, EpochChain
 from replication.verify.permits import AuditedVerdict, LogStatus, PermitAudit, epochs_of, verify_audit
@@ -51,7 +52,7 @@ def audit_report(
     *,
     reported: Sequence[Call] = (),
     problems: Mapping[str, str] | None = None,
-    with_excerpts: bool = False,
+    with_findings: bool = False,
     is_wide: bool = True,
 ) -> CommandResult:
     """Verify a permit audit, and build a command result with one row per tool call, oldest first.
@@ -63,7 +64,7 @@ def audit_report(
         reported: The calls as the voters report them, oldest first. They are the rows, unless `audit` has permits.
             Without them, the rows are the calls in `audit`.
         problems: Each voter that did not return all of its verdicts, with the reason.
-        with_excerpts: Whether to print the excerpts after the table.
+        with_findings: Whether to print the findings after the table.
         is_wide: Whether to show every verdict and reason. Otherwise a row shows the main reason and what is unusual.
 
     Raises:
@@ -93,7 +94,7 @@ def audit_report(
             "decisions": decisions,
         },
         listing,
-        *(line for call in calls if with_excerpts for line in excerpt_lines(call)),
+        *(line for call in calls if with_findings for line in finding_lines(call)),
         messages=[
             *_summary_lines(calls),
             _describe_statuses(counts),
@@ -138,14 +139,14 @@ def call_line(call: Call) -> str:
     )
 
 
-def excerpt_lines(call: Call) -> Iterator[RenderableType]:
-    """Yield the excerpts of the conversation by which the voters explain their objections to a call."""
-    if excerpts := render_excerpts((item.voter, item.excerpt) for item in call.verdicts if item.excerpt):
+def finding_lines(call: Call) -> Iterator[RenderableType]:
+    """Yield the findings by which the voters explain their objections to a call."""
+    if findings := render_findings((item.voter, item.explanation) for item in call.verdicts if item.explanation):
         yield ""
         yield concat(
             f"{moment(call.time_ms)}  ", render_name(call.tool), "  ", render_caller(call.agent, call.enforcer)
         )
-        yield from excerpt_sections(excerpts)
+        yield from finding_sections(findings)
 
 
 def _is_pending(call: Call) -> bool:

@@ -21,8 +21,9 @@ from replication.cli.common.output import Verbatim, pairs, table
 from replication.client import Client
 from replication.consensus.rules import approvals_required
 from replication.ui.text import status
-from replication.ui.text.calls import Call, ShownExcerpt, proposal_excerpts, render_agent, render_call
+from replication.ui.text.calls import Call, render_agent, render_call
 from replication.ui.text.describe import describe_proposal
+from replication.ui.text.findings import ShownFindings, proposal_findings
 from replication.ui.text.holds import ended_holds, hold_line
 from replication.ui.text.labels import label
 from replication.verify import EpochChain
@@ -113,18 +114,20 @@ def render_proposal(
     return [
         pairs({name: value for name, value in lines.items() if value}),
         table("Verdicts", ("voter", "verdict", "reason"), verdicts),
-        *excerpt_sections(proposal_excerpts(proposal)),
+        *finding_sections(proposal_findings(proposal)),
         table("Votes", ("voter", "vote", "time", "reason"), votes),
         table("Receipts", ("reported by", "outcome", "time", "detail"), receipts),
     ]
 
 
-def excerpt_sections(excerpts: Iterable[ShownExcerpt]) -> Iterator[RenderableType]:
-    """Render each excerpt of a transcript under the names of the voters that signed it."""
-    for excerpt in excerpts:
+def finding_sections(sections: Iterable[ShownFindings]) -> Iterator[RenderableType]:
+    """Render findings under the names of the voters that signed them."""
+    for voters, lines, user_message in sections:
         yield ""
-        yield f"Excerpt signed by {', '.join(excerpt.voters)}"
-        yield Verbatim(concat("  ", line) for line in excerpt.lines)
+        yield f"Findings signed by {', '.join(voters)}"
+        yield Verbatim(concat("  ", line) for line in lines)
+        if user_message:
+            yield Verbatim([concat("  User's message: ", user_message)])
 
 
 def describe_update(

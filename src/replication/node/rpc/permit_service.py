@@ -58,6 +58,7 @@ from replication.node.verdicts.permit_quotas import (
 from replication.node.verdicts.recorder import Recorder, RecordingFiles
 from replication.node.verdicts.verdict_counts import VerdictCounts
 from replication.node.verdicts.verdict_keeper import VerdictKeeper
+from replication.policy.checks.explanations import explain
 from replication.policy.engine import Evaluation, PolicyInput
 from replication.policy.settings import PolicyKind
 from replication.policy.worker import INLINE_INPUT_BYTES
@@ -640,7 +641,7 @@ class PermitService:
             judgment, shadow = self._evaluator.in_shadow_mode(request, judgment)
         excerpt = None
         if isinstance(outcome, Evaluation) and outcome.excerpt and (shadow or judgment.value) in _OBJECTIONS:
-            excerpt = excerpt_of(request, outcome.excerpt)
+            excerpt = excerpt_of(request, explain((), outcome.excerpt))
             excerpts[excerpt.digest] = excerpt
         return PermitVerdict.to(request, number, *judgment, position, excerpt, shadow)
 

@@ -158,10 +158,12 @@ def bare_entry(height: int, audit_entry: Entry, evidence: dict[str, Any] | None 
 
 
 def _verdicts(call: PendingCall, disclosure: Disclosure | None) -> tuple[messages.VerdictInfo, ...]:
-    texts = {"": ""} | {excerpt.digest: excerpt.text for excerpt in (disclosure.excerpts if disclosure else ())}
+    known = {"": None} | {
+        excerpt.digest: excerpt.explanation for excerpt in (disclosure.excerpts if disclosure else ())
+    }
     return tuple(
         messages.VerdictInfo(
-            voter, verdict.value, verdict.reason, texts.get(verdict.excerpt, ""), verdict.excerpt not in texts
+            voter, verdict.value, verdict.reason, known.get(verdict.excerpt), verdict.excerpt not in known
         )
         for voter, verdict in sorted(call.verdicts.items())
     )

@@ -341,7 +341,9 @@ async def search_with_rejected_reviews(
 
 def _logged(stored: verdict_search.StoredVerdict) -> messages.LoggedVerdict:
     excerpt = stored.excerpt
-    return messages.LoggedVerdict(line_of(stored.record), time_of(stored.record), excerpt.text if excerpt else "")
+    return messages.LoggedVerdict(
+        line_of(stored.record), time_of(stored.record), excerpt.explanation if excerpt else None
+    )
 
 
 def _reviews(store: Store, requests: Sequence[str]) -> list[messages.CallReview]:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from agent_consensus.formats.escape import Escaped
 from replication.activity.outcomes import Call
 from replication.api.messages import ApproverInfo, ApproverPolicyInfo, Membership, ProposalInfo
 from replication.client import ClusterOverview
@@ -16,7 +15,7 @@ from replication.schema.permits import VerdictValue
 from replication.schema.voting_rules import ClusterRules
 from replication.ui.console.cache import SubmittedVote
 from replication.ui.html import Markup, join
-from replication.ui.text.calls import ShownExcerpt, call_parts, proposal_excerpts, render_call
+from replication.ui.text.calls import call_parts, render_call
 from replication.ui.text.describe import Description
 from replication.ui.text.labels import label, tone
 from replication.ui.text.status import (
@@ -34,12 +33,6 @@ MAX_HEADING: Final = 160
 
 MAX_CONTEXT: Final = 300
 """The length above which the context of a call is shown only on the call's own page."""
-
-_EXCERPT_LABELS: Final = {
-    "Request: ": "User's request",
-    "Origins: ": "Source of arguments",
-    "Passage: ": "Suspect passage",
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,26 +125,6 @@ def signed_by(voters: Sequence[str], membership: Membership | None) -> str:
     if len(voters) == 1:
         return f"only {voters[0]}"
     return f"{len(voters)} of {len(membership.voters)} voters" if membership else ", ".join(voters)
-
-
-def excerpts(proposal: ProposalInfo) -> list[tuple[list[str], list[tuple[str, str]]]]:
-    """Return the signers of each distinct excerpt, and its lines with their labels, most common excerpt first.
-
-    The monitor starts each line of an excerpt with a label. The lines of any other policy have an empty label.
-    """
-    return label_excerpts(proposal_excerpts(proposal))
-
-
-def label_excerpts(shown: Iterable[ShownExcerpt]) -> list[tuple[list[str], list[tuple[str, str]]]]:
-    """Return the signers and the labeled lines of rendered excerpts, as `excerpts` does."""
-    return [(excerpt.voters, list(map(_labeled, excerpt.lines))) for excerpt in shown]
-
-
-def _labeled(line: str) -> tuple[str, str]:
-    for prefix, name in _EXCERPT_LABELS.items():
-        if line.startswith(f'"{prefix}'):
-            return name, Escaped(f'"{line[len(prefix) + 1 :]}')
-    return "", line
 
 
 def is_critical(proposal: ProposalInfo, rules: ClusterRules) -> bool:

@@ -16,32 +16,23 @@ from __future__ import annotations
 import json
 import re
 from base64 import b64decode, b64encode
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from hashlib import sha256
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from agent_consensus.formats import tags
 from agent_consensus.formats.escape import Escaped
 from agent_consensus.formats.names import decode_name
-from replication.api.messages import ProposalInfo
-from replication.schema.records import MAX_EXCERPT
+from replication.schema.records import ELLIPSIS
 from replication.schema.restrictions import Restriction
 from replication.ui.text.quoting import LEFT_TO_RIGHT_MARK, quote
-
-ELLIPSIS: Final = "\N{HORIZONTAL ELLIPSIS}"
-"""The mark of omitted text. `quote` escapes it, so a caller cannot forge it."""
 
 MAX_SINGLE_LINE: Final = 60
 """The length above which `call_lines` puts each argument on its own line."""
 
 MIN_STRING_LENGTH: Final = 40
 """The number of characters of each string that a shortened call keeps, as far as its limit allows."""
-
-MAX_EXCERPT_LINES: Final = 12
-"""The number of lines in which an excerpt is shown. Further line breaks are escaped."""
-
-MISSING_EXCERPT: Final = "The proposal does not contain this excerpt, or the excerpt was erased."
 
 _KEY: Final = re.compile(r"[A-Za-z][A-Za-z0-9]*(?:_[A-Za-z0-9]+)*")
 _NAME: Final = re.compile(r"[A-Za-z0-9]+(?:(?:[./-]|__?)[A-Za-z0-9]+)*")
@@ -137,43 +128,6 @@ def call_lines(tool: str, arguments: Mapping[str, Any]) -> list[Escaped]:
     if len(line) <= MAX_SINGLE_LINE or not entries:
         return [Escaped(line)]
     return [Escaped(f"{name}("), *(Escaped(f"  {entry},") for entry in entries), Escaped(")")]
-
-
-class ShownExcerpt(NamedTuple):
-    """An excerpt of a transcript, and the voters that signed it.
-
-    Attributes:
-        lines: The excerpt, with each line in quotes, or `MISSING_EXCERPT` without quotes.
-    """
-
-    voters: list[str]
-    lines: list[Escaped]
-
-
-def excerpt_lines(text: str) -> list[Escaped]:
-    """Render an excerpt in a bounded number of lines, each of which is quoted."""
-    return [Escaped(quote(line)) for line in text[:MAX_EXCERPT].split("\n", MAX_EXCERPT_LINES - 1)]
-
-
-def proposal_excerpts(proposal: ProposalInfo) -> list[ShownExcerpt]:
-    """Render the excerpts that the verdicts of a pending call sign."""
-    verdicts = (verdict for verdict in proposal.verdicts if verdict.excerpt or verdict.excerpt_missing)
-    return render_excerpts((verdict.voter_id, verdict.excerpt) for verdict in verdicts)
-
-
-def render_excerpts(signed: Iterable[tuple[str, str]]) -> list[ShownExcerpt]:
-    """Render each distinct excerpt once, starting with the excerpt that has the most signers.
-
-    Args:
-        signed: Each voter that signed an excerpt, with the text, which is empty if it is not available.
-    """
-    signers: dict[str, list[str]] = {}
-    for voter, text in signed:
-        signers.setdefault(text, []).append(voter)
-    return [
-        ShownExcerpt(voters, excerpt_lines(text) if text else [Escaped(MISSING_EXCERPT)])
-        for text, voters in sorted(signers.items(), key=lambda item: -len(item[1]))
-    ]
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,7 +24,7 @@ from replication.ui.console import views
 from replication.ui.console.charts import Series, StackedChart, stacked_chart
 from replication.ui.console.context import Console
 from replication.ui.html import moment
-from replication.ui.text.calls import render_excerpts
+from replication.ui.text.findings import ShownFindings, render_findings
 from replication.ui.text.labels import label, tone
 from replication.verify import EpochChain
 
@@ -82,7 +82,7 @@ class CallRow(NamedTuple):
         id: The ID of the row's HTML element.
         reason: The most common reason for the call's objections, or None if no voter objected.
         silent: The voters that reported no verdict.
-        excerpts: The signers of each distinct excerpt, with its labeled lines.
+        findings: Each distinct set of findings, with its signers.
     """
 
     id: str
@@ -91,7 +91,7 @@ class CallRow(NamedTuple):
     style: str
     reason: views.Reason | None
     silent: list[str]
-    excerpts: list[tuple[list[str], list[tuple[str, str]]]]
+    findings: list[ShownFindings]
 
 
 def routes(console: Console) -> list[Route]:
@@ -171,7 +171,7 @@ def _chart(counts: CallCounts) -> StackedChart:
 def call_row(call: Call, epochs: EpochChain) -> CallRow:
     """Prepare a call for the list. An unconfirmed call does not get the label or the color of any outcome."""
     reported = {verdict.voter for verdict in call.verdicts}
-    excerpts = render_excerpts((verdict.voter, verdict.excerpt) for verdict in call.verdicts if verdict.excerpt)
+    findings = render_findings((verdict.voter, verdict.explanation) for verdict in call.verdicts if verdict.explanation)
     return CallRow(
         id=f"call-{sha256(ascii(call.subject).encode()).hexdigest()[:20]}",
         call=call,
@@ -179,5 +179,5 @@ def call_row(call: Call, epochs: EpochChain) -> CallRow:
         style=tone(call.outcome) if call.is_confirmed else "odd",
         reason=views.main_reason(call),
         silent=[voter for voter in epochs.at_time(call.time_ms).ids if voter not in reported],
-        excerpts=views.label_excerpts(excerpts),
+        findings=findings,
     )

@@ -1,0 +1,112 @@
+"""The two bounded forms of a policy's findings: the reason for the agent, and the explanation for approvers.
+
+An attacker chooses the number, the order and the length of the findings. Neither form is therefore a plain prefix.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from replication._util.codec import encode
+from replication._util.limits import truncate_text
+from replication.policy.checks.findings import Finding
+from replication.policy.checks.secrets import redact
+from replication.schema.records import ELLIPSIS, MAX_EXPLANATION_BYTES, MAX_REASON, Explanation, FindingRecord
+
+MAX_NAME_BYTES: Final = 80
+MAX_TEXT_BYTES: Final = 300
+MAX_USER_MESSAGE_BYTES: Final = 1000
+
+_MAX_CANDIDATES: Final = 128
+"""More findings than an explanation can contain, which bounds the work for one call."""
+
+
+def reason_for(findings: Iterable[Finding]) -> str:
+    """Return the reason of a verdict as `check: why; check: why; also check, check`, with the denials first.
+
+    A finding that does not fit is represented by the name of its check.
+    """
+    kinds = list(dict.fromkeys((finding.check, finding.reason) for finding in fair_order(findings)))
+    explained: list[str] = []
+    reason = ""
+    for count, (check, why) in enumerate(kinds, 1):
+        explained.append(f"{check}: {' '.join(redact(why).split())}")
+        names = ", ".join(dict.fromkeys(name for name, _ in kinds[count:]))
+        others = names and f"; also {names}"
+        text = "; ".join(explained)
+        if len(text + others) > MAX_REASON and reason:
+            break
+        reason = truncate_text(text, max(MAX_REASON - len(others), MAX_REASON // 4)) + others
+    return truncate_text(reason, MAX_REASON)
+
+
+def fair_order(findings: Iterable[Finding]) -> list[Finding]:
+    """Return the distinct findings, ordered so that many findings of one kind cannot displace another kind.
+
+    The checks take turns, starting with those that deny. So do the reasons of a check, and the arguments of a reason.
+    """
+    denials_first = sorted(dict.fromkeys(findings), key=lambda finding: not finding.deny)
+    return _interleave(denials_first, ("check", "reason", "argument", "source"))
+
+
+def explain(findings: Iterable[Finding], user_message: str) -> Explanation:
+    """Return as many findings as fit into `MAX_EXPLANATION_BYTES`, with the number of those that do not fit.
+
+    Each pair of a check and a reason gets its room before any value does. Long texts lose their middle, so the caller
+    must already have masked their secrets.
+    """
+    ordered = fair_order(findings)
+    message = _shorten(user_message, MAX_USER_MESSAGE_BYTES)
+    room = MAX_EXPLANATION_BYTES - len(encode(Explanation((), message, len(ordered))))
+    kinds = list(dict.fromkeys((finding.check, finding.reason) for finding in ordered))
+    bare: dict[tuple[str, str], FindingRecord] = {}
+    for kind in kinds[:_MAX_CANDIDATES]:
+        record = _record(Finding(*kind))
+        if _size(record) <= room:
+            bare[kind] = record
+            room -= _size(record)
+    detailed: dict[tuple[str, str], list[FindingRecord]] = {kind: [] for kind in bare}
+    for finding in ordered[:_MAX_CANDIDATES]:
+        kind = finding.check, finding.reason
+        if kind in bare:
+            record = _record(finding)
+            cost = _size(record) - (0 if detailed[kind] else _size(bare[kind]))
+            if cost <= room:
+                detailed[kind].append(record)
+                room -= cost
+    records = tuple(record for kind in bare for record in detailed[kind] or [bare[kind]])
+    return Explanation(records, message, len(ordered) - len(records))
+
+
+def _interleave(findings: list[Finding], fields: Sequence[str]) -> list[Finding]:
+    if not fields or len(findings) < 2:
+        return findings
+    groups: dict[str, list[Finding]] = {}
+    for finding in findings:
+        groups.setdefault(getattr(finding, fields[0]), []).append(finding)
+    turns = [item for group in groups.values() for item in enumerate(_interleave(group, fields[1:]))]
+    return [finding for _, finding in sorted(turns, key=lambda item: item[0])]
+
+
+def _record(finding: Finding) -> FindingRecord:
+    return FindingRecord(
+        check=_shorten(finding.check, MAX_NAME_BYTES),
+        reason=_shorten(finding.reason, MAX_TEXT_BYTES),
+        argument=_shorten(finding.argument, MAX_NAME_BYTES),
+        value=_shorten(finding.value, MAX_TEXT_BYTES),
+        source=_shorten(finding.source, MAX_TEXT_BYTES),
+    )
+
+
+def _size(record: FindingRecord) -> int:
+    return len(encode(record)) + len(b",")
+
+
+def _shorten(text: str, max_bytes: int) -> str:
+    """Fit a text into `max_bytes` of JSON. Both ends remain, because the end of an address or a path matters most."""
+    text = text.encode(errors="replace").decode()
+    while (size := len(encode(text))) > max_bytes:
+        kept = len(text) * max_bytes // size // 2 - 1
+        text = text[:kept] + ELLIPSIS + text[-kept:]
+    return text

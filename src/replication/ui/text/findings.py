@@ -1,0 +1,83 @@
+"""The sentences that show findings to people. They state only objections, and never that a value is safe."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from agent_consensus.formats.escape import Escaped, concat
+from replication._util.plural import pluralize
+from replication.api.messages import ProposalInfo
+from replication.schema.records import ELLIPSIS, Explanation, FindingRecord
+from replication.ui.text.calls import render_name
+from replication.ui.text.quoting import quote
+
+if TYPE_CHECKING:
+    from replication.policy.checks.findings import Finding
+
+MISSING_FINDINGS: Final = "The proposal does not contain these findings, or they were erased."
+
+
+class ShownFindings(NamedTuple):
+    """The findings that one or more voters signed.
+
+    Attributes:
+        lines: One line for each finding, and a last line if any findings are not shown.
+        user_message: The user's latest message in quotes, or an empty string.
+    """
+
+    voters: list[str]
+    lines: list[Escaped]
+    user_message: Escaped
+
+
+def describe_finding(finding: Finding | FindingRecord) -> Escaped:
+    """Describe a finding on one line: the check, its reason, the value, and where the value came from."""
+    parts = [render_name(finding.check), ": ", finding.reason.removesuffix("."), "."]
+    value = _quote(finding.value)
+    argument = concat("`", render_name(finding.argument), "`")
+    of_argument = concat(" of ", argument) if finding.argument else ""
+    if finding.source:
+        parts += [" The value", value and " ", value, of_argument, " appears in ", finding.source, "."]
+    elif finding.value and finding.argument:
+        parts += [" The argument ", argument, " contains ", value, "."]
+    elif finding.value:
+        parts += [" The value is ", value, "."]
+    elif finding.argument:
+        parts += [" See the argument ", argument, "."]
+    return concat(*parts)
+
+
+def proposal_findings(proposal: ProposalInfo) -> list[ShownFindings]:
+    """Render the findings that the verdicts of a pending call sign."""
+    verdicts = (verdict for verdict in proposal.verdicts if verdict.explanation or verdict.explanation_missing)
+    return render_findings((verdict.voter_id, verdict.explanation) for verdict in verdicts)
+
+
+def render_findings(signed: Iterable[tuple[str, Explanation | None]]) -> list[ShownFindings]:
+    """Render each distinct explanation once, starting with the explanation that has the most signers.
+
+    Args:
+        signed: Each voter that signed an explanation, with the explanation, or None if it is not available.
+    """
+    signers: dict[Explanation | None, list[str]] = {}
+    for voter, explanation in signed:
+        signers.setdefault(explanation, []).append(voter)
+    return [
+        ShownFindings(voters, _lines(explanation), _quote(explanation.user_message if explanation else ""))
+        for explanation, voters in sorted(signers.items(), key=lambda item: -len(item[1]))
+    ]
+
+
+def _lines(explanation: Explanation | None) -> list[Escaped]:
+    if explanation is None:
+        return [Escaped(MISSING_FINDINGS)]
+    lines = [describe_finding(finding) for finding in explanation.findings]
+    if explanation.omitted:
+        lines.append(Escaped(f"{pluralize(explanation.omitted, 'more finding')} did not fit. Read the whole call."))
+    return lines
+
+
+def _quote(text: str) -> Escaped:
+    """Quote a text, and leave the mark of an omission outside the quotes."""
+    return Escaped(ELLIPSIS.join(part and quote(part) for part in text.split(ELLIPSIS, 1)))
