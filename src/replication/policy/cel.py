@@ -7,6 +7,7 @@ for all other conditions, `worker` enforces a time limit.
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import accumulate
@@ -24,7 +25,7 @@ _MAX_EXPRESSION_LENGTH: Final = 4096
 
 @dataclass(frozen=True, slots=True)
 class Variable:
-    """A variable that CEL conditions can read. Its value is the `PolicyInput` field of the same name."""
+    """A variable that CEL conditions can read."""
 
     name: str
     """The name of the variable in a condition."""
@@ -34,22 +35,27 @@ class Variable:
     """The description of the variable in the policy reference."""
 
 
-VARIABLES: Final = (
-    Variable("action", "string", "The proposed action, such as `quarantine`, or `permit` for a tool call."),
-    Variable("target", "string", "The target of the action, usually an agent's name. Empty if there is none."),
+CALL_VARIABLES: Final = (
+    Variable("args", "map(string, dyn)", "The arguments of the call, which the model wrote."),
+    Variable("context", "map(string, dyn)", "The facts that the application's code supplied."),
     Variable(
-        "evidence",
+        "request",
         "map(string, dyn)",
-        "The data attached to the proposal, which is untrusted. For a tool call, it has the keys `tool`, "
-        "`arguments`, `context`, `enforcer` and `call_id`, and in `refusals` the number of recent "
-        "calls that this voter denied to the agent's account, which includes its sub-agents. "
-        "`encoded_arguments` has the arguments with their Python types.",
+        "What a hook, a gateway or an MCP client reported about the call. It is never a trusted origin.",
     ),
-    Variable(
-        "proposer",
-        "string",
-        "The name of the voter that made the proposal, or of the enforcement point that requests a permit.",
-    ),
+    Variable("untrusted", "bool", "Whether the conversation has untrusted text, or its transcript is incomplete."),
+    Variable("tool", "string", "The whole name of the tool."),
+    Variable("agent", "string", "The whole name of the agent, including any sub-agent that the caller chose."),
+    Variable("enforcer", "string", "The name of the enforcement point."),
+    Variable("refusals", "int", "The number of recent calls that this voter denied to the agent and its sub-agents."),
+)
+"""The variables of the rules about tool calls. All are plain data; none is callable."""
+
+PROPOSAL_VARIABLES: Final = (
+    Variable("action", "string", "The proposed action, such as `quarantine`."),
+    Variable("target", "string", "The target of the action, usually an agent's name. Empty if there is none."),
+    Variable("evidence", "map(string, dyn)", "The data attached to the proposal, which is untrusted."),
+    Variable("proposer", "string", "The name of the voter that made the proposal."),
     Variable("critical", "bool", "Whether the action needs a supermajority and approvals from a commit quorum."),
     Variable("voter", "string", "The name of the voter whose policy is being evaluated."),
     Variable(
@@ -65,10 +71,8 @@ VARIABLES: Final = (
         "other actions.",
     ),
 )
-"""The variables that CEL conditions can read. All are plain data; none is callable."""
+"""The variables of the rules about proposals. Each is the `PolicyInput` field of the same name."""
 
-
-_VARIABLE_NAMES: Final = tuple(variable.name for variable in VARIABLES)
 _TYPES: Final = ("bool", "bytes", "double", "int", "list", "map", "null_type", "string", "uint")
 _MACROS: Final = ("all", "exists", "exists_one", "map", "filter")
 """The macros that bind a loop variable."""
@@ -86,12 +90,6 @@ _LINEAR: Final = frozenset((
 
 `+` is excluded because it concatenates lists. So are the looping macros, which expand to `+` or `@not_strictly_false`.
 """
-
-_SELECTION: Final = re.compile(r"evidence(?:\.(\w+)\b(?!\s*[(/]))?", re.ASCII)
-"""A pattern for each use of `evidence`, which captures the selected key unless a call or comment follows it."""
-
-_ARGUMENT_PATH: Final = re.compile(r"\bevidence\b((?: \. \w+\b(?! \())*)")
-"""A pattern on space-separated tokens that captures the keys that each use of `evidence` selects."""
 
 _LOOP: Final = rf"\. (?:{'|'.join(_MACROS)}) \("
 _MAY_HIDE_ERRORS: Final = re.compile(rf"[|&]|{_LOOP}")
@@ -118,12 +116,11 @@ class ExpressionError(ValueError):
 
 
 class Expression:
-    """One compiled CEL expression.
+    """One compiled CEL expression that can read the variables in `scope`.
 
     Attributes:
         source: The text of the expression.
         variables: The names of the variables that the expression reads.
-        keys: The evidence keys that the expression reads, or None if it may read any key.
         is_linear: Whether the evaluation time is at most proportional to the expression's length times the input's
             size.
 
@@ -131,10 +128,12 @@ class Expression:
         ExpressionError: The text is not valid CEL, or uses an unsupported variable, function or construct.
     """
 
-    def __init__(self, source: str) -> None:
+    def __init__(self, source: str, scope: Sequence[Variable] = PROPOSAL_VARIABLES) -> None:
         if len(source) > _MAX_EXPRESSION_LENGTH:
             raise ExpressionError(f"the expression is longer than {_MAX_EXPRESSION_LENGTH} characters")
         self.source = source
+        self._scope = scope
+        names = [variable.name for variable in scope]
         try:
             import cel  # imported lazily: it takes a fifth of a node's startup time
 
@@ -143,52 +142,55 @@ class Expression:
             _translate(error)
         bound = _loop_variables(_tokens(source))
         for name in self._program.variables():
-            if name not in _VARIABLE_NAMES and name not in _TYPES and name not in bound:
-                raise ExpressionError(f"unknown variable {name!r:.80}; {did_you_mean(name, _VARIABLE_NAMES)}")
+            if name not in names and name not in _TYPES and name not in bound:
+                hint = f"an argument is args.{name}, and " if "args" in names else ""
+                raise ExpressionError(f"unknown variable {name!r:.80}; {hint}the variables are {', '.join(names)}")
         for name in self._program.functions():
             if name[0].isalpha() and name not in _FUNCTIONS:
                 raise ExpressionError(f"unknown function {name!r:.80}; {did_you_mean(name, _FUNCTIONS)}")
         self.is_linear = _LINEAR.issuperset(self._program.functions())
         # Search the raw text, including strings and comments. An extra name only costs time, whereas a missed name
         # would skip a rule.
-        self.variables = frozenset(name for name in _VARIABLE_NAMES if name in source)
-        keys = frozenset(_SELECTION.findall(source))
-        self.keys = None if "" in keys else keys
+        self.variables = frozenset(name for name in names if name in source)
 
-    def evaluate(self, context: cel.Context) -> object:
-        """Return the value of the expression.
+    def is_true(self, context: cel.Context) -> bool:
+        """Return the value of the condition.
 
         Raises:
-            LookupError: The evidence lacks a key that the expression reads.
-            ExpressionError: The evaluation failed for another reason.
+            LookupError: The input lacks a key that the condition reads.
+            ExpressionError: The evaluation failed for another reason, or the value is not a boolean.
         """
         try:
-            return self._program.execute(context)
+            result = self._program.execute(context)
         except BaseException as error:
             _translate(error)
+        if not isinstance(result, bool):
+            raise ExpressionError(f"the condition returned {type(result).__name__}, not true or false")
+        return result
 
-    def may_read_argument(self, path: tuple[str, ...]) -> bool:
-        """Return whether the expression may read the tool argument at `path`, a part of it, or a value around it."""
-        for selection in _ARGUMENT_PATH.findall(" ".join(_tokens(self.source))):
-            keys = selection.split(" . ")[1:]
-            if keys[:1] == ["encoded_arguments"] or all(map(eq, keys, ("arguments", *path))):
-                return True
-        return False
+    def may_read(self, path: tuple[str, ...]) -> bool:
+        """Return whether the expression may read a value, a part of it, or a value around it.
+
+        `path` is the name of a variable, followed by the keys that lead to the value.
+        """
+        selections = re.findall(rf"\b{path[0]}\b(?: \. \w+\b(?! \())*", " ".join(_tokens(self.source)))
+        return any(all(map(eq, selection.split(" . "), path)) for selection in selections)
 
     def is_broken(self, context: cel.Context) -> bool:
         """Return whether the expression may have failed for a reason other than a missing key.
 
         A result that is not a boolean also counts as a failure.
 
-        The engine reports only one of several errors in ``A || B`` or in a loop, so a `LookupError` from `evaluate` can
+        The engine reports only one of several errors in ``A || B`` or in a loop, so a `LookupError` from `is_true` can
         hide a type error.
         """
         try:
-            return not isinstance(self.evaluate(context), bool)
+            self.is_true(context)
         except ExpressionError:
             return True
         except LookupError:
             return self._parts is None or any(part.is_broken(context) for part in self._parts)
+        return False
 
     @cached_property
     def _parts(self) -> list[Expression] | None:
@@ -198,14 +200,25 @@ class Expression:
         """
         tokens = [match for match in _TOKEN.finditer(self.source) if match.lastgroup is not None]
         if spans := _operands([token.group() for token in tokens]):
-            return [Expression(self.source[tokens[first].start() : tokens[last].end()]) for first, last in spans]
+            sources = (self.source[tokens[first].start() : tokens[last].end()] for first, last in spans)
+            return [Expression(source, self._scope) for source in sources]
         text = " ".join(_tokens(self.source))
         if _MAY_HIDE_ERRORS.search(text) is None:
             return []
         # Loop iterations cannot be evaluated separately. If the loop's list is missing, the loop hides no error. If the
         # list exists, this subexpression is not a boolean and therefore counts as broken.
         loop = _FIRST_LOOP.match(text)
-        return None if loop is None else [Expression(f"[{loop[1]}]")]
+        return None if loop is None else [Expression(f"[{loop[1]}]", self._scope)]
+
+
+def bind(variables: Mapping[str, object]) -> cel.Context:
+    """Convert the values of variables for the engine, raising `ExpressionError` if CEL cannot represent one."""
+    import cel
+
+    try:
+        return cel.Context(dict(variables))
+    except Exception as error:
+        raise ExpressionError(short_text(error)) from error
 
 
 def _operands(tokens: list[str]) -> list[tuple[int, int]]:
@@ -249,12 +262,12 @@ def _tokens(source: str) -> list[str]:
 
 
 def has_unconverted_arithmetic(source: str) -> bool:
-    """Return whether a CEL expression does arithmetic on evidence without calling `int()` or `double()` first.
+    """Return whether a CEL expression does arithmetic on its input without calling `int()` or `double()` first.
 
     Such arithmetic fails for some values: canonical JSON turns 1.0 into 1, and CEL does not mix integers and doubles.
     """
     tokens = _tokens(source)
-    number = rf"\b(?:{'|'.join(('evidence', *_loop_variables(tokens)))})(?: \. \w+| \[[^\]]*\])*"
+    number = rf"\b(?:{'|'.join(('evidence', 'args', 'context', *_loop_variables(tokens)))})(?: \. \w+| \[[^\]]*\])*"
     before = rf"(?<=[\w)\]]) [-+*/%] {number}(?! \()"
     after = rf'{number} [-+*/%] (?!")'
     return re.search(f"{before}|{after}", " ".join(tokens)) is not None

@@ -11,6 +11,7 @@ from functools import cached_property
 from itertools import pairwise
 from typing import Final
 
+from replication.policy.checks import shell_rules as rules
 from replication.policy.checks.budget import Budget, TooComplexError
 from replication.policy.checks.findings import Finding
 from replication.policy.checks.paths import (
@@ -33,7 +34,6 @@ from replication.policy.checks.shell_parser import (
 )
 from replication.policy.checks.shell_rules import Risk, has_argument
 from replication.policy.checks.sql import inspect_sql
-from replication.policy.monitor import shell_rules as rules
 
 SHELL: Final = "shell"
 """The name of the check."""

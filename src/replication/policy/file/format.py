@@ -1,0 +1,279 @@
+"""The keys of a policy file. The reference and the JSON Schema are generated from these classes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Final, Literal
+
+from agent_consensus.formats.names import is_agent
+from replication._util.limits import MAX_TEXT
+from replication._util.toml import reject_setting
+from replication.policy.checks.judge_settings import JudgeSettings
+from replication.policy.checks.labels import Labels, matches_name
+from replication.policy.file.tests import PolicyTest
+from replication.policy.settings import require_entry
+
+BUILT_IN_CHECKS: Final = ("origin", "secrets", "paths", "shell", "sql", "judge")
+"""The names of the built-in checks, which `skip` accepts."""
+
+RULE: Final = "rule"
+"""The check that the finding of a rule names."""
+
+POLICY: Final = "policy"
+"""The check that a finding names if no file applies to the agent."""
+
+DEFAULT_THRESHOLD: Final = 5
+MAX_THRESHOLD: Final = 100
+MAX_WINDOW_SECONDS: Final = 7 * 24 * 3600
+
+_CHECK_NAME: Final = re.compile(r"[a-z][a-z0-9_-]{0,31}")
+_DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
+
+
+@dataclass(frozen=True, slots=True)
+class ToolRule:
+    """A rule about a tool call, with an explanation."""
+
+    when: str
+    """The CEL condition under which the rule objects."""
+    reason: str = ""
+    """The explanation for the agent and the approvers. By default, they see the condition."""
+
+    def __post_init__(self) -> None:
+        _require_reason(self.reason)
+
+
+ToolRules = bool | str | ToolRule | tuple[str | ToolRule, ...]
+
+
+def as_rules(rules: ToolRules) -> list[ToolRule]:
+    """Return the rules that the value of `deny` or `review` stands for."""
+    if isinstance(rules, bool):
+        return [ToolRule("true", "the policy objects to every call of this tool")]
+    items = rules if isinstance(rules, tuple) else (rules,)
+    return [ToolRule(item) if isinstance(item, str) else item for item in items]
+
+
+@dataclass(frozen=True, slots=True)
+class ToolTable:
+    """The labels and rules for the tools whose names match the table's name."""
+
+    reads: bool | None = None
+    """Whether the tool changes nothing, and no argument chooses a host."""
+    content: bool | tuple[str, ...] | None = None
+    """The arguments that the agent may compose, as names or patterns. All others are control arguments.
+
+    `false` cancels the content arguments of every other matching table.
+    """
+    trusted: bool | tuple[str, ...] | None = None
+    """`true` if no outsider can write any part of the result, or the fields that no outsider can write."""
+    known: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    """The values that always have a trusted origin, by argument, as in `{ to = ["*@example.com"] }`."""
+    deny: ToolRules = ()
+    """The conditions that deny a call: `true`, a CEL condition, `{ when, reason }`, or an array of the last two."""
+    review: ToolRules = ()
+    """The conditions that send a call to review, in the same forms as `deny`."""
+    opaque: tuple[str, ...] = ()
+    """The arguments that may be too large or impossible to inspect. Any other such argument makes a call invalid."""
+    skip: tuple[str, ...] = ()
+    """The checks to silence: "origin", "secrets", "paths", "shell", "sql", "judge", or a custom check."""
+    pin: str | tuple[str, ...] = ()
+    """The digest of the tool's declaration, or several. With another declaration, the tool keeps only its rules."""
+    shell: str | None = None
+    """The argument that is a shell command. The shell check then reads it whatever its name."""
+    sql: str | None = None
+    """The argument that is SQL. The SQL check then reads it whatever its name."""
+
+    def __post_init__(self) -> None:
+        if self.content is True:
+            raise ValueError('content = true is invalid: list the arguments, as in content = ["subject", "body"]')
+        for key in ("deny", "review"):
+            if getattr(self, key) is False:
+                raise ValueError(f"{key} = false is invalid: a table cannot cancel a rule, so remove the key")
+        for key in ("content", "trusted", "opaque"):
+            _require_names(key, _names(getattr(self, key)))
+        for key in ("shell", "sql"):
+            _require_names(key, () if getattr(self, key) is None else (getattr(self, key),))
+        for name in _names(self.trusted):
+            if "*" in name:
+                reject_setting("trusted", name, "a field's name is not a pattern; list each field, or write true")
+        _require_names("known", self.known)
+        for pin in self.pins:
+            if _DIGEST.fullmatch(pin) is None:
+                reject_setting("pin", pin, 'it must be "sha256:" and 64 hex digits, as `acp policy draft` writes it')
+
+    @property
+    def pins(self) -> tuple[str, ...]:
+        """The digests of `pin`."""
+        return (self.pin,) if isinstance(self.pin, str) else self.pin
+
+    @property
+    def has_label(self) -> bool:
+        """Whether the table sets `reads`, `content` or `trusted`."""
+        return (self.reads, self.content, self.trusted) != (None, None, None)
+
+
+@dataclass(frozen=True, slots=True)
+class ProposalRule:
+    """A rule about proposals, such as a quarantine. It never applies to a tool call."""
+
+    when: str
+    """The CEL condition under which the rule decides."""
+    vote: Literal["approve", "reject", "abstain", "none"]
+    """The vote to cast: "approve", "reject", "abstain", or "none" to leave the proposal to a person."""
+    reason: str = ""
+    """The explanation that is stored in the audit log with the vote. Required unless `vote` is "none"."""
+
+    def __post_init__(self) -> None:
+        _require_reason(self.reason)
+        if self.vote != "none" and not self.reason.strip():
+            raise ValueError("reason must not be empty; it is stored in the audit log with the vote")
+
+
+@dataclass(frozen=True, slots=True)
+class CustomCheck:
+    """A Python function that checks each tool call."""
+
+    name: str
+    """The name of the check in findings and in `skip`: at most 32 lowercase letters, digits, `_` and `-`."""
+    entry: str
+    """The function as "module:function". The module lies beside the policy file, or is installed.
+
+    The function takes a `PolicyInput`, and returns None, a `Finding` or an iterable of findings.
+    """
+
+    def __post_init__(self) -> None:
+        if _CHECK_NAME.fullmatch(self.name) is None:
+            reject_setting("name", self.name, "it must be a lowercase letter and at most 31 of a-z, 0-9, _ and -")
+        if self.name in (RULE, POLICY, *BUILT_IN_CHECKS):
+            reject_setting("name", self.name, "a built-in check has this name; choose another")
+        require_entry(self.entry)
+
+
+@dataclass(frozen=True, slots=True)
+class QuarantineTable:
+    """When a voter proposes to quarantine one of the file's agents."""
+
+    threshold: int | None = None
+    """The number of attacks that leads to a quarantine (1 to 100), or 0 for no automatic quarantine.
+
+    The default is 5, or 0 if `user` is "untrusted".
+    """
+    window_seconds: int = 600
+    """The time for which an attack counts, in seconds (1 to 604,800)."""
+
+    def __post_init__(self) -> None:
+        if self.threshold is not None and not 0 <= self.threshold <= MAX_THRESHOLD:
+            reject_setting("threshold", self.threshold, f"it must be from 0 to {MAX_THRESHOLD}")
+        if not 1 <= self.window_seconds <= MAX_WINDOW_SECONDS:
+            reject_setting("window_seconds", self.window_seconds, f"it must be from 1 to {MAX_WINDOW_SECONDS}")
+
+
+@dataclass(frozen=True, slots=True)
+class PolicyFile:
+    """How a voter judges the tool calls of one or more agents."""
+
+    agents: tuple[str, ...] | None = None
+    """The exact names of the agents, which include their sub-agents. A file without this key is the default."""
+    mode: Literal["enforce", "shadow"] = "enforce"
+    """With "shadow", the voter allows the calls of these agents, and only reports what the file would have stopped."""
+    context: tuple[str, ...] = ()
+    """The facts that the application supplies. Their values are trusted origins. A call without them is invalid."""
+    user: Literal["trusted", "untrusted"] = "trusted"
+    """Whether the user's messages are "trusted", or "untrusted" because strangers write them."""
+    system: Literal["trusted", "untrusted"] = "trusted"
+    """Whether the system prompt is "trusted", or "untrusted" because it includes retrieved text."""
+    unlabeled: Literal["review", "deny"] = "review"
+    """The verdict on a call of an unlabeled tool after untrusted text: "review" or "deny"."""
+    protected_paths: tuple[str, ...] = ()
+    """The absolute paths on the agent's host that no call may name, in addition to the cluster's own files."""
+    tools: dict[str, ToolTable] = field(default_factory=dict)
+    """The labels and rules by tool. In a table's name, `*` stands for any text."""
+    quarantine: QuarantineTable = field(default_factory=QuarantineTable)
+    """The automatic quarantine."""
+    check: tuple[CustomCheck, ...] = ()
+    """The custom checks."""
+    judge: JudgeSettings | None = None
+    """The LLM judge. Without this table, no language model takes part."""
+    proposal: tuple[ProposalRule, ...] = ()
+    """The rules about proposals, whatever their target. The first match decides. At most one file has such rules."""
+    test: tuple[PolicyTest, ...] = ()
+    """The cases for `acp policy test`."""
+
+    def __post_init__(self) -> None:
+        for agent in self.agents or ():
+            if "*" in agent or not is_agent(agent):
+                reject_setting("agents", agent, "it must be an agent's exact name; omit the key to cover all agents")
+        _require_names("context", self.context)
+        for path in self.protected_paths:
+            if not path.startswith("/") or not path.isprintable():
+                reject_setting("protected_paths", path, "it must be an absolute path on the agent's host")
+
+    @property
+    def is_shadow(self) -> bool:
+        """Whether the file is in shadow mode."""
+        return self.mode == "shadow"
+
+    @property
+    def trusts_user(self) -> bool:
+        """Whether the user's messages are a trusted origin."""
+        return self.user == "trusted"
+
+    @property
+    def trusts_system(self) -> bool:
+        """Whether the system prompt is a trusted origin."""
+        return self.system == "trusted"
+
+    @property
+    def quarantine_threshold(self) -> int:
+        """The number of attacks that leads to a quarantine, or 0. By default, no stranger can cause one."""
+        if self.quarantine.threshold is not None:
+            return self.quarantine.threshold
+        return DEFAULT_THRESHOLD if self.trusts_user else 0
+
+    def labels_of(self, tool: str) -> Labels:
+        """Return the sum of the labels of all tables that match a tool's whole name. An explicit `false` wins."""
+        by_name = {name: table for name, table in self.tools.items() if matches_name(name, tool)}
+        tables = by_name.values()
+        content = _unless_canceled([table.content for table in tables])
+        trusted = _unless_canceled([table.trusted for table in tables])
+        return Labels(
+            is_labeled=any(table.has_label for name, table in by_name.items() if name.strip("*")),
+            reads=True in _unless_canceled([table.reads for table in tables]),
+            content=tuple(name for label in content for name in _names(label)),
+            trusted=True in trusted,
+            trusted_fields=tuple(name for label in trusted for name in _names(label)),
+            known=tuple((name, value) for table in tables for name in table.known for value in table.known[name]),
+            opaque=tuple(name for table in tables for name in table.opaque),
+            skip=frozenset(name for table in tables for name in table.skip),
+            pins=frozenset(pin for table in tables for pin in table.pins),
+        )
+
+
+_Label = bool | tuple[str, ...] | None
+
+
+def _unless_canceled(labels: list[_Label]) -> list[_Label]:
+    return [] if False in labels else labels
+
+
+def _names(label: _Label) -> tuple[str, ...]:
+    return label if isinstance(label, tuple) else ()
+
+
+def is_name(name: str) -> bool:
+    """Return whether a text can be the name of a tool, an argument or a field in a policy file."""
+    return bool(name) and name.isprintable() and name == name.strip()
+
+
+def _require_names(key: str, names: Iterable[str]) -> None:
+    for name in names:
+        if not is_name(name):
+            reject_setting(key, name, "it must be a printable name without surrounding spaces")
+
+
+def _require_reason(reason: str) -> None:
+    if len(reason) > MAX_TEXT:
+        reject_setting("reason", reason, f"it must have at most {MAX_TEXT} characters")

@@ -1,0 +1,143 @@
+"""The reading of a voter's policy files, and the choice of the file for an agent. Nothing here runs a rule."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from hashlib import sha256
+from pathlib import Path
+from typing import Final
+
+from msgspec import json
+
+from agent_consensus.errors import did_you_mean
+from agent_consensus.formats.names import EVERY_TARGET, lineage
+from replication._util.files import read_file
+from replication.policy.engine import PolicyError
+from replication.policy.file.document import Document, Keys
+from replication.policy.file.format import BUILT_IN_CHECKS, PolicyFile, is_name
+
+MAX_POLICY_BYTES: Final = 256 * 1024
+"""The maximum size of one policy file."""
+
+
+class LoadedFile(Document):
+    """One policy file.
+
+    Attributes:
+        content: The keys of the file.
+
+    Raises:
+        PolicyError: The file is invalid.
+    """
+
+    def __init__(self, path: str, text: str) -> None:
+        super().__init__(path, text)
+        self.content = content = self.parse(PolicyFile)
+        checks: list[str] = [*BUILT_IN_CHECKS]
+        for index, check in enumerate(content.check):
+            if check.name in checks:
+                raise self.error(("check", index, "name"), f"two checks are named {check.name!r}; rename one")
+            checks.append(check.name)
+        for name, table in content.tools.items():
+            if not is_name(name) or not set("?[").isdisjoint(name):
+                raise self.error(("tools", name), f"{name!r:.80} must be a tool's name, with * as the only wildcard")
+            for skipped in table.skip:
+                if skipped not in checks:
+                    message = f"skip names the unknown check {skipped!r:.80}; {did_you_mean(skipped, checks)}"
+                    raise self.error(("tools", name, "skip"), message)
+        if content.agents == () and replace(content, proposal=(), test=()) != PolicyFile(agents=()):
+            raise self.error(("agents",), "the keys about tool calls apply to no agent; name one, or remove them")
+
+    def location(self, keys: Keys) -> str:
+        """Return `FILE:LINE` without the directory, because an agent can read it."""
+        return f"{Path(self.path).name}:{self.line(keys)}"
+
+
+class PolicySet:
+    """The policy files of one voter.
+
+    Attributes:
+        files: The files.
+        proposal_file: The file with the rules about proposals, or None.
+
+    Raises:
+        PolicyError: Two files are for the same agent, are both the default, or both have rules about proposals.
+    """
+
+    def __init__(self, files: Iterable[LoadedFile]) -> None:
+        self.files = tuple(files)
+        self.proposal_file: LoadedFile | None = None
+        self._by_agent: dict[str, LoadedFile] = {}
+        for file in self.files:
+            self._add(file)
+
+    def _add(self, file: LoadedFile) -> None:
+        agents = file.content.agents
+        for agent in (EVERY_TARGET,) if agents is None else agents:
+            other = self._by_agent.setdefault(agent, file)
+            if other is not file and agents is None:
+                message = f'{other.path} is already the default file; add agents = ["NAME"] to one of the two'
+                raise file.error((), f"{message}, or agents = [] if it has only proposal rules or tests")
+            if other is not file:
+                raise file.error(("agents",), f"{other.path} also names the agent {agent!r}; remove it from one file")
+        if file.content.proposal:
+            if self.proposal_file is not None:
+                message = f"{self.proposal_file.path} also has rules about proposals; move them into one file"
+                raise file.error(("proposal",), message)
+            self.proposal_file = file
+
+    def select(self, fixed_name: str) -> LoadedFile | None:
+        """Return the file that names an agent or its nearest ancestor, or else the default file, or None.
+
+        `fixed_name` must omit the parts that the caller chose. Otherwise the caller could choose the file.
+        """
+        return next((self._by_agent[name] for name in lineage(fixed_name) if name in self._by_agent), None)
+
+    @property
+    def entries(self) -> list[str]:
+        """The functions of all custom checks, as "module:function"."""
+        return [check.entry for file in self.files for check in file.content.check]
+
+    @property
+    def digest(self) -> str:
+        """A short digest that ignores paths, comments, tests and the order of keys. It detects only mistakes."""
+        contents = (json.encode(replace(file.content, test=()), order="sorted") for file in self.files)
+        return sha256(b"\n".join(sorted(contents))).hexdigest()[:12]
+
+
+def read_policy(path: Path) -> dict[str, str]:
+    """Return the text of a policy file, or of each `*.toml` in a directory that is not hidden, by path.
+
+    Raises:
+        PolicyError: A file is unreadable or is not UTF-8, or the directory has no policy file.
+    """
+    try:
+        paths = sorted(filter(_is_policy_file, path.iterdir())) if path.is_dir() else [path]
+    except OSError as error:
+        raise PolicyError(f"{path} cannot be read: {error.strerror}. Check the path and the owner.") from error
+    if not paths:
+        raise PolicyError(f"{path} has no policy file. Add a file whose name ends with .toml.")
+    return {str(file): _read_text(file) for file in paths}
+
+
+def parse_policy(texts: Mapping[str, str]) -> PolicySet:
+    """Parse the result of `read_policy`. `FilePolicy` compiles the rules and imports the custom checks.
+
+    Raises:
+        PolicyError: A file is invalid, or two files conflict. The message starts with `FILE:LINE`.
+    """
+    return PolicySet(LoadedFile(path, text) for path, text in texts.items())
+
+
+def _is_policy_file(path: Path) -> bool:
+    return path.suffix == ".toml" and not path.name.startswith(".")
+
+
+def _read_text(path: Path) -> str:
+    raw = read_file(path, MAX_POLICY_BYTES, PolicyError)
+    try:
+        return raw.decode("utf-8")
+    except UnicodeDecodeError as error:
+        line = raw.count(b"\n", 0, error.start) + 1
+        raise PolicyError(f"{path}:{line}: the file is not UTF-8 text; save it as UTF-8") from error

@@ -1,0 +1,291 @@
+"""The evaluation of a voter's policy files.
+
+The agent's fixed name selects one file. All of its rules and all checks then add to one `Report`, and a call is allowed
+if nothing objects. Only the labels of the file loosen a check.
+"""
+
+from __future__ import annotations
+
+import signal
+import sys
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import lru_cache, partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from agent_consensus.formats.tags import ValuePath, plain_view
+from replication.consensus.approval import PERMIT
+from replication.errors import OperatorError
+from replication.policy.checks.argument_checks import ArgumentChecks
+from replication.policy.checks.budget import Budget
+from replication.policy.checks.findings import Finding
+from replication.policy.checks.labels import Labels, matches_name
+from replication.policy.checks.origin import OriginCheck, Origins
+from replication.policy.checks.secrets import check_secrets
+from replication.policy.engine import PolicyInput, import_function, with_plain_arguments
+from replication.policy.evaluation import Answer, Evaluation
+from replication.policy.file.format import BUILT_IN_CHECKS, POLICY, RULE
+from replication.policy.file.loading import LoadedFile, PolicySet, parse_policy
+from replication.policy.file.proposal_rules import NO_MATCH, ProposalRules
+from replication.policy.file.report import Report
+from replication.policy.file.tool_rules import Rule, apply_rules, compile_rules, restricts
+
+if TYPE_CHECKING:
+    from replication.policy.checks.judge import Judge
+
+MAX_CACHED_TOOLS: Final = 256
+
+_UNLABELED: Final = Finding(RULE, "the policy denies unlabeled tools; label the tool with `acp policy draft`", True)
+
+
+def validate_policy(texts: Mapping[str, str]) -> PolicySet:
+    """Parse the result of `read_policy` and compile its rules, without importing a custom check or the judge.
+
+    Raises:
+        PolicyError: A file or a rule is invalid.
+    """
+    policy_set = parse_policy(texts)
+    for file in policy_set.files:
+        list(compile_rules(file))
+        ProposalRules(file)
+    return policy_set
+
+
+class FilePolicy:
+    """The policy of kind "file".
+
+    Args:
+        policy_set: The files.
+        protected_paths: The absolute paths of the cluster's own files.
+        rules_cpu_seconds: The CPU time after which the rules for one input kill this process, or 0 for no limit.
+
+    Attributes:
+        rules: The location of every rule.
+        checks: The names of the checks that some file runs.
+        is_linear: Whether the length of the rules for tool calls bounds their cost.
+
+    Raises:
+        PolicyError: A rule is invalid, or a custom check or the judge cannot be loaded.
+    """
+
+    def __init__(
+        self, policy_set: PolicySet, *, protected_paths: Sequence[str] = (), rules_cpu_seconds: float = 0.0
+    ) -> None:
+        self._set = policy_set
+        self._rules_cpu_seconds = rules_cpu_seconds
+        self._origin = OriginCheck()
+        create = partial(_AgentPolicy, origin=self._origin, paths=protected_paths, cpu_seconds=rules_cpu_seconds)
+        self._policies = {file: create(file) for file in policy_set.files}
+        self._empty = create(LoadedFile("", ""))
+        self._proposals = None if policy_set.proposal_file is None else ProposalRules(policy_set.proposal_file)
+        rules = [rule for policy in self._policies.values() for rule in policy.rules]
+        conditions = () if self._proposals is None else self._proposals.conditions
+        self.rules = (*(rule.location for rule in rules), *(location for location, _ in conditions))
+        self.is_linear = all(rule.when.is_linear for rule in rules)
+        has_judge = any(file.content.judge for file in policy_set.files)
+        custom = sorted({check.name for file in policy_set.files for check in file.content.check})
+        self.checks = (*(name for name in BUILT_IN_CHECKS if name != "judge" or has_judge), *custom)
+
+    def evaluate(self, policy_input: PolicyInput) -> Evaluation | Awaitable[Evaluation]:
+        """Evaluate a tool call or a proposal. The result is awaitable only if the judge must read the call."""
+        if policy_input.action != PERMIT:
+            with _cpu_limit(self._rules_cpu_seconds):
+                return NO_MATCH if self._proposals is None else self._proposals.evaluate(policy_input)
+        agent = policy_input.account or policy_input.target.partition("/")[0]
+        if (file := self._set.select(agent)) is not None:
+            return self._policies[file].evaluate(policy_input, Report())
+        # The checks still run. Otherwise a missing file would turn a denial into a review.
+        missing = Finding(POLICY, f"no policy file applies to the agent {agent}; write one with `acp policy draft`")
+        return self._empty.evaluate(policy_input, Report([missing]))
+
+    def limit_caches(self, max_bytes: int) -> None:
+        """Set the memory for what the origin check remembers about conversations."""
+        self._origin.limit_caches(max_bytes)
+
+
+@dataclass(frozen=True, slots=True)
+class _Call:
+    """The plain view of a tool call. Each path in `opaque` starts with `args`, `context` or `request`."""
+
+    tool: str
+    args: dict[str, Any]
+    context: dict[str, Any]
+    request: dict[str, Any]
+    opaque: list[ValuePath]
+
+    @classmethod
+    def of(cls, evidence: Mapping[str, Any]) -> _Call | None:
+        """Return the call in the evidence of a `permit`, or None if the evidence has another form."""
+        views = {
+            "args": plain_view(evidence.get("arguments")),
+            "context": plain_view(evidence.get("context", {})),
+            "request": plain_view(evidence.get("request", {})),
+        }
+        values = {name: view.arguments for name, view in views.items()}
+        if not isinstance(evidence.get("tool"), str) or not all(isinstance(value, dict) for value in values.values()):
+            return None
+        opaque = [(name, *path) for name, view in views.items() for path in sorted(view.opaque)]
+        return cls(evidence["tool"], opaque=opaque, **values)
+
+
+@dataclass(frozen=True, slots=True)
+class _Restrictions:
+    """The statements about a tool that only tighten, and that a changed declaration therefore does not remove."""
+
+    rules: list[Rule]
+    shell: frozenset[str]
+    sql: frozenset[str]
+
+
+class _AgentPolicy:
+    """The rules and checks of one file."""
+
+    def __init__(self, file: LoadedFile, origin: OriginCheck, paths: Sequence[str], cpu_seconds: float) -> None:
+        self.rules = list(compile_rules(file))
+        self._file = file.content
+        self._origin = origin
+        self._cpu_seconds = 0.0 if all(rule.when.is_linear for rule in self.rules) else cpu_seconds
+        self._arguments = ArgumentChecks((*paths, *file.content.protected_paths))
+        self._custom_checks = _import_checks(file)
+        self._judge = _load_judge(file)
+        self._restrictions_of = lru_cache(MAX_CACHED_TOOLS)(self._find_restrictions)
+
+    def evaluate(self, policy_input: PolicyInput, report: Report) -> Evaluation | Awaitable[Evaluation]:
+        call = _Call.of(policy_input.evidence)
+        if call is None:
+            return Evaluation(Answer.INVALID, "the call has no tool name, or no object of arguments")
+        origins = self._check_origins(call, policy_input, report)
+        labels = origins.labels
+        report.invalid += self._missing_input(call, labels)
+        self._apply_rules(call, policy_input, origins, report)
+        self._check_arguments(call, origins, report)
+        # Only the steps above have a budget. A later step that hangs would replace a refusal with an error.
+        for name, function in self._custom_checks.items():
+            if name not in labels.skip and report.answer not in (Answer.DENY, Answer.INVALID):
+                report.run(name, partial(_custom_findings, name, function, policy_input))
+        is_open = "judge" not in labels.skip and report.answer in (Answer.ALLOW, Answer.REVIEW)
+        if self._judge is not None and is_open and self._judge.can_change(labels, tuple(report.findings)):
+            return _ask_judge(self._judge, call, policy_input, report)
+        return report.evaluation()
+
+    def _check_origins(self, call: _Call, policy_input: PolicyInput, report: Report) -> Origins:
+        declared = {key: call.context[key] for key in self._file.context if key in call.context}
+        owner = policy_input.proposer, policy_input.account
+        try:
+            origins = self._origin.inspect(
+                self._file, call.tool, call.args, declared, policy_input.transcript, owner, Budget()
+            )
+        except Exception as error:
+            report.add_failure("origin", error)  # The call is refused, but a rule or a check can still deny it.
+            return Origins(self._file.labels_of(call.tool), is_untrusted=True)
+        report.user_message = origins.user_message
+        if "origin" in origins.labels.skip:
+            return replace(origins, unknown=())
+        report.findings += origins.findings
+        return origins
+
+    def _missing_input(self, call: _Call, labels: Labels) -> Iterator[str]:
+        for key in self._file.context:
+            if key not in call.context:
+                yield f'the policy needs context.{key}; the application must pass context={{"{key}": ...}}'
+        for variable, *path in call.opaque:
+            if variable == "args" and not (path and any(matches_name(name, path[0]) for name in labels.opaque)):
+                subject = f"the argument {path[0]}" if path and _is_short_name(path[0]) else "an argument"
+                yield f"{subject} is too large or opaque to inspect; shorten it, or list it under opaque in the policy"
+
+    def _apply_rules(self, call: _Call, policy_input: PolicyInput, origins: Origins, report: Report) -> None:
+        if self._file.unlabeled == "deny" and origins.is_untrusted and not origins.labels.is_labeled:
+            report.findings.append(_UNLABELED)
+        if rules := self._restrictions_of(call.tool).rules:
+            variables = {
+                "args": call.args,
+                "context": call.context,
+                "request": call.request,
+                "tool": call.tool,
+                "agent": policy_input.target,
+                "enforcer": policy_input.proposer,
+                "untrusted": origins.is_untrusted,
+                "refusals": policy_input.evidence.get("refusals", 0),
+            }
+            with _cpu_limit(self._cpu_seconds):
+                apply_rules(rules, variables, call.opaque, report)
+
+    def _check_arguments(self, call: _Call, origins: Origins, report: Report) -> None:
+        labels = origins.labels
+        declared = self._restrictions_of(call.tool)
+        if "secrets" not in labels.skip:
+            report.run("secrets", lambda: check_secrets(call.args, origins.unknown, origins.traced, Budget()))
+        inspect = partial(self._arguments.inspect, call.tool, call.args, call.request, budget=Budget())
+        report.run(
+            "arguments", lambda: inspect(reads=labels.reads, shell=declared.shell, sql=declared.sql, skip=labels.skip)
+        )
+
+    def _find_restrictions(self, tool: str) -> _Restrictions:
+        tables = {name: table for name, table in self._file.tools.items() if restricts(name, tool)}
+        return _Restrictions(
+            [rule for rule in self.rules if rule.table in tables],
+            frozenset(table.shell for table in tables.values() if table.shell),
+            frozenset(table.sql for table in tables.values() if table.sql),
+        )
+
+
+def _is_short_name(name: str) -> bool:
+    """Return whether a reason may quote a name. The agent chooses the names of arguments, and reasons are stored."""
+    return len(name) <= 32 and name.isidentifier()
+
+
+@contextmanager
+def _cpu_limit(seconds: float) -> Iterator[None]:
+    """Kill this process after some CPU time, which is the only way to stop the native CEL engine."""
+    if seconds:
+        signal.setitimer(signal.ITIMER_PROF, seconds)
+    try:
+        yield
+    finally:
+        if seconds:
+            signal.setitimer(signal.ITIMER_PROF, 0)
+
+
+def _import_checks(file: LoadedFile) -> dict[str, Callable[[PolicyInput], object]]:
+    functions = {}
+    for index, check in enumerate(file.content.check):
+        if (directory := str(Path(file.path).absolute().parent)) not in sys.path:
+            sys.path.append(directory)  # It comes last, so that no file beside the policy replaces a library.
+        line = file.line(("check", index, "entry"))
+        functions[check.name] = import_function(check.entry, f"{file.path}:{line}: entry")
+    return functions
+
+
+def _custom_findings(
+    name: str, function: Callable[[PolicyInput], object], policy_input: PolicyInput
+) -> Iterator[Finding]:
+    """Call a custom check, and give its findings the configured name."""
+    result = function(with_plain_arguments(policy_input)[0])
+    if result is None:
+        return
+    for item in result if isinstance(result, Iterable) and not isinstance(result, str | bytes | Mapping) else [result]:
+        if not isinstance(item, Finding):
+            raise TypeError(f"it must return None, a Finding or an iterable of Finding, not {type(item).__name__}")
+        yield Finding(name, str(item.reason), bool(item.deny), str(item.value), str(item.argument), str(item.source))
+
+
+def _load_judge(file: LoadedFile) -> Judge | None:
+    if file.content.judge is None:
+        return None
+    from replication.policy.checks.judge import Judge
+
+    try:
+        return Judge(file.content.judge)
+    except OperatorError as error:
+        raise file.error(("judge",), str(error)) from error
+
+
+async def _ask_judge(judge: Judge, call: _Call, policy_input: PolicyInput, report: Report) -> Evaluation:
+    try:
+        findings = await judge.review(call.tool, call.args, policy_input.transcript, tuple(report.findings))
+        report.findings = list(findings)
+    except Exception as error:
+        report.add_failure("judge", error)
+    return report.evaluation()

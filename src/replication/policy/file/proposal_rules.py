@@ -1,0 +1,78 @@
+"""The `[[proposal]]` rules of a policy file."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from replication.policy.cel import PROPOSAL_VARIABLES, Expression, ExpressionError, bind, short_text
+from replication.policy.engine import PolicyInput
+from replication.policy.evaluation import Answer, Diagnostic, Evaluation
+from replication.policy.file.loading import LoadedFile
+
+NO_MATCH: Final = Evaluation(Answer.NONE, "no rule matched")
+
+_ABOUT_CALLS: Final = re.compile(r"""\baction\s*==\s*["']permit["']""")
+
+
+class ProposalRules:
+    """An ordered list of rules, of which the first match decides. Without a match, the voter casts no vote.
+
+    A rule that cannot be evaluated does not match and is reported. If that rule would have withheld approval, no later
+    rule may approve either, so that evidence which breaks a rule gains nothing. A missing evidence key is not such an
+    error, because rules for other kinds of evidence routinely hit one. Inside a loop it is an error, because it may
+    hide others (`Expression.is_broken`).
+
+    Attributes:
+        conditions: The location and the condition of each rule, in order.
+
+    Raises:
+        PolicyError: A condition is invalid.
+    """
+
+    def __init__(self, file: LoadedFile) -> None:
+        self._rules = file.content.proposal
+        self.conditions: list[tuple[str, Expression]] = []
+        for index, rule in enumerate(self._rules):
+            keys = ("proposal", index, "when")
+            if _ABOUT_CALLS.search(rule.when):
+                raise file.error(keys, "a proposal rule never sees a tool call; write the rule under [tools.NAME]")
+            try:
+                self.conditions.append((file.location(keys), Expression(rule.when, PROPOSAL_VARIABLES)))
+            except ExpressionError as error:
+                raise file.error(keys, f"when is not a valid CEL condition: {error}") from error
+        self._variables = {name for _, when in self.conditions for name in when.variables}
+
+    def evaluate(self, proposal: PolicyInput) -> Evaluation:
+        """Return the vote of the first matching rule."""
+        try:
+            context = bind({name: getattr(proposal, name) for name in self._variables})
+        except ExpressionError as error:
+            summary = "the evidence cannot be converted to CEL values"
+            diagnostic = Diagnostic(None, f"{summary}: {error}", summary=summary)
+            return Evaluation(Answer.ERROR, summary, diagnostics=(diagnostic,))
+        diagnostics = []
+        failed = []
+        for rule, (location, when) in zip(self._rules, self.conditions, strict=True):
+            try:
+                if not when.is_true(context):
+                    continue
+            except (LookupError, ExpressionError) as error:
+                diagnostics.append(_diagnostic(location, error))
+                if rule.vote != Answer.APPROVE:
+                    failed.append((location, when))
+                continue
+            answer = Answer(rule.vote)
+            reason = rule.reason
+            if answer is Answer.APPROVE and (broken := [name for name, other in failed if other.is_broken(context)]):
+                answer = Answer.NONE
+                reason = f"approval withheld because the earlier rule at {broken[0]} could not be evaluated"
+                diagnostics.append(Diagnostic(location, reason))
+            return Evaluation(answer, reason, rules=(location,), diagnostics=tuple(diagnostics))
+        return Evaluation(Answer.NONE, NO_MATCH.reason, diagnostics=tuple(diagnostics))
+
+
+def _diagnostic(location: str, error: Exception) -> Diagnostic:
+    if isinstance(error, LookupError):
+        return Diagnostic(location, f"the evidence has no {short_text(error)}", missing=True)
+    return Diagnostic(location, short_text(error))

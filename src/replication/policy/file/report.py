@@ -1,0 +1,76 @@
+"""The results of all rules and checks on one tool call, of which the strictest wins."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Final
+
+from replication._util.logs import describe
+from replication.policy.cel import short_text
+from replication.policy.checks.budget import TooComplexError
+from replication.policy.checks.explanations import reason_for
+from replication.policy.checks.findings import Finding
+from replication.policy.evaluation import Answer, Diagnostic, Evaluation
+
+_ALLOWED: Final = Evaluation(Answer.ALLOW, "no rule or check objected")
+
+
+@dataclass(slots=True)
+class Report:
+    """What the rules and checks have found so far. Nothing that is added can make the answer laxer.
+
+    Attributes:
+        findings: The objections.
+        invalid: The reasons why the call cannot be judged.
+        failures: The descriptions of the checks that failed.
+        diagnostics: The details of what could not be evaluated.
+        rules: The locations of the rules that matched.
+        user_message: The start of the user's latest message.
+    """
+
+    findings: list[Finding] = field(default_factory=list)
+    invalid: list[str] = field(default_factory=list)
+    failures: list[str] = field(default_factory=list)
+    diagnostics: list[Diagnostic] = field(default_factory=list)
+    rules: list[str] = field(default_factory=list)
+    user_message: str = ""
+
+    def run(self, name: str, check: Callable[[], Iterable[Finding]]) -> None:
+        """Add the findings of a check, including those that it yields before it fails."""
+        try:
+            self.findings.extend(check())
+        except BaseException as error:  # including SystemExit, and panics of native parsers
+            self.add_failure(name, error)
+
+    def add_failure(self, name: str, error: BaseException) -> None:
+        """Record that a check could not finish."""
+        if isinstance(error, KeyboardInterrupt):
+            raise error
+        if isinstance(error, TooComplexError):
+            self.invalid.append(f"the call is too large or too complex for the {name} check; split it up")
+            return
+        failure = f"the {name} check raised {type(error).__name__}"
+        self.failures.append(failure)
+        summary = f"the {name} check raised {describe(error)}"
+        self.diagnostics.append(Diagnostic(None, f"{failure}: {short_text(error)}", summary=summary))
+
+    @property
+    def answer(self) -> Answer:
+        """The strictest result. A denial comes first, so that an attacker cannot erase one by breaking a check."""
+        if any(finding.deny for finding in self.findings):
+            return Answer.DENY
+        if self.invalid:
+            return Answer.INVALID
+        if self.failures:
+            return Answer.ERROR
+        return Answer.REVIEW if self.findings else Answer.ALLOW
+
+    def evaluation(self) -> Evaluation:
+        """Return the answer with its explanation."""
+        answer = self.answer
+        if answer is Answer.ALLOW:
+            return _ALLOWED
+        findings = tuple(sorted(dict.fromkeys(self.findings), key=lambda finding: not finding.deny))
+        reason = reason_for(findings) if answer in (Answer.DENY, Answer.REVIEW) else (self.invalid or self.failures)[0]
+        return Evaluation(answer, reason, findings, self.user_message, tuple(self.rules), tuple(self.diagnostics))

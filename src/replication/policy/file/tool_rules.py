@@ -1,0 +1,93 @@
+"""The `deny` and `review` rules of a policy file. Every rule for a tool runs, so their order does not matter."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from agent_consensus.formats.tags import ValuePath
+from agent_consensus.formats.tools import matches
+from replication.policy.cel import CALL_VARIABLES, Expression, ExpressionError, bind, short_text
+from replication.policy.checks.findings import Finding
+from replication.policy.evaluation import Diagnostic
+from replication.policy.file.format import RULE, as_rules
+from replication.policy.file.loading import LoadedFile
+from replication.policy.file.report import Report
+
+
+@dataclass(frozen=True, slots=True)
+class Rule:
+    """A compiled rule, with the name of its table and the finding that it raises."""
+
+    table: str
+    location: str
+    when: Expression
+    finding: Finding
+
+
+def restricts(table: str, tool: str) -> bool:
+    """Return whether the rules of a table apply to a tool.
+
+    Unlike a label, a rule ignores case and a qualifier such as `mcp__files__`, because a wider match is stricter.
+    """
+    return matches(table.casefold().split("*"), tool.casefold())
+
+
+def compile_rules(file: LoadedFile) -> Iterator[Rule]:
+    """Yield the rules of all tables, raising `PolicyError` if a condition is invalid."""
+    for name, table in file.content.tools.items():
+        for key, rules in ("deny", as_rules(table.deny)), ("review", as_rules(table.review)):
+            for index, rule in enumerate(rules):
+                keys = ("tools", name, key, index)
+                condition = " ".join(rule.when.split())
+                try:
+                    when = Expression(rule.when, CALL_VARIABLES)
+                except ExpressionError as error:
+                    raise file.error(keys, f"{key} = {condition!r:.80} is not a valid condition: {error}") from error
+                location = file.location(keys) + (f" (item {index + 1})" if len(rules) > 1 else "")
+                yield Rule(name, location, when, Finding(RULE, rule.reason or condition, deny=key == "deny"))
+
+
+def apply_rules(
+    rules: Collection[Rule], variables: Mapping[str, Any], opaque: Collection[ValuePath], report: Report
+) -> None:
+    """Add the finding of each rule that matches. A rule that cannot be evaluated makes the call invalid.
+
+    Args:
+        rules: The rules for the tool.
+        variables: The values of `CALL_VARIABLES`.
+        opaque: The paths of the opaque values, each starting with the name of a variable.
+        report: The report to extend.
+    """
+    try:
+        context = bind({name: variables[name] for rule in rules for name in rule.when.variables})
+    except ExpressionError:
+        report.invalid.append("the call has a value that rules cannot read")
+        return
+    for rule in rules:
+        # A comparison with a digest would be false without being an error.
+        if any(map(rule.when.may_read, opaque)):
+            report.invalid.append(f"the rule at {rule.location} reads a value that is opaque or too large")
+            continue
+        try:
+            if rule.when.is_true(context):
+                report.findings.append(rule.finding)
+                report.rules.append(rule.location)
+        except (LookupError, ExpressionError) as error:
+            problem = _explain(rule.when, error)
+            report.invalid.append(f"the rule at {rule.location} {problem}")
+            report.diagnostics.append(Diagnostic(rule.location, f"{problem} ({short_text(error)})", summary=problem))
+
+
+def _explain(when: Expression, error: Exception) -> str:
+    """Describe a failure in the words of the rule. The engine's own message can quote an argument."""
+    if isinstance(error, KeyError):
+        for path in re.findall(r"\b(?:args|context|request)(?:\.\w+)+", when.source):
+            variable, *keys = path.split(".")
+            if error.args[0] in keys:
+                missing = ".".join([variable, *keys[: keys.index(error.args[0]) + 1]])
+                return f"reads {missing}, which the call lacks; if it is optional, test it with has({missing})"
+    problem = "a missing value" if isinstance(error, LookupError) else "a value of the wrong type"
+    return f"met {problem} in: {short_text(when.source, quoted=False)}"
