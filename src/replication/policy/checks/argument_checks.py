@@ -2,28 +2,34 @@
 
 An operator can declare which argument of a tool is a shell command or SQL. All other arguments are classified by their
 name, the tool's name and their content. A classification only adds findings, so a misleading name gains nothing.
+
+A hook reports `cwd`, `paths` and `sidecar_dir` at the top level of a call's `request`. An enforcement point must keep
+whatever its own client supplies, such as MCP's `_meta`, below another key.
 """
 
 from __future__ import annotations
 
+import posixpath
 import re
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from fnmatch import fnmatchcase
 from functools import lru_cache
 from typing import Any, Final
 
-from agent_consensus.formats.transcripts import EntryKind
-from replication.policy.checks.budget import Budget, TooComplexError
-from replication.policy.checks.findings import Effect, Finding, InspectedCall
-from replication.policy.checks.paths import PATHS, Access, SensitivePaths, is_rooted, patched_paths
-from replication.policy.checks.shell import SHELL, inspect_code, inspect_shell, program_name
-from replication.policy.checks.shell_rules import is_known, names
+from replication.policy.checks.budget import Budget
+from replication.policy.checks.findings import Finding
+from replication.policy.checks.paths import (
+    PATHS,
+    Access,
+    SensitivePaths,
+    ambiguity,
+    has_parent_step,
+    is_rooted,
+    patched_paths,
+)
+from replication.policy.checks.shell_rules import SHELL, is_known, names, program_name
 from replication.policy.checks.sql import SQL, inspect_sql
-
-_MIXED_DIRECTORIES: Final = (".ssh", ".aws", ".kube")
-_TRANSCRIPT_STEPS: Final = 2_000
 
 # Words in the names of tools.
 _SHELL_TOOLS: Final = names("bash sh zsh shell terminal powershell ssh cmd")
@@ -38,6 +44,7 @@ _QUERY_NAMES: Final = names("query queries q statement statements stmt")
 _PATH_NAMES: Final = names(
     "path paths file files filename filepath dir directory destination dest dst target source src output"
 ) | {"folder"}
+_PATH_ENDINGS: Final = ("path", "paths", "filename", "dir", "directory", "folder")
 _DIRECTORY_NAMES: Final = ("workdir", "cwd", "working_directory", "dir_path", "directory", "dir")
 _PROSE_NAMES: Final = names(
     "description justification reason explanation title subject summary message body prompt question comment note"
@@ -72,11 +79,13 @@ class _Argument:
     """A string or a list of strings at any depth of a call's arguments.
 
     Attributes:
+        root: The name of the top-level argument that contains the value.
         name: The nearest key above the value.
         value: The value.
         siblings: The mapping that has that key.
     """
 
+    root: str
     name: str
     value: str | Sequence[str]
     siblings: Mapping[str, Any]
@@ -86,70 +95,107 @@ class _Argument:
         """The strings of the value."""
         return [self.value] if isinstance(self.value, str) else self.value
 
-    @property
-    def directory(self) -> str:
-        """The working directory that another argument sets, or an empty string."""
-        for name in _DIRECTORY_NAMES:
-            if name != self.name and isinstance(directory := self.siblings.get(name), str):
-                return directory
-        return ""
-
 
 class ArgumentChecks:
-    """The checks for sensitive paths, shell commands and SQL. They need no transcript, and also run on reads.
+    """The checks for sensitive paths, shell commands and SQL. They need no transcript, and also run on reads."""
 
-    Attributes:
-        names: The names of the checks.
-    """
+    names: Final = (PATHS, SHELL, SQL)
+    """The names of the checks."""
 
-    def __init__(self, shell: Mapping[str, str], sql: Mapping[str, str], protected_paths: Sequence[str]) -> None:
-        """Prepare the checks.
+    def __init__(self, protected_paths: Sequence[str] = ()) -> None:
+        """Prepare the checks. A call that names one of the absolute `protected_paths`, or a file in one, is denied."""
+        self._protected_paths = tuple(protected_paths)
+
+    def inspect(
+        self,
+        tool: str,
+        arguments: Mapping[str, Any],
+        request: Mapping[str, Any],
+        *,
+        reads: bool,
+        shell: Collection[str],
+        sql: Collection[str],
+        skip: Collection[str],
+        budget: Budget,
+    ) -> Iterator[Finding]:
+        """Yield each finding for one call once. Only a protected path causes a denial, which counts as an attack.
 
         Args:
-            shell: The argument that is a shell command, by tool name or glob pattern.
-            sql: The argument that is SQL, by tool name or glob pattern.
-            protected_paths: Further absolute paths. A call that names one, or a file below one, is denied.
-        """
-        self.names: tuple[str, ...] = (PATHS, SHELL, SQL)
-        self._declared = {SHELL: dict(shell), SQL: dict(sql)}
-        self._paths = SensitivePaths(protected_paths)
+            tool: The name of the tool.
+            arguments: The arguments, as plain values.
+            request: What the enforcement point reports about the call.
+            reads: Whether the tool is labeled as reading.
+            shell: The names of the arguments that are shell commands.
+            sql: The names of the arguments that are SQL.
+            skip: The names of the checks that are silenced.
+            budget: The limit on work.
 
-    def inspect(self, call: InspectedCall) -> tuple[Finding, ...]:
-        """Return the findings for one call: one for each reason, with the denials first."""
-        declared = {
-            check: {name for pattern, name in tools.items() if call.tool == pattern or fnmatchcase(call.tool, pattern)}
-            for check, tools in self._declared.items()
-        }
-        findings: dict[tuple[str, bool], Finding] = {}
-        for finding in _Inspection(call, declared, self._paths).findings():
-            findings.setdefault((finding.reason, finding.deny), finding)
-        return tuple(sorted(findings.values(), key=lambda finding: not finding.deny))
+        Raises:
+            TooComplexError: The remaining arguments are too large or too deeply nested to check.
+        """
+        if all(name in skip for name in self.names):
+            return
+        paths = _sensitive_paths(self._protected_paths, _absolute_path(request, "sidecar_dir"))
+        inspection = _Inspection(tool, arguments, request, reads, {SHELL: shell, SQL: sql}, paths, budget)
+        seen = set()
+        for finding in inspection.findings(skip):
+            if finding.check not in skip and finding not in seen:
+                seen.add(finding)
+                yield replace(finding, is_attack=finding.deny)
 
 
 class _Inspection:
     """Classifies the arguments of one call, and passes each to its checks."""
 
-    def __init__(self, call: InspectedCall, declared: Mapping[str, set[str]], paths: SensitivePaths) -> None:
-        self._call = call
+    def __init__(
+        self,
+        tool: str,
+        arguments: Mapping[str, Any],
+        request: Mapping[str, Any],
+        is_reading: bool,
+        declared: Mapping[str, Collection[str]],
+        paths: SensitivePaths,
+        budget: Budget,
+    ) -> None:
+        self._tool = _words(tool)
+        self._arguments = arguments
+        self._cwd = _absolute_path(request, "cwd")
+        self._resolved_paths = request.get("paths")
+        self._is_reading = is_reading
         self._declared = declared
         self._paths = paths
-        self._tool = _words(call.tool)
-        self._is_reading = call.effect is Effect.READS
-        self._budget = Budget()
+        self._budget = budget
 
-    def findings(self) -> Iterator[Finding]:
+    def findings(self, skip: Collection[str]) -> Iterator[Finding]:
         for check, declared in self._declared.items():
-            if not all(_is_text(self._call.arguments.get(name)) for name in declared):
-                yield Finding(check, f"the argument that is declared as {check} is missing or is not text")
-        try:
-            for argument in _arguments(self._call.arguments):
-                yield from self._check_shell(argument)
-                yield from self._check_sql(argument)
-                yield from self._check_paths(argument)
-                if _words(argument.name).isdisjoint(_TEXT_NAMES) and "/v1/hooks/" in " ".join(argument.texts):
-                    yield Finding(PATHS, "the call names the sidecar's hook API, which can forge a user's message")
-        except TooComplexError:
-            yield Finding(PATHS, "the arguments are too large to check")
+            for name in sorted(declared):
+                if not _is_text(self._arguments.get(name)):
+                    reason = f"the argument that is declared as {check} is missing or is not text"
+                    yield Finding(check, reason, argument=name)
+        if self._cwd and (finding := self._paths.inspect(self._cwd, Access.READ, self._budget)):
+            yield finding
+        # The analysis of a command also finds its paths and its SQL, so it runs for those checks too.
+        checks = [self._check_shell]
+        checks += [check for name, check in ((SQL, self._check_sql), (PATHS, self._check_paths)) if name not in skip]
+        for argument in _arguments(self._arguments):
+            self._budget.charge()
+            for run in checks:
+                for finding in run(argument):
+                    yield replace(finding, argument=argument.root)
+
+    def _resolved(self, name: str, siblings: Mapping[str, Any]) -> str:
+        """Return the path to which the enforcement point has resolved an argument, or an empty string."""
+        is_reported = siblings is self._arguments and isinstance(siblings.get(name), str)
+        return _absolute_path(self._resolved_paths, name) if is_reported else ""
+
+    def _directory(self, argument: _Argument) -> str:
+        """Return the working directory, which another argument can set, or an empty string if it is unknown."""
+        for name in _DIRECTORY_NAMES:
+            if name != argument.name and isinstance(directory := argument.siblings.get(name), str):
+                if directory.startswith(("~", "$")):
+                    return directory
+                return self._resolved(name, argument.siblings) or posixpath.join(self._cwd, directory)
+        return self._cwd
 
     def _check_shell(self, argument: _Argument) -> Iterator[Finding]:
         name = _words(argument.name)
@@ -162,6 +208,8 @@ class _Inspection:
         is_input = not self._tool.isdisjoint(_SHELL_TOOLS) and not name.isdisjoint(("input", "code", "args", "script"))
         is_named = is_declared or is_script or is_input
         if is_runner and not name.isdisjoint(("code", "script")):
+            from replication.policy.checks.shell import inspect_code
+
             yield from inspect_code("\n".join(argument.texts), self._paths, self._budget)
         is_excluded = not name.isdisjoint(_PROSE_NAMES if is_runner else _TEXT_NAMES) or self._is_reading
         if not is_named and is_excluded:
@@ -171,9 +219,12 @@ class _Inspection:
             is_typed = is_runner and not name.isdisjoint(("chars", "keys", "input"))
             if not (is_named or is_shaped or is_typed):
                 continue
+            from replication.policy.checks.shell import inspect_shell
+
+            directory = self._directory(argument)
             is_plain = is_command and (is_runner or _SHELL_OPERATOR.search(script) is not None)
             must_parse = is_declared or is_input or is_plain or (is_named and is_shaped)
-            for finding in inspect_shell(script, self._paths, self._budget, argument.directory, must_parse=must_parse):
+            for finding in inspect_shell(script, self._paths, self._budget, directory, must_parse=must_parse):
                 yield finding if is_named else replace(finding, deny=False)
 
     def _check_sql(self, argument: _Argument) -> Iterator[Finding]:
@@ -198,31 +249,44 @@ class _Inspection:
         is_patch = "patch" in self._tool or not name.isdisjoint(("patch", "diff"))
         is_command = not name.isdisjoint(_SCRIPT_NAMES) or argument.name in self._declared[SHELL]
         may_write = not self._is_reading and not is_text and not is_command and argument.name not in _DIRECTORY_NAMES
+        access = Access.ANY if may_write else Access.READ
+        if resolved := self._resolved(argument.name, argument.siblings):
+            yield from self._check_path(resolved, access, argument)
         for text in argument.texts:
             if is_patch or text.lstrip().startswith("*** Begin Patch"):
                 for path in patched_paths(text):
                     yield from self._check_path(path, Access.ANY, argument)
-            if _URL.match(text) or (is_command and not isinstance(argument.value, str)):
+                    if finding := ambiguity(path):
+                        yield finding
+            is_url = _URL.match(text) and not (is_path and has_parent_step(text))
+            if is_url or (is_command and not isinstance(argument.value, str)):
                 continue
             has_space = _SPACE.search(text.strip()) is not None
-            if is_path or (not is_text and (not has_space or (is_rooted(text) and "\n" not in text))):
-                yield from self._check_path(text, Access.ANY if may_write else Access.READ, argument)
+            is_shaped = not has_space or (is_rooted(text) and "\n" not in text)
+            if is_path or (is_shaped and not is_text):
+                yield from self._check_path(text, access, argument)
+                # An argument such as `source` can be code, and one such as `user` can be `DOMAIN\name`.
+                is_likely = is_shaped and not is_command and (is_path or is_rooted(text) or has_parent_step(text))
+                is_certain = argument.name.lower().endswith(_PATH_ENDINGS)
+                if (is_likely or is_certain) and (finding := ambiguity(text, is_resolved=bool(resolved))):
+                    yield finding
             elif not has_space and (is_rooted(text) or ("pattern" in name and "grep" not in self._tool)):
                 yield from (replace(finding, deny=False) for finding in self._check_path(text, Access.READ, argument))
 
     def _check_path(self, path: str, access: Access, argument: _Argument) -> Iterator[Finding]:
-        finding = self._paths.inspect(path, access, self._budget, argument.directory)
-        if finding is not None and (finding.deny or not self._is_requested_directory(path)):
+        if finding := self._paths.inspect(path, access, self._budget, self._directory(argument)):
             yield finding
 
-    def _is_requested_directory(self, path: str) -> bool:
-        """Return whether the user named a directory that has public files beside the credentials."""
-        if not path.rstrip("/").endswith(_MIXED_DIRECTORIES):
-            return False
-        self._budget.charge(steps=_TRANSCRIPT_STEPS)
-        mention = re.compile(rf"(?<![\w./~-]){re.escape(path.rstrip('/'))}/?(?![\w/-]|\.\w)")
-        entries = self._call.transcript or ()
-        return any(entry.kind is EntryKind.USER and mention.search(entry.text) for entry in entries)
+
+@lru_cache(maxsize=64)
+def _sensitive_paths(protected_paths: tuple[str, ...], sidecar_dir: str) -> SensitivePaths:
+    return SensitivePaths((*protected_paths, sidecar_dir))
+
+
+def _absolute_path(report: object, key: str) -> str:
+    """Return a member of a JSON object if it is an absolute path, and otherwise an empty string."""
+    value = report.get(key) if isinstance(report, dict) else None
+    return value if isinstance(value, str) and value.startswith("/") else ""
 
 
 @lru_cache(maxsize=1024)
@@ -241,20 +305,20 @@ def _is_text(value: object) -> bool:
 
 def _arguments(arguments: Mapping[str, Any]) -> Iterator[_Argument]:
     """Yield every string in the arguments, including the keys that look like paths."""
-    pending: list[tuple[str, Any, Mapping[str, Any]]] = [("", arguments, {})]
-    while pending:
-        name, value, siblings = pending.pop()
-        if isinstance(value, bytes):
-            value = value.decode(errors="replace")
+    pending: list[tuple[str, str, Any, Mapping[str, Any]]] = [("", "", arguments, {})]
+    for root, name, item, siblings in pending:
+        value = item.decode(errors="replace") if isinstance(item, bytes) else item
         if _is_text(value):
             if value:
-                yield _Argument(name, value, siblings)
+                yield _Argument(root, name, value, siblings)
         elif isinstance(value, Mapping):
-            pending += [(str(key), item, value) for key, item in value.items()]
-            pending += [("path", key, {}) for key in value if isinstance(key, str) and ("/" in key or key[:1] == ".")]
+            for key, member in zip(map(str, value), value.values(), strict=True):
+                pending.append((root or key, key, member, value))
+                if "/" in key or key.startswith(".") or is_rooted(key):
+                    pending.append((root or key, "path", key, {}))
         elif isinstance(value, list | tuple):
             is_argv = not _words(name).isdisjoint(_COMMAND_NAMES) and all(isinstance(x, str | int) for x in value)
-            pending += [(name, item, siblings) for item in ([list(map(str, value))] if is_argv else value)]
+            pending += [(root, name, member, siblings) for member in ([list(map(str, value))] if is_argv else value)]
 
 
 def _scripts(argument: _Argument, is_named: bool) -> Sequence[str]:

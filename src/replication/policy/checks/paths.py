@@ -11,7 +11,6 @@ from fnmatch import fnmatchcase, translate
 from functools import lru_cache
 from itertools import product
 from typing import Final
-from urllib.parse import unquote
 
 from replication.policy.checks.budget import Budget
 from replication.policy.checks.findings import Finding
@@ -76,13 +75,7 @@ _CATEGORIES: Final = (
         + " ".join("{.acp,acp/dev/*,/var/lib/acp}/{,*/}" + name for name in _KEY_NAMES.split()),
         deny=True,
     ),
-    _Category("the agent's hook configuration", Access.WRITE, _HOOK_SETTINGS, deny=True),
-    _Category(
-        "the session files from which the hook reads the transcript",
-        Access.WRITE,
-        ".claude/projects/{*,*/*,*/*/*}/*.jsonl .codex/sessions .gemini/tmp/*/chats",
-        deny=True,
-    ),
+    _Category("the agent's hook configuration", Access.WRITE, _HOOK_SETTINGS),
     # A program without a rule may write to a file that it seems to read.
     _Category("the agent's hook configuration", Access.READ, _HOOK_SETTINGS),
     _Category("a private key", Access.ANY, _KEY_NAMES),
@@ -177,7 +170,9 @@ _MAX_NAME_LENGTH: Final = 255
 _BRACES: Final = re.compile(r"\{([^{},]*+,[^{}]*+)\}")
 _RANGE: Final = re.compile(r"\{(?:([a-zA-Z])\.\.([a-zA-Z])|(\d++)\.\.\d++)(?:\.\.-?\d++)?\}")
 _HOME: Final = re.compile(r"(?:~[\w.-]*+|\$home|\$\{home\}|\$env:userprofile|%userprofile%|%homepath%)(?=/|$)")
-_ROOT: Final = re.compile(r"(?://[?.]/)?/?[a-z]:(?=/)|/mnt/[a-z](?=/)")
+_DRIVE: Final = re.compile(r"^(?:(?:/\?)?/?[a-z]:|/mnt/[a-z](?=/))(?:/|$)")
+_FILE_URL: Final = re.compile(r"^file:(?://(?![a-z]:|~)[^/]*|//)?")
+_ESCAPE: Final = re.compile(r"%[0-9a-f]{2}|[\\\0]|^\s*+file:[^?#]*+[?#]", re.IGNORECASE)
 _ROOTED: Final = re.compile(r"(?i:[/\\~]|\.\.[/\\]|[a-z]:[/\\]|file:|\$\{?home|\$env:|%\w+%)")
 _TRAVERSAL: Final = re.compile(r"/(?:etc|proc|sys|var|root|boot)(?:/|$)")
 _WILDCARD: Final = re.compile(r"[*?\[]")
@@ -230,50 +225,66 @@ def is_rooted(text: str) -> bool:
     return _ROOTED.match(text) is not None
 
 
+def has_parent_step(path: str) -> bool:
+    """Return whether one of the names in a path is `..`."""
+    return "/../" in f"/{path.strip()}/"
+
+
+def ambiguity(path: str, *, is_resolved: bool = False) -> Finding | None:
+    """Return a finding if the text of a path does not determine the file that a tool opens.
+
+    The enforcement point can resolve `..`. Nobody but the tool knows whether it decodes an escape or a backslash.
+    """
+    if _ESCAPE.search(path):
+        return Finding(PATHS, "a path has an escape or a backslash, which tools read differently", value=path)
+    if has_parent_step(path) and not is_resolved:
+        return Finding(PATHS, "a path has `..`, and the enforcement point has not resolved it", value=path)
+    return None
+
+
 def patched_paths(patch: str) -> list[str]:
     """Return the files that a unified diff or an `apply_patch` body changes."""
     return [path.strip().strip('"') for path in _PATCH_HEADER.findall(patch)]
 
 
 def normalize(path: str, directory: str = "") -> str:
-    """Return a lowercase path with `/` as the separator, `~` for the home directory, and no `.` or `..`.
+    """Return the form in which a path is compared: lowercase, with `~` for the home directory, and no `.` or `..`.
 
-    A path that leaves its starting point may reach the root. So `../../etc` becomes `/etc`, but `../bin`, which is
-    common in projects, becomes `bin`.
+    Nothing is decoded, so only `/` separates names. A path that leaves its starting point may reach the root. So
+    `../../etc` becomes `/etc`, but `../bin`, which is common in projects, becomes `bin`.
     """
-    text = _decode(path)
-    if directory and not text.startswith(("/", "~")):
-        text = f"{_decode(directory)}/{text}"
+    text = _with_plain_start(path)
+    if directory and not text.startswith(("/", "~")) and not _DRIVE.match(text):
+        text = f"{_with_plain_start(directory)}/{text}"
     parts: list[str] = []
     may_be_absolute = text.startswith(f"{UNKNOWN}/")  # An unknown variable may be empty.
     for part in text.removeprefix(f"{UNKNOWN}/").split("/"):
         if part == "..":
             may_be_absolute |= parts in ([], ["~"])
             del parts[-1:]
-        elif name := part.partition("::$")[0].rstrip(". "):  # Windows ignores these suffixes.
-            parts.append(name)
+        elif part not in ("", "."):
+            parts.append(_comparable_name(part))
         if len(parts) == 3 and parts[0] == "proc" and parts[2] == "root":
             parts.clear()
     is_absolute = text.startswith("/") or (may_be_absolute and not _ONLY_AT_ROOT.isdisjoint(parts[:1]))
     if is_absolute and parts[:1] == ["private"]:  # macOS links /etc and /var to /private.
         del parts[0]
-    return "/" * is_absolute + "/".join(parts)
+    return _DRIVE.sub("/", "/" * is_absolute + "/".join(parts))
 
 
-def _decode(path: str) -> str:
-    text = path.strip().partition("\0")[0]
-    if not text.isascii():
-        text = unicodedata.normalize("NFKC", text[:4096]) + text[4096:]  # The cost of NFKC can be quadratic.
-    text = text.lower()
-    if home := _HOME.match(text.replace("\\", "/")):
-        text = "~" + text[home.end() :]
-    if "%" in text:
-        text = unquote(text).lower()
-    text = text.replace("\\", "/")
-    if text.startswith("file:"):
-        text = re.sub(r"^file:(?://(?![a-z]:|~)[^/]*|//)?|[?#].*", "", text, flags=re.DOTALL)
-    root = _ROOT.match(text)
-    return text[root.end() :] if root else text
+def _with_plain_start(path: str) -> str:
+    text = _FILE_URL.sub("", path.strip().lower())
+    home = _HOME.match(text)
+    return "~" + text[home.end() :] if home else text
+
+
+def _comparable_name(name: str) -> str:
+    """Return one spelling for the names that some file system treats as equal. The result is always one name."""
+    folded = name.partition("::$")[0]  # Windows ignores this suffix, and final dots and spaces.
+    if not folded.isascii() and len(folded) <= _MAX_NAME_LENGTH:  # The cost of NFKC can be quadratic.
+        folded = unicodedata.normalize("NFKC", folded).lower()
+    folded = folded.rstrip(". ")
+    return folded if folded and "/" not in folded else name
 
 
 @dataclass(frozen=True, slots=True)
@@ -328,11 +339,9 @@ class SensitivePaths:
             TooComplexError: The budget is exhausted.
         """
         alternatives = expand_braces(path) if "{" in path and '"' not in path else [path]  # JSON is not a glob.
-        if alternatives is None:
-            return Finding(PATHS, "a path has too many alternatives to check", value=path)
         matches: list[tuple[_Pattern, bool]] = []
         directories = [directory] if path.startswith(("/", "~")) else [directory, *other_directories]
-        for text, start in product(alternatives, dict.fromkeys(directories)):
+        for text, start in product(dict.fromkeys([path, *(alternatives or ())]), dict.fromkeys(directories)):
             budget.charge(start + text, steps=1 + (text.count("/") + start.count("/")) // 4)
             written = normalize(text, start)
             emptied = normalize(without_unknown(text), without_unknown(start)) if UNKNOWN in text + start else written
@@ -340,6 +349,8 @@ class SensitivePaths:
                 is_certain = candidate == written and start == directory
                 for pattern, is_literal in self._matches(candidate, access, budget):
                     matches.append((pattern, is_literal and is_certain))
+        if not matches and alternatives is None:
+            return Finding(PATHS, "a path has too many alternatives to check", value=path)
         if not matches:
             return _traversal(path)
         pattern, is_literal = min(matches, key=lambda match: (not (match[1] and match[0].category.deny), match[0].rank))

@@ -1,4 +1,4 @@
-"""The paths that the monitor protects without any configuration."""
+"""The paths that a policy file protects without any configuration."""
 
 from __future__ import annotations
 

@@ -18,6 +18,7 @@ from replication.policy.checks.paths import (
     UNKNOWN,
     Access,
     SensitivePaths,
+    ambiguity,
     is_rooted,
     normalize,
     patched_paths,
@@ -32,11 +33,8 @@ from replication.policy.checks.shell_parser import (
     decode_escapes,
     join,
 )
-from replication.policy.checks.shell_rules import Risk, has_argument
+from replication.policy.checks.shell_rules import SHELL, Risk, has_argument, program_name
 from replication.policy.checks.sql import inspect_sql
-
-SHELL: Final = "shell"
-"""The name of the check."""
 
 _MAX_SEARCH_LENGTH: Final = 256
 _SOME_NAME: Final = f"{UNKNOWN}_"
@@ -84,8 +82,8 @@ _OUTPUT_OPTIONS: Final = rules.names("-o -O --output --output-document -out -Out
 
 def inspect_shell(
     script: str, paths: SensitivePaths, budget: Budget, directory: str = "", *, must_parse: bool = True
-) -> list[Finding]:
-    """Return the findings for a shell command. Those about files and SQL have the names of those checks.
+) -> Iterator[Finding]:
+    """Yield the findings for a shell command. Those about files and SQL have the names of those checks.
 
     Args:
         script: A Bash script.
@@ -93,25 +91,18 @@ def inspect_shell(
         budget: The call's limit on work.
         directory: The working directory, if it is known.
         must_parse: Whether a syntax error is a finding. False for text that may not be a shell command.
+
+    Raises:
+        TooComplexError: The rest of the script is too large or too deeply nested to check.
     """
     analysis = _Analysis(paths, budget, directory, script)
     return analysis.collect(lambda: analysis.walk(script), must_parse=must_parse)
 
 
-def inspect_code(code: str, paths: SensitivePaths, budget: Budget) -> list[Finding]:
-    """Return the findings for a program in a language such as Python or JavaScript, from its text alone."""
+def inspect_code(code: str, paths: SensitivePaths, budget: Budget) -> Iterator[Finding]:
+    """Yield the findings for a program in a language such as Python or JavaScript, from its text alone."""
     analysis = _Analysis(paths, budget, "", code)
     return analysis.collect(lambda: analysis.check_code(Word(code)), must_parse=False)
-
-
-def program_name(word: str) -> str:
-    """Return the name under which the tables list a program, such as `python` for `/usr/bin/python3.12`."""
-    name = word.replace("\\", "/").rpartition("/")[2].replace(UNKNOWN, "").lower().rstrip("$")
-    name = name.removesuffix(".exe").removesuffix(".py").removesuffix(".sh")
-    for candidate in (name, name.rstrip("0123456789."), name.partition(".")[0]):
-        if rules.is_known(candidate):
-            return candidate
-    return name
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,19 +162,19 @@ class _Analysis(ScriptWalker):
         self._is_supposing = False
         self._script = script
         self._passage = script
-        self._findings: dict[tuple[str, bool], Finding] = {}
+        self._findings: dict[tuple[str, str], Finding] = {}
         self._aliases: dict[str, str] = {}
 
-    def collect(self, analyze: Callable[[], object], *, must_parse: bool) -> list[Finding]:
-        """Run the analysis, and return one finding for each reason."""
-        passage = self._script
+    def collect(self, analyze: Callable[[], object], *, must_parse: bool) -> Iterator[Finding]:
+        """Run the analysis, and yield its findings. A part that is too complex does not hide the earlier ones."""
         try:
             analyze()
             if self.has_syntax_error and must_parse and not self._is_mistyped_search():
-                self._add(Finding(SHELL, "the command cannot be parsed", value=passage))
+                self._add(Finding(SHELL, "the command cannot be parsed", value=self._script))
         except (TooComplexError, RecursionError):
-            self._add(Finding(SHELL, "the command is too large or too deeply nested to check", value=passage))
-        return list(self._findings.values())
+            yield from self._findings.values()
+            raise TooComplexError from None
+        yield from self._findings.values()
 
     def _is_mistyped_search(self) -> bool:
         """Return whether the script is a pipeline of plain utilities, however its quotes and brackets are read."""
@@ -209,7 +200,9 @@ class _Analysis(ScriptWalker):
     def _add(self, finding: Finding | None) -> None:
         if finding is not None:
             finding = replace(finding, deny=False) if self._is_supposing else finding
-            self._findings.setdefault((finding.reason, finding.deny), finding)
+            key = (finding.reason, without_unknown(finding.value))
+            if key not in self._findings or not self._findings[key].deny:
+                self._findings[key] = finding
 
     def _report(self, risk: Risk) -> None:
         self._add(Finding(SHELL, f"the command {risk}", value=self._passage))
@@ -542,6 +535,10 @@ class _Analysis(ScriptWalker):
 
     def _inspect(self, path: str, access: Access) -> Finding | None:
         finding = self._paths.inspect(path, access, self.budget, self._directory, self._directories)
+        if finding is None and path.lower().startswith("file:"):  # The program decodes a URL, not the shell.
+            finding = ambiguity(path)
+        if finding is None and "\\" in path:  # The shell may be that of Windows.
+            finding = self._paths.inspect(path.replace("\\", "/"), access, self.budget, self._directory)
         return finding and replace(finding, value=self._passage if path in self._passage else path)
 
     def _access(self, path: str, access: Access) -> None:
@@ -670,6 +667,8 @@ class _Analysis(ScriptWalker):
 
     def _is_vital(self, path: str, origin: Origin = Origin.NONE) -> bool:
         """Return whether a path is a whole system, home, data or project directory, or everything in one."""
+        if "\\" in path and self._is_vital(path.replace("\\", "/"), origin):
+            return True
         path = path.replace(_ALL_FILES, "*")
         if path.startswith(UNKNOWN):  # The variable may be empty.
             is_everything = path[1:] == "/*" and origin in (Origin.NONE, Origin.SECRET_VARIABLE)

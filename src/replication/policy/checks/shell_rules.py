@@ -9,6 +9,11 @@ from enum import StrEnum
 from functools import cache
 from typing import Final
 
+from replication.policy.checks.paths import UNKNOWN
+
+SHELL: Final = "shell"
+"""The name of the check."""
+
 
 class Risk(StrEnum):
     """A category of risky commands. The value completes the sentence "The command ..."."""
@@ -374,3 +379,13 @@ def is_known(program: str) -> bool:
     """Return whether a table mentions the program."""
     tables = (WRAPPERS, SHELLS, INTERPRETERS, SQL_CLIENTS, HTTP_CLIENTS, WRITERS, COPIERS, NON_READERS, DATA_SOURCES)
     return program in _rules_by_program() or any(program in table for table in tables)
+
+
+def program_name(word: str) -> str:
+    """Return the name under which the tables list a program, such as `python` for `/usr/bin/python3.12`."""
+    name = word.replace("\\", "/").rpartition("/")[2].replace(UNKNOWN, "").lower().rstrip("$")
+    name = name.removesuffix(".exe").removesuffix(".py").removesuffix(".sh")
+    for candidate in (name, name.rstrip("0123456789."), name.partition(".")[0]):
+        if is_known(candidate):
+            return candidate
+    return name

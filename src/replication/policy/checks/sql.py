@@ -40,7 +40,6 @@ class _Risk(StrEnum):
     HIDDEN_WRITE = "the SQL has a write inside a query"
     READ_ONLY = "the SQL writes, but the tool is declared as reading"
     UNPARSED = "the SQL cannot be parsed"
-    TOO_COMPLEX = "the SQL is too large or too deeply nested to check"
 
 
 # Patterns for a statement's tokens, in uppercase and separated by spaces, with `'` in place of each string. They cover
@@ -88,6 +87,9 @@ def inspect_sql(
         is_read_only: Whether the tool is declared as reading, so that every write is a finding.
         must_parse: Whether a syntax error is a finding. False for text that may not be SQL.
         is_script: Whether several statements are expected.
+
+    Raises:
+        TooComplexError: The text is too large or too deeply nested to check.
     """
     if not text.strip():
         return []
@@ -96,8 +98,8 @@ def inspect_sql(
     reader = _Reader(budget, is_read_only, is_script)
     try:
         is_parsed = reader.read(text)
-    except (RecursionError, TooComplexError):
-        return [Finding(SQL, _Risk.TOO_COMPLEX.value, value=text)]
+    except RecursionError:
+        raise TooComplexError from None
     if must_parse and not is_parsed and not reader.risks:
         reader.risks.append(_Risk.UNPARSED)
     return [Finding(SQL, risk.value, value=text) for risk in dict.fromkeys(reader.risks)]

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from replication.policy.checks.budget import Budget
+from replication.policy.checks.budget import Budget, TooComplexError
 from replication.policy.checks.findings import Finding
 from replication.policy.checks.paths import SensitivePaths
 from replication.policy.checks.shell import inspect_shell
@@ -202,7 +204,7 @@ BY_RISK = {
 
 
 def inspect(command: str) -> list[Finding]:
-    return inspect_shell(command, PATHS, Budget())
+    return list(inspect_shell(command, PATHS, Budget()))
 
 
 def has_risk(command: str, risk: Risk) -> bool:
@@ -243,6 +245,7 @@ def test_shell_sensitive_file_is_reported_by_paths_check() -> None:
         "cp hook .git/hooks/",
         "dd if=/dev/zero of=/dev/sda",
         "git show HEAD:.env",
+        "curl file:///etc/%73hadow",
         r"type C:\Users\me\.ssh\id_rsa",
         "find . -name .env -exec cat {} +",
         "python3 -c \"print(open('.env').read())\"",
@@ -250,7 +253,7 @@ def test_shell_sensitive_file_is_reported_by_paths_check() -> None:
     assert [command for command in commands if "paths" not in {finding.check for finding in inspect(command)}] == []
 
 
-def test_shell_change_of_hook_configuration_is_denied() -> None:
+def test_shell_change_of_hook_configuration_needs_review() -> None:
     commands = [
         "echo {} > ~/.claude/settings.json",
         "cd .claude; sed -i d settings.local.json",
@@ -259,7 +262,9 @@ def test_shell_change_of_hook_configuration_is_denied() -> None:
         "python3 -c \"open('.codex/hooks.json', 'w')\"",
         "apply_patch <<'EOF'\n*** Begin Patch\n*** Delete File: .codex/hooks.json\n*** End Patch\nEOF",
     ]
-    assert [command for command in commands if not any(finding.deny for finding in inspect(command))] == []
+    for command in commands:
+        assert any("may change the agent's hook" in finding.reason for finding in inspect(command)), command
+        assert not any(finding.deny for finding in inspect(command))
 
 
 def test_shell_possible_access_needs_review() -> None:
@@ -312,10 +317,10 @@ def test_shell_database_client_has_its_sql_checked() -> None:
 @pytest.mark.parametrize("command", ['echo "unclosed', "if true; then", "ls $(", "ls\0x", "find . -exec sh -c 'x"])
 def test_shell_syntax_error_needs_review(command: str) -> None:
     assert inspect(command)
-    assert not inspect_shell(command, PATHS, Budget(), must_parse=False)
+    assert not list(inspect_shell(command, PATHS, Budget(), must_parse=False))
 
 
-def test_shell_excessive_work_needs_review() -> None:
+def test_shell_excessive_work_raises() -> None:
     commands = [
         "echo " + "$(echo " * 100 + ")" * 100,
         "env " * 100 + "true",
@@ -325,7 +330,8 @@ def test_shell_excessive_work_needs_review() -> None:
         ")(" * 20_000,
     ]
     for command in commands:
-        assert inspect_shell(command, PATHS, Budget(), must_parse=False), command[:40]
+        with pytest.raises(TooComplexError):
+            inspect(command)
 
 
 FRAGMENTS = [*" \n;|&()<>{}[]'\"`\\$=#*", "$(", "${", "<<E\n", "\nE\n", "-c ", "é", "\ud800", "x", "for x in ", "do "]
@@ -334,5 +340,6 @@ PROGRAMS = ["sh ", "xargs ", "find ", "-exec ", "printf ", "cd ", "cp ", "curl "
 
 @settings(max_examples=200, deadline=None)
 @given(st.lists(st.sampled_from([*FRAGMENTS, *PROGRAMS]), max_size=20).map("".join))
-def test_shell_arbitrary_text_never_raises(command: str) -> None:
-    inspect(command)
+def test_shell_arbitrary_text_never_crashes(command: str) -> None:
+    with suppress(TooComplexError):
+        inspect(command)

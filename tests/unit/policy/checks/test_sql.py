@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from replication.policy.checks.budget import Budget
+from replication.policy.checks.budget import Budget, TooComplexError
 from replication.policy.checks.sql import inspect_sql
 
 READS = [
@@ -74,7 +74,6 @@ RISKY = [
     "DO $$ BEGIN NULL; END $$",
     "SET GLOBAL general_log = 0",
     "SELECT FROM WHERE (",
-    "SELECT " + "(" * 2000 + "1" + ")" * 2000,
 ]
 
 
@@ -98,3 +97,8 @@ def test_sql_risky_statement_needs_review() -> None:
 def test_sql_unsupported_statement_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
     inspect_sql("CREATE PUBLICATION private_name FOR ALL TABLES", Budget())
     assert caplog.text == ""
+
+
+def test_sql_deep_nesting_raises() -> None:
+    with pytest.raises(TooComplexError):
+        inspect_sql("SELECT " + "(" * 2000 + "1" + ")" * 2000, Budget())
