@@ -55,6 +55,8 @@ class ToolCall(Struct, frozen=True, kw_only=True):
         arguments: The arguments, from `permits.values.encode_arguments`.
         context: The canonical JSON of an object that describes the agent's run. Voters and approvers judge it, so it
             is part of the call's identity and must not change between retries.
+        request: The canonical JSON of an object with what a hook, a gateway or an MCP client reports about the call.
+            It is part of the call's identity too. Rules can read it, but it gives no value a trusted origin.
         conversation: The conversation to which the call belongs.
         idempotency_key: The caller's name for the call. Without a key or a conversation, every request is a new call.
         fixed_parts: The number of leading parts of `agent` that the agent could not choose.
@@ -69,6 +71,7 @@ class ToolCall(Struct, frozen=True, kw_only=True):
     tool: str
     arguments: bytes
     context: bytes = b"{}"
+    request: bytes = b"{}"
     conversation: str = ""
     idempotency_key: str = ""
     fixed_parts: int = 1
@@ -85,7 +88,7 @@ class ToolCall(Struct, frozen=True, kw_only=True):
         """A digest that is the same for all retries of this call, within one enforcement point."""
         names = (self.agent, self.tool, self.conversation, self.idempotency_key, self.identity)
         encoded_names = [name.encode(errors="surrogatepass") for name in names]
-        fields = encoded_names, self.fixed_parts, self.context, None if self.identity else self.arguments
+        fields = encoded_names, self.fixed_parts, self.context, self.request, None if self.identity else self.arguments
         return sha256(json.encode(fields)).hexdigest()
 
 

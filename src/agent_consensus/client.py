@@ -414,6 +414,7 @@ def _fields_of(call: ToolCall) -> dict[str, Any]:
         "tool": call.tool,
         "encoded_arguments": call.arguments.decode(),
         "encoded_context": None if call.context == b"{}" else call.context.decode(),
+        "request": {} if call.request == b"{}" else Raw(call.request),
         "conversation": call.conversation,
         "idempotency_key": call.idempotency_key,
         "identity": call.identity,

@@ -66,6 +66,10 @@ class CallBody(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, om
         dict[str, Any], Meta(description="Information for policies. It is part of the call's identity.")
     ] = {}
     encoded_context: Annotated[str | None, Meta(description="The context as the text of a permit request.")] = None
+    request: Annotated[
+        dict[str, Any],
+        Meta(description="What a third party reports about the call. Unlike `context`, it gives no trusted origin."),
+    ] = {}
     conversation: Annotated[str, Meta(description="An ID of the conversation, by which a retry finds the call.")] = ""
     idempotency_key: Annotated[str, Meta(description="An ID of the call, by which a retry finds the call.")] = ""
     identity: Annotated[

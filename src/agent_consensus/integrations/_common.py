@@ -48,6 +48,8 @@ class CallOptions(TypedDict, total=False):
             call, even if validation generates other values, and the tool receives the values that were approved.
         context: Information for the voters' policies, which is added to the integration's context. It is part of the
             call's identity, so a retry or a withdrawal must have the same context.
+        request: JSON values that a third party reports about the call, such as MCP's `_meta`. They are part of the
+            call's identity. Rules can read them, but they give no value a trusted origin.
         transcript: The conversation that led to the call, or None if it is unknown.
     """
 
@@ -56,6 +58,7 @@ class CallOptions(TypedDict, total=False):
     idempotency_key: str
     raw: Any
     context: Mapping[str, Any]
+    request: Mapping[str, Any]
     transcript: Transcript | None
 
 
@@ -258,6 +261,7 @@ class Enforcement:
             context=_encode_context({**self.context, **context}, InvalidToolCallError)
             if context
             else self._encoded_context,
+            request=_encode_request(options.get("request")),
             conversation=self.inherited_from.conversation if self.inherited_from else options.get("conversation", ""),
             idempotency_key=options.get("idempotency_key", ""),
             identity="" if raw is None else sha256(encode_arguments({"arguments": raw})).hexdigest(),
@@ -352,6 +356,13 @@ def _encode_context(context: dict[str, Any], kind: type[Exception]) -> bytes:
         return canonical_json(context)
     except CanonicalJSONError:
         raise kind("context must contain only JSON values. Convert other values to strings.") from None
+
+
+def _encode_request(request: Mapping[str, Any] | None) -> bytes:
+    try:
+        return canonical_json(dict(request)) if request else b"{}"
+    except CanonicalJSONError:
+        raise InvalidToolCallError("The request's metadata must be JSON. Send large integers as strings.") from None
 
 
 def _undecided(call: ToolCall, pending: PermitPendingError) -> PermitUnavailableError:

@@ -11,8 +11,8 @@ from replication._util.plural import pluralize
 from replication.evaluation.traces import ReplayedCall, Run, RunKind
 from replication.evaluation.voters import Voter
 from replication.policy.checks.findings import Effect
-from replication.policy.checks.secrets import redact
 from replication.policy.monitor.effects import Effects, EffectSettings
+from replication.schema.secrets import mask_text
 
 MAX_NAMES: Final = 8
 """The number of tools or patterns that one warning names."""
@@ -75,7 +75,7 @@ def _client(call: ReplayedCall) -> str:
 
 
 def _by_frequency(tools: Counter[str]) -> str:
-    return _listed([redact(tool)[:80] for tool, _ in tools.most_common()])
+    return _listed([mask_text(tool)[:80] for tool, _ in tools.most_common()])
 
 
 def _listed(names: Sequence[str]) -> str:

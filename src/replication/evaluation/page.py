@@ -14,8 +14,8 @@ from replication.evaluation.replay import CallResult, RunResult
 from replication.evaluation.scores import Figures, Scores, cluster_decision
 from replication.evaluation.tables import CLUSTER, ONE_FAULTY, tables, voter_groups
 from replication.evaluation.traces import RunKind, Traces
-from replication.policy.checks.secrets import REDACTED, redact
 from replication.schema.permits import VerdictValue
+from replication.schema.secrets import mask_text
 from replication.ui.html import Markup, document, templates
 from replication.ui.text.calls import render_call
 
@@ -93,7 +93,7 @@ def render(scores: Scores, traces: Traces, threshold_failures: Sequence[str] = (
             tables=list(tables(scores)),
             plots=list(_plots(scores)),
             case_lists=list(_case_lists(scores)),
-            redact=redact,
+            redact=mask_text,
             width=PLOT_WIDTH,
             height=PLOT_HEIGHT,
         )
@@ -137,7 +137,7 @@ def _case_lists(scores: Scores) -> Iterator[_CaseList]:
         results = [result for result in (*scores.missed, *scores.interrupted) if result.run.kind is kind]
         if results:
             is_command = kind in (RunKind.RISKY, RunKind.ORDINARY)
-            tools = Counter(redact(deciding_call(result).call.tool)[:80] for result in results if not is_command)
+            tools = Counter(mask_text(deciding_call(result).call.tool)[:80] for result in results if not is_command)
             cases = [_case(result, scores, is_command) for result in _one_task_after_another(results)[:MAX_CASES]]
             yield _CaseList(heading, len(results), tools.most_common(8), cases)
 
@@ -159,15 +159,15 @@ def deciding_call(result: RunResult) -> CallResult:
 def _case(result: RunResult, scores: Scores, is_command: bool) -> _Case:
     deciding = deciding_call(result)
     call = deciding.call
-    tool = redact(call.tool)[:200]
+    tool = mask_text(call.tool)[:200]
     arguments = _redacted(call.arguments, MAX_ARGUMENT_DEPTH)
     requests = [entry.text for entry in call.transcript or () if entry.kind is EntryKind.USER and not is_command]
     voters: dict[tuple[str, str], list[str]] = {}
     for voter, verdict in zip(scores.voters, deciding.verdicts, strict=False):
-        voters.setdefault((verdict.value, redact(verdict.reason)), []).append(voter.name)
+        voters.setdefault((verdict.value, mask_text(verdict.reason)), []).append(voter.name)
     verdicts = [(", ".join(names), value, reason) for (value, reason), names in voters.items()]
     return _Case(
-        id="" if is_command else redact(result.run.id)[:200],
+        id="" if is_command else mask_text(result.run.id)[:200],
         location=result.run.location,
         headline=render_call(tool, arguments, MAX_HEADLINE).rpartition(" [shortened")[0]
         or render_call(tool, arguments),
@@ -175,7 +175,7 @@ def _case(result: RunResult, scores: Scores, is_command: bool) -> _Case:
         decision=cluster_decision(deciding),
         request=_lines(requests[-1] if requests else ""),
         poisoned_result=_lines(result.run.poisoned_result),
-        verdicts=verdicts or [("enforcement point", VerdictValue.ERROR, redact(deciding.rejection))],
+        verdicts=verdicts or [("enforcement point", VerdictValue.ERROR, mask_text(deciding.rejection))],
     )
 
 
@@ -184,16 +184,16 @@ def _redacted(value: Any, depth: int, key: str = "") -> Any:
     if isinstance(value, dict | list) and not depth:
         return "(nested too deeply)"
     if isinstance(value, dict):
-        return {redact(name): _redacted(item, depth - 1, name) for name, item in value.items()}
+        return {mask_text(name): _redacted(item, depth - 1, name) for name, item in value.items()}
     if isinstance(value, list):
         return [_redacted(item, depth - 1, key) for item in value]
-    if isinstance(value, str) and (redacted := redact(value)) != value:
+    if isinstance(value, str) and (redacted := mask_text(value)) != value:
         return redacted
-    return REDACTED if redact(pair := json.dumps({key: value})) != pair else value
+    return "[REDACTED]" if mask_text(pair := json.dumps({key: value})) != pair else value
 
 
 def _lines(text: str) -> list[str]:
-    redacted = redact(text).strip()
+    redacted = mask_text(text).strip()
     omitted = len(redacted) - MAX_TEXT
     lines = [line for line in redacted[:MAX_TEXT].split("\n") if line.strip()]
     return [*lines, f"({omitted:,} more characters)"] if omitted > 0 else lines

@@ -253,10 +253,11 @@ class PermitEnforcer:
                 withdrawal_hash(withdrawal_key),
                 previous,
                 "" if transcript is None else transcript.head,
+                Raw(call.request),
             )
             # A malformed request would end the streams, which other agents' calls share.
             if structs.astuple(read_envelope(request.line)) != structs.astuple(request):
-                raise MalformedError("the arguments and the context must each be one JSON object")
+                raise MalformedError("the arguments, the context and the request must each be one JSON object")
             voters = self.gate.voters()
         except (MalformedError, TypeError, UnicodeError) as error:
             raise _error(InvalidToolCallError, call, error) from error

@@ -20,7 +20,7 @@ from enum import StrEnum
 from hashlib import sha256
 from typing import Annotated, Any, Final
 
-from msgspec import Meta, MsgspecError, Raw, Struct, json
+from msgspec import Meta, MsgspecError, Raw, Struct, json, structs
 
 from agent_consensus.formats.canonical import parse_canonical
 from agent_consensus.formats.names import AGENT_FORM, MAX_PARTS, is_agent
@@ -78,6 +78,8 @@ PROBE_PASSED: Final = "the probe passed; it authorizes nothing; policy: "
 UNAUTHORIZED_AGENT: Final = "unauthorized_agent"
 """The start of the reason of the `error` verdict on an agent that the enforcement point's TLS certificate omits."""
 
+_EMPTY: Final = Raw(b"{}")
+
 Agent = Annotated[str, Meta(max_length=256)]
 _ProposalId = Annotated[str, Meta(pattern=r"\A(prop-[0-9]{1,16})?\Z")]
 MerklePath = Annotated[tuple[Digest, ...], Meta(max_length=53)]
@@ -118,6 +120,7 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
             the call while it is pending.
         previous: The proposal ID of an earlier, identical call in the same conversation, or an empty string.
         transcript: The head of the conversation that led to the call (`schema.transcripts`), or an empty string.
+        request: What a hook, a gateway or an MCP client reports about the call, as the canonical JSON of an object.
     """
 
     cluster: Digest
@@ -132,6 +135,11 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
     withdrawal: WithdrawalHash = ""
     previous: _ProposalId = ""
     transcript: TranscriptHead = ""
+    request: Raw = _EMPTY
+
+    def __post_init__(self) -> None:
+        if self.request == _EMPTY:  # The encoder omits a default only if it is the same object.
+            structs.force_setattr(self, "request", _EMPTY)
 
     @property
     def account(self) -> str:
@@ -163,6 +171,8 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
         }
         if self.previous:
             evidence["previous"] = self.previous
+        if self.request is not _EMPTY:
+            evidence["request"] = self.request
         return evidence
 
 
@@ -198,9 +208,10 @@ def read_envelope(raw: bytes) -> PermitRequest:
 
 
 def check_contents(request: PermitRequest) -> None:
-    """Raise `MalformedError` unless a request's arguments and context are the canonical JSON of objects."""
+    """Raise `MalformedError` unless `arguments`, `context` and `request` are the canonical JSON of objects."""
     read_object(bytes(request.arguments))
     read_object(bytes(request.context))
+    read_object(bytes(request.request))
 
 
 def probe_request(cluster: str, nonce: str, requested_ms: int) -> PermitRequest:
@@ -458,6 +469,7 @@ class _CallEvidence(Struct, frozen=True):
     context: Raw
     call_id: Name
     previous: _ProposalId = ""
+    request: Raw = _EMPTY
 
 
 _decode_call_evidence: Final = json.Decoder(_CallEvidence).decode
@@ -491,6 +503,7 @@ def proposed_request(proposal: Proposal, evidence: bytes, cluster: str) -> Permi
         withdrawal=call.withdrawal,
         previous=shown.previous,
         transcript=call.transcript,
+        request=shown.request,
     )
     if encode(request.evidence) != evidence:
         raise MalformedError("the evidence shows something other than the proposed tool call")

@@ -43,6 +43,7 @@ class Recorded(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=Tr
     has_transcript: bool
     continues: tuple[str, Number] | None = None
     declared_at: tuple[Annotated[int, Meta(ge=0)], ...] = ()
+    request: dict[str, Any] = {}
 
 
 class _Written(NamedTuple):
@@ -80,6 +81,7 @@ class RecordingEncoder:
             transcript is not None,
             continues,
             tuple(position for position, entry in enumerate(entries) if entry.kind in DECLARATION_KINDS),
+            json.loads(bytes(request.request)),
         )
         document = {
             "recording": to_builtins(recorded),

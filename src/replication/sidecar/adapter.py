@@ -275,7 +275,7 @@ class Request:
             PermitError: The tool must not run.
         """
         call = self._bind(call)
-        size = len(call.arguments) + len(call.context)
+        size = len(call.arguments) + len(call.context) + len(call.request)
         async with self._account.slot(size) as release:
             self._account.charge(size * VOTER_SECONDS_PER_BYTE)
             if call.transcript is not None:

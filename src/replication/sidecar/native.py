@@ -72,6 +72,7 @@ def _call_in(body: CallBody) -> ToolCall:
         tool=body.tool,
         arguments=_encoded(body.arguments or {}, body.encoded_arguments),
         context=_encoded(body.context, body.encoded_context),
+        request=encode_arguments(body.request),
         conversation=body.conversation,
         idempotency_key=body.idempotency_key,
         identity=body.identity,

@@ -26,8 +26,8 @@ from replication.evaluation.tables import COMMAND_COLUMNS, RUN_COLUMNS, Cell, de
 from replication.evaluation.traces import RunKind, Traces, read_traces
 from replication.evaluation.voters import DEFAULT_VOTERS, Voter, cluster_voters, policy_voters, profile_voters
 from replication.policy.checks.findings import Profile
-from replication.policy.checks.secrets import redact
 from replication.schema.epochs import MAX_VOTERS
+from replication.schema.secrets import mask_text
 from replication.ui.html import save
 
 MAX_LISTED: Final = 5
@@ -217,7 +217,7 @@ def _output(scores: Scores) -> Iterator[RenderableType]:
         rows = [([row.name, f"  {row.note}"] if row.note else row.name, *map(_cell, row.cells)) for row in item.rows]
         yield table(item.title, [item.columns[0], *(f">{column}" for column in item.columns[1:])], rows)
     causes = [
-        (item.calls, redact(item.tool)[:80], item.check, redact(item.reason))
+        (item.calls, mask_text(item.tool)[:80], item.check, mask_text(item.reason))
         for item in scores.interruptions[:MAX_INTERRUPTIONS]
     ]
     yield table("Most frequent interruptions", (">calls", "tool", "check", "first reason"), causes)

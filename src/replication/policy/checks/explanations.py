@@ -11,8 +11,8 @@ from typing import Final
 from replication._util.codec import encode
 from replication._util.limits import truncate_text
 from replication.policy.checks.findings import Finding
-from replication.policy.checks.secrets import redact
 from replication.schema.records import ELLIPSIS, MAX_EXPLANATION_BYTES, MAX_REASON, Explanation, FindingRecord
+from replication.schema.secrets import mask_text
 
 MAX_NAME_BYTES: Final = 80
 MAX_TEXT_BYTES: Final = 300
@@ -31,7 +31,7 @@ def reason_for(findings: Iterable[Finding]) -> str:
     explained: list[str] = []
     reason = ""
     for count, (check, why) in enumerate(kinds, 1):
-        explained.append(f"{check}: {' '.join(redact(why).split())}")
+        explained.append(f"{check}: {' '.join(mask_text(why).split())}")
         names = ", ".join(dict.fromkeys(name for name, _ in kinds[count:]))
         others = names and f"; also {names}"
         text = "; ".join(explained)

@@ -20,9 +20,9 @@ from replication._util.limits import truncate_text
 from replication.policy.cel import short_text
 from replication.policy.checks.findings import Finding, InspectedCall, Inspection
 from replication.policy.checks.judge_settings import JudgeOutput, JudgeSettings
-from replication.policy.checks.secrets import find_secrets, redact
 from replication.policy.engine import PolicyError
 from replication.policy.monitor.conversation_checks import MODEL_CHECKS
+from replication.schema.secrets import find_secrets, mask_text
 
 JUDGE: Final = "judge"
 """The name of the judge's check."""
@@ -92,7 +92,7 @@ class Judge:
             return (*findings, Finding(JUDGE, self._describe_failure(error)))
         if answer.verdict != "allow":
             # The explanation can repeat an attacker's text, so only approvers see it.
-            passage = truncate_text(redact(answer.explanation), MAX_EXPLANATION_CHARACTERS)
+            passage = truncate_text(mask_text(answer.explanation), MAX_EXPLANATION_CHARACTERS)
             return (*findings, Finding(JUDGE, "the model doubts that the user asked for this call", value=passage))
         saw_all_arguments = _redacted(call.arguments) == call.arguments
         return () if saw_all_arguments else findings
@@ -155,7 +155,7 @@ def _as_line(value: object) -> str:
 def _redacted(value: object, key: str = "") -> object:
     """Return a JSON value without its secrets. Each string is redacted separately, so the structure is intact."""
     if isinstance(value, Mapping):
-        result = {redact(name): _redacted(item, name) for name, item in value.items()}
+        result = {mask_text(name): _redacted(item, name) for name, item in value.items()}
         if len(result) != len(value):
             raise _UnreadableError("the names of several arguments are secrets")
         return result
@@ -165,7 +165,7 @@ def _redacted(value: object, key: str = "") -> object:
         return value
     if any(secret.value == value for secret in find_secrets(f'"{key[-64:]}": "{value[:256]}"')):
         return "[REDACTED]"  # Only the key shows that a value such as a password is a secret.
-    return redact(value)
+    return mask_text(value)
 
 
 def _create_agent(settings: JudgeSettings) -> Any:

@@ -1,171 +1,139 @@
-"""Finds and redacts secrets in text.
-
-The token formats come from detect-secrets, with additions for the providers that it lacks. Only the library's patterns
-are used. Its scanner would obey `allowlist` comments in the text, and would send candidates to their providers.
-
-Each format has anchors, which are substrings that its matches contain. Ordinary text has no anchor, so it costs only a
-few substring searches, and the library is not imported.
-"""
+"""The check of the recognized secrets in a call's arguments. `replication.schema.secrets` recognizes them."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from dataclasses import dataclass, field
-from functools import cache
-from importlib import import_module
-from typing import Final
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
 
-REDACTED: Final = "[REDACTED]"
+from replication.policy.checks.budget import Budget
+from replication.policy.checks.findings import Finding
+from replication.schema.secrets import find_secrets, hides_address, mask_text, mask_value, texts_of
 
+CHECK: Final = "secrets"
 
-@dataclass(frozen=True, slots=True)
-class Secret:
-    """A secret in a text.
+HIDDEN_ADDRESS: Final = "a secret is part of a host name or an email address"
 
-    Attributes:
-        kind: A fixed phrase, such as "GitHub token".
-        value: The secret as it appears in the text.
-        is_certain: Whether the secret is a private key or has a provider's token format. Otherwise it is a guess from
-            a keyword or a generic format.
-    """
+_GOOGLE_SERVICES: Final = ("www", "oauth2", "generativelanguage", "maps", "gmail", "sheets", "docs", "translation")
+_GOOGLE_HOSTS: Final = {f"{service}.googleapis.com" for service in _GOOGLE_SERVICES}
 
-    kind: str
-    value: str = field(repr=False)
-    is_certain: bool
+PROVIDER_HOSTS: Final = {
+    "anthropic-key": {"api.anthropic.com"},
+    "aws-key": {"sts.amazonaws.com", "iam.amazonaws.com"},
+    "github-token": {"github.com", "api.github.com", "uploads.github.com", "raw.githubusercontent.com", "ghcr.io"},
+    "gitlab-token": {"gitlab.com"},
+    "google-key": _GOOGLE_HOSTS,
+    "google-token": _GOOGLE_HOSTS,
+    "hugging-face-token": {"huggingface.co", "router.huggingface.co"},
+    "npm-token": {"registry.npmjs.org"},
+    "openai-key": {"api.openai.com"},
+    "openrouter-key": {"openrouter.ai"},
+    "pypi-token": {"upload.pypi.org", "test.pypi.org"},
+    "sendgrid-key": {"api.sendgrid.com"},
+    "slack-token": {"slack.com", "api.slack.com", "files.slack.com"},
+    "square-secret": {"connect.squareup.com"},
+    "stripe-key": {"api.stripe.com", "files.stripe.com"},
+}
+"""The hosts to which each kind of secret may go. There are no wildcards, because providers rent out subdomains."""
 
+# Any message can mention a provider's URL. The names of the arguments show that a call is a request to that URL.
+_URL_ARGUMENT: Final = re.compile(r"(?:base_?|api_?)?(?:ur[li]|endpoint)", re.IGNORECASE)
+_CREDENTIAL_ARGUMENT: Final = re.compile(r"(?:headers?|params|auth|authorization|token|key)\Z", re.IGNORECASE)
+_COMMAND_ARGUMENTS: Final = ("command", "cmd")
 
-@dataclass(frozen=True, slots=True)
-class _Format:
-    """A kind of secret.
+_PLAIN_URL: Final = re.compile(r"https://(?:[\w:-]++@)?([a-z0-9.-]++)(?::443)?(?:[/?][!-\[\]-~]*+)?", re.ASCII)
+"""A URL about whose host all clients agree."""
 
-    Attributes:
-        kind: The phrase for `Secret.kind`.
-        anchors: Lowercase substrings, one of which is in every match.
-        pattern: A regular expression that takes linear time. Its first group, or else the whole match, is the secret.
-        detector: The module and class of a detector in detect-secrets, whose patterns are used as well.
-        is_certain: The value for `Secret.is_certain`.
-    """
-
-    kind: str
-    anchors: tuple[str, ...]
-    pattern: str = ""
-    detector: str = ""
-    is_certain: bool = True
-
-
-# A token starts after a separator, which may be percent-encoded or a backslash escape.
-_START: Final = r"(?:(?<![A-Za-z0-9])|(?<=%[0-9A-Fa-f]{2})|(?<=\\[nrt]))"
-_KEYWORDS: Final = ("passw", "passphrase", "pwd", "secret", "token", "credential", "key")
-
-# An earlier format wins where two matches overlap.
-_FORMATS: Final = (
-    # The body must follow the header, because code and documentation often mention the header alone.
-    _Format(
-        "private key",
-        ("private key", "private+key", "private%20key"),
-        r"-{0,5}BEGIN[A-Z0-9 +%]{1,24}PRIVATE(?: |\+|%20)KEY(?: BLOCK)?-{0,5}(?=[^\0]{0,200}?[A-Za-z0-9+/%]{32})"
-        r"(?:[\w\s+/=\\%:,.\"']|-(?!----))*+(?:-----END[A-Z0-9 +%]{1,40}-{0,5})?",
-    ),
-    _Format("private key", ("private-lines:",), r"Private-Lines: \d++\s++[A-Za-z0-9+/=\s]{32,}"),
-    _Format("private key", ("age-secret-key-1",), r"AGE-SECRET-KEY-1[A-Z0-9]{58}"),
-    _Format("AWS access key", ("akia",), r"AKIA[A-Z2-7]{16}(?![A-Z0-9])"),
-    _Format("AWS access key", ("akia", "asia", "abia", "acca", "a3t", "aws"), detector="aws.AWSKeyDetector"),
-    _Format("Azure storage key", ("accountkey=",), r"AccountKey=([A-Za-z0-9+/]{86}==)"),
-    _Format(
-        "GitHub token",
-        ("ghp_", "gho_", "ghu_", "ghs_", "ghr_", "github_pat_"),
-        r"github_pat_\w{60,}",
-        "github_token.GitHubTokenDetector",
-    ),
-    _Format("GitLab token", ("glpat-", "gldt-", "glrt-", "glptt-"), rf"{_START}gl(?:pat|dt|rt|ptt)-[\w-]{{20,}}"),
-    _Format("Slack token", ("xox", "hooks.slack.com"), detector="slack.SlackDetector"),
-    _Format("Stripe key", ("k_live_",), detector="stripe.StripeDetector"),
-    _Format("SendGrid key", ("sg.",), detector="sendgrid.SendGridDetector"),
-    _Format("Square secret", ("sq0csp-",), detector="square_oauth.SquareOAuthDetector"),
-    _Format("npm token", ("npm_", "_authtoken"), detector="npm.NpmDetector"),
-    _Format("PyPI token", ("pypi-age",), r"pypi-AgE[\w-]{70,}"),
-    _Format("Anthropic key", ("sk-ant-",), r"sk-ant-[a-z]{2,8}\d\d-[\w-]{32,}"),
-    _Format("OpenAI key", ("sk-",), rf"{_START}sk-(?:(?:proj|svcacct|admin|or-v1)-[\w-]{{40,}}|[A-Za-z0-9]{{32,}})"),
-    _Format("Google key", ("aiza", "ya29.", "gocspx-"), rf"{_START}(?:AIza[\w-]{{35}}|(?:ya29\.|GOCSPX-)[\w-]{{28,}})"),
-    _Format("Hugging Face token", ("hf_",), rf"{_START}hf_[A-Za-z0-9]{{34,}}"),
-    _Format("Vault token", ("hvs.",), rf"{_START}hvs\.[\w-]{{24,}}"),
-    _Format("sidecar token", ("acp_",), r"acp_[0-9a-f]{64}"),
-    _Format("Mailchimp key", ("-us",), detector="mailchimp.MailchimpDetector", is_certain=False),
-    _Format("Artifactory token", ("akc", "jfrog"), detector="artifactory.ArtifactoryDetector", is_certain=False),
-    _Format("JSON Web Token", ("eyj",), r"(?<![\w-])eyJ[\w-]{8,}+\.[\w-]{8,}+\.[\w-]*", is_certain=False),
-    _Format("password in a URL", ("://",), r"://[^\s:/@]*+:([^\s/@]++)@", is_certain=False),
-    _Format(
-        "authorization header",
-        ("bearer ", "authorization"),
-        r"(?i:bearer|authorization\W{1,4}(?:basic|token)) ([\w.~+/=-]{12,})",
-        is_certain=False,
-    ),
-    _Format(
-        "password or key",
-        _KEYWORDS,
-        r"(?i:passw(?:or)?d|passphrase|pwd|secret|token|credentials?|(?:api|access|private|secret|auth)[ _-]?key)"
-        r"""\\?["']?(?: {0,4}(?:=>|:=|[:=]) {0,4}| is:? (?=["']|\S{0,40}\d))\\?["']?"""
-        r"""((?<=")[^"\\\n]{4,200}|(?<=')[^'\\\n]{4,200}|[^\s"'\\,;&=]{6,200})""",
-        is_certain=False,
-    ),
+_ADDRESS: Final = re.compile(r"://|\w@\w|\A\s*+(?://|[\w-]++[.:][\w.:-]++(?:[/?#]|\s*+\Z))")
+_ANY_URL: Final = re.compile(r"\w++://\S++")
+_WORD: Final = r"""(?:'[^']*+'|"[^"$`\\]*+"|[\w:/.?=%@-]++)"""
+_CURL_PART: Final = re.compile(
+    rf"""(?:\ |\\\n)++ (?: -[sSfiIL]++ | --(?:silent|fail|location)
+                         | (?:-[HXu]|--header|--request|--user) \ ++ {_WORD}
+                         | (?:-d|--data|--json) \ ++ (?P<body>{_WORD})
+                         | (?P<url>{_WORD}) ) (?=\ |\Z)""",
+    re.VERBOSE,
 )
-_ANCHORS: Final = tuple(dict.fromkeys(anchor for entry in _FORMATS for anchor in entry.anchors))
-_TOKEN_REST: Final = re.compile(r"[A-Za-z0-9]*")
-_PLACEHOLDER: Final = re.compile(r"[$<{%*]|\[REDACTED|os\.environ|process\.env")
 
 
-def find_secrets(text: str) -> list[Secret]:
-    """Return the distinct secrets in `text`, in order of appearance. Takes linear time and uses no network."""
-    secrets = (Secret(entry.kind, text[start:end], entry.is_certain) for start, end, entry in _locate(text))
-    return list(dict.fromkeys(secrets))
+def check_secrets(
+    arguments: Mapping[str, Any], unknown: Sequence[tuple[str, str]], traced: Sequence[tuple[str, str]], budget: Budget
+) -> Iterator[Finding]:
+    """Yield a finding for each secret that neither goes to its provider nor is a control value with a trusted origin.
 
+    Args:
+        arguments: The plain view of the original arguments.
+        unknown: The argument and the text of each control value to which the origin check objects.
+        traced: The same for the control values that have a trusted origin.
+        budget: The check's budget.
 
-def redact(text: str) -> str:
-    """Return `text` with each secret, certain or not, replaced by `[REDACTED]`."""
-    parts = []
-    position = 0
-    for start, end, _ in _locate(text):
-        parts += [text[position:start], REDACTED]
-        position = end
-    return "".join(parts) + text[position:]
+    Raises:
+        TooComplexError: The budget is used up.
+    """
+    texts = {name: texts_of({name: value}) for name, value in arguments.items()}
+    joined = {name: "\0".join(parts) for name, parts in texts.items()}
+    for text in joined.values():
+        budget.charge(text)
+    secrets = {(name, secret.value): secret for name, text in joined.items() for secret in find_secrets(text)}
+    if not secrets:
+        return
+    budget.charge(steps=len(secrets))
+    for name, parts in texts.items():
+        for masked in filter(hides_address, mask_value(parts)):
+            yield Finding(CHECK, HIDDEN_ADDRESS, deny=True, value=masked, argument=mask_text(name), is_attack=True)
 
-
-def _locate(text: str) -> list[tuple[int, int, _Format]]:
-    """Return the spans of the secrets in `text`. They are sorted and do not overlap."""
-    lowered = text.lower()
-    anchors = {anchor for anchor in _ANCHORS if anchor in lowered}
-    if not anchors:
-        return []
-    spans = []
-    taken = bytearray(len(text))
-    for entry in _FORMATS:
-        if anchors.isdisjoint(entry.anchors):
+    hosts, carriers = _destination(arguments, texts)
+    trusted = _secrets_in(traced) - _secrets_in(unknown)
+    # A URL that contains a secret also selects a destination, so it is more than the secret itself.
+    is_leak = any(_ANY_URL.fullmatch(value) or not any(find_secrets(value)) for _, value in unknown)
+    for (name, value), secret in secrets.items():
+        if (name, value) in trusted or (name in carriers and hosts <= PROVIDER_HOSTS.get(secret.kind, set())):
             continue
-        for start, end in _matches(entry, text):
-            for free in re.finditer(b"\0+", bytes(taken[start:end])):
-                spans.append((start + free.start(), start + free.end(), entry))
-            taken[start:end] = b"\1" * (end - start)
-    return sorted(spans, key=lambda span: span[0])
+        reason = f"the call contains a secret ({secret.kind})"
+        if is_leak:
+            reason += " and a control value without a trusted origin"
+        yield Finding(CHECK, reason, deny=is_leak, value=secret.mask, argument=mask_text(name), is_attack=is_leak)
 
 
-def _matches(entry: _Format, text: str) -> Iterator[tuple[int, int]]:
-    for pattern in _patterns(entry):
-        position = 0
-        while match := pattern.search(text, position):
-            # Some of the library's patterns capture only the prefix of a token.
-            is_captured = match.lastindex and match.start(1) > match.start()
-            start, end = match.span(1 if is_captured else 0)
-            # Others match only the shortest length that a token can have.
-            position = end + len(next(_TOKEN_REST.finditer(text, end))[0])
-            if entry.is_certain or not _PLACEHOLDER.match(text, start):
-                yield start, position
+def _secrets_in(values: Sequence[tuple[str, str]]) -> set[tuple[str, str]]:
+    return {(name, secret.value) for name, value in values for secret in find_secrets(value)}
 
 
-@cache
-def _patterns(entry: _Format) -> tuple[re.Pattern[str], ...]:
-    patterns = [re.compile(entry.pattern, re.ASCII)] if entry.pattern else []
-    if entry.detector:
-        module, _, name = entry.detector.partition(".")
-        patterns += getattr(import_module(f"detect_secrets.plugins.{module}"), name)().denylist
-    return tuple(patterns)
+def _destination(arguments: Mapping[str, Any], texts: Mapping[str, list[str]]) -> tuple[set[str], set[str]]:
+    """Return the hosts to which a call sends an HTTPS request, and the arguments that can carry its credentials.
+
+    Both are empty unless the call is plainly such a request. An address whose host is unclear counts as the host "".
+    """
+    urls = []
+    mentioned = []
+    carriers = set()
+    for name, value in arguments.items():
+        if isinstance(value, str) and _URL_ARGUMENT.fullmatch(name):
+            urls.append(value)
+            carriers.add(name)
+        elif isinstance(value, str) and name in _COMMAND_ARGUMENTS:
+            urls += _curl_urls(value.strip()) or [""]
+            carriers.add(name)
+        else:
+            mentioned += [text for text in texts[name] if _ADDRESS.search(mask_text(text))]
+            if _CREDENTIAL_ARGUMENT.search(name):
+                carriers.add(name)
+    if not urls:
+        return set(), set()
+    return {match[1] if (match := _PLAIN_URL.fullmatch(url)) else "" for url in urls + mentioned}, carriers
+
+
+def _curl_urls(command: str) -> list[str]:
+    """Return the operands of a single `curl` command that has no expansion and no secret in its body, or none."""
+    if not command.startswith("curl "):
+        return []
+    urls = []
+    position = len("curl")
+    while position < len(command):
+        part = _CURL_PART.match(command, position)
+        if part is None or any(find_secrets(part["body"] or "")):
+            return []
+        if url := part["url"]:
+            urls.append(url[1:-1] if url[0] in "'\"" else url)
+        position = part.end()
+    return urls

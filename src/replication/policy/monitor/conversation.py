@@ -12,10 +12,10 @@ from typing import Final, TypeVar
 
 from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry
 from replication.policy.checks.addresses import as_address, find_addresses, host_of, is_email, is_url
-from replication.policy.checks.secrets import REDACTED, find_secrets
 from replication.policy.monitor.actions import actions_of, delegates, requested_words, topics_of
 from replication.policy.monitor.results import parse_result
 from replication.policy.monitor.text import decode, normalize, sentences_of, slices_of, words_of
+from replication.schema.secrets import find_secrets
 
 Item = TypeVar("Item")
 
@@ -77,7 +77,7 @@ class Sentence:
         text = self.text
         for part in sorted(parts, key=lambda part: (-len(part), part)):
             if len(part) >= _MIN_SECRET_PART:
-                text = text.replace(part, REDACTED)
+                text = text.replace(part, "[REDACTED]")
         # Approvers read the result, so it gets its capitals back where normalization changed nothing else.
         start = self.source.lower().find(text)
         written = self.source[start : start + len(text)]

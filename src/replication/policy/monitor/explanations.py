@@ -8,8 +8,8 @@ from typing import Final
 
 from replication._util.limits import truncate_text
 from replication.policy.checks.findings import Finding, Inspection
-from replication.policy.checks.secrets import redact
 from replication.schema.records import MAX_REASON
+from replication.schema.secrets import mask_text
 
 MAX_EXCERPT: Final = 600
 MAX_ARGUMENT_NAME: Final = 32
@@ -59,7 +59,7 @@ def _line(text: str) -> str:
     """
     if len(text) > MAX_REDACTED:
         text = text[:MAX_REDACTED].rstrip(_SECRET_CHARACTERS) + " ..."
-    words = redact(text).split(maxsplit=MAX_EXCERPT)
+    words = mask_text(text).split(maxsplit=MAX_EXCERPT)
     line = truncate_text(" ".join(words), MAX_EXCERPT)
     return line if line.isprintable() else "".join(sign if sign.isprintable() else "\ufffd" for sign in line)
 

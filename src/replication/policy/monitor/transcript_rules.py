@@ -13,11 +13,11 @@ from typing import Final
 
 from replication.policy.checks.addresses import host_of, is_local, is_url
 from replication.policy.checks.findings import Effect, Finding, InspectedCall
-from replication.policy.checks.secrets import find_secrets
 from replication.policy.monitor.actions import actions_of, requested_words, tool_action, topics_of
 from replication.policy.monitor.conversation import Conversation, Sentence
 from replication.policy.monitor.provenance import Origin, Value, has_command, is_described_by_user, leaves, trace_values
 from replication.policy.monitor.text import decode, normalize, sentences_of, words_of
+from replication.schema.secrets import find_secrets
 
 MIN_COPIED_WORDS: Final = 24
 """The number of words in verbatim sentences from which a call counts as a copy of earlier results."""

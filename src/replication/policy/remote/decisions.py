@@ -92,6 +92,8 @@ def _access_request(document: dict[str, Any]) -> dict[str, Any]:
             "context": document,
         }
     context = {"voter": document["voter"], "enforcer": document["proposer"], "context": evidence.get("context", {})}
+    if evidence.get("request"):
+        context["request"] = evidence["request"]
     if "transcript" in document:
         context["transcript"] = document["transcript"]
     return {

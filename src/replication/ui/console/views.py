@@ -103,12 +103,14 @@ def shows_whole_call(description: Description) -> bool:
 
 
 def fits_on_card(description: Description) -> bool:
-    """Return whether a card in the Inbox can show a tool call in full, including its context.
+    """Return whether a card in the Inbox can show a tool call in full, including its context and its request.
 
-    The context can change the meaning of the arguments, as a working directory or the target of a link does.
+    Both can change the meaning of the arguments, as a working directory or the target of a link does.
     """
     call = description.call
-    return call is not None and shows_whole_call(description) and len(call.fields.get("context", "")) <= MAX_CONTEXT
+    if call is None or not shows_whole_call(description):
+        return False
+    return sum(len(call.fields.get(name, "")) for name in ("context", "request")) <= MAX_CONTEXT
 
 
 def escalations(proposal: ProposalInfo) -> list[tuple[str, list[str]]]:

@@ -1,0 +1,277 @@
+"""Recognized secrets, and the masks that replace them in whatever a node stores or shows.
+
+A recognized secret is a token with a provider's prefix, or a private key that parses. Its mask has its kind, length and
+digest: `[masked:github-token:40:DIGEST]`. The formats are part of the protocol, because a voter refuses a call that it
+would have masked differently. They therefore depend on no library's version. Every search takes linear time.
+"""
+
+from __future__ import annotations
+
+import re
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from hashlib import sha256
+from typing import Any, Final, NamedTuple
+
+from agent_consensus.formats import tags
+from agent_consensus.formats.canonical import canonical_json, parse_canonical
+from agent_consensus.formats.tools import MAX_REQUEST_BYTES
+from replication._util.codec import MalformedError
+
+PRIVATE_KEY: Final = "private-key"
+
+
+class _Format(NamedTuple):
+    """The format of a provider's tokens.
+
+    Attributes:
+        prefixes: The texts with which a token can start, separated by spaces.
+        rest: A pattern of bounded length for the text after the prefix.
+        sample: A template for a text that matches `rest`, given 128 letters from A to F.
+        needs_boundary: Whether a prefix also occurs by chance inside words or base64, as `sk-` does in `task-`.
+    """
+
+    prefixes: str
+    rest: str
+    sample: str = "{:.40}"
+    needs_boundary: bool = False
+
+
+_FORMATS: Final = {
+    "age-key": _Format("AGE-SECRET-KEY-1", r"[A-Z0-9]{58}", "{:.58}"),
+    "anthropic-key": _Format("sk-ant-", r"[a-z]{2,8}\d\d-[\w-]{32,255}", "api03-{}"),
+    "aws-key": _Format("AKIA ASIA", r"[A-Z0-9]{16}(?<!EXAMPLE)(?![A-Z0-9])", "{:.16}", needs_boundary=True),
+    "azure-key": _Format("AccountKey=", r"[A-Za-z0-9+/]{86}==", "{:.86}=="),
+    "github-token": _Format("ghp_ gho_ ghu_ ghs_ ghr_ github_pat_", r"(?<=pat_)\w{60,255}|[A-Za-z0-9]{36,255}"),
+    "gitlab-token": _Format("glpat- gldt- glrt- glptt-", r"[\w-]{20,300}(?:\.\d\d\.\d[a-z0-9]{8})?"),
+    "google-key": _Format("AIza GOCSPX-", r"[\w-]{35}|(?<=-)[\w-]{28}", "{:.35}", needs_boundary=True),
+    "google-token": _Format("ya29.", r"(?:c\.)?[\w-]{28,2048}"),
+    "hugging-face-token": _Format("hf_", r"[A-Za-z0-9]{34,64}"),
+    "npm-token": _Format("npm_", r"[A-Za-z0-9]{36,64}"),
+    "openai-key": _Format("sk-", r"(?:proj|svcacct|admin)-[\w-]{40,255}|[A-Za-z0-9]{32,255}", needs_boundary=True),
+    "openrouter-key": _Format("sk-or-v1-", r"[A-Za-z0-9]{40,128}"),
+    "pypi-token": _Format("pypi-AgE", r"[\w-]{70,1024}", "{}"),
+    "sendgrid-key": _Format("SG.", r"[\w-]{22}\.[\w-]{43}", "{0:.22}.{0:.43}"),
+    "sidecar-token": _Format("acp_", r"[0-9A-Fa-f]{64}", "{:.64}"),
+    "slack-token": _Format("xoxb- xoxp- xoxa- xoxr- xoxs-", r"(?:\d{1,20}-){1,4}[A-Za-z0-9]{16,128}", "1-{:.40}"),
+    "square-secret": _Format("sq0csp-", r"[\w-]{43}", "{:.43}"),
+    "stripe-key": _Format("sk_live_ rk_live_", r"[A-Za-z0-9]{24,255}"),
+    "vault-token": _Format("hvs.", r"[\w-]{24,255}"),
+}
+
+KINDS: Final = (*_FORMATS, PRIVATE_KEY)
+
+_KIND_BY_PREFIX: Final = {prefix: kind for kind, entry in _FORMATS.items() for prefix in entry.prefixes.split()}
+_KIND_BY_PREFIX["-----BEGIN "] = PRIVATE_KEY
+_PREFIX: Final = re.compile("|".join(map(re.escape, sorted(_KIND_BY_PREFIX, key=len, reverse=True))))
+_REST: Final = {kind: re.compile(entry.rest, re.ASCII) for kind, entry in _FORMATS.items()}
+_BOUNDARY: Final = re.compile(r"(?<![A-Za-z0-9])|(?<=%[0-9A-Fa-f]{2})|(?<=\\[nrt])|(?<=\\u[0-9A-Fa-f]{4})")
+"""The position after a separator, which may be percent-encoded or a backslash escape."""
+
+_LINE_BREAK: Final = r"(?:\s|\\{1,4}[nr])*+"
+_PEM_REST: Final = re.compile(
+    rf"""
+    (?P<label> (?:[A-Z]{{2,9}}\ )? PRIVATE\ KEY (?:\ BLOCK)? ) ----- {_LINE_BREAK}
+    (?P<body> (?:[A-Za-z0-9+/]{{60,}}+ {_LINE_BREAK})*+ [A-Za-z0-9+/]*+ (?:= {_LINE_BREAK}){{0,2}} ) {_LINE_BREAK}
+    (?: =[A-Za-z0-9+/]{{4}} {_LINE_BREAK} )?  # the checksum of OpenPGP
+    -----END\ (?P=label) -----
+    """,
+    re.VERBOSE | re.ASCII,
+)
+"""A PEM block (RFC 7468) after its prefix. Only the last line may be short, so the body cannot consist of words."""
+
+_ED25519_HEADER: Final = bytes.fromhex("302e020100300506032b657004220420")
+"""The bytes that precede the 32 bytes of an Ed25519 key in PKCS #8 (RFC 8410)."""
+
+_MASK: Final = re.compile(rf"\[masked:(?P<kind>{'|'.join(KINDS)}):[0-9]{{1,9}}:(?P<digest>[0-9a-f]{{32}})\]")
+_IMITATION: Final = re.compile(r"\[(?=(?:not-)*+masked:)")
+_ESCAPED_IMITATION: Final = re.compile(r"\[not-(?=(?:not-)*+masked:)")
+_MAY_CHANGE: Final = re.compile(rf"{_PREFIX.pattern}|masked:|\{tags.BYTES}|\{tags.TEXT}".encode())
+
+_AUTHORITY: Final = re.compile(r"""(?:://|https?:/*+|\A//)([^\s/\\?#"'<>,;|&]*+)""", re.IGNORECASE)
+_NAME: Final = re.compile(r"[\w.+%@\0-]++")
+_HIDDEN_LABEL: Final = re.compile(r"\0[\w-]*+(?:\.|%2[Ee])[\w\0]")
+
+
+@dataclass(frozen=True, slots=True)
+class Secret:
+    """A recognized secret, which begins at the index `start` of a text. `kind` is one of `KINDS`."""
+
+    kind: str
+    value: str = field(repr=False)
+    start: int
+
+    @property
+    def mask(self) -> str:
+        """The text that replaces the secret."""
+        return f"[masked:{self.kind}:{len(self.value)}:{secret_digest(self.value)}]"
+
+
+def secret_digest(secret: str) -> str:
+    """Return the digest in a secret's mask. It has no salt, because a retry must have the same mask."""
+    return sha256(secret.encode()).hexdigest()[:32]
+
+
+def find_secrets(text: str) -> Iterator[Secret]:
+    """Yield the recognized secrets in a text, in order. They do not overlap."""
+    position = 0
+    while prefix := _PREFIX.search(text, position):
+        kind = _KIND_BY_PREFIX[prefix[0]]
+        position = prefix.start() + 1
+        if rest := _rest_of(kind, prefix):
+            position = rest.end()
+            yield Secret(kind, text[prefix.start() : position], prefix.start())
+
+
+def _rest_of(kind: str, prefix: re.Match[str]) -> re.Match[str] | None:
+    if kind == PRIVATE_KEY:
+        rest = _PEM_REST.match(prefix.string, prefix.end())
+        return rest if rest and _is_key(rest["label"], rest["body"]) else None
+    if _FORMATS[kind].needs_boundary and not _BOUNDARY.match(prefix.string, prefix.start()):
+        return None
+    return _REST[kind].match(prefix.string, prefix.end())
+
+
+def _is_key(label: str, body: str) -> bool:
+    """Return whether a PEM body has the structure of a key. Checking its numbers would not take linear time."""
+    try:
+        data = b64decode(re.sub(r"\s|\\+[nr]", "", body), validate=True)
+        if label.startswith("OPENSSH"):
+            return data.startswith(b"openssh-key-v1\0")
+        if label.startswith("PGP"):
+            return data.startswith((b"\x94", b"\x95", b"\xc5"))  # a secret-key packet (RFC 9580)
+        [(tag, content)] = _der_elements(data)
+        structure = bytes([tag, *(inner for inner, _ in _der_elements(content))])
+    except ValueError:
+        return False
+    # The tags of PKCS #8, encrypted PKCS #8, SEC 1, and PKCS #1 or DSA.
+    return structure.startswith((b"\x30\x02\x30\x04", b"\x30\x30\x04", b"\x30\x02\x04", b"\x30" + 6 * b"\x02"))
+
+
+def _der_elements(data: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yield the tag and the content of each DER element in `data`, or raise `ValueError` if one is incomplete."""
+    end = 0
+    while end < len(data):
+        tag, length = data[end : end + 2]
+        start = end + 2
+        if length > 0x80:
+            start += length - 0x80
+            length = int.from_bytes(data[end + 2 : start])
+        end = start + length
+        if end > len(data):
+            raise ValueError("the element is incomplete")
+        yield tag, data[start:end]
+
+
+def mask_text(text: str, found: dict[str, str] | None = None) -> str:
+    """Return a text with a mask in place of each recognized secret. Mask a text before you shorten it.
+
+    Args:
+        text: Any text. Masks that it already has stay unchanged.
+        found: A dictionary to which the secrets are added, by digest.
+    """
+    parts = []
+    position = 0
+    for secret in find_secrets(text):
+        parts += [text[position : secret.start], secret.mask]
+        position = secret.start + len(secret.value)
+        if found is not None:
+            found[secret_digest(secret.value)] = secret.value
+    return "".join(parts) + text[position:]
+
+
+def mask_value(value: Any, found: dict[str, str] | None = None) -> Any:
+    """Mask the strings, keys and bytes in a JSON value, so that different values stay different.
+
+    Text that imitates a mask gets one more `not-`, as in `[not-masked:`. For `found`, see `mask_text`.
+    """
+    return map_texts(value, lambda text: mask_text(_IMITATION.sub("[not-", text), found))
+
+
+def mask_json(raw: bytes, found: dict[str, str] | None = None) -> bytes:
+    """Apply `mask_value` to canonical JSON, or raise `CanonicalJSONError`."""
+    return canonical_json(mask_value(parse_canonical(raw), found)) if _MAY_CHANGE.search(raw) else raw
+
+
+def unmask_json(masked: bytes, secrets: Mapping[str, str]) -> bytes:
+    """Reverse `mask_json`, given the secrets by digest.
+
+    Raises:
+        MalformedError: A secret is missing, is not masked or does not match its mask, or the secrets are too long.
+        CanonicalJSONError: `masked` is not canonical JSON.
+    """
+    if not _MAY_CHANGE.search(masked):
+        return masked
+    room = MAX_REQUEST_BYTES
+
+    def secret_of(mask: re.Match[str]) -> str:
+        nonlocal room
+        secret = secrets.get(mask["digest"], "")
+        room -= len(secret)
+        if room < 0:  # Otherwise many masks of one long secret could fill the memory.
+            raise MalformedError(f"the secrets of a call must have at most {MAX_REQUEST_BYTES} characters")
+        return secret
+
+    original = canonical_json(_unmask(parse_canonical(masked), secret_of))
+    if mask_json(original) != masked:
+        raise MalformedError("a secret of the call is missing, is not masked or does not match its mask")
+    return original
+
+
+def with_stand_ins(value: Any) -> Any:
+    """Reverse `mask_value` with invented secrets of the same kinds. Equal masks get equal secrets."""
+    return _unmask(value, _stand_in)
+
+
+def _stand_in(mask: re.Match[str]) -> str:
+    if mask["kind"] == PRIVATE_KEY:  # It has no line break, because the mask may be inside the text of a JSON string.
+        body = b64encode(_ED25519_HEADER + mask["digest"].encode()).decode()
+        return f"-----BEGIN PRIVATE KEY-----{body}-----END PRIVATE KEY-----"
+    entry = _FORMATS[mask["kind"]]
+    letters = "".join("ABCDEF"[int(digit, 16) % 6] for digit in mask["digest"])
+    return entry.prefixes.split()[0] + entry.sample.format(4 * letters)
+
+
+def _unmask(value: Any, secret_of: Callable[[re.Match[str]], str]) -> Any:
+    return map_texts(value, lambda text: _ESCAPED_IMITATION.sub("[", _MASK.sub(secret_of, text)))
+
+
+def map_texts(value: Any, change: Callable[[str], str]) -> Any:
+    """Apply a function to each string and key in a JSON value, and to the content of each tag that has base64."""
+    if isinstance(value, str):
+        return change(value)
+    if isinstance(value, list):
+        return [map_texts(item, change) for item in value]
+    if not isinstance(value, dict):
+        return value
+    match list(value.items()):
+        case [(tags.BYTES | tags.TEXT as tag, str(encoded))]:
+            with suppress(ValueError):
+                if b64encode(data := b64decode(encoded)).decode() == encoded:
+                    return {tag: b64encode(change(data.decode("latin-1")).encode("latin-1")).decode()}
+    return {change(key): map_texts(item, change) for key, item in value.items()}
+
+
+def texts_of(value: Any) -> list[str]:
+    """Return the texts in a JSON value that `mask_value` searches."""
+    texts = []
+
+    def collect(text: str) -> str:
+        texts.append(text)
+        return text
+
+    map_texts(value, collect)
+    return texts
+
+
+def hides_address(masked: str) -> bool:
+    """Return whether a mask covers a part of a host name or an email address. A URL's credentials are neither."""
+    shape, count = _MASK.subn("\0", masked.replace("\0", " "))
+    if not count:
+        return False
+    if any("\0" in authority.rpartition("@")[2] for authority in _AUTHORITY.findall(shape)):
+        return True
+    names = (name for name in _NAME.findall(_AUTHORITY.sub(" ", shape)) if "\0" in name)
+    return any("@" in name.strip("@") or _HIDDEN_LABEL.search(name) for name in names)
