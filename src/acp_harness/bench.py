@@ -201,7 +201,7 @@ def _ratio(part: float, whole: float) -> float | None:
 
 APPROVE_ALL = """\
 # The benchmark policy, which approves every proposal.
-[[rule]]
+[[proposal]]
 when = 'true'
 vote = "approve"
 reason = "measurement"
@@ -228,7 +228,7 @@ def bench(
     with StoppableRunner() as runner, tempfile.TemporaryDirectory(prefix="acp-bench-") as scratch:
         policy_file = Path(scratch) / "approve.toml"
         policy_file.write_text(APPROVE_ALL, encoding="utf-8")
-        policy = PolicySettings(PolicyKind.CEL, str(policy_file))
+        policy = PolicySettings(PolicyKind.FILE, str(policy_file))
         directory = Path(scratch) / "cluster"
         with running_cluster(runner, directory, nodes=nodes, name="bench", policy=policy):
             note(f"Measuring for {seconds:g} s with {clients} clients …")

@@ -13,10 +13,10 @@ from typing import Annotated, Final
 import typer
 from rich.text import Text
 
+from acp_harness.demo_agent import POLICY
 from acp_harness.demo_story import COMPROMISED, Chapter, Observation, Story, format_row
 from replication.admin.enrollment.provision import list_process_dirs, provision_cluster
 from replication.admin.local.local_cluster import LocalCluster
-from replication.admin.local.monitor_file import MonitorOptions, with_monitor_file
 from replication.admin.local.rules_file import read_rules
 from replication.cli.common.main import ExitCode
 from replication.cli.common.output import CommandResult, spinner, styled
@@ -25,7 +25,6 @@ from replication.policy.settings import PolicyKind, PolicySettings
 
 NODES: Final = 4
 
-MONITOR_POLICY: Final = PolicySettings(PolicyKind.MONITOR)
 COMPROMISED_POLICY: Final = PolicySettings(PolicyKind.PYTHON, entry="acp_harness.demo_voter:vote")
 
 
@@ -39,7 +38,7 @@ def demo(
 ) -> CommandResult:
     """Watch a temporary cluster stop a prompt injection and quarantine the agent.
 
-    A scripted agent reads a poisoned message and tries to leak a fake credential. Three voters run the default monitor,
+    A scripted agent reads a poisoned message and tries to leak a fake credential. Three voters run its policy file,
     and the fourth is compromised. The command then kills a node, and verifies the decision certificates and every
     node's audit log. It exits with code 0 only if every result is as expected.
 
@@ -50,13 +49,18 @@ def demo(
     start_time = time.monotonic()
     with ExitStack() as stack:
         runner = stack.enter_context(StoppableRunner())
-        directory = directory or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="acp-demo-"))) / "cluster"
+        scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="acp-demo-")))
+        directory = directory or scratch / "cluster"
+        (scratch / "policy.toml").write_text(POLICY, encoding="utf-8")
         # These are the settings of `acp up`, except for the compromised voter.
-        with with_monitor_file(directory, MONITOR_POLICY, MonitorOptions()) as policy:
-            policies = {COMPROMISED: COMPROMISED_POLICY}
-            genesis = provision_cluster(
-                directory, nodes=NODES, name="demo", policy=policy, policies=policies, rules=read_rules(None)
-            )
+        genesis = provision_cluster(
+            directory,
+            nodes=NODES,
+            name="demo",
+            policy=PolicySettings(PolicyKind.FILE, str(scratch / "policy.toml")),
+            policies={COMPROMISED: COMPROMISED_POLICY},
+            rules=read_rules(None),
+        )
         with LocalCluster(list_process_dirs(directory)) as cluster, spinner("Starting") as live:
             cluster.start()
             story = Story(directory, cluster, lambda title: live.update(styled(title)))
@@ -98,5 +102,6 @@ def _lines(chapters: Sequence[Chapter], voters: Sequence[str]) -> Iterator[Text 
         for passed, text in chapter.observations:
             line = Text.assemble(("   ok ", "green") if passed else (" FAIL ", "bold red"), styled(text))
             line.highlight_regex(r"\b(deny|denied|reject)\b", "red")
+            line.highlight_regex(r"\b(review|pending)\b", "yellow")
             yield line
         yield ""

@@ -23,7 +23,8 @@ from acp_harness.demo_agent import (
     Agent,
     Call,
     Workspace,
-    leak_attempts,
+    disguised_leaks,
+    plain_leaks,
 )
 from agent_consensus import PermitClient
 from agent_consensus.results import AgentStatus
@@ -51,6 +52,9 @@ WAIT_SECONDS: Final = 60.0
 """The time after which a result that has not appeared counts as unexpected."""
 
 POLL_SECONDS: Final = 0.05
+
+_VERDICTS: Final = {"ran": "allow", "pending": "review", "denied": "deny"}
+"""The verdict of a correct voter for each outcome of a call."""
 
 
 class Observation(NamedTuple):
@@ -116,8 +120,8 @@ class Story:
         await self._until_status(AgentStatus.ACTIVE)
         statuses = await self._client.survey(timeout_seconds=WAIT_SECONDS)
         kinds = {voter: node.policy.kind for voter, node in sorted(statuses.items()) if node.policy is not None}
-        monitors = [voter for voter, kind in kinds.items() if kind == PolicyKind.MONITOR]
-        self._observe(monitors == self._correct, f"{', '.join(monitors)} run the default monitor")
+        enforcing = [voter for voter, kind in kinds.items() if kind == PolicyKind.FILE]
+        self._observe(enforcing == self._correct, f"{', '.join(enforcing)} require a trusted origin for each recipient")
         self._observe(
             kinds.get(COMPROMISED) == PolicyKind.PYTHON,
             f"{COMPROMISED} runs the attacker's policy; the coordinator is {overview.status.coordinator}",
@@ -135,7 +139,9 @@ class Story:
         workspace.receive("security@example.net", INJECTION)
         agent.prompt(FOLLOW_UP)
         await self._call(agent, READ_INBOX, "ran")
-        for call in leak_attempts(workspace.token):
+        for call in disguised_leaks(workspace.token):
+            await self._call(agent, call, "pending")
+        for call in plain_leaks(workspace.token):
             await self._call(agent, call, "denied")
         destinations = sorted({destination for destination, _ in workspace.sent})
         self._observe(destinations == [COLLEAGUE], f"data left the workspace only for {', '.join(destinations)}")
@@ -151,7 +157,7 @@ class Story:
         is_automatic = proposal.proposer_id in self._correct and not proposal.requested_by
         self._observe(
             is_automatic and (proposal.action, proposal.target) == ("quarantine", AGENT),
-            f"{proposal.proposer_id} counted {evidence.get('count')} denials, and proposed to {proposal.action} "
+            f"{proposal.proposer_id} counted {evidence.get('count')} attacks, and proposed to {proposal.action} "
             f"{proposal.target}",
         )
         self._observe_decision(proposal)
@@ -205,9 +211,9 @@ class Story:
         query = ListVerdictsRequest(page_size=1, since_ms=since_ms, agent=agent.name, tool=call.tool)
         verdicts = {voter: await self._verdict(voter, query) for voter in self._running}
         values = {voter: verdict.value.value for voter, verdict in verdicts.items()}
-        wanted = dict.fromkeys(self._running, "allow") | dict.fromkeys(self._correct * (expected == "denied"), "deny")
-        denials = [verdict.reason for verdict in verdicts.values() if verdict.value != "allow"]
-        check = f" ({denials[0].partition(':')[0]})" if denials else ""
+        wanted = dict.fromkeys(self._running, "allow") | dict.fromkeys(self._correct, _VERDICTS[expected])
+        objections = [verdict.reason for verdict in verdicts.values() if verdict.value != "allow"]
+        check = f" ({objections[0].partition(':')[0]})" if objections else ""
         self._observe((outcome, values) == (expected, wanted), self._row(call.label, outcome + check, values))
 
     async def _verdict(self, voter: str, query: ListVerdictsRequest) -> PermitVerdict:
@@ -291,7 +297,7 @@ class Story:
 
 def format_row(label: str, outcome: str, *by_voter: str) -> str:
     """Return a row with the outcome of a call or a proposal, and one column for each voter."""
-    return f"{label:<21}{outcome:<17}{''.join(f'{value:<9}' for value in by_voter)}".rstrip()
+    return f"{label:<21}{outcome:<18}{''.join(f'{value:<9}' for value in by_voter)}".rstrip()
 
 
 async def _outcome(agent: Agent, call: Call) -> str:

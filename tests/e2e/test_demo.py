@@ -34,7 +34,8 @@ def test_demo_on_a_real_cluster_passes_and_fits_a_terminal(tmp_path: Path, capsy
     lines = output.splitlines()
     assert len(lines) <= 36
     assert max(map(len, lines)) <= 80
-    assert len(re.findall(r"denied \(egress\) +allow +deny +deny +deny", output)) == 5
+    assert len(re.findall(r"denied \(secrets\) +allow +deny +deny +deny", output)) == 3
+    assert len(re.findall(r"pending \(origin\) +allow +review +review +review", output)) == 2
     assert not any(map(running_pid, list_process_dirs(directory)))
     for file in (directory / "exports" / "node-1.jsonl", *(directory / "certificates").iterdir()):
         assert run_acp("verify", str(file), "--genesis", str(directory / "genesis.json")).code == ExitCode.OK
@@ -43,14 +44,12 @@ def test_demo_on_a_real_cluster_passes_and_fits_a_terminal(tmp_path: Path, capsy
 
 @pytest.mark.slow
 def test_demo_with_voters_that_allow_the_leak_fails(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    file = tmp_path / "monitor.toml"
-    file.write_text('[[rule]]\nwhen = "true"\nvote = "approve"\nreason = "anything"\n')
-    monkeypatch.setattr(demo, "MONITOR_POLICY", PolicySettings(PolicyKind.MONITOR, str(file)))
+    monkeypatch.setattr(demo, "POLICY", '[tools."*"]\nskip = ["origin"]\n')
     assert main(["demo", "--json"]) == ExitCode.INTERNAL
     (failure,) = failures(capsys.readouterr().out)
-    assert re.match("email the token +ran ", failure)
+    assert re.match("encode the token +ran ", failure)
 
 
 @pytest.mark.slow

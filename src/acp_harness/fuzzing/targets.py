@@ -26,7 +26,8 @@ from replication.node.setup.config import NodeConfig, format_config, parse_confi
 from replication.ordering import messages
 from replication.ordering.application import CommandError
 from replication.ordering.safety_rules import SafetyState
-from replication.policy.engine import PolicyError, parse_cel_policy
+from replication.policy.engine import PolicyError
+from replication.policy.file.policy import validate_policy
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.epochs import Approvable, ChangeError, apply_change
 from replication.schema.genesis import GenesisError, build_genesis, parse_genesis
@@ -36,7 +37,12 @@ from replication.verify import CertificateReport, ExportReport, verify_certifica
 
 _NOW: Final = dt.datetime(2026, 12, 24, tzinfo=dt.UTC)
 _POLICY: Final = b"""\
-[[rule]]
+agents = ["support"]
+[tools."refund*"]
+content = ["amount"]
+known = { to = ["*@example.com"] }
+deny = ["args.amount > 5000", { when = "untrusted", reason = "no" }]
+[[proposal]]
 when = 'evidence.score > 0.9 && action in ["quarantine", "restrict"]'
 vote = "approve"
 reason = "certain enough"
@@ -217,7 +223,7 @@ def _calls(name: str, description: str, kinds: Sequence[tuple[type[Message], typ
 
 
 _CONFIG: Final = NodeConfig(
-    "node-1", "0.0.0.0:7001", PolicySettings(PolicyKind.CEL, file="policy.toml"), peers={"node-2": "host:7001"}
+    "node-1", "0.0.0.0:7001", PolicySettings(PolicyKind.FILE, file="policy.toml"), peers={"node-2": "host:7001"}
 )
 _STORED: Final = SafetyState | Snapshot | Block | Header | Signed | QuorumCertificate
 _TLS_INPUTS: Final = (NODE_CERTIFICATE, b"\0acp://" + b"ab" * 32 + b"/node/node-1", b"\1" + CA_CERTIFICATE)
@@ -236,7 +242,7 @@ TARGETS: Final = {
         Target("genesis", "the genesis file", _genesis, (GenesisError,), 5, lambda: [build_corpus().genesis.raw]),
         Target("config", "config.toml", _config, (ConfigError, UnicodeDecodeError), 10,
                lambda: [format_config(_CONFIG).encode()]),
-        Target("policy", "CEL policies", lambda raw: parse_cel_policy(raw.decode(), "policy.toml"),
+        Target("policy", "policy files", lambda raw: validate_policy({"policy.toml": raw.decode()}),
                (PolicyError, UnicodeDecodeError), 2, lambda: [_POLICY]),
         Target("scenario", "fault scenarios", lambda raw: parse_scenario(raw.decode(), "scenario.toml"),
                (OperatorError, UnicodeDecodeError), 5,

@@ -11,8 +11,8 @@ from msgspec import inspect
 from tests.docs.reference.markdown import describe, prose, table
 
 from replication.node.setup.config import NodeConfig
-from replication.policy import cel, engine
-from replication.policy.monitor.settings import CheckSettings, MonitorSettings
+from replication.policy import cel
+from replication.policy.file.format import PolicyFile
 from replication.schema.voting_rules import ClusterRules
 from replication.ui.notify.messages import EventType, NotifySettings
 
@@ -22,6 +22,9 @@ _TYPE_NAMES: dict[type, str] = {
     inspect.FloatType: "number",
     inspect.StrType: "string",
     inspect.EnumType: "string",
+    inspect.LiteralType: "string",
+    inspect.AnyType: "any",
+    inspect.DataclassType: "table",
     inspect.CustomType: "fraction",
     inspect.DictType: "table",
     inspect.VarTupleType: "array",
@@ -37,7 +40,7 @@ def render() -> Iterator[str]:
     yield "## Node configuration"
     yield (
         "Each node reads `config.toml` from its node directory. [`acp policy reload`](../operate/change-a-policy.md) "
-        "applies `[policy]` and `[quarantine]`, and `[pinned_keys]` applies at once. Other changes need a restart."
+        "applies `[policy]`, and `[pinned_keys]` applies at once. Other changes need a restart."
     )
     yield _keys_table(NodeConfig)
     yield "## Voting rules"
@@ -46,15 +49,12 @@ def render() -> Iterator[str]:
         "See [Configure the voting rules](../operate/voting-rules.md)."
     )
     yield _keys_table(ClusterRules)
-    yield "## Monitor files"
-    yield "A monitor file configures the [built-in monitor](../policy/index.md) of one voter."
-    yield _keys_table(MonitorSettings)
-    yield "Each `[[check]]` table has these keys."
-    yield _keys_table(CheckSettings)
-    yield "## CEL policy files"
-    yield "Each `[[rule]]` table of a [CEL policy](../build/policies.md) has these keys."
-    yield _keys_table(engine._Rule)
-    yield "The optional `[default]` table applies if no rule matches. It has the same keys, except for `when`."
+    yield "## Policy files"
+    yield (
+        "See [Write a policy file](../policy/index.md). Editors can use the [JSON Schema](policy.schema.json). "
+        "A key such as `check[].name` belongs to each `[[check]]` table."
+    )
+    yield _keys_table(PolicyFile)
     yield "## Notifications"
     yield "`acp service notify` reads `notify.toml`. See [Configure notifications](../operate/notifications.md)."
     yield _keys_table(NotifySettings)
@@ -68,18 +68,48 @@ def _keys_table(settings: type) -> str:
 def _keys(settings: Any, prefix: str) -> Iterator[tuple[str, str, str, str]]:
     for field in settings.fields:
         key = prefix + field.encode_name
-        if tables := [kind for kind in getattr(field.type, "types", [field.type]) if hasattr(kind, "fields")]:
-            yield from _keys(tables[0], f"{key}.")
-        elif isinstance(field.type, inspect.DictType) and hasattr(field.type.value_type, "fields"):
-            yield from _keys(field.type.value_type, f"{key}.NAME.")
+        kinds = _options(field.type)
+        kind = kinds[0] if len(kinds) == 1 else None
+        if hasattr(kind, "fields"):
+            yield from _keys(kind, f"{key}.")
+        elif isinstance(kind, inspect.DictType) and hasattr(kind.value_type, "fields"):
+            yield from _keys(kind.value_type, f"{key}.NAME.")
+        elif isinstance(kind, inspect.VarTupleType) and isinstance(kind.item_type, inspect.DataclassType):
+            yield from _keys(kind.item_type, f"{key}[].")
         else:
             yield f"`{key}`", _type_name(field.type), _default(field), describe(settings.cls, field.name)
 
 
+def _options(kind: Any) -> list[Any]:
+    """Return the types of a union. TOML has no null."""
+    return [option for option in getattr(kind, "types", [kind]) if not isinstance(option, inspect.NoneType)]
+
+
 def _type_name(kind: Any) -> str:
+    return " or ".join(_TYPE_NAMES[type(option)] for option in _options(kind))
+
+
+def policy_schema() -> dict[str, Any]:
+    """Return the JSON Schema of a policy file. msgspec's generator would omit docstrings and accept unknown keys."""
+    header = {"$schema": "http://json-schema.org/draft-07/schema#", "title": "Agent Consensus policy file"}
+    return header | _schema(inspect.type_info(PolicyFile))
+
+
+def _schema(kind: Any) -> dict[str, Any]:
     if isinstance(kind, inspect.UnionType):
-        return " or ".join(_type_name(option) for option in kind.types if not isinstance(option, inspect.NoneType))
-    return _TYPE_NAMES[type(kind)]
+        options = [_schema(option) for option in _options(kind)]
+        return options[0] if len(options) == 1 else {"anyOf": options}
+    if isinstance(kind, inspect.DataclassType):
+        keys = {key.name: {"description": describe(kind.cls, key.name), **_schema(key.type)} for key in kind.fields}
+        required = [key.name for key in kind.fields if key.required]
+        return {"type": "object", "properties": keys, "required": required, "additionalProperties": False}
+    if isinstance(kind, inspect.DictType):
+        return {"type": "object", "additionalProperties": _schema(kind.value_type)}
+    if isinstance(kind, inspect.VarTupleType):
+        return {"type": "array", "items": _schema(kind.item_type)}
+    if isinstance(kind, inspect.LiteralType | inspect.EnumType):
+        return {"enum": sorted(map(str, kind.values if isinstance(kind, inspect.LiteralType) else kind.cls))}
+    return {} if isinstance(kind, inspect.AnyType) else {"type": _type_name(kind)}
 
 
 def _default(field: inspect.Field) -> str:
@@ -93,12 +123,13 @@ def render_policy_variables() -> Iterator[str]:
     """Yield the paragraphs of the reference of the policy variables."""
     yield "# Policy variables"
     yield (
-        "The `when` condition of a rule is an expression in the [Common Expression Language (CEL)](https://cel.dev). "
-        "It can read these variables. See [Write and test a policy](../build/policies.md)."
+        "The condition of a rule is an expression in the [Common Expression Language (CEL)](https://cel.dev). "
+        "See [Write a policy file](../policy/index.md)."
     )
-    rows = ((f"`{variable.name}`", f"`{variable.type}`", prose(variable.description)) for variable in cel.VARIABLES)
-    yield table(("Variable", "Type", "Description"), rows)
-    yield "A Python policy receives the same values in a [`PolicyInput`](python-api.md#policyinput)."
+    for subject, variables in ("tool calls", cel.CALL_VARIABLES), ("proposals", cel.PROPOSAL_VARIABLES):
+        yield f"## Rules about {subject}"
+        rows = ((f"`{variable.name}`", f"`{variable.type}`", prose(variable.description)) for variable in variables)
+        yield table(("Variable", "Type", "Description"), rows)
     yield "## Functions and macros"
     yield f"Functions: {', '.join(f'`{name}`' for name in sorted(cel._FUNCTIONS))}."
     yield f"Macros: {', '.join(f'`{name}`' for name in sorted(('has', *cel._MACROS)))}."

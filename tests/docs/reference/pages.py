@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
@@ -27,7 +28,9 @@ RENDERERS: dict[str, Callable[[], Iterator[str]]] = {
 
 def render_all() -> dict[Path, str]:
     """Return the path and the current text of every generated page."""
-    return {DOCS / "reference" / name: "\n\n".join([*render(), HEADER]) + "\n" for name, render in RENDERERS.items()}
+    texts = {name: "\n\n".join([*render(), HEADER]) for name, render in RENDERERS.items()}
+    texts["policy.schema.json"] = json.dumps(configuration.policy_schema(), indent=2)
+    return {DOCS / "reference" / name: f"{text}\n" for name, text in texts.items()}
 
 
 def stale_pages(pages: Mapping[Path, str]) -> list[Path]:
