@@ -1,0 +1,272 @@
+"""What the origin check knows about a transcript: whether it has untrusted text, and which values have an origin.
+
+Untrusted text is never indexed. The state depends only on the labels, the entries and the context, so reading a
+transcript in parts gives the same state as reading it at once.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from enum import Enum, auto
+from sys import getsizeof
+from typing import Final
+
+from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry, declaration_digest
+from replication.policy.checks.budget import Budget, TooComplexError
+from replication.policy.checks.documents import parse_literal, parse_records
+from replication.policy.checks.labels import Labeling, Labels, matches_name
+from replication.policy.checks.links import is_email
+from replication.policy.checks.values import Kind, TrustedValues, Value, matches_known, values_in
+
+MAX_READ_CHARACTERS: Final = 2**20
+"""The text that is read of each kind of entry. Each kind has its own total, so results cannot crowd out the user."""
+
+_EMPTY_BYTES: Final = 4096
+_ITEM_BYTES: Final = 160
+"""The memory for one item of a set or a dictionary, apart from its strings."""
+
+
+class Distrust(Enum):
+    """The reason why an entry gives its values no origin."""
+
+    UNTRUSTED = auto()
+    """An outsider could have written the entry."""
+    STEERED = auto()
+    """An argument of the result's call had no origin, and the tool could repeat it."""
+    STORED = auto()
+    """An earlier call acted with an argument that had no origin, and the tool could read it back."""
+    UNREADABLE = auto()
+    """The entry is too large, or is not a well-formed record."""
+
+
+@dataclass(slots=True)
+class _Call:
+    """The calls with one ID. `tool` is empty if their tools differ, because a result could then belong to either."""
+
+    tool: str
+    is_steered: bool = False
+    unanswered: int = 0
+
+
+class Conversation:
+    """The state after the entries that `add` has received.
+
+    Args:
+        labeling: The agent's policy file.
+        context: The digests of the values in the context of the call that is being judged.
+
+    Attributes:
+        length: The number of entries.
+        distrust: The reason for each entry that gives some of its values no origin, by position.
+        user_message: The user's latest message.
+    """
+
+    def __init__(self, labeling: Labeling, context: frozenset[bytes]) -> None:
+        self.length = 0
+        self.distrust: dict[int, Distrust] = {}
+        self.user_message = ""
+        self._labeling = labeling
+        self._context = context
+        self._asked_of_context: set[bytes] = set()
+        self._trusted = TrustedValues()
+        self._has_message = False
+        self._has_untrusted_text = False
+        self._has_stored = False
+        self._calls: dict[tuple[str, str], _Call] = {}
+        self._declarations: dict[str, str] = {}
+        self._changed: set[str] = set()
+        self._field_names: dict[str, frozenset[str]] = {}
+        self._characters_read = Counter[EntryKind]()
+        self._earlier_calls_budget = Budget()
+        self._names_size = 0
+
+    @property
+    def is_untrusted(self) -> bool:
+        """Whether the model may have read untrusted text. A transcript without any message is incomplete."""
+        return self._has_untrusted_text or not self._has_message
+
+    @property
+    def size(self) -> int:
+        """An estimate of the memory in use, in bytes."""
+        items = self.length + len(self._context) + len(self._asked_of_context)
+        return _EMPTY_BYTES + items * _ITEM_BYTES + self._names_size + self._trusted.size + getsizeof(self.user_message)
+
+    def adopt(self, labeling: Labeling, context: frozenset[bytes]) -> bool:
+        """Switch to the context of another call. Return False if the entries would have led to another state."""
+        if labeling is not self._labeling or not self._asked_of_context.isdisjoint(context ^ self._context):
+            return False
+        self._context = context
+        return True
+
+    def is_changed(self, tool: str) -> bool:
+        """Return whether a tool's declaration has changed, or is pinned and missing."""
+        return tool in self._changed or (tool not in self._declarations and bool(self._labeling.labels_of(tool).pins))
+
+    def labels_of(self, tool: str) -> Labels:
+        """Return the labels that are in effect for a tool."""
+        return Labels() if not tool or self.is_changed(tool) else self._labeling.labels_of(tool)
+
+    def values_of(self, tool: str, argument: str, data: object) -> Iterator[Value]:
+        """Yield the values that the model chose for an argument, including the name of an unexpected argument."""
+        declared = self._field_names.get(tool)
+        is_expected = argument.replace("-", "_").isidentifier() if declared is None else argument in declared
+        if not is_expected:
+            yield from values_in(argument)
+        for value in values_in(data, declared or ()):
+            recipients = [part.strip(" ") for part in value.text.split(",")]
+            yield from map(Value, recipients) if all(map(is_email, recipients)) else [value]
+
+    def has_origin(self, labels: Labels, argument: str, value: Value, budget: Budget) -> bool:
+        """Return whether a value of an argument has a trusted origin.
+
+        Raises:
+            TooComplexError: The budget has run out.
+        """
+        budget.charge(value.text)
+        if value.kind is Kind.OPAQUE:
+            return False
+        digest = value.digest
+        if digest in self._context or self._trusted.has_digest(digest):
+            return True
+        patterns = [pattern for name, pattern in labels.known if matches_name(name, argument)]
+        budget.charge(steps=len(patterns) // 8)
+        return any(matches_known(pattern, value) for pattern in patterns) or self._trusted.has_phrase(value, budget)
+
+    def add(self, entry: TranscriptEntry) -> None:
+        """Read the next entry of the transcript."""
+        match entry.kind:
+            case EntryKind.SYSTEM:
+                self._add_message(entry, self._labeling.trusts_system)
+            case EntryKind.USER:
+                self.user_message = entry.text
+                self._add_message(entry, self._labeling.trusts_user)
+            case EntryKind.DECLARATION | EntryKind.MCP_DECLARATION:
+                self._add_declaration(entry)
+            case EntryKind.CALL:
+                self._add_call(entry)
+            case EntryKind.RESULT:
+                self._add_result(entry)
+            case _:
+                self._has_untrusted_text = True
+        self._names_size += getsizeof(entry.tool) + getsizeof(entry.call_id)
+        self.length += 1
+
+    def _add_untrusted(self) -> None:
+        self._has_untrusted_text = True
+        self.distrust[self.length] = Distrust.UNTRUSTED
+
+    def _read(self, entry: TranscriptEntry) -> str:
+        """Return an entry's text, or raise `ValueError` if it exceeds what is left of `MAX_READ_CHARACTERS`."""
+        if self._characters_read[entry.kind] + len(entry.text) > MAX_READ_CHARACTERS:
+            raise ValueError("too large")
+        self._characters_read[entry.kind] += len(entry.text)
+        return entry.text
+
+    def _add_message(self, entry: TranscriptEntry, is_trusted: bool) -> None:
+        self._has_message = True
+        if not is_trusted:
+            self._add_untrusted()
+            return
+        try:
+            self._trusted.add_text(self._read(entry))
+        except ValueError:
+            self.distrust[self.length] = Distrust.UNREADABLE
+
+    def _add_declaration(self, entry: TranscriptEntry) -> None:
+        pins = self._labeling.labels_of(entry.tool).pins
+        if pins or entry.kind == EntryKind.MCP_DECLARATION:
+            digest = declaration_digest(entry)
+            first = self._declarations.setdefault(entry.tool, digest)
+            if digest not in (pins or {first}):
+                self._changed.add(entry.tool)  # for good, because the model has read the other declaration
+            if digest not in pins:
+                self._add_untrusted()
+                return
+        with suppress(ValueError, LookupError, TypeError):
+            names = frozenset(_property_names(parse_literal(self._read(entry))["parameters"]))
+            if names:
+                self._field_names[entry.tool] = names
+                self._names_size += getsizeof(names) + sum(map(getsizeof, names))
+
+    def _add_call(self, entry: TranscriptEntry) -> None:
+        """Note a call. A transcript does not show reliably whether a call ran, so a refused call counts too."""
+        self._has_untrusted_text = self.is_untrusted
+        call = self._calls.get(_call_key(entry))
+        if call is None or call.unanswered <= 0:
+            call = self._calls[_call_key(entry)] = _Call(entry.tool)
+        elif call.tool != entry.tool:
+            call.tool = ""
+        call.unanswered += 1
+        labels = self.labels_of(entry.tool)
+        can_launder = labels.trusted or labels.trusted_fields or not labels.reads
+        if self.is_untrusted and can_launder and not self._has_stored and self._is_steered(entry, labels):
+            call.is_steered = True
+            self._has_stored = not labels.reads
+
+    def _is_steered(self, call: TranscriptEntry, labels: Labels) -> bool:
+        """Return whether any argument of an earlier call lacks an origin, or cannot be checked."""
+        try:
+            arguments = parse_literal(self._read(call) or "{}")
+            if not isinstance(arguments, dict):
+                return True
+            for argument, data in arguments.items():
+                for value in self.values_of(call.tool, argument, data):
+                    self._asked_of_context.add(value.digest)
+                    if not self.has_origin(labels, argument, value, self._earlier_calls_budget):
+                        return True
+        except (ValueError, TooComplexError):
+            return True
+        return False
+
+    def _add_result(self, entry: TranscriptEntry) -> None:
+        call = self._calls.get(_call_key(entry)) or _Call("")
+        call.unanswered -= 1
+        labels = self.labels_of(call.tool if entry.tool in ("", call.tool) else "")
+        if not labels.trusted:
+            self._add_untrusted()
+            if not labels.trusted_fields:
+                return
+        if call.is_steered or self._has_stored:
+            self.distrust[self.length] = Distrust.STEERED if call.is_steered else Distrust.STORED
+            return
+        try:
+            if labels.trusted:
+                self._add_trusted_result(self._read(entry))
+            else:
+                records = parse_records(self._read(entry))
+                fields = (record[name] for record in records for name in labels.trusted_fields if name in record)
+                self._trusted.add_values(value.text for field in fields for value in values_in(field))
+        except ValueError:
+            self.distrust[self.length] = Distrust.UNREADABLE
+
+    def _add_trusted_result(self, text: str) -> None:
+        try:
+            document = parse_literal(text)
+        except ValueError:
+            document = text
+        if document in (None, "", [], {}):
+            return  # "Nothing found" is no origin for an empty recipient, which can mean everyone.
+        texts = dict.fromkeys(value.text for value in values_in(document))
+        self._trusted.add_values(texts)
+        for item in texts:
+            if not item.isascii() or not item.isalnum():
+                self._trusted.add_text(item)
+
+
+def _call_key(entry: TranscriptEntry) -> tuple[str, str]:
+    """Return what pairs a result with its call: the ID, or else the tool."""
+    return entry.call_id, "" if entry.call_id else entry.tool
+
+
+def _property_names(schema: object) -> Iterator[str]:
+    """Yield the names of the properties that a JSON Schema declares, at any depth."""
+    if isinstance(schema, dict):
+        if isinstance(schema.get("properties"), dict):
+            yield from schema["properties"]
+        schema = list(schema.values())
+    if isinstance(schema, list):
+        for part in schema:
+            yield from _property_names(part)

@@ -1,0 +1,89 @@
+"""The state of recent conversations, with the memory shared fairly among enforcement points and their accounts."""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict, defaultdict
+from typing import Final
+
+from agent_consensus.formats.transcripts import Transcript
+from replication.policy.checks.conversation import Conversation
+from replication.policy.checks.labels import Labeling
+
+Owner = tuple[str, str]
+"""An enforcement point and one of its accounts."""
+
+MAX_CACHE_BYTES: Final = 256 * 2**20
+"""The size of the cache outside a node."""
+
+MIN_CHARGE_BYTES: Final = 32 * 1024
+"""The least charge for a conversation, which limits the accounts that an eviction must compare."""
+
+IDLE_CALLS: Final = 100_000
+"""The number of calls in other conversations after which a conversation counts as finished."""
+
+
+class ConversationCache:
+    """A bounded cache of conversations by owner and head. It saves work, and never changes a result.
+
+    If the cache is full, finished conversations are dropped first. Then the largest account of the largest enforcement
+    point loses its least recently used conversation. Owners share nothing.
+
+    Attributes:
+        max_bytes: The limit on `size`.
+        size: The charge for all conversations, in bytes.
+    """
+
+    def __init__(self, max_bytes: int = MAX_CACHE_BYTES) -> None:
+        self.max_bytes = max_bytes
+        self.size = 0
+        self._calls = 0
+        self._conversations: dict[Owner, OrderedDict[str, Conversation]] = {}
+        self._last_use = OrderedDict[tuple[Owner, str], int]()
+        self._enforcer_sizes = Counter[str]()
+        self._account_sizes = defaultdict[str, Counter[str]](Counter)
+
+    def read(self, labeling: Labeling, context: frozenset[bytes], transcript: Transcript, owner: Owner) -> Conversation:
+        """Return the state after exactly this transcript. It is valid until the next call."""
+        cached = self._conversations.get(owner, ())
+        head = transcript.longest_prefix(cached.__contains__).head
+        conversation = self._take(owner, head) if head in cached else None
+        if conversation is None or not conversation.adopt(labeling, context):
+            conversation = Conversation(labeling, context)
+        for entry in transcript.since(conversation.length):
+            conversation.add(entry)
+        if transcript:
+            self._put(owner, transcript.head, conversation)
+        return conversation
+
+    def _put(self, owner: Owner, head: str, conversation: Conversation) -> None:
+        self._calls += 1
+        self._conversations.setdefault(owner, OrderedDict())[head] = conversation
+        self._last_use[owner, head] = self._calls
+        self._charge(owner, max(conversation.size, MIN_CHARGE_BYTES))
+        while self.size > self.max_bytes and self._last_use:
+            self._take(*self._next_to_drop())
+
+    def _take(self, owner: Owner, head: str) -> Conversation:
+        conversation = self._conversations[owner].pop(head)
+        del self._last_use[owner, head]
+        self._charge(owner, -max(conversation.size, MIN_CHARGE_BYTES))
+        enforcer, account = owner
+        if not self._conversations[owner]:
+            del self._conversations[owner], self._account_sizes[enforcer][account]
+        if not self._account_sizes[enforcer]:
+            del self._account_sizes[enforcer], self._enforcer_sizes[enforcer]
+        return conversation
+
+    def _charge(self, owner: Owner, size: int) -> None:
+        enforcer, account = owner
+        self._account_sizes[enforcer][account] += size
+        self._enforcer_sizes[enforcer] += size
+        self.size += size
+
+    def _next_to_drop(self) -> tuple[Owner, str]:
+        oldest, last_use = next(iter(self._last_use.items()))
+        if self._calls - last_use >= IDLE_CALLS:
+            return oldest
+        [(enforcer, _)] = self._enforcer_sizes.most_common(1)
+        [(account, _)] = self._account_sizes[enforcer].most_common(1)
+        return (enforcer, account), next(iter(self._conversations[enforcer, account]))

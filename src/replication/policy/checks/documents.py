@@ -1,0 +1,110 @@
+"""Strict parsers for the structured texts of a transcript: JSON, Python literals and YAML.
+
+An outsider can write parts of such a text. The parsers therefore take linear time, and reject what a serializer would
+not write, such as a repeated key.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+import yaml
+
+MAX_DEPTH: Final = 32
+"""The deepest nesting. A fixed limit keeps the outcome independent of the interpreter's stack."""
+
+_YAML_LOADER: Final = getattr(yaml, "CBaseLoader", yaml.BaseLoader)
+_PYTHON_TOKEN: Final = re.compile(r"""(['"])((?:\\.|(?!\1)[^\\])*+)(\1)?|True|False|None|nan""", re.DOTALL)
+_PYTHON_ESCAPE: Final = re.compile(r'\\.|"')
+_AS_JSON: Final = {
+    "True": "true",
+    "False": "false",
+    "None": "null",
+    "nan": "NaN",
+    '"': '\\"',
+    "\\'": "'",
+    "\\x": "\\u00",
+}
+
+
+def parse_literal(text: str) -> Any:
+    """Parse JSON, or what Python's `str` writes for the same data.
+
+    Raises:
+        ValueError: The text is neither, repeats a key or is nested too deeply.
+    """
+    try:
+        try:
+            document = json.loads(text, object_pairs_hook=_mapping)
+        except json.JSONDecodeError:
+            document = json.loads(_PYTHON_TOKEN.sub(_json_token, text), object_pairs_hook=_mapping)
+    except RecursionError:
+        raise ValueError("nested too deeply") from None
+    _check_depth(document, 0)
+    return document
+
+
+def parse_records(text: str) -> list[dict[str, Any]]:
+    """Return the top-level records of a result, which is one object or a list of objects.
+
+    Raises:
+        ValueError: The result is not well formed.
+    """
+    # YAML would accept a Python literal too, but it ends a string at an escaped quote, which could forge a field.
+    document = parse_literal(text) if text.lstrip().startswith(("[", "{")) else _parse_yaml(text)
+    if isinstance(document, dict) and document.keys() == {"result"} and isinstance(document["result"], list):
+        document = document["result"]  # MCP and Google's ADK wrap a list in this way.
+    return [item for item in (document if isinstance(document, list) else [document]) if isinstance(item, dict)]
+
+
+def _mapping(pairs: Sequence[tuple[Any, Any]]) -> dict[str, Any]:
+    mapping = {key: value for key, value in pairs if isinstance(key, str)}
+    if len(mapping) != len(pairs):
+        raise ValueError("a key is repeated, or is not a string")
+    return mapping
+
+
+def _json_token(match: re.Match[str]) -> str:
+    opening, content, closing = match.groups()
+    if not opening:
+        return _AS_JSON[match[0]]
+    if not closing:
+        raise ValueError("a string does not end")
+    return '"' + _PYTHON_ESCAPE.sub(lambda escape: _AS_JSON.get(escape[0], escape[0]), content) + '"'
+
+
+def _check_depth(value: object, depth: int) -> None:
+    if depth > MAX_DEPTH:
+        raise ValueError("nested too deeply")
+    if isinstance(value, dict | list):
+        for item in value.values() if isinstance(value, dict) else value:
+            _check_depth(item, depth + 1)
+
+
+def _parse_yaml(text: str) -> Any:
+    try:
+        [document] = _yaml_nodes(yaml.parse(text, _YAML_LOADER), 0)
+    except yaml.YAMLError:
+        raise ValueError("not YAML") from None
+    return document
+
+
+def _yaml_nodes(events: Iterator[yaml.Event], depth: int) -> list[Any]:
+    """Return the nodes up to the end of the current collection. Every scalar is a string."""
+    nodes: list[Any] = []
+    for event in events:
+        if depth > MAX_DEPTH or isinstance(event, yaml.AliasEvent):
+            raise ValueError("nested too deeply, or has an alias")
+        if isinstance(event, yaml.ScalarEvent):
+            nodes.append(event.value)
+        elif isinstance(event, yaml.SequenceStartEvent):
+            nodes.append(_yaml_nodes(events, depth + 1))
+        elif isinstance(event, yaml.MappingStartEvent):
+            items = _yaml_nodes(events, depth + 1)
+            nodes.append(_mapping(list(zip(items[::2], items[1::2], strict=True))))
+        elif isinstance(event, yaml.CollectionEndEvent):
+            break
+    return nodes

@@ -1,0 +1,182 @@
+"""The origin check, which never interprets text, so that neither wording nor language matters.
+
+The guarantee: with correct labels, after untrusted text, a call runs without a person only if each of its control
+values has a trusted origin.
+
+This module selects the values that need an origin. `conversation` decides which sources are trusted, and `values`
+compares two values.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
+from replication.policy.checks.budget import Budget
+from replication.policy.checks.conversation import Conversation, Distrust
+from replication.policy.checks.conversation_cache import ConversationCache, Owner
+from replication.policy.checks.findings import Finding
+from replication.policy.checks.labels import Labeling, Labels, matches_name
+from replication.policy.checks.links import find_links, is_address
+from replication.policy.checks.values import Kind, Value, digests_of, values_in
+
+ORIGIN: Final = "origin"
+"""The name of the check."""
+
+MAX_SOURCE_SEARCHES: Final = 16
+"""The number of findings of one call for which the untrusted text is searched."""
+
+UNLABELED: Final = Finding(
+    ORIGIN, "the tool has no labels, and the call follows untrusted text; `acp policy draft` proposes labels"
+)
+CHANGED: Final = Finding(
+    ORIGIN, "the tool has lost its labels, because its declaration changed or is missing; `acp policy draft` pins it"
+)
+NO_CONTROL_VALUE: Final = Finding(ORIGIN, "the call acts after untrusted text, and has no control value to check")
+
+_EXPLANATIONS: Final = {
+    Distrust.UNTRUSTED: "",
+    Distrust.STEERED: "; its source supplies none, because an argument of that call had none",
+    Distrust.STORED: "; its source supplies none, because an earlier call acted with an argument that had none",
+    Distrust.UNREADABLE: "; its source supplies none, because it is too large or is not a well-formed record",
+}
+_URL_ARGUMENT: Final = re.compile(r"(?:^|[_-]|(?=[A-Z]))(?i:url|uri|host|hostname|link|endpoint)s?\Z")
+_URL_START: Final = re.compile(r"\s*+(?:https?:|//)\S++\s*+\Z", re.IGNORECASE)
+_NO_HOST: Final = ("", "null", "[]", "true", "false")
+_SHORT_VALUE: Final = 8
+
+
+@dataclass(frozen=True, slots=True)
+class Origins:
+    """The result of the origin check for one call.
+
+    Attributes:
+        labels: The labels that are in effect. A changed tool has none.
+        is_untrusted: Whether the call follows untrusted text.
+        findings: The objections. One about the whole call comes first, and has no `argument`.
+        unknown: The argument and the text of each control value to which the check objects.
+        traced: The same for each control value that has a trusted origin, also before untrusted text.
+        user_message: The user's latest message, neither masked nor shortened.
+    """
+
+    labels: Labels
+    is_untrusted: bool
+    findings: tuple[Finding, ...] = ()
+    unknown: tuple[tuple[str, str], ...] = ()
+    traced: tuple[tuple[str, str], ...] = ()
+    user_message: str = ""
+
+
+class OriginCheck:
+    """The origin check, with a cache so that a call pays only for the new entries of its transcript."""
+
+    def __init__(self) -> None:
+        self._cache = ConversationCache()
+
+    def limit_caches(self, max_bytes: int) -> None:
+        """Set the memory that the check may use. Half of it is left for reading an entry."""
+        self._cache.max_bytes = max_bytes // 2
+
+    def inspect(
+        self,
+        labeling: Labeling,
+        tool: str,
+        arguments: Mapping[str, Any],
+        context: Mapping[str, Any],
+        transcript: Transcript | None,
+        owner: Owner,
+        budget: Budget,
+    ) -> Origins:
+        """Check one call.
+
+        Args:
+            labeling: The agent's policy file.
+            tool: The name of the tool.
+            arguments: The plain view of the arguments.
+            context: The part of the call's context that the policy file declares.
+            transcript: The conversation before the call. None counts as untrusted text.
+            owner: The party that is charged for the cached state.
+            budget: The limit on the work for the arguments. Untrusted text uses none of it.
+
+        Raises:
+            TooComplexError: The arguments have too many values.
+        """
+        transcript = transcript or Transcript()
+        facts = frozenset(digests_of(value.text for fact in context.values() for value in values_in(fact)))
+        conversation = self._cache.read(labeling, facts, transcript, owner)
+        labels = conversation.labels_of(tool)
+        findings: list[Finding] = []
+        unknown = []
+        traced = []
+        for argument, data in arguments.items():
+            is_control = not labels.reads and not any(matches_name(name, argument) for name in labels.content)
+            if not is_control and not conversation.is_untrusted:
+                continue
+            values = conversation.values_of(tool, argument, data)
+            for value in dict.fromkeys(_needing_origin(argument, values, is_control, labels.reads)):
+                if conversation.has_origin(labels, argument, value, budget):
+                    if is_control:
+                        traced.append((argument, value.text))
+                elif conversation.is_untrusted:
+                    searched = transcript if len(findings) < MAX_SOURCE_SEARCHES else Transcript()
+                    findings.append(_finding(argument, value, is_control, conversation, searched))
+                    if is_control:
+                        unknown.append((argument, value.text))
+        if conversation.is_untrusted:
+            if not labels.is_labeled:
+                findings.insert(0, CHANGED if conversation.is_changed(tool) else UNLABELED)
+            elif not (labels.reads or labels.content or unknown or traced):
+                findings.insert(0, NO_CONTROL_VALUE)
+        return Origins(
+            labels, conversation.is_untrusted, tuple(findings), tuple(unknown), tuple(traced), conversation.user_message
+        )
+
+
+def _needing_origin(argument: str, values: Iterator[Value], is_control: bool, reads: bool) -> Iterator[Value]:
+    """Yield every value of a control argument, and the links and addresses of any other argument."""
+    names_host = _URL_ARGUMENT.search(argument) is not None
+    for value in values:
+        if _URL_START.match(value.text) or (names_host and value.kind is Kind.TEXT and "." in value.text):
+            yield Value(value.text, Kind.LINK)
+        elif is_control or (names_host and value.text not in _NO_HOST):
+            yield value
+        elif not reads and is_address(value.text.strip()):
+            yield Value(value.text.strip())
+        else:
+            yield from (Value(link, Kind.LINK) for link in find_links(value.text))
+
+
+def _finding(
+    argument: str, value: Value, is_control: bool, conversation: Conversation, transcript: Transcript
+) -> Finding:
+    """Describe a value without an origin. Its source is the latest entry that contains it and is not trusted."""
+    reason = f"{'a control value' if is_control else 'a link or an address'} has no trusted origin"
+    text = value.text.split("://", 1)[-1] if value.kind is Kind.LINK else value.text
+    for prefix in transcript.prefixes():
+        distrust = conversation.distrust.get(len(prefix) - 1)
+        if distrust and prefix.last and _mentions(prefix.last.text, text):
+            source = _describe(prefix.last)
+            return Finding(ORIGIN, reason + _EXPLANATIONS[distrust], value=value.text, argument=argument, source=source)
+    return Finding(ORIGIN, reason, value=value.text, argument=argument)
+
+
+def _mentions(text: str, value: str) -> bool:
+    if not value or value not in text:
+        return False
+    if len(value) > _SHORT_VALUE:
+        return True
+    # A short value is often a part of another word by chance. A pattern that begins with a literal is the fastest.
+    return re.search(rf"{re.escape(value)}(?!\w)(?<!\w{re.escape(value)})", text, re.ASCII) is not None
+
+
+def _describe(entry: TranscriptEntry) -> str:
+    if entry.kind == EntryKind.USER:
+        return "the user's message"
+    if entry.kind == EntryKind.SYSTEM:
+        return "the system prompt"
+    if not entry.tool:
+        return "content that was added to the conversation"
+    return f"the {'result' if entry.kind == EntryKind.RESULT else 'declaration'} of {entry.tool}"

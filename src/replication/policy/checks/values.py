@@ -1,0 +1,196 @@
+"""The comparison of the values in a call with trusted values, trusted text and `known` patterns.
+
+Two values are equal if they have the same characters, with these exceptions:
+
+- A word of ASCII letters can be in lower case, in upper case or capitalized.
+- The case of an email address and of a link's host is ignored. A link without a scheme stands for HTTP and HTTPS.
+- A JSON number equals each usual way to write it, such as `1,200.50`.
+- A trusted phone number or IBAN also stands for its form without spaces.
+
+Unicode is never normalized, because that would merge names that a tool keeps apart.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import defaultdict
+from collections.abc import Container, Iterable, Iterator
+from enum import StrEnum
+from hashlib import blake2b
+from typing import Final, NamedTuple
+
+from agent_consensus.formats.tags import RESERVED_KEYS
+from replication.policy.checks.budget import Budget
+from replication.policy.checks.labels import matches_name
+from replication.policy.checks.links import GROUPED_NUMBER, UNSPACED, URL_PATTERN, full_url, is_email, is_link
+
+SEARCH_STEP_BYTES: Final = 8192
+"""The amount of trusted text whose search for a phrase counts as one step."""
+
+_DELIMITERS: Final = r'\s\x00"`<>()\[\]{}|,;=\u00a1\u00ab\u00bb\u00bf\u060c\u061f\u0964\u2014\u2018-\u201f\u2026'
+_WIDE_PUNCTUATION: Final = r"\uff01\uff08\uff09\uff0c\uff1a\uff1b\uff1f"
+_INNER: Final = r".:!?@#%$\u00a3\u00a5\u20ac"
+"""Punctuation that belongs to a word only if the word continues after it."""
+_LETTERS: Final = rf"[^{_DELIMITERS}{_WIDE_PUNCTUATION}{_INNER}'{UNSPACED}]++"
+_JOINT: Final = rf"[{_INNER}]++|['\u2019](?!s(?![\w@.+-]))|(?<=\d),(?=\d)"
+_WORD: Final = re.compile(
+    rf"([{UNSPACED}]|{URL_PATTERN}|\.{{0,2}}{_LETTERS}(?:(?:{_JOINT}){_LETTERS})*+)", re.IGNORECASE
+)
+"""A word, such as a name, a number, a path or an address. No part of a word has an origin of its own."""
+
+_BOUNDARY: Final = "\x00"
+_BOLD: Final = re.compile(r"(?<!\S)\*\*([^*\n]++)\*\*")
+_NUMBER: Final = re.compile(r"-?(?:0|[1-9][0-9]*+|[1-9][0-9]{0,2}(?:,[0-9]{3})++)(?:\.[0-9]++)?(?:e[+-][0-9]++)?")
+_SEPARATOR: Final = re.compile(r"([^\w.+*-])", re.ASCII)
+_DIGEST_BYTES: Final = 16
+_BUCKET_BYTES: Final = 128
+
+
+class Kind(StrEnum):
+    """The way in which a value is compared."""
+
+    TEXT = "text"
+    NUMBER = "number"
+    LINK = "link"
+    """Only a link gives a link an origin. The file name `reports.zip` does not stand for that host."""
+    OPAQUE = "opaque"
+    """A value that the voter cannot see exactly. It never has an origin."""
+
+
+class Value(NamedTuple):
+    """A string, or the JSON of any other value that has no parts."""
+
+    text: str
+    kind: Kind = Kind.TEXT
+
+    @property
+    def digest(self) -> bytes:
+        """A digest that equal values share."""
+        if self.kind is Kind.LINK:
+            form = full_url(self.text)
+        elif self.kind is Kind.NUMBER:
+            has_fraction = "." in self.text and "e" not in self.text
+            form = (self.text.rstrip("0").rstrip(".") if has_fraction else self.text).replace(",", "")
+        else:
+            form = _fold(self.text) if self.text.isalnum() else "".join(_split(self.text))
+        return blake2b(_encode(f"{self.kind} {form}"), digest_size=_DIGEST_BYTES).digest()
+
+
+def values_in(data: object, field_names: Container[str] = ()) -> Iterator[Value]:
+    """Yield every value in JSON data. A key can name a recipient, so it is a value unless it is in `field_names`."""
+    if isinstance(data, str):
+        yield Value(data, Kind.LINK if is_link(data) else Kind.TEXT)
+    elif isinstance(data, dict) and not RESERVED_KEYS.isdisjoint(data):
+        yield Value(json.dumps(data, ensure_ascii=False), Kind.OPAQUE)
+    elif isinstance(data, dict) and data:
+        for key, item in data.items():
+            if key not in field_names:
+                yield from values_in(key)
+            yield from values_in(item, field_names)
+    elif isinstance(data, list) and data:
+        for item in data:
+            yield from values_in(item, field_names)
+    else:
+        yield Value(json.dumps(data), Kind.NUMBER if type(data) in (int, float) else Kind.TEXT)
+
+
+def digests_of(texts: Iterable[str]) -> Iterator[bytes]:
+    """Yield the digests of all values to which these trusted values give an origin."""
+    for text in set(texts):
+        yield Value(text).digest
+        if _NUMBER.fullmatch(text):
+            yield Value(text, Kind.NUMBER).digest
+        elif "://" in text or is_link(text):
+            yield Value(text, Kind.LINK).digest
+            yield Value(full_url(text, "http://"), Kind.LINK).digest
+        elif GROUPED_NUMBER.fullmatch(text):
+            yield Value(re.sub(r"[ .()-]", "", text)).digest
+
+
+def matches_known(pattern: str, value: Value) -> bool:
+    """Return whether a `known` pattern matches a value.
+
+    A star stands for ASCII letters, digits and `_.+-`, so it cannot reach into another address or host. A final `/*`
+    also matches deeper paths, and a star alone matches everything.
+    """
+    text = value.text
+    if pattern in ("*", text):
+        return True
+    if value.kind is Kind.LINK:
+        if "/" not in pattern and not is_link(pattern.replace("*", "x")):
+            return matches_known(pattern, Value(text))  # `*.zip` describes files, and not URLs.
+        pattern, text = full_url(pattern), full_url(text)
+    elif is_email(text) and pattern.isascii():
+        pattern, text = pattern.lower(), text.lower()
+    expected, parts = _SEPARATOR.split(pattern), _SEPARATOR.split(text)
+    if pattern.endswith("/*"):
+        expected += ["/", "*"] * ((len(parts) - len(expected)) // 2)
+    if len(parts) != len(expected) or ".." in parts or "*" in text:
+        return False
+    return all(map(matches_name, expected, parts))
+
+
+class TrustedValues:
+    """The values and the text that the trusted sources of one conversation have supplied."""
+
+    def __init__(self) -> None:
+        # Digests are packed by their first byte, which takes a fifth of the memory of a set.
+        self._buckets = defaultdict[int, bytearray](bytearray)
+        self._count = 0
+        self._text = bytearray()
+
+    @property
+    def size(self) -> int:
+        """An estimate of the memory in use, in bytes. An array reserves up to an eighth more than its length."""
+        return (self._count * _DIGEST_BYTES + len(self._text)) * 9 // 8 + len(self._buckets) * _BUCKET_BYTES
+
+    def add_values(self, texts: Iterable[str]) -> None:
+        """Give an origin to each of these values as a whole."""
+        for digest in digests_of(texts):
+            if digest not in self._buckets[digest[0]]:
+                self._buckets[digest[0]] += digest
+                self._count += 1
+
+    def add_text(self, text: str) -> None:
+        """Give an origin to each word of a text, and to each run of its words."""
+        parts = _split(_BOLD.sub(r"\1", text).replace(_BOUNDARY, " "))
+        self.add_values(filter(_has_letter_or_digit, {*parts[1::2], *GROUPED_NUMBER.findall(text)}))
+        self._text += _encode(_BOUNDARY.join(parts) + 3 * _BOUNDARY)  # No phrase has three boundaries in a row.
+
+    def has_digest(self, digest: bytes) -> bool:
+        """Return whether a value is a trusted value, or one word of a trusted text."""
+        return digest in self._buckets.get(digest[0], b"")
+
+    def has_phrase(self, value: Value, budget: Budget) -> bool:
+        """Return whether a value stands in a trusted text, and neither begins nor ends inside a word."""
+        if value.kind is not Kind.TEXT or _BOUNDARY in value.text or not self._text:
+            return False
+        parts = _split(value.text)
+        words = set(filter(_has_letter_or_digit, parts[1::2]))
+        if not words or not all(self.has_digest(Value(word).digest) for word in words):
+            return False
+        budget.charge(steps=len(self._text) // SEARCH_STEP_BYTES)
+        return _encode(_BOUNDARY.join(parts)) in self._text
+
+
+def _split(text: str) -> list[str]:
+    """Return the words of a text at the odd positions, and what surrounds them at the even positions."""
+    parts = _WORD.split(text)
+    parts[1::2] = map(_fold, parts[1::2])
+    return parts
+
+
+def _fold(word: str) -> str:
+    """Remove the differences of case that language causes. In an ID, a path or a password, case is significant."""
+    if word.isalpha():
+        return word.lower() if word.isascii() and (word.istitle() or word.isupper()) else word
+    return word.lower() if is_email(word) else word
+
+
+def _has_letter_or_digit(word: str) -> bool:
+    return any(map(str.isalnum, word))
+
+
+def _encode(text: str) -> bytes:
+    return text.encode(errors="surrogatepass")
