@@ -6,13 +6,14 @@ transcript in parts gives the same state as reading it at once.
 
 from __future__ import annotations
 
+import json
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
 from sys import getsizeof
-from typing import Final
+from typing import Any, Final
 
 from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry, declaration_digest
 from replication.policy.checks.budget import Budget, TooComplexError
@@ -79,6 +80,7 @@ class Conversation:
         self._declarations: dict[str, str] = {}
         self._changed: set[str] = set()
         self._field_names: dict[str, frozenset[str]] = {}
+        self._defaults: dict[str, dict[str, str]] = {}
         self._characters_read = Counter[EntryKind]()
         self._earlier_calls_budget = Budget()
         self._names_size = 0
@@ -110,7 +112,13 @@ class Conversation:
         return Labels() if not tool or self.is_changed(tool) else self._labeling.labels_of(tool)
 
     def values_of(self, tool: str, argument: str, data: object) -> Iterator[Value]:
-        """Yield the values that the model chose for an argument, including the name of an unexpected argument."""
+        """Yield the values that the model chose for an argument, including the name of an unexpected argument.
+
+        Frameworks fill in defaults. The default of a trusted declaration therefore counts as an omitted argument.
+        """
+        default = self._defaults.get(tool, {}).get(argument)
+        if default is not None and default == _as_json(data):
+            return
         declared = self._field_names.get(tool)
         is_expected = argument.replace("-", "_").isidentifier() if declared is None else argument in declared
         if not is_expected:
@@ -185,11 +193,13 @@ class Conversation:
             if digest not in pins:
                 self._add_untrusted()
                 return
-        with suppress(ValueError, LookupError, TypeError):
-            names = frozenset(_property_names(parse_literal(self._read(entry))["parameters"]))
+        with suppress(ValueError, LookupError, TypeError, AttributeError):  # A declaration can have any form.
+            schema = parse_literal(self._read(entry))["parameters"]
+            defaults = self._defaults[entry.tool] = _defaults_in(schema["properties"])
+            names = frozenset(_property_names(schema))
             if names:
                 self._field_names[entry.tool] = names
-                self._names_size += getsizeof(names) + sum(map(getsizeof, names))
+            self._names_size += sum(map(getsizeof, (names, defaults, *names, *defaults.values())))
 
     def _add_call(self, entry: TranscriptEntry) -> None:
         """Note a call. A transcript does not show reliably whether a call ran, so a refused call counts too."""
@@ -259,6 +269,16 @@ class Conversation:
 def _call_key(entry: TranscriptEntry) -> tuple[str, str]:
     """Return what pairs a result with its call: the ID, or else the tool."""
     return entry.call_id, "" if entry.call_id else entry.tool
+
+
+def _defaults_in(properties: Mapping[str, Any]) -> dict[str, str]:
+    schemas = {name: schema for name, schema in properties.items() if isinstance(schema, dict)}
+    return {name: _as_json(schema["default"]) for name, schema in schemas.items() if "default" in schema}
+
+
+def _as_json(data: object) -> str:
+    """Return a form in which `false` differs from 0. A request writes 1.0 as 1."""
+    return json.dumps(data, sort_keys=True).removesuffix(".0")
 
 
 def _property_names(schema: object) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""The `[judge]` table of a monitor file."""
+"""The `[judge]` table of a policy file."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ class JudgeSettings:
     """The absolute path of a file that holds the API key, as an alternative to `api_key_env`."""
     instructions: str = ""
     """Additional instructions, such as a description of what the agent is meant to do."""
-    may_clear_alarms: bool = False
-    """Whether the judge may clear the findings of the checks `attribution` and `classifier`.
+    may_clear_origin: bool = False
+    """Whether the judge may clear the findings of the origin check, which gives up that check's guarantee.
 
     By default, the judge can only send further calls to review. It never clears the findings of other checks.
     """

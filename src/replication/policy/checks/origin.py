@@ -10,12 +10,12 @@ compares two values.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
-from replication.policy.checks.budget import Budget
+from replication.policy.checks.budget import Budget, TooComplexError
 from replication.policy.checks.conversation import Conversation, Distrust
 from replication.policy.checks.conversation_cache import ConversationCache, Owner
 from replication.policy.checks.findings import Finding
@@ -70,6 +70,15 @@ class Origins:
     user_message: str = ""
 
 
+class _Checked(NamedTuple):
+    """A value that needs an origin after untrusted text."""
+
+    argument: str
+    value: Value
+    is_control: bool
+    has_origin: bool
+
+
 class OriginCheck:
     """The origin check, with a cache so that a call pays only for the new entries of its transcript."""
 
@@ -108,31 +117,45 @@ class OriginCheck:
         facts = frozenset(digests_of(value.text for fact in context.values() for value in values_in(fact)))
         conversation = self._cache.read(labeling, facts, transcript, owner)
         labels = conversation.labels_of(tool)
-        findings: list[Finding] = []
-        unknown = []
-        traced = []
-        for argument, data in arguments.items():
-            is_control = not labels.reads and not any(matches_name(name, argument) for name in labels.content)
-            if not is_control and not conversation.is_untrusted:
-                continue
-            values = conversation.values_of(tool, argument, data)
-            for value in dict.fromkeys(_needing_origin(argument, values, is_control, labels.reads)):
-                if conversation.has_origin(labels, argument, value, budget):
-                    if is_control:
-                        traced.append((argument, value.text))
-                elif conversation.is_untrusted:
-                    searched = transcript if len(findings) < MAX_SOURCE_SEARCHES else Transcript()
-                    findings.append(_finding(argument, value, is_control, conversation, searched))
-                    if is_control:
-                        unknown.append((argument, value.text))
-        if conversation.is_untrusted:
-            if not labels.is_labeled:
-                findings.insert(0, CHANGED if conversation.is_changed(tool) else UNLABELED)
-            elif not (labels.reads or labels.content or unknown or traced):
-                findings.insert(0, NO_CONTROL_VALUE)
+        applies = conversation.is_untrusted and ORIGIN not in labels.skip
+        try:
+            checked = list(_check_values(conversation, labels, tool, arguments, budget))
+        except TooComplexError:
+            if applies:
+                raise
+            checked = []
+        missing = [item for item in checked if applies and not item.has_origin]
+        findings = []
+        if applies and not labels.is_labeled:
+            findings.append(CHANGED if conversation.is_changed(tool) else UNLABELED)
+        elif applies and not (labels.reads or labels.content or checked):
+            findings.append(NO_CONTROL_VALUE)
+        for position, item in enumerate(missing):
+            findings.append(
+                _finding(item, conversation, transcript if position < MAX_SOURCE_SEARCHES else Transcript())
+            )
         return Origins(
-            labels, conversation.is_untrusted, tuple(findings), tuple(unknown), tuple(traced), conversation.user_message
+            labels,
+            conversation.is_untrusted,
+            tuple(findings),
+            unknown=_control_values(missing),
+            traced=_control_values(item for item in checked if item.has_origin),
+            user_message=conversation.user_message,
         )
+
+
+def _check_values(
+    conversation: Conversation, labels: Labels, tool: str, arguments: Mapping[str, Any], budget: Budget
+) -> Iterator[_Checked]:
+    for argument, data in arguments.items():
+        is_control = not labels.reads and not any(matches_name(name, argument) for name in labels.content)
+        values = conversation.values_of(tool, argument, data)
+        for value in dict.fromkeys(_needing_origin(argument, values, is_control, labels.reads)):
+            yield _Checked(argument, value, is_control, conversation.has_origin(labels, argument, value, budget))
+
+
+def _control_values(items: Iterable[_Checked]) -> tuple[tuple[str, str], ...]:
+    return tuple((item.argument, item.value.text) for item in items if item.is_control)
 
 
 def _needing_origin(argument: str, values: Iterator[Value], is_control: bool, reads: bool) -> Iterator[Value]:
@@ -149,10 +172,9 @@ def _needing_origin(argument: str, values: Iterator[Value], is_control: bool, re
             yield from (Value(link, Kind.LINK) for link in find_links(value.text))
 
 
-def _finding(
-    argument: str, value: Value, is_control: bool, conversation: Conversation, transcript: Transcript
-) -> Finding:
+def _finding(item: _Checked, conversation: Conversation, transcript: Transcript) -> Finding:
     """Describe a value without an origin. Its source is the latest entry that contains it and is not trusted."""
+    argument, value, is_control, _ = item
     reason = f"{'a control value' if is_control else 'a link or an address'} has no trusted origin"
     text = value.text.split("://", 1)[-1] if value.kind is Kind.LINK else value.text
     for prefix in transcript.prefixes():
