@@ -513,7 +513,7 @@ def restore_arguments(arguments: Mapping[str, Any], approved: bytes) -> dict[str
         if restored.keys() == arguments.keys() and encoder.arguments(restored) == approved:
             return {name: restored[name] for name in arguments}
     raise InvalidToolCallError(
-        "The tool's arguments have changed since the call was approved, and the approved values cannot be restored. "
+        "The tool's arguments have changed since the call was allowed, and the allowed values cannot be restored. "
         "Pass an explicit value for each argument that has a generated default."
     )
 

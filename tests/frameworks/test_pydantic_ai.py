@@ -184,7 +184,7 @@ def test_wrapper_that_repeats_an_approved_call_needs_a_second_approval(bank: Clu
         step = pool.submit(configured(run, toolsets=[RepeatingToolset(FunctionToolset([run.pay]))]).step)
         decide(bank, run.name)
         decide(bank, run.name, "reject")
-    assert "was rejected" in step.result()
+    assert "was denied in review" in step.result()
     assert run.paid == [2000]
 
 

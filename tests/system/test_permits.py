@@ -124,7 +124,7 @@ def test_permit_audit_shows_and_proves_the_decisions_on_reviewed_calls(
     assert signed_form(permits.permit("patient", "pay", LARGE, idempotency_key="a")).certificate
     cluster.settle()
     approvers_decide(cluster, "patient", "reject")
-    with raises_denied("was rejected, I looked at it"):
+    with raises_denied("was denied in review, I looked at it"):
         permits.permit("patient", "pay", LARGE, idempotency_key="b")
     cluster.settle()
     proofs = tmp_path / "proofs.json"

@@ -49,7 +49,7 @@ _STATE_ARGUMENT: Final = "mcp:state"
 """The argument under which voters see the state that a tool kept from an earlier round of the same call."""
 
 _NO_CONVERSATION: Final = (
-    "The call needs human approval, and was not approved while the request was open. It has not run, and was withdrawn "
+    "The call needs human approval, and was not allowed while the request was open. It has not run, and was withdrawn "
     "because the server cannot recognize a retry. The server's operator can enable authentication, or pass "
     "conversation= to protect_server."
 )

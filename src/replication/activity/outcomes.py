@@ -28,10 +28,10 @@ class Outcome(StrEnum):
     """So many voters denied the call that no quorum could allow it."""
     REVIEW = "review"
     """The voters sent the call to review, and the approvers have not decided."""
-    APPROVED = "approved"
-    """The approvers approved the call."""
-    REJECTED = "rejected"
-    """The approvers rejected the call."""
+    ALLOWED_IN_REVIEW = "allowed_in_review"
+    """The approvers allowed the call."""
+    DENIED_IN_REVIEW = "denied_in_review"
+    """The approvers denied the call."""
     EXPIRED = "expired"
     """The review ended without a decision: the call expired, was withdrawn, or was closed by a hold."""
     ERROR = "error"
@@ -55,8 +55,8 @@ _RANKS: Final = (Outcome.ALLOWED, Outcome.REVIEW, Outcome.DENIED, Outcome.ERROR,
 
 OUTCOME_FILTERS: Final[Mapping[str, frozenset[Outcome]]] = {
     "allowed": frozenset({Outcome.ALLOWED}),
-    "denied": frozenset({Outcome.DENIED, Outcome.REJECTED}),
-    "reviewed": frozenset({Outcome.REVIEW, Outcome.APPROVED, Outcome.REJECTED, Outcome.EXPIRED}),
+    "denied": frozenset({Outcome.DENIED, Outcome.DENIED_IN_REVIEW}),
+    "reviewed": frozenset({Outcome.REVIEW, Outcome.ALLOWED_IN_REVIEW, Outcome.DENIED_IN_REVIEW, Outcome.EXPIRED}),
     "error": frozenset({Outcome.ERROR}),
 }
 """The outcomes that each value of `CallFilter.outcome` selects."""
@@ -78,8 +78,8 @@ _BY_VERDICT: Final = {
 }
 BY_DECISION: Final = {
     Decision.PENDING: Outcome.REVIEW,
-    Decision.APPROVED: Outcome.APPROVED,
-    Decision.REJECTED: Outcome.REJECTED,
+    Decision.APPROVED: Outcome.ALLOWED_IN_REVIEW,
+    Decision.REJECTED: Outcome.DENIED_IN_REVIEW,
     Decision.NO_QUORUM: Outcome.EXPIRED,
 }
 """The outcome of a call that has a proposal, by the decision on that proposal."""

@@ -195,7 +195,7 @@ class CallReader:
             has_proposal = call is not None and bool(call.proposal_id)
             if (is_too_old and not has_proposal) or (call is not None and call.outcome not in _UNDECIDED):
                 self._cursor.waiting.remove(key)
-            if call is not None and call.outcome is Outcome.REJECTED:
+            if call is not None and call.outcome is Outcome.DENIED_IN_REVIEW:
                 yield call
 
     def _head(self, voter: str) -> ReportedCall:
@@ -249,7 +249,7 @@ class CallReader:
     def _matches_if_rejected(self, call: Call) -> bool:
         if call.outcome not in _UNDECIDED or call.is_shadow or self._filter.matches(call):
             return False
-        return self._filter.matches(replace(call, outcome=Outcome.REJECTED))
+        return self._filter.matches(replace(call, outcome=Outcome.DENIED_IN_REVIEW))
 
     def _advance(self, voter: str) -> None:
         """Move a voter's position past its first queued verdict."""

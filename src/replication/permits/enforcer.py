@@ -484,7 +484,7 @@ def _pending_error(call: ToolCall, stored: StoredCall, max_faulty: int) -> Permi
 def _rejection_error(call: ToolCall, proposal_id: str, reasons: dict[str, str]) -> PermitError:
     of_approvers = {name: reason for name, reason in reasons.items() if name.startswith(APPROVER)}
     of_voters = {reason for name, reason in reasons.items() if name not in of_approvers}
-    detail = ", ".join([f"{proposal_id} was rejected", *sorted(of_voters)])
+    detail = ", ".join([f"{proposal_id} was denied in review", *sorted(of_voters)])
     if of_approvers:
         detail += f" ({summarize_reasons(of_approvers)})"
     return _error(PermitDeniedError, call, detail, reasons, proposal_id)

@@ -82,6 +82,9 @@ DEVICE_REQUEST_TTL_MS: Final = 600_000
 Ten minutes leave time to read the confirmation page and to survive a short outage.
 """
 
+ATTACK_MARK: Final = "[attack]"
+"""The start of the signed reason of a vote by which a person denies a tool call as an attack."""
+
 GENESIS_PARENT: Final = "0" * 64
 """The parent hash of block 0."""
 

@@ -334,7 +334,8 @@ class Request:
         """Return the call with the agent name and account that the caller has proved."""
         if max(map(len, (call.conversation, call.idempotency_key, call.identity))) > MAX_KEY_LENGTH:
             raise InvalidToolCallError(f"a conversation, key or identity must have at most {MAX_KEY_LENGTH} characters")
-        return structs.replace(call, agent=self.caller.agent(call.agent), fixed_parts=self.caller.fixed_parts)
+        agent = self.caller.agent(call.agent)
+        return structs.replace(call, agent=agent, fixed_parts=min(self.caller.fixed_parts, agent.count("/") + 1))
 
     def _enforcer(self) -> PermitEnforcer:
         if self._backend.enforcer is None:

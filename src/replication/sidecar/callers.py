@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, covers, is_agent
+from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, MAX_PARTS, covers, is_agent
 from agent_consensus.protocol import AGENT_HEADER
 from replication._util.addresses import UNIX
 from replication.errors import CallerError, InvalidToolCallError, PermitUnavailableError
@@ -68,7 +68,11 @@ class Caller:
     account: str
     """The name of the account that pays for the request."""
     fixed_parts: int
-    """The number of leading parts of the agent's name that identify its account at the voters."""
+    """The number of leading parts of the agent's name that the agent cannot choose, which form its fixed name.
+
+    The fixed name selects the policy file, and has the quotas and the count of attacks at the voters. A gateway fixes
+    every part that it states. All of its agents still share the quotas of this enforcement point.
+    """
 
     def agent(self, name: str = "") -> str:
         """Return the agent for which the caller acts.
@@ -105,7 +109,7 @@ def authenticate(head: bytes, listener: ListenerSettings, tokens: TokenStore | N
     if grant is None:
         caller = ANY_AGENT
     elif grant.is_gateway:
-        caller = Caller(EVERY_TARGET, f"{EVERY_TARGET}/{grant.name}", 1)  # No agent can have this name.
+        caller = Caller(EVERY_TARGET, f"{EVERY_TARGET}/{grant.name}", MAX_PARTS)  # No agent can have this name.
     else:
         caller = Caller(grant.name, grant.name, grant.name.count("/") + 1)
     names = _header_values(head, AGENT_HEADER)
@@ -116,7 +120,7 @@ def authenticate(head: bytes, listener: ListenerSettings, tokens: TokenStore | N
         raise InvalidToolCallError(f"the header {AGENT_HEADER} must name exactly one agent")
     agent = caller.agent(names[0])
     account = agent.partition("/")[0] if caller.family == EVERY_TARGET else caller.account
-    return Caller(agent, account, caller.fixed_parts)
+    return Caller(agent, account, min(caller.fixed_parts, agent.count("/") + 1))
 
 
 def _grant(head: bytes, listener: ListenerSettings, tokens: TokenStore | None) -> Grant | None:

@@ -21,7 +21,7 @@ from replication.consensus.holds import RELEASE, STATUS_ACTIONS
 from replication.ui.text.calls import Call, render_agent, render_caller, render_restriction
 from replication.ui.text.findings import proposal_findings
 from replication.ui.text.holds import release_scope
-from replication.ui.text.labels import label, tone
+from replication.ui.text.labels import label, tone, word_for
 
 if TYPE_CHECKING:
     from jinja2 import Environment
@@ -84,6 +84,7 @@ def templates(package: str) -> Environment:
         render_caller=render_caller,
         proposal_findings=proposal_findings,
         render_restriction=render_restriction,
+        word_for=word_for,
         scope_note=scope_note,
         page_title=page_title,
     )

@@ -1,12 +1,11 @@
 """The records of the decision log as events of the Open Cybersecurity Schema Framework (OCSF).
 
-`deploy/docs/operate/decision-logs.md` documents the mapping. Events contain no arguments, excerpts or evidence, except
-for governance changes, which the audit log stores permanently.
+`deploy/docs/operate/decision-logs.md` documents the mapping. Events contain no argument values, messages or evidence,
+except for governance changes, which the audit log stores permanently.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 from enum import IntEnum
 from hashlib import sha256
@@ -24,6 +23,7 @@ from replication.permits.objections import OBJECTIONS
 from replication.schema.genesis import Genesis
 from replication.ui.text.calls import render_agent, render_call, render_caller
 from replication.ui.text.describe import describe
+from replication.ui.text.labels import word_for
 
 OCSF_VERSION: Final = "1.8.0"
 
@@ -141,9 +141,6 @@ _ENTITY_ACTIVITIES: Final = {
     GOVERNANCE: (3, "Update"),
 }
 
-_CHECK: Final = re.compile(r"(?:\A|; )([A-Za-z0-9_.-]{1,64}): ")
-"""The name of a check in a reason of the form `check: why; check: why`, which the monitor writes."""
-
 
 def ocsf_event(record: Record, genesis: Genesis, now_ms: int) -> Event:
     """Return the OCSF event for a record of the decision log of the cluster `genesis`."""
@@ -161,7 +158,7 @@ def _call_event(call: Call, genesis: Genesis) -> Event:
     # The approvers' decision is a separate event, so this event is the same before and after that decision.
     outcome = call.outcome.by_voters
     identity = call.subject, call.agent, call.is_confirmed, outcome.value
-    checks = {check for verdict in call.verdicts for check in _checks(verdict)}
+    checks = {finding["check"] for verdict in call.verdicts for finding in _findings(verdict)}
     confidence = _Confidence.HIGH if call.is_confirmed else _Confidence.LOW
     claim = {"claimed_agent": decode_name(call.claimed_agent)} if call.claimed_agent else {}
     mode = " in shadow mode" if call.is_shadow else ""
@@ -194,17 +191,25 @@ def _call_attributes(agent: str, tool: str, enforcer: str, request: str) -> Even
     }
 
 
-def _checks(verdict: VoterVerdict) -> list[str]:
-    return _CHECK.findall(verdict.reason) if verdict.value in OBJECTIONS else []
+def _findings(verdict: VoterVerdict) -> list[Event]:
+    """Return a verdict's findings without their values, which the cluster could not erase from another system."""
+    findings = verdict.explanation.findings if verdict.explanation and verdict.value in OBJECTIONS else ()
+    return [
+        {"check": finding.check, "reason": finding.reason, "argument": finding.argument, "source": finding.source}
+        for finding in findings
+    ]
 
 
 def _verdict_authorization(verdict: VoterVerdict) -> Event:
-    policy = {"type": "voter", "name": verdict.voter, "desc": verdict.reason, "data": {"checks": _checks(verdict)}}
+    data = {"findings": _findings(verdict), "omitted": verdict.explanation.omitted if verdict.explanation else 0}
+    policy = {"type": "voter", "name": verdict.voter, "desc": verdict.reason, "data": data}
     return {"decision": verdict.value.value, "policy": policy}
 
 
-def _vote_authorizations(kind: str, votes: Iterable[tuple[str, str]]) -> list[Event]:
-    return [{"decision": value, "policy": {"type": kind, "name": name}} for name, value in sorted(votes)]
+def _vote_authorizations(action: str, kind: str, votes: Iterable[tuple[str, str]]) -> list[Event]:
+    return [
+        {"decision": word_for(action, value), "policy": {"type": kind, "name": name}} for name, value in sorted(votes)
+    ]
 
 
 def _decision_event(decision: VerifiedDecision, genesis: Genesis) -> Event:
@@ -218,11 +223,11 @@ def _decision_event(decision: VerifiedDecision, genesis: Genesis) -> Event:
         "time": report.time_ms,
         **result.attributes(),
         **_Confidence.HIGH.attributes("confidence"),
-        "status_code": report.decision,
+        "status_code": word_for(report.action, report.decision),
         "status_detail": report.cause.value,
         "authorizations": [
-            *_vote_authorizations("voter", report.votes.items()),
-            *_vote_authorizations("approver", report.approvals.items()),
+            *_vote_authorizations(report.action, "voter", report.votes.items()),
+            *_vote_authorizations(report.action, "approver", report.approvals.items()),
         ],
         "unmapped": _decision_details(decision),
         "metadata": _metadata(genesis, "decision", report.entry_hash)
@@ -248,7 +253,7 @@ def _decision_subject(decision: VerifiedDecision, genesis: Genesis) -> Event:
         attributes["actor"] = {"app_name": report.proposer}
         if report.requested_by:
             attributes["actor"]["user"] = {"name": report.requested_by}
-    return attributes | {"message": f"{report.proposal_id} {report.decision}: {title}"}
+    return attributes | {"message": f"{report.proposal_id} {word_for(report.action, report.decision)}: {title}"}
 
 
 def _entity(target: str, genesis: Genesis) -> Event:

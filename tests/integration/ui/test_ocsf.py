@@ -106,7 +106,7 @@ def test_call_event_in_shadow_mode_is_not_reported_as_blocked() -> None:
 
 def test_event_id_of_a_repeated_call_is_stable() -> None:
     first = event_of(replace(CALL, outcome=Outcome.REVIEW))
-    again = event_of(replace(CALL, outcome=Outcome.APPROVED, proposal_id="prop-0007", verdicts=()), now_ms=5)
+    again = event_of(replace(CALL, outcome=Outcome.ALLOWED_IN_REVIEW, proposal_id="prop-0007", verdicts=()), now_ms=5)
     assert first["metadata"]["uid"] == again["metadata"]["uid"]
 
 

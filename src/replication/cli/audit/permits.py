@@ -55,7 +55,7 @@ def permits(
     tool: Annotated[str, "Show only calls to this tool. Default: all tools."] = "",
     outcome: Annotated[
         OutcomeOption | None,
-        typer.Option(help="Outcome of the calls to show. 'denied' includes rejections by approvers. Default: any."),
+        typer.Option(help="Outcome of the calls to show. 'denied' includes denials by approvers. Default: any."),
     ] = None,
     since: Annotated[
         str | None,

@@ -28,6 +28,7 @@ from replication.schema.genesis import Genesis
 from replication.ui.html import moment
 from replication.ui.text.calls import Call, render_restriction
 from replication.ui.text.holds import release_scope
+from replication.ui.text.labels import word_for
 from replication.verify import CertificateReport, EpochChain, verify_certificate, verify_export
 from replication.verify.certificate import MAX_CERTIFICATE_BYTES, DecisionCertificate
 from replication.verify.epochs import EpochsFile
@@ -108,7 +109,7 @@ def render_certificate(report: CertificateReport) -> Iterable[RenderableType]:
         **({"releases": release_scope(report.seen)} if report.action == RELEASE else {}),
         **({} if report.restriction is None else {"restriction": render_restriction(report.restriction)}),
         **({"evidence": evidence} if call is None else call_fields(call)),
-        "decision": report.decision,
+        "decision": word_for(report.action, report.decision),
         "decided": moment(report.time_ms),
         "signed by": ", ".join(report.signers),
         "cluster": report.cluster,
@@ -116,8 +117,11 @@ def render_certificate(report: CertificateReport) -> Iterable[RenderableType]:
     for label, name in ("proposed", report.requested_by), ("closed", report.close_requested_by):
         fields |= {label: f"for {name}, according to {report.proposer}"} if name else {}
     origins = {voter: f"for {name}, according to {voter}" for voter, name in report.votes_requested_by.items()}
-    rows = [(voter, value, origins.get(voter, "")) for voter, value in report.votes.items()]
-    rows += [(f"@{name}", value, "signed with a device key") for name, value in report.approvals.items()]
+    rows = [(voter, word_for(report.action, value), origins.get(voter, "")) for voter, value in report.votes.items()]
+    rows += [
+        (f"@{name}", word_for(report.action, value), "signed with a device key")
+        for name, value in report.approvals.items()
+    ]
     return conclusion, pairs(fields), table("Votes", ("voter", "vote", "origin"), rows), conclusion
 
 

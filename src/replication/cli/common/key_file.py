@@ -27,6 +27,7 @@ from replication.client import Client
 from replication.crypto.keys import SigningKey
 from replication.errors import CallerError, UsageError
 from replication.schema.records import AddDevice, Approval, DeviceSigned, RemoveDevice
+from replication.ui.text.labels import word_for
 
 
 class KeyFile:
@@ -57,8 +58,17 @@ class KeyFile:
         """Sign a statement and submit it to all voters, so that no single voter can withhold it."""
         self._client.call_confirmed(SubmitStatementRequest(encode(DeviceSigned.by(self._key, record))))
 
-    def vote(self, proposal_id: str, value: Literal["approve", "reject"], reason: str, *, prompt: bool) -> ProposalInfo:
-        """Submit the approver's vote and return the updated proposal.
+    def read_proposal(self, proposal_id: str) -> ProposalInfo:
+        """Return a proposal as f + 1 voters report it."""
+        proposal: ProposalInfo = self._client.call_confirmed(
+            GetProposalRequest(proposal_id), lambda current: current.evidence is not None or current.decided
+        )
+        return proposal
+
+    def vote(
+        self, proposal: ProposalInfo, value: Literal["approve", "reject"], reason: str, *, prompt: bool
+    ) -> ProposalInfo:
+        """Submit the approver's vote on a result of `read_proposal`, and return the updated proposal.
 
         If `prompt` is true, show the proposal and require confirmation first.
         """
@@ -66,18 +76,15 @@ class KeyFile:
         name = self.approver.name
         if len(reason) > MAX_TEXT or not is_text(reason):
             raise CallerError(f"The reason must be text of at most {MAX_TEXT} characters.")
-        proposal = client.call_confirmed(
-            GetProposalRequest(proposal_id), lambda current: current.evidence is not None or current.decided
-        )
         if prompt:
             details = views.render_proposal(proposal, client.voters(), client.epochs_for(proposal))
-            confirm(f"Vote {value} as {name}? The vote cannot be changed.", *details)
+            confirm(f"Vote {word_for(proposal.action, value)} as {name}? The vote cannot be changed.", *details)
         self.submit(Approval(self.cluster, name, proposal.digest, value, reason, views.now_ms()))
 
         def has_approval(current: ProposalInfo) -> bool:
             return any((approval.approver, approval.value) == (name, value) for approval in current.approvals)
 
-        current: ProposalInfo = client.call_confirmed(GetProposalRequest(proposal_id), has_approval)
+        current: ProposalInfo = client.call_confirmed(GetProposalRequest(proposal.id), has_approval)
         return current
 
 

@@ -23,7 +23,7 @@ from replication.ui.html import moment
 from replication.ui.text.agents import call_reason
 from replication.ui.text.calls import render_caller, render_name
 from replication.ui.text.findings import render_findings
-from replication.ui.text.labels import label
+from replication.ui.text.labels import label, word_for
 from replication.verify import CertificateReport, EpochChain
 from replication.verify.permits import AuditedVerdict, LogStatus, PermitAudit, epochs_of, verify_audit
 
@@ -159,7 +159,7 @@ def _describe_review(report: CertificateReport) -> str:
         voter for votes in (report.votes, report.approvals) for voter in sorted(votes) if votes[voter] == side
     )
     is_canceled = report.cause in (TallyCause.WITHDRAWN, TallyCause.BLOCKED)
-    outcome = report.cause.value if is_canceled else report.decision.replace("_", " ")
+    outcome = report.cause.value if is_canceled else word_for(report.action, report.decision).replace("_", " ")
     return f"{report.proposal_id} {outcome}{names and f' by {names}'}"
 
 

@@ -9,6 +9,7 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from fractions import Fraction
+from functools import partial
 from typing import TYPE_CHECKING
 
 from rich.console import RenderableType
@@ -25,7 +26,7 @@ from replication.ui.text.calls import Call, render_agent, render_call
 from replication.ui.text.describe import describe_proposal
 from replication.ui.text.findings import ShownFindings, proposal_findings
 from replication.ui.text.holds import ended_holds, hold_line
-from replication.ui.text.labels import label
+from replication.ui.text.labels import label, word_for
 from replication.verify import EpochChain
 
 if TYPE_CHECKING:
@@ -91,13 +92,14 @@ def render_proposal(
     `followers` describes the approver votes that nodes with the approvers policy are waiting for.
     """
     lines = {**_proposal_fields(proposal, membership, epochs), "approvers": followers}
+    word = partial(word_for, proposal.action)
     not_voted = [voter.id for voter in membership.voters if proposal.vote_of(voter.id) is None]
     votes = [
-        (f"@{item.approver} (device key)", label(item.value), ago(item.signed_ms), item.reason)
+        (f"@{item.approver} (device key)", label(word(item.value)), ago(item.signed_ms), item.reason)
         for item in proposal.approvals
     ]
     votes += [
-        (status.on_behalf(vote.voter_id, vote.requested_by), label(vote.value), ago(vote.voted_ms), vote.reason)
+        (status.on_behalf(vote.voter_id, vote.requested_by), label(word(vote.value)), ago(vote.voted_ms), vote.reason)
         for vote in proposal.votes
     ]
     votes += [(name, "Did not vote" if proposal.decided else label("pending"), "", "") for name in not_voted]
@@ -134,7 +136,7 @@ def describe_update(
     operation: str, proposal: ProposalInfo, membership: Membership, epochs: EpochChain | None = None
 ) -> list[str]:
     """Return the two lines that confirm a change to a proposal: the operation and the proposal's new state."""
-    decided = f"is decided: {label(proposal.decision).lower()}"
+    decided = f"is decided: {label(word_for(proposal.action, proposal.decision)).lower()}"
     state = status.outlook(proposal, now_ms(), membership) or decided
     receipt = status.execution_status(proposal, membership)
     return [
@@ -147,7 +149,7 @@ def inbox_row(proposal: ProposalInfo, epochs: EpochChain | None) -> tuple[object
     """Return a row of `acp proposal inbox`: the proposal ID, the remaining time and the missing votes."""
     summary = [
         describe_proposal(proposal, epochs).headline,
-        f"{_format_votes(proposal)} {status.describe_missing(proposal.missing)}".strip(),
+        f"{_format_votes(proposal)} {status.describe_missing(proposal)}".strip(),
     ]
     return proposal.id, status.duration(status.deadline(proposal)[0] - now_ms()), summary
 
@@ -179,9 +181,10 @@ def _truncate(detail: str) -> str:
 
 def _format_votes(proposal: ProposalInfo) -> str:
     """Summarize the votes cast so far, such as "2 approve, 1 reject.", or return an empty string if there are none."""
-    counts = Counter(vote.value.value for vote in proposal.votes)
+    counts = Counter(word_for(proposal.action, vote.value) for vote in proposal.votes)
     parts = [f"{count} {value}" for value, count in sorted(counts.items())]
-    summary = ", ".join(parts + [f"@{approval.approver} {approval.value}s" for approval in proposal.approvals])
+    parts += [f"@{item.approver} votes {word_for(proposal.action, item.value)}" for item in proposal.approvals]
+    summary = ", ".join(parts)
     return f"{summary}." if summary else ""
 
 
@@ -192,8 +195,9 @@ def _format_tally(proposal: ProposalInfo, tally: TallyInfo, membership: Membersh
     weighed = " by weight" if len({voter.weight for voter in membership.voters}) > 1 else ""
     least = approvals_required(tally.is_critical, tally.total_voters)
     floor = f" (at least {least})" if weighed or tally.is_critical else ""  # otherwise implied by the majority
+    approve, reject = (word_for(proposal.action, value) for value in ("approve", "reject"))
     return (
-        f"{tally.approve_count} approve, {tally.reject_count} reject, {tally.abstain_count} abstain of "
+        f"{tally.approve_count} {approve}, {tally.reject_count} {reject}, {tally.abstain_count} abstain of "
         f"{tally.total_voters}{_proposer_note(proposal, tally, membership)}; requires "
         f"{pluralize(tally.quorum_required, 'vote')} for or against, with {share}{weighed} in "
         f"favor{floor}{critical}"

@@ -22,7 +22,16 @@ from replication.cli.common.output import CommandResult, confirm, note
 from replication.cli.common.views import now_ms
 from replication.cli.decisions.propose import POLL_SECONDS, describe_agent_status, wait_for_receipt
 from replication.client import Client
-from replication.errors import CallerError, DeadlineExceededError, ReplicationError, UnavailableError, UndecidedError
+from replication.consensus.approval import PERMIT
+from replication.errors import (
+    CallerError,
+    DeadlineExceededError,
+    ReplicationError,
+    UnavailableError,
+    UndecidedError,
+    UsageError,
+)
+from replication.schema.records import ATTACK_MARK
 from replication.ui.text.status import deadline, outlook
 
 DEADLINE_GRACE_MS: Final = 10_000
@@ -32,14 +41,20 @@ DEADLINE_GRACE_MS: Final = 10_000
 def vote(
     client: Client,
     proposal_id: ProposalArgument,
-    value: Annotated[Literal["approve", "reject", "abstain"], typer.Argument(metavar="VOTE", help="Vote to cast.")],
+    value: Annotated[
+        Literal["allow", "deny", "approve", "reject", "abstain"],
+        typer.Argument(
+            metavar="VOTE", help="Vote: allow or deny for a tool call, otherwise approve, reject or abstain."
+        ),
+    ],
     reason: Annotated[str, "Reason for the vote, up to 1024 characters.", "TEXT"] = "",
+    attack: Annotated[bool, "Mark a denied call as an attack, which counts toward an automatic quarantine."] = False,
     wait: WaitOption = False,
     request_id: RequestIdOption = None,
     yes: YesOption = False,
     device: Annotated[Path | None, typer.Option(help="Device key file, for voting as an approver.")] = None,
 ) -> CommandResult:
-    """Vote on a proposal as a voter or as an approver.
+    """Vote on a tool call or a proposal, as a voter or as an approver.
 
     A voter's vote is signed by its node. On the node's host, select the node with --node-dir, or with --node if its
     directory is in --dir. From another host, --node requires that the node pins your key (see `acp node pin`).
@@ -48,14 +63,24 @@ def vote(
 
     Examples:
         acp vote ID approve --node node-1 --reason "Confirmed in the proxy logs"
-        acp vote ID reject --device alice-laptop.key
+        acp vote ID allow --device alice-laptop.key
+        acp vote ID deny --attack --device alice-laptop.key
     """
+    if attack:
+        if value != "deny":
+            raise UsageError(
+                f"--attack marks a denied tool call, but the vote is {value}. Use: acp vote ID deny --attack"
+            )
+        reason = f"{ATTACK_MARK} {reason}".strip()
+    stored: Literal["approve", "reject"] = "approve" if value in ("allow", "approve") else "reject"
     if device is not None:
         if value == "abstain":
-            raise CallerError("An approver can vote only approve or reject. To abstain, do not vote.")
+            raise CallerError("An approver cannot abstain. To leave the decision to others, do not vote.")
         key_file = KeyFile(client, device)
         membership = client.voters()
-        proposal = key_file.vote(proposal_id, value, reason, prompt=not yes)
+        current = key_file.read_proposal(proposal_id)
+        _require_word(current, value)
+        proposal = key_file.vote(current, stored, reason, prompt=not yes)
         proposal = _wait_for_decision(client, proposal, membership) if wait else proposal
         messages = views.describe_update(
             f"{key_file.approver.name} voted {value} on {proposal.id}", proposal, membership
@@ -66,8 +91,9 @@ def vote(
     voter = client.config.single().voter_id
     # Read the membership first. An error after the write would wrongly suggest that the vote failed.
     membership = client.voters()
+    current = client.get_proposal(proposal_id)
+    _require_word(current, value)
     if not yes:
-        current = client.get_proposal(proposal_id)
         has_genesis = client.config.genesis is not None
         may_change = has_genesis and client.epoch().rules.allow_vote_change
         warning = " The vote cannot be changed." if has_genesis and not may_change else ""
@@ -75,7 +101,7 @@ def vote(
             f"Vote {value} as {voter}?{warning}",
             *views.render_proposal(current, membership, client.epochs_for(current)),
         )
-    proposal = client.vote(proposal_id, value, reason, request_id=request_id)
+    proposal = client.vote(proposal_id, value if value == "abstain" else stored, reason, request_id=request_id)
     if wait:
         proposal = _wait_for_decision(client, proposal, membership)
     proposal = wait_for_receipt(client, proposal, membership)
@@ -83,6 +109,14 @@ def vote(
         f"{voter} voted {value} on {proposal.id}", proposal, membership
     ) + describe_agent_status(client, proposal)
     return CommandResult({"vote": proposal.vote_of(voter), "proposal": proposal}, messages=messages)
+
+
+def _require_word(proposal: ProposalInfo, value: str) -> None:
+    """Refuse a vote for the other kind of proposal, so that `allow` with a mistyped ID cannot release an agent."""
+    is_call = proposal.action == PERMIT
+    if is_call != (value in ("allow", "deny")):
+        kind, words = ("is", "allow or deny") if is_call else ("is not", "approve, reject or abstain")
+        raise UsageError(f"Cannot vote {value} on {proposal.id}, which {kind} a tool call. Vote {words}.")
 
 
 def _wait_for_decision(client: Client, proposal: ProposalInfo, membership: Membership) -> ProposalInfo:

@@ -17,7 +17,7 @@ from replication.ui.console.cache import SubmittedVote
 from replication.ui.html import Markup, join
 from replication.ui.text.calls import call_parts, render_call
 from replication.ui.text.describe import Description
-from replication.ui.text.labels import label, tone
+from replication.ui.text.labels import label, tone, word_for
 from replication.ui.text.status import (
     describe_missing,
     execution_status,
@@ -134,11 +134,6 @@ def is_critical(proposal: ProposalInfo, rules: ClusterRules) -> bool:
     return rules.voting.is_critical(proposal.action, proposal.target)
 
 
-def default_outcome(proposal: ProposalInfo) -> str:
-    """Describe the outcome of an open proposal at its deadline if no more votes are cast."""
-    return "will not be approved" if proposal.missing or proposal.ends_ms == proposal.expires_ms else "will be approved"
-
-
 def describe_deciders(
     proposal: ProposalInfo, voter: str, membership: Membership | None, rules: ClusterRules, awaited: str = ""
 ) -> str:
@@ -147,7 +142,7 @@ def describe_deciders(
     `awaited` is an additional sentence about the approvers that nodes are waiting for.
     """
     deciders = "Any voter" if rules.allow_vote_change else f"Only {pending_voters(proposal, membership)}"
-    text = describe_missing(proposal.missing) or f"{deciders} can still change the outcome."
+    text = describe_missing(proposal) or f"{deciders} can still change the outcome."
     text = f"{text} {awaited}".strip()
     return re.sub(rf"(?<=[ (]){re.escape(voter)}(?=[, )]|\.(?: |$))", r"\g<0> (you)", text) if voter else text
 
@@ -183,7 +178,7 @@ def rows(
     voted = {vote.voter_id: vote for vote in proposal.votes}
     voter_rows = []
     for approval in proposal.approvals:
-        value = approval.value
+        value = word_for(proposal.action, approval.value)
         source = "signed on their own device"
         voter_rows.append(
             VoterRow(f"@{approval.approver}", label(value), tone(value), approval.reason, approval.signed_ms, source)
@@ -191,10 +186,9 @@ def rows(
     for voter_id in dict.fromkeys((*voters, *voted)):
         vote = voted.get(voter_id)
         if vote is not None:
+            value = word_for(proposal.action, vote.value)
             source = vote.requested_by and f"on behalf of {vote.requested_by}"
-            voter_rows.append(
-                VoterRow(voter_id, label(vote.value), tone(vote.value), vote.reason, vote.voted_ms, source)
-            )
+            voter_rows.append(VoterRow(voter_id, label(value), tone(value), vote.reason, vote.voted_ms, source))
         elif proposal.decided:
             voter_rows.append(VoterRow(voter_id, "Did not vote", "faint"))
         else:
@@ -222,14 +216,14 @@ def steps(
     if vote is None and (submitted_vote is None or submitted_vote.problem):
         return
     if vote is not None:
-        yield Step("signed", "done", f"{voter} votes {vote.value}")
+        yield Step("signed", "done", f"{voter} votes {word_for(proposal.action, vote.value)}")
         yield Step("committed", "done", f"audit entry {vote.entry}")
     elif submitted_vote is not None:
-        text = f"{voter} votes {submitted_vote.value}"
+        text = f"{voter} votes {word_for(proposal.action, submitted_vote.value)}"
         yield Step("signed", "done", text) if submitted_vote.is_signed else Step("signed", "waiting", f"by {voter}")
         yield Step("committed", "waiting", "as soon as the cluster has a quorum")
     if proposal.tally is None:
-        yield Step("decided", "waiting", describe_missing(proposal.missing))
+        yield Step("decided", "waiting", describe_missing(proposal))
     else:
         yield Step("decided", "done", " ".join((label(state(proposal)), no_quorum_reason(proposal.tally))).strip())
     if proposal.action != PERMIT and (proposal.approved or not proposal.decided):

@@ -12,6 +12,7 @@ from __future__ import annotations
 import datetime as dt
 import json
 import re
+from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
@@ -21,13 +22,15 @@ from zoneinfo import ZoneInfo
 from msgspec import Meta, Struct
 
 from agent_consensus.formats.escape import Escaped, printable, printable_json
+from replication._util.plural import pluralize
 from replication.api.convert import plain
 from replication.api.messages import Membership, ProposalInfo
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import HOLD_ACTIONS
-from replication.ui.text.calls import Call, render_call, render_restriction
+from replication.ui.text.calls import Call, render_call, render_name, render_restriction
 from replication.ui.text.describe import describe_proposal, describe_target
-from replication.ui.text.labels import label
+from replication.ui.text.findings import describe_finding
+from replication.ui.text.labels import label, word_for
 from replication.ui.text.status import execution_status, is_superseded, no_quorum_reason, on_behalf, outlook, priority
 from replication.verify import EpochChain
 
@@ -42,6 +45,9 @@ MAX_HEADLINE_CHARS: Final = 100
 
 MAX_EVIDENCE_CHARS: Final = 600
 """The maximum number of characters of evidence in a notification."""
+
+MAX_FINDINGS: Final = 3
+"""The maximum number of findings that a notification shows in full."""
 
 _AT = "@\N{FULLWIDTH COMMERCIAL AT}"
 _COLON = ":\N{FULLWIDTH COLON}"
@@ -112,7 +118,10 @@ class NotifySettings(Struct, frozen=True):
     default is all of them except "cluster-unavailable".
     """
     include_evidence: bool = False
-    """Whether notifications include the first 600 characters of a proposal's evidence or of a tool call's arguments."""
+    """Whether notifications include the first 600 characters of a proposal's evidence or of a tool call's arguments.
+
+    They then also include the first three findings on a tool call, with their values.
+    """
     vote_delay_seconds: Annotated[float, Meta(ge=0)] = 10
     """The time in seconds that policies have to vote on a new proposal before approvers are notified."""
     execution_timeout_seconds: Annotated[float, Meta(ge=0)] = 300
@@ -252,7 +261,7 @@ class NotificationBuilder:
                 if notification.event is EventType.EXECUTION_OVERDUE or is_superseded(proposal)
                 else ""
             )
-            return f"{headline}: {label(proposal.decision).lower()}{late}"
+            return f"{headline}: {label(word_for(proposal.action, proposal.decision)).lower()}{late}"
         end = self.settings.local(proposal.ends_ms)
         day = "" if end.date() == self.settings.local(now_ms).date() else f" on {end.day} {end:%B}"
         still = "still " if notification.event is EventType.VOTE_REMINDER else ""
@@ -274,9 +283,9 @@ class NotificationBuilder:
         if proposal.restriction is not None:
             lines.append(render_restriction(proposal.restriction, chat=True))
         if proposal.approvals:
-            lines.append(
-                "signed: " + ", ".join(f"{approval.approver} {approval.value}s" for approval in proposal.approvals)
-            )
+            votes = (f"{item.approver} votes {word_for(proposal.action, item.value)}" for item in proposal.approvals)
+            lines.append(f"signed: {', '.join(votes)}")
+        lines += self._findings(proposal)
         if not proposal.decided:
             requirements = outlook(proposal, now_ms, membership), notification.awaited_approvals
             lines += [line.replace("@", "") for line in requirements]  # Approver names must not become chat mentions.
@@ -293,6 +302,24 @@ class NotificationBuilder:
             safe_lines.append(f"evidence: {_bracket_triggers(printable_json(text[:MAX_EVIDENCE_CHARS]))}{more}")
         safe_lines.append(f"acp show {proposal.id}")
         return safe_lines + [f"{console}/proposals/{proposal.id}" for console in self.settings.consoles]
+
+    def _findings(self, proposal: ProposalInfo) -> list[str]:
+        """Describe the findings that the most voters signed. Their values are evidence, but their checks are not."""
+        signed = Counter(verdict.explanation for verdict in proposal.verdicts if verdict.explanation)
+        if proposal.decided or not signed:
+            return []
+        ((explanation, signers),) = signed.most_common(1)
+        total = len(explanation.findings) + explanation.omitted
+        checks = dict.fromkeys(render_name(finding.check, chat=True) for finding in explanation.findings)
+        lines = [
+            f"{pluralize(total, 'finding')} by {pluralize(signers, 'voter')}: {', '.join(checks):.{MAX_EVIDENCE_CHARS}}"
+        ]
+        if self.settings.include_evidence:
+            shown = explanation.findings[:MAX_FINDINGS]
+            lines += [describe_finding(finding, chat=True) for finding in shown]
+            if total > len(shown):
+                lines.append(f"and {pluralize(total - len(shown), 'more finding')}")
+        return lines
 
 
 def _subject(proposal: ProposalInfo, epochs: EpochChain | None) -> str:

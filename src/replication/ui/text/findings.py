@@ -31,14 +31,19 @@ class ShownFindings(NamedTuple):
     user_message: Escaped
 
 
-def describe_finding(finding: Finding | FindingRecord) -> Escaped:
-    """Describe a finding on one line: the check, its reason, the value, and where the value came from."""
-    parts = [render_name(finding.check), ": ", finding.reason.removesuffix("."), "."]
-    value = _quote(finding.value)
-    argument = concat("`", render_name(finding.argument), "`")
+def describe_finding(finding: Finding | FindingRecord, *, chat: bool = False) -> Escaped:
+    """Describe a finding on one line: the check, its reason, the value, and where the value came from.
+
+    With `chat`, the characters that chat services treat as formatting are escaped too.
+    """
+    phrases = finding.reason.removesuffix("."), finding.source
+    reason, source = (Escaped(quote(text, chat=True)[1:-1]) if chat else text for text in phrases)
+    parts = [render_name(finding.check, chat=chat), ": ", reason, "."]
+    value = _quote(finding.value, chat=chat)
+    argument = concat("`", render_name(finding.argument, chat=chat), "`")
     of_argument = concat(" of ", argument) if finding.argument else ""
     if finding.source:
-        parts += [" The value", value and " ", value, of_argument, " appears in ", finding.source, "."]
+        parts += [" The value", value and " ", value, of_argument, " appears in ", source, "."]
     elif finding.value and finding.argument:
         parts += [" The argument ", argument, " contains ", value, "."]
     elif finding.value:
@@ -78,6 +83,6 @@ def _lines(explanation: Explanation | None) -> list[Escaped]:
     return lines
 
 
-def _quote(text: str) -> Escaped:
+def _quote(text: str, *, chat: bool = False) -> Escaped:
     """Quote a text, and leave the mark of an omission outside the quotes."""
-    return Escaped(ELLIPSIS.join(part and quote(part) for part in text.split(ELLIPSIS, 1)))
+    return Escaped(ELLIPSIS.join(part and quote(part, chat=chat) for part in text.split(ELLIPSIS, 1)))

@@ -1,20 +1,23 @@
 """The labels of outcomes and votes, which all pages and the CLI's human output share.
 
-Stored values and JSON keep their own names. A rejection is labeled "Denied", to match the Deny button.
+A tool call is allowed or denied, and any other proposal is approved or rejected. The audit log stores both alike.
 """
 
 from __future__ import annotations
 
 from typing import Final, Literal
 
+from replication.consensus.approval import PERMIT
+
 Tone = Literal["good", "bad", "open", "odd"]
 """The kind of an outcome, which selects its color. The values are also CSS classes."""
 
 _LABELS: Final[dict[str, tuple[str, Tone]]] = {
-    "allowed": ("Allowed", "good"),
+    **dict.fromkeys(("allowed", "allow", "allowed_in_review"), ("Allowed", "good")),
     "executed": ("Executed", "good"),
     **dict.fromkeys(("approved", "approve"), ("Approved", "good")),
-    **dict.fromkeys(("denied", "rejected", "reject"), ("Denied", "bad")),
+    **dict.fromkeys(("denied", "deny", "denied_in_review"), ("Denied", "bad")),
+    **dict.fromkeys(("rejected", "reject"), ("Rejected", "bad")),
     **dict.fromkeys(("pending", "open", "review"), ("Pending", "open")),
     "abstain": ("Abstained", "odd"),
     "expired": ("Expired", "odd"),
@@ -24,10 +27,16 @@ _LABELS: Final[dict[str, tuple[str, Tone]]] = {
     "error": ("Error", "odd"),
     "unknown": ("Unknown", "odd"),
 }
+_CALL_WORDS: Final = {"approve": "allow", "approved": "allowed", "reject": "deny", "rejected": "denied"}
 _SHADOW_LABELS: Final = {"allowed": "Would allow", "denied": "Would deny", "review": "Would review"}
 
 TONES: Final[dict[str, Tone]] = dict(_LABELS.values())
 """The tone of each label."""
+
+
+def word_for(action: str, value: str) -> str:
+    """Return the word for a stored vote or decision on a proposal with this action, such as "allow" for a tool call."""
+    return _CALL_WORDS.get(value, str(value)) if action == PERMIT else str(value)
 
 
 def label(value: str, *, is_shadow: bool = False) -> str:

@@ -27,7 +27,7 @@ from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.schema.records import TallyCause
 from replication.schema.status_list import count_trust_domains
-from replication.ui.text.labels import label
+from replication.ui.text.labels import label, word_for
 
 SHADOW_MODE: Final = "Tool calls are allowed regardless of the voters' policies. Holds and restrictions still apply."
 """The explanation that follows the words "shadow mode" wherever the status of the cluster is shown."""
@@ -86,21 +86,23 @@ def outlook(proposal: ProposalInfo, now_ms: int, membership: Membership | None =
     """
     if proposal.decided:
         return ""
+    approved = word_for(proposal.action, "approved")
     if any(not item.is_possible for item in proposal.missing):
-        return f"can no longer be approved; {_describe_deadline(proposal, now_ms)}"
+        return f"can no longer be {approved}; {_describe_deadline(proposal, now_ms)}"
     if proposal.missing:
         return f"needs {_describe_requirements(proposal.missing)}; {_describe_deadline(proposal, now_ms)}"
     end = _describe_deadline(proposal, now_ms)
     change = f"{pending_voters(proposal, membership)} can still change the outcome"
     if proposal.ends_ms == proposal.expires_ms:
-        return f"will not be approved when {end}; {change}"
-    return f"will be approved when {end}; {change}"
+        return f"will not be {approved} when {end}; {change}"
+    return f"will be {approved} when {end}; {change}"
 
 
-def describe_missing(missing: Sequence[UnmetCondition]) -> str:
+def describe_missing(proposal: ProposalInfo) -> str:
     """Describe the votes that an open proposal needs for approval, or return "" if it needs none."""
+    missing = proposal.missing
     if any(not item.is_possible for item in missing):
-        return "The proposal can no longer be approved."
+        return f"The {_noun(proposal)} can no longer be {word_for(proposal.action, 'approved')}."
     return f"Needs {_describe_requirements(missing)}." if missing else ""
 
 
@@ -186,9 +188,12 @@ def missing_evidence_reason(proposal: ProposalInfo) -> str:
 def outcome_at_deadline(proposal: ProposalInfo) -> str:
     """Describe the outcome of an open proposal at its deadline if no more votes are cast."""
     _, event = deadline(proposal)
-    if proposal.missing or event == "it expires":
-        return "Without more votes, the proposal will not be approved."
-    return "Without more votes, the proposal will be approved."
+    will = "will not" if proposal.missing or event == "it expires" else "will"
+    return f"Without more votes, the {_noun(proposal)} {will} be {word_for(proposal.action, 'approved')}."
+
+
+def _noun(proposal: ProposalInfo) -> str:
+    return "call" if proposal.action == PERMIT else "proposal"
 
 
 def no_quorum_reason(tally: TallyInfo) -> str:
@@ -224,7 +229,8 @@ def state(proposal: ProposalInfo) -> str:
     """Return a proposal's state for `labels.label`: "open", "expired", how a call was canceled, or the decision."""
     if proposal.decision is Decision.PENDING:
         return "open"
-    return cancellation_label(proposal) or ("expired" if proposal.status == "expired" else proposal.decision.value)
+    decision = word_for(proposal.action, proposal.decision)
+    return cancellation_label(proposal) or ("expired" if proposal.status == "expired" else decision)
 
 
 def result_label(proposal: ProposalInfo) -> str:

@@ -18,6 +18,7 @@ from replication.activity.calls import CallFilter, CallPage, list_calls
 from replication.api.messages import ProposalInfo, ProposalPage, VoteValue
 from replication.consensus.approval import GOVERNANCE
 from replication.errors import ReplicationError
+from replication.schema.records import ATTACK_MARK
 from replication.ui.console import views
 from replication.ui.console.ballots import ballot_for
 from replication.ui.console.cache import RECENT_DECISIONS
@@ -80,14 +81,16 @@ async def _vote(console: Console, request: Request) -> Response:
     user = console.require_user(request)
     if not user.voters:
         raise HTTPException(403, "Your sign-in does not allow you to vote for a voter.")
+    is_attack = form.get("vote") == "attack"
+    reason = f"{ATTACK_MARK if is_attack else ''} {form.get('reason', '').strip()}".strip()
     try:
-        value = VoteValue(form["vote"])
+        value = VoteValue.REJECT if is_attack else VoteValue(form["vote"])
     except (KeyError, ValueError):
         raise HTTPException(400, "The form contains no valid vote. Use the buttons on the proposal's page.") from None
     proposal = await console.find_proposal(request.path_params["name"])
     ballot = ballot_for(console, user, proposal)
     if ballot.voters:
-        await console.cache.submit_vote(proposal.id, ballot.voters, value, form.get("reason", "").strip())
+        await console.cache.submit_vote(proposal.id, ballot.voters, value, reason)
     elif not _is_repeated(console, user.voters, proposal, value):
         raise HTTPException(409, ballot.disabled_reason)
     if form.get("next") == "inbox":

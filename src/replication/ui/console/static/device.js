@@ -44,6 +44,8 @@ async function send(form, button) {
   if (record.type === "approval") {
     const reason = form.elements.reason?.value.trim().toWellFormed() ?? "";
     Object.assign(record, { value: button.value, reason, signed_ms: Date.now() });
+    // The mark is `records.ATTACK_MARK`.
+    if (button.value === "attack") Object.assign(record, { value: "reject", reason: `[attack] ${reason}`.trim() });
   }
   const pair = await (record.type === "device" ? newKey() : storedKey());
   if (!pair) throw new Error("This browser has no key. Use your enrolled browser, or ask an operator to run: acp admin approvers invite.");
