@@ -313,8 +313,7 @@ def _check_new_node(options: JoinOptions) -> None:
         )
     if options.node.policy is None and options.node.settings_file is None:
         raise CallerError(
-            "A node needs a policy. Add --settings FILE, or --policy such as --policy monitor or --policy manual. The "
-            "token was not used."
+            "A node needs a policy. Add --settings FILE, --policy PATH or --policy manual. The token was not used."
         )
     options.node.check(options.directory)
 

@@ -1,7 +1,7 @@
-"""The record of the file from which a node's policy file was copied.
+"""The record of the file or directory from which a node's policy was copied.
 
-In a local cluster, the user edits one source file, and each node runs its own copy. The record lets the node report an
-edit of the source file, and lets `acp policy reload` tell an outdated copy from an edited one.
+In a local cluster, the user edits one source, and each node runs its own copy. The record lets the node report an edit
+of the source, and lets `acp policy reload` tell an outdated copy from an edited one.
 """
 
 from __future__ import annotations
@@ -17,61 +17,76 @@ import msgspec
 from replication._util.files import read_file, write_file
 from replication._util.limits import truncate_text
 from replication.errors import OperatorError
+from replication.policy.source_files import SourceFiles, read_copy
+
+COPY_DIRECTORY: Final = "policy"
+"""The name of the copy in a node directory."""
 
 RECORD_FILE: Final = "policy-source.json"
-MAX_RECORD_BYTES: Final = 64 * 1024
+MAX_RECORD_BYTES: Final = 2**20
 
 
 class SourceRecord(msgspec.Struct, frozen=True):
-    """The content of the record.
+    """The content of the record. Each mapping is a result of `digests`.
 
     Attributes:
-        source: The path of the source file. It is relative to the cluster directory if the file is inside.
-        copy: The name of the file in the node directory to which the source was last copied.
-        installed: The SHA-256 digest of each copy at the time of its installation, by file name.
-        rejected: The SHA-256 digest of the last version of the source that failed validation.
+        source: The path of the source. It is relative to the cluster directory if the source is inside.
+        copied: The source's files at the time of the last installation.
+        installed: The copy's files at that time. In a development cluster, they include the shipped files.
+        rejected: The last version of the source that failed validation.
         rejection: The error of that validation.
     """
 
     source: str = ""
-    copy: str = ""
+    copied: Mapping[str, str] = {}
     installed: Mapping[str, str] = {}
-    rejected: str = ""
+    rejected: Mapping[str, str] = {}
     rejection: str = ""
-
-    def has_installed(self, name: str, content: bytes) -> bool:
-        """Return whether `content` is what was last installed under a file name."""
-        return self.installed.get(name) == sha256(content).hexdigest()
 
     def source_of(self, node_dir: Path, policy_file: str | None) -> Path | None:
         """Return the source of `policy_file`, or None if it has none or the node has left its cluster directory."""
         directory = node_dir.resolve().parent
-        is_followed = self.source and policy_file == self.copy and (directory / "genesis.json").is_file()
+        is_followed = self.source and policy_file == COPY_DIRECTORY and (directory / "genesis.json").is_file()
         return directory / self.source if is_followed else None
+
+    def edits(self, source: SourceFiles) -> list[Path]:
+        """Return the files of the source that were changed, added or removed since the last installation."""
+        paths = {source.name_of(file): file for file in source.contents}
+        names = {name for name, _ in digests(source.copy).items() ^ self.copied.items()}
+        return [paths.get(name, source.directory / name) for name in sorted(names)]
+
+
+def digests(contents: Mapping[str, bytes]) -> dict[str, str]:
+    """Return the SHA-256 digest of each file, by name."""
+    return {name: sha256(content).hexdigest() for name, content in contents.items()}
 
 
 def read_record(node_dir: Path) -> SourceRecord:
-    """Return a node's record. If the record is missing or damaged, every copy counts as edited."""
+    """Return a node's record. If the record is missing or damaged, the copy counts as edited."""
     try:
         return msgspec.json.decode(read_file(node_dir / RECORD_FILE, MAX_RECORD_BYTES), type=SourceRecord)
     except (OperatorError, msgspec.DecodeError):
         return SourceRecord()
 
 
-def record_rejection(node_dir: Path, source: Path, content: bytes, error: str) -> None:
-    """Record that a version of a node's source file is invalid. An error in any other file is not recorded."""
-    record = read_record(node_dir)
-    followed = record.source_of(node_dir, record.copy)
-    if followed is not None and followed.resolve() == source.resolve():
-        record = msgspec.structs.replace(record, rejected=sha256(content).hexdigest(), rejection=truncate_text(error))
+def is_recorded_source(node_dir: Path, path: Path) -> bool:
+    """Return whether a node's copy was last installed from `path`."""
+    source = read_record(node_dir).source_of(node_dir, COPY_DIRECTORY)
+    return source is not None and source.resolve() == path.resolve()
+
+
+def record_rejection(node_dir: Path, source: SourceFiles, error: str) -> None:
+    """Record that a version of a node's source is invalid. An error in any other policy is not recorded."""
+    if is_recorded_source(node_dir, source.path):
+        rejected = digests(source.copy)
+        record = msgspec.structs.replace(read_record(node_dir), rejected=rejected, rejection=truncate_text(error))
         write_file(node_dir / RECORD_FILE, msgspec.json.encode(record) + b"\n")
 
 
-def record_source(copy: Path, source: Path) -> None:
-    """Record that a policy file in a node directory has just been copied from `source`."""
-    node_dir = copy.parent
+def record_source(node_dir: Path, source: SourceFiles) -> None:
+    """Record that a node's copy has just been installed from `source`."""
     directory = node_dir.resolve().parent
-    path = source.parent.resolve() / source.name  # The file itself may be a link that the user redirects.
-    installed = {**read_record(node_dir).installed, copy.name: sha256(copy.read_bytes()).hexdigest()}
+    path = source.path.parent.resolve() / source.path.name  # The source itself may be a link that the user redirects.
     name = os.fspath(path.relative_to(directory) if path.is_relative_to(directory) else path)
-    write_file(node_dir / RECORD_FILE, msgspec.json.encode(SourceRecord(name, copy.name, installed)) + b"\n")
+    record = SourceRecord(name, digests(source.copy), digests(read_copy(node_dir / COPY_DIRECTORY)))
+    write_file(node_dir / RECORD_FILE, msgspec.json.encode(record) + b"\n")

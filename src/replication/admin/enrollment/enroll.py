@@ -31,7 +31,6 @@ from __future__ import annotations
 import datetime as dt
 import re
 import secrets
-import shutil
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -84,6 +83,7 @@ from replication.node.setup.config import NodeConfig, write_config
 from replication.node.setup.directory import NodeDirectory
 from replication.policy.approvers import ApproverPolicy
 from replication.policy.settings import PolicySettings
+from replication.policy.source_files import SourceFiles, write_copy
 from replication.schema.epochs import Epoch, ExecutorIdentity, Voter
 from replication.schema.genesis import Genesis, GenesisDocument, build_genesis, parse_genesis
 from replication.schema.recovery import Predecessor
@@ -470,7 +470,7 @@ def install(
     Args:
         node_dir: The node, executor or client directory.
         file: The bundle file.
-        policy: The policy of a new node, whose file is copied into the node directory. Defaults to a manual policy.
+        policy: The policy of a new node, whose files are copied into the node directory. Defaults to manual.
         metrics: The HOST:PORT address at which the node serves metrics.
         pinned_keys: The digests of the client keys that may cast the node's vote, by name. They replace all pins.
         settings_file: The node's settings file, which stays where it is. See `NodeOptions`.
@@ -520,7 +520,7 @@ def install_bundle(
             write_file(genesis_file, genesis.raw)
         if join_request.role is Role.NODE and is_new:
             if policy.file is not None:
-                shutil.copyfile(policy.file, paths.policy_file(policy.kind))
+                write_copy(paths.policy, SourceFiles.read(Path(policy.file)).copy)
             paths.data.mkdir(mode=0o700, exist_ok=True)
             paths.ledger.unlink(missing_ok=True)  # Left by an interrupted attempt, and never used.
             # The database is created here and not at first start, so that a missing database always means a lost disk.
@@ -552,7 +552,7 @@ def _new_config(
         )
     if policy.file is not None:
         validate_policy_file(policy)
-        policy = replace(policy, file=node_dir.policy_file(policy.kind).name)
+        policy = replace(policy, file=node_dir.policy.name)
     host, port = split_address(join_request.address)
     listen = join_request.address if is_loopback(host) else f"{wildcard(host)}:{port}"  # mTLS protects the port.
     return NodeConfig(join_request.name, listen, policy, join_existing=join_existing)

@@ -23,9 +23,10 @@ from replication.node.setup.config import (
     write_config,
 )
 from replication.node.setup.directory import NodeDirectory
-from replication.policy.engine import parse_cel_policy, read_rules
-from replication.policy.monitor.rules import validate_monitor_file
-from replication.policy.settings import PolicyKind, PolicySettings
+from replication.policy.file.loading import read_policy
+from replication.policy.file.policy import validate_policy
+from replication.policy.settings import PolicySettings
+from replication.policy.source_files import SourceFiles
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,13 +113,12 @@ class NodeOptions:
 def validate_policy_file(policy: PolicySettings) -> None:
     """Raise `PolicyError` if a policy has an invalid file. Python code is validated only when the node starts."""
     if policy.file is not None:
-        validate = validate_monitor_file if policy.kind == PolicyKind.MONITOR else parse_cel_policy
-        validate(read_rules(Path(policy.file)), policy.file)
+        validate_policy(read_policy(Path(policy.file)))
 
 
 def _is_same_policy(node_dir: Path, current: PolicySettings, policy: PolicySettings) -> bool:
     """Return whether a node already has a policy, as it does when an installation is repeated."""
     if current.file is None or policy.file is None:
         return current == policy
-    is_same_file = read_rules(node_dir / current.file) == read_rules(Path(policy.file))
-    return is_same_file and current == replace(policy, file=current.file)
+    has_same_files = SourceFiles.read(node_dir / current.file).copy == SourceFiles.read(Path(policy.file)).copy
+    return has_same_files and current == replace(policy, file=current.file)

@@ -14,6 +14,7 @@ No node pins a key. The user who owns DIR votes through the local sockets in the
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 from collections.abc import Mapping, Sequence
@@ -22,7 +23,6 @@ from pathlib import Path
 from typing import Any, Final
 
 from replication._util.shell import shell_quote
-from replication._util.toml import parse_toml
 from replication.admin.enrollment.addresses import ClusterPlanError, plan_addresses, plan_metrics
 from replication.admin.enrollment.enroll import (
     DEFAULT_RULES,
@@ -37,8 +37,8 @@ from replication.crypto.roles import Role
 from replication.errors import OperatorError
 from replication.node.setup.config import MonitoringSettings, TimingSettings, read_config, write_config
 from replication.node.setup.directory import NodeDirectory
-from replication.policy.engine import read_rules
 from replication.policy.settings import PolicyKind, PolicySettings
+from replication.policy.source_files import SourceFiles
 from replication.policy.source_record import record_source
 from replication.schema.epochs import MAX_VOTERS
 from replication.schema.genesis import Genesis
@@ -58,7 +58,7 @@ def parse_policy(text: str, approvers: str = "") -> PolicySettings:
     """Parse the values of the --policy and --approvers options.
 
     Raises:
-        ClusterPlanError: A value is malformed, both values name approvers, or the policy file does not exist.
+        ClusterPlanError: A value is malformed, or the policy file does not exist.
     """
     policy = _parse_policy_option(text)
     if not approvers:
@@ -67,52 +67,23 @@ def parse_policy(text: str, approvers: str = "") -> PolicySettings:
         raise ClusterPlanError(
             f"Invalid --approvers {approvers!r:.200}. Use GROUP:APPROVALS:REJECTIONS, as in oncall:2:1."
         )
-    if policy.group:
-        raise ClusterPlanError(f"The policy {text} already names a group of approvers. Omit --approvers.")
-    kind = policy.kind if policy.runs_in_worker else PolicyKind.APPROVERS
-    return replace(policy, kind=kind, group=match[1], min_approvals=int(match[2]), min_rejections=int(match[3]))
+    return replace(policy, group=match[1], min_approvals=int(match[2]), min_rejections=int(match[3]))
 
 
 def _parse_policy_option(text: str) -> PolicySettings:
-    kind, _, value = text.partition(":")
-    if kind == PolicyKind.MANUAL and not value:
+    if text == PolicyKind.MANUAL:
         return MANUAL_POLICY
-    if text == PolicyKind.MONITOR:
-        return PolicySettings(PolicyKind.MONITOR)
-    if kind in (PolicyKind.CEL, PolicyKind.MONITOR) and value:
-        if not Path(value).is_file():
-            raise ClusterPlanError(
-                f"The policy file {value} does not exist. Specify the path of a TOML file, or python:MODULE:CALLABLE."
-            )
-        return PolicySettings(PolicyKind(kind), value)
-    if kind == PolicyKind.PYTHON and ":" in value:
-        return PolicySettings(PolicyKind.PYTHON, entry=value)
-    if kind == PolicyKind.APPROVERS and (match := _APPROVERS.fullmatch(value)):
-        return PolicySettings(
-            PolicyKind.APPROVERS, group=match[1], min_approvals=int(match[2]), min_rejections=int(match[3])
-        )
-    if Path(text).is_file():
-        return PolicySettings(_kind_of_file(text), text)
+    if os.path.exists(text):  # noqa: PTH110  # `Path.exists` can raise.
+        return PolicySettings(PolicyKind.FILE, text)
+    kind, _, entry = text.partition(":")
+    if kind == PolicyKind.PYTHON and ":" in entry:
+        return PolicySettings(PolicyKind.PYTHON, entry=entry)
     if kind not in tuple(PolicyKind) and _FUNCTION.fullmatch(text):
         return PolicySettings(PolicyKind.PYTHON, entry=text)
     raise ClusterPlanError(
-        f"Invalid policy {text!r:.200}. Use an existing policy file, monitor, monitor:FILE, manual, cel:FILE, "
-        "python:package.module:callable, or approvers:GROUP:APPROVALS:REJECTIONS."
+        f"The policy {text!r:.200} does not exist. Specify a policy file, a directory of policy files, manual, or "
+        "python:MODULE:CALLABLE."
     )
-
-
-def _kind_of_file(file: str) -> PolicyKind:
-    """Return whether a file is a CEL policy or a monitor file. Rules alone fit both, with different verdicts."""
-    try:
-        keys = parse_toml(read_rules(Path(file))).keys() - {"rule"}
-    except ValueError as error:
-        raise ClusterPlanError(f"{file} is not valid TOML: {error!s:.300}. Correct the file.") from error
-    if not keys:
-        raise ClusterPlanError(
-            f"{file} could be a monitor file or a CEL policy. Write monitor:{file} to run the monitor's checks if no "
-            f"rule matches, or cel:{file} to run only the rules."
-        )
-    return PolicyKind.CEL if "default" in keys else PolicyKind.MONITOR
 
 
 def provision_cluster(
@@ -212,7 +183,7 @@ def _enroll(
         policy = policies.get(id)
         install(node_dir, bundles / f"{id}.bundle.json", policy)
         if policy is not None and policy.file is not None:
-            record_source(NodeDirectory(node_dir).policy_file(policy.kind), Path(policy.file))
+            record_source(node_dir, SourceFiles.read(Path(policy.file)))
     shutil.rmtree(bundles)
     invitation.unlink()
     return genesis

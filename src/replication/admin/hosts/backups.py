@@ -65,7 +65,8 @@ from replication.node.setup.directory import (
 )
 from replication.ordering.replica import Replica
 from replication.ordering.safety_rules import SafetyState
-from replication.policy.source_record import RECORD_FILE
+from replication.policy.source_files import POLICY_FILES, SourceFiles, read_copy
+from replication.policy.source_record import COPY_DIRECTORY, RECORD_FILE
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis, parse_genesis
 from replication.schema.records import Block, QuorumCertificate
@@ -245,11 +246,13 @@ def restore_settings(file: Path, directory: Path, passphrase: Callable[[], str])
         }
         if not contents:
             raise BackupError(f"{file} contains no settings. Use a backup that was created without --data-only.")
-        for path, content in contents.items():
-            if path.exists() and path.read_bytes() != content:
+        for path in (*contents, *(directory / COPY_DIRECTORY).glob(POLICY_FILES)):
+            if path.exists() and path.read_bytes() != contents.get(path):
                 raise BackupError(f"{path} exists and differs from the backup. Move it away. Nothing was changed.")
         directory.mkdir(mode=0o755, parents=True, exist_ok=True)
         for path, content in contents.items():
+            for parent in reversed(path.relative_to(directory).parents):
+                (directory / parent).mkdir(mode=0o755, exist_ok=True)
             if path.name == TOKEN_FILE:
                 write_private(path, content)
             else:
@@ -284,14 +287,14 @@ def _select_files(node_dir: NodeDirectory, files: dict[str, str]) -> dict[str, s
     own = {name: text for name, text in files.items() if not name.startswith(_SETTINGS_COPY)}
     name = node_dir.config.name
     config = parse_config(files[name], "the backup's config.toml")
-    restored = {node_dir.path / item for item in own}
-    if node_dir.config.exists() or all(
-        path.exists() or path in restored for path in input_files(node_dir.path, config)
-    ):
+    if node_dir.config.exists():
+        # A policy file that the operator has removed since the backup must not return.
+        has_policy = bool(read_copy(node_dir.policy))
+        return {item: text for item, text in own.items() if not (has_policy and item.startswith(f"{COPY_DIRECTORY}/"))}
+    restored = {node_dir.path / path for item in own for path in (item, Path(item).parent)}
+    if all(path.exists() or path in restored for path in input_files(node_dir.path, config)):
         return own
-    others = {item: text for item, text in files.items() if item != name}
-    # config.toml is last, so that an interrupted restore can be repeated.
-    return others | {name: format_config(replace(config, settings_file=_SETTINGS_COPY + SETTINGS_FILE), TABLES)}
+    return files | {name: format_config(replace(config, settings_file=_SETTINGS_COPY + SETTINGS_FILE), TABLES)}
 
 
 def external_policy_warnings(config: NodeConfig) -> list[str]:
@@ -350,7 +353,8 @@ def _restore(
         epoch = _replay(file, stream, genesis, header, draft)
         for subdirectory in (node_dir.path, node_dir.path / "keys", node_dir.path / "tls", node_dir.data):
             subdirectory.mkdir(mode=0o700, exist_ok=True)
-        for name, text in files.items():
+        # config.toml is last, so that an interrupted restore can be repeated.
+        for name, text in sorted(files.items(), key=lambda item: item[0] == node_dir.config.name):
             path = node_dir.path / name
             if not path.exists():  # Existing files may be newer than the backup.
                 path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -411,7 +415,7 @@ def _files_to_encrypt(checked: CheckedNodeDirectory) -> dict[str, str]:
     )
     root = node_dir.path.absolute()
     inputs = (path.relative_to(root) for path in input_files(root, config) if path.is_relative_to(root))
-    paths.update(node_dir.path / path for path in inputs if ".." not in path.parts)
+    paths.update(node_dir.path / path for path in inputs if ".." not in path.parts and not (root / path).is_dir())
     texts = {path: _read_text(path) for path in paths - {node_dir.tls_certificate, node_dir.tls_key}}
     # These two were read as a pair. On disk, a renewal may be replacing them.
     texts |= {node_dir.tls_certificate: checked.tls.certificate.decode(), node_dir.tls_key: checked.tls.key.decode()}
@@ -421,14 +425,13 @@ def _files_to_encrypt(checked: CheckedNodeDirectory) -> dict[str, str]:
 
 def _settings_copy(node_dir: NodeDirectory, config: NodeConfig) -> dict[str, str]:
     """Return a settings file with all of a node's tables, and the policy's files, by file name."""
-    names = {
-        "file": node_dir.policy_file(config.policy.kind).name,
-        "token_file": TOKEN_FILE,
-        "pinned_certificate": "policy-server.crt",
-    }
+    names = {"file": COPY_DIRECTORY, "token_file": TOKEN_FILE, "pinned_certificate": "policy-server.crt"}
     renamed = {path: names[key] for key, path in config.policy.files.items()}
     policy = config.policy.with_paths(lambda path: renamed.get(path) or str(node_dir.path.absolute() / path))
-    files = {name: _read_text(node_dir.path / path) for path, name in renamed.items()}
+    files = {name: _read_text(node_dir.path / path) for path, name in renamed.items() if name != COPY_DIRECTORY}
+    if config.policy.file is not None:
+        source = SourceFiles.read(node_dir.path / config.policy.file)
+        files |= {f"{COPY_DIRECTORY}/{source.name_of(file)}": _read_text(file) for file in source.contents}
     return files | {SETTINGS_FILE: format_settings(replace(config, policy=policy))}
 
 

@@ -25,6 +25,7 @@ from replication.crypto.roles import Role
 from replication.errors import CallerError, OperatorError
 from replication.node.setup.config import read_settings
 from replication.node.setup.directory import NodeDirectory
+from replication.policy.source_files import POLICY_FILES, SourceFiles
 
 CONFIG_DIR: Final = Path("/etc/acp")
 STATE_DIR: Final = Path("/var/lib")
@@ -215,7 +216,7 @@ def settings_files(directory: Path, options: NodeOptions) -> dict[Path, bytes]:
         return _copy_of(options.settings_file.absolute(), directory)
     if options.policy is None and not target.exists():
         raise CallerError(
-            f"The node needs a policy, and {target} does not exist. Specify --policy POLICY or --settings FILE. If "
+            f"The node needs a policy, and {target} does not exist. Specify --policy PATH or --settings FILE. If "
             "this host replaces a lost one, use the old host's settings."
         )
     files = _generate(directory, options) if options else {}
@@ -228,14 +229,16 @@ def settings_files(directory: Path, options: NodeOptions) -> dict[Path, bytes]:
 
 
 def _generate(directory: Path, options: NodeOptions) -> dict[Path, bytes]:
-    files = {}
+    files: dict[Path, bytes] = {}
     tables: dict[str, Any] = {}
     if (policy := options.policy) is not None:
         validate_policy_file(policy)
         tables["policy"] = {key: value for key, value in asdict(policy).items() if value}
         if policy.file is not None:
-            copy = NodeDirectory(directory).policy_file(policy.kind)
-            files[copy] = read_protected(Path(policy.file), MAX_FILE_BYTES)
+            copy = NodeDirectory(directory).policy
+            source = SourceFiles.read(Path(policy.file))
+            files = {copy / source.name_of(file): read_protected(file, MAX_FILE_BYTES) for file in source.contents}
+            _require_no_other_policy_files(copy, files)
             tables["policy"]["file"] = copy.name
     if options.metrics is not None:
         tables["monitoring"] = {"listen": options.metrics}
@@ -257,8 +260,20 @@ def _copy_of(source: Path, directory: Path) -> dict[Path, bytes]:
     for name in (Path(text) for text in written if text not in resolved and str(source.parent / text) in resolved):
         if ".." in name.parts:
             raise CallerError(f"{source} names {name}, which is outside its directory. Use an absolute path.")
-        files[directory / name] = read_protected(source.parent / name, MAX_FILE_BYTES)
+        path = source.parent / name
+        for file in SourceFiles.read(path).contents if str(path) == policy.file else [path]:
+            files[directory / file.relative_to(source.parent)] = read_protected(file, MAX_FILE_BYTES)
+        _require_no_other_policy_files(directory / name, files)
     return files | {directory / SETTINGS_FILE: content}
+
+
+def _require_no_other_policy_files(directory: Path, files: Mapping[Path, bytes]) -> None:
+    """Raise `CallerError` if a directory has a policy file that the voter would load in addition to `files`."""
+    if others := sorted(set(directory.glob(POLICY_FILES)) - files.keys()):
+        raise CallerError(
+            f"The options differ from the voter's policy, which has {others[0]}. Omit them to keep that policy, or "
+            "delete the file. Nothing was changed."
+        )
 
 
 def _strings_in(value: object) -> list[str]:

@@ -24,6 +24,11 @@ CLUSTER_NAME: Final = "acp-dev"
 """The name of every development cluster."""
 
 
+def is_development(directory: Path) -> bool:
+    """Return whether `acp dev` created the cluster in a directory."""
+    return load_genesis(directory / "genesis.json").name == CLUSTER_NAME
+
+
 @contextmanager
 def claim(directory: Path) -> Iterator[None]:
     """Lock a directory for one run of `acp dev`. A missing directory is created, and is removed if it stays empty.
@@ -63,10 +68,9 @@ def _require_usable(directory: Path) -> None:
     if not any(directory.iterdir()):
         directory.chmod(0o700)
         return
-    genesis = directory / "genesis.json"
-    if not genesis.is_file():
+    if not (directory / "genesis.json").is_file():
         raise CallerError(f"{directory} is not empty and is not a development cluster. Specify a different --dir.")
-    if load_genesis(genesis).name != CLUSTER_NAME:
+    if not is_development(directory):
         raise CallerError(
             f"The cluster in {directory} is not a development cluster, because acp dev did not create it. Start it "
             f"with acp up --dir {shell_quote(directory)}, or specify a different --dir or ACP_DIR."

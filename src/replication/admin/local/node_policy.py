@@ -1,18 +1,20 @@
 """Installs a policy on the nodes of a local cluster, and makes the running nodes load it.
 
-The user edits one source file: monitor.toml in the cluster directory, or the file given to --policy. Each node runs
-its own copy, which is restored if the node rejects the new policy. Python modules and data files are not copied, so a
-node cannot restart while they fail to load, even though it keeps running the last policy that it accepted.
+The user edits one source: the file or directory given to --policy, or the default file in the cluster directory. Each
+node runs its own copy, which is restored if the node rejects the new policy. Modules that do not lie beside the source
+are not copied, so a node cannot restart while they fail to load, though it keeps running the last policy it accepted.
 """
 
 from __future__ import annotations
 
+import fcntl
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final, TypeVar
 
 from replication._util.addresses import is_loopback, split_address
@@ -20,8 +22,9 @@ from replication._util.files import require_owned, write_file
 from replication._util.shell import shell_quote
 from replication._util.toml import ConfigError
 from replication.admin.enrollment.provision import list_node_dirs, parse_policy
+from replication.admin.local.default_policy import SHADOW_FILE, with_shipped_files
+from replication.admin.local.dev_directory import is_development
 from replication.admin.local.local_cluster import running_pid
-from replication.admin.local.monitor_file import MonitorOptions, cluster_monitor_file, monitor_text, require_applicable
 from replication.api.messages import PolicyInfo, ReloadPolicyRequest
 from replication.client import Client, ClientConfig
 from replication.errors import (
@@ -31,22 +34,30 @@ from replication.errors import (
     OperatorError,
     ReplicationError,
     UnavailableError,
-    prefix_errors,
 )
 from replication.node.setup.config import NodeConfig, format_config, parse_config, read_config
 from replication.node.setup.directory import NodeDirectory
 from replication.policy.approvers import ApproverPolicy
-from replication.policy.engine import PolicyError, parse_cel_policy, read_rules
-from replication.policy.monitor.rules import validate_monitor_file
+from replication.policy.engine import PolicyError
+from replication.policy.file.policy import validate_policy
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.policy.source_record import RECORD_FILE, read_record, record_rejection, record_source
-from replication.policy.worker import MONITOR_LOAD_SECONDS, policy_evaluator
+from replication.policy.source_files import SourceFiles, read_copy, write_copy
+from replication.policy.source_record import (
+    COPY_DIRECTORY,
+    RECORD_FILE,
+    digests,
+    is_recorded_source,
+    read_record,
+    record_rejection,
+    record_source,
+)
+from replication.policy.worker import LOAD_SECONDS, policy_evaluator
 from replication.verify.genesis_file import load_genesis
 
 T = TypeVar("T")
 
-RELOAD_SECONDS: Final = 2 * MONITOR_LOAD_SECONDS
-"""The time limit for a node that responds to load a policy, and to finish the requests of its old policy."""
+RELOAD_SECONDS: Final = 20 * LOAD_SECONDS
+"""The time limit for a node that responds to start all workers, and to finish the requests of its old policy."""
 
 _POLICY_TABLE: Final = re.compile(r"^\[policy[].].*\n(?:(?!\[).*\n)*", re.MULTILINE)
 
@@ -60,14 +71,13 @@ class PolicyCopyEditedError(OperatorError, reason="POLICY_COPY_EDITED"):
 
 @dataclass(frozen=True, slots=True)
 class PolicyChange:
-    """The values of --policy, --approvers, --profile and --effects. Without any, the nodes keep their source files."""
+    """The values of --policy and --approvers. Without either, the nodes keep their sources."""
 
     policy: str = ""
     approvers: str = ""
-    monitor: MonitorOptions = field(default_factory=MonitorOptions)
 
     def __bool__(self) -> bool:
-        return bool(self.policy or self.approvers or self.monitor)
+        return bool(self.policy or self.approvers)
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +86,7 @@ class NodeReload:
 
     Attributes:
         policy: The policy that is now active.
-        source: The source file that the node's policy file equals, or None if the node runs its own files.
+        source: The source of the node's copy, or None if the node runs its own files.
     """
 
     node: str
@@ -87,12 +97,15 @@ class NodeReload:
 
 
 class _Backup:
-    """The contents of some files, for undoing an installation."""
+    """The files of a node that an installation changes."""
 
-    def __init__(self, files: Iterable[Path]) -> None:
-        self._contents = {file: _content_of(file) for file in files}
+    def __init__(self, node_dir: NodeDirectory) -> None:
+        self._directory = node_dir.policy
+        self._copy = read_copy(node_dir.policy)
+        self._contents = {file: _content_of(file) for file in (node_dir.path / RECORD_FILE, node_dir.config)}
 
     def restore(self) -> None:
+        write_copy(self._directory, self._copy)
         for file, content in self._contents.items():
             if content is None:
                 file.unlink(missing_ok=True)
@@ -102,21 +115,25 @@ class _Backup:
 
 @dataclass(frozen=True, slots=True)
 class _Plan:
-    """The policy that a node must run. `text` is the content of `source`, which is None if nothing is copied."""
+    """The policy that a node must run. `files` is the content of the new copy, unless `source` is None."""
 
     node_dir: Path
     current: NodeConfig
     settings: PolicySettings
-    source: Path | None = None
-    text: str = ""
+    source: SourceFiles | None = None
+    files: dict[str, bytes] = field(default_factory=dict)
 
     @property
     def copy(self) -> Path:
-        return NodeDirectory(self.node_dir).policy_file(self.settings.kind)
+        return NodeDirectory(self.node_dir).policy
 
     @property
-    def content(self) -> tuple[PolicySettings, str]:
-        return self.settings, self.text
+    def content(self) -> tuple[PolicySettings, frozenset[tuple[str, bytes]]]:
+        return self.settings, frozenset(self.files.items())
+
+    @property
+    def was_installed(self) -> bool:
+        return read_record(self.node_dir).installed == digests(self.files)
 
     @property
     def changes_files(self) -> bool:
@@ -124,29 +141,21 @@ class _Plan:
             return True
         if self.source is None:
             return False
-        record = read_record(self.node_dir)
-        known_source = record.source_of(self.node_dir, self.copy.name)
-        is_recorded = known_source is not None and known_source.resolve() == self.source.resolve()
-        content = self.text.encode()
-        return not (is_recorded and record.has_installed(self.copy.name, content) and _content_of(self.copy) == content)
+        is_recorded = is_recorded_source(self.node_dir, self.source.path) and self.was_installed
+        return not is_recorded or read_copy(self.copy) != self.files
 
     @property
     def overwrites_edit(self) -> bool:
-        content = None if self.source is None else _content_of(self.copy)
-        if content is None or content == self.text.encode():
-            return False
-        return not read_record(self.node_dir).has_installed(self.copy.name, content)
-
-    def backup(self) -> _Backup:
-        files = (self.copy, self.node_dir / RECORD_FILE, NodeDirectory(self.node_dir).config)
-        return _Backup(files if self.changes_files else ())
+        present = {} if self.source is None else read_copy(self.copy)
+        known = {*read_record(self.node_dir).installed.items(), *digests(self.files).items()}
+        return not known.issuperset(digests(present).items())
 
     def install(self) -> None:
         if not self.changes_files:
             return
         if self.source is not None:
-            write_file(self.copy, self.text.encode())
-            record_source(self.copy, self.source)
+            write_copy(self.copy, self.files)
+            record_source(self.node_dir, self.source)
         if self.settings != self.current.policy:
             _write_policy_table(NodeDirectory(self.node_dir).config, replace(self.current, policy=self.settings))
 
@@ -166,6 +175,26 @@ def local_node_dirs(directory: Path) -> list[Path]:
     ]
 
 
+def followed_source(node_dir: Path) -> Path | None:
+    """Return the file or directory of which a node runs a copy, or None."""
+    return read_record(node_dir).source_of(node_dir, read_config(NodeDirectory(node_dir).config).policy.file)
+
+
+def read_source(path: Path, node_dir: Path) -> SourceFiles:
+    """Read the source that a node follows, and raise `OperatorError` if it is gone or belongs to another user."""
+    try:
+        require_owned(path, is_unreachable=True)  # Another user may have taken the path, for example in /tmp.
+        source = SourceFiles.read(path)
+        for file in source.contents:
+            require_owned(file, is_unreachable=True)
+    except OSError as error:
+        raise PolicyError(
+            f"The policy {path} cannot be read: {error.strerror}. Restore it from {NodeDirectory(node_dir).policy}, or "
+            "select another with --policy."
+        ) from error
+    return source
+
+
 def apply_cluster_policy(
     directory: Path,
     node_dirs: Sequence[Path],
@@ -174,6 +203,7 @@ def apply_cluster_policy(
     client: Client | None = None,
     overwrite: bool = False,
     only_changes: bool = False,
+    saved: SourceFiles | None = None,
 ) -> list[NodeReload]:
     """Install the cluster's policy on some of its nodes, and reload the nodes that are running.
 
@@ -186,30 +216,31 @@ def apply_cluster_policy(
         change: The options that select another policy.
         client: The client for the nodes. Defaults to a client with the credentials in `directory`.
         overwrite: Whether to discard edits of the nodes' own copies.
-        only_changes: Whether to skip the nodes whose files stay the same, and to tolerate a deleted source file.
+        only_changes: Whether to skip the nodes whose files stay the same.
+        saved: A reading of the source to install, because a new reading could catch the next save halfway.
 
     Raises:
         CallerError: The options contradict each other or the cluster.
         PolicyCopyEditedError: An edited copy would be overwritten.
         PolicyError: A policy file is invalid.
     """
-    monitor_file = _Backup([cluster_monitor_file(directory)] if change.policy or change.monitor else [])
-    results: list[NodeReload] = []
-    try:
-        requested = _requested_policy(directory, node_dirs, change)
-        plans = [_plan(node_dir, requested, change.approvers, overwrite, only_changes) for node_dir in node_dirs]
+    requested = parse_policy(change.policy, change.approvers) if change.policy else None
+    with _installing(directory):
+        sources = _Sources(directory, node_dirs, saved)
+        plans = [_plan(node_dir, requested, change.approvers, overwrite, sources) for node_dir in node_dirs]
         plans = [plan for plan in plans if plan.changes_files or not only_changes]
-        _check(directory, plans, overwrite)
+        if not overwrite and (edited := [str(plan.copy) for plan in plans if plan.overwrites_edit]):
+            raise PolicyCopyEditedError(
+                f"Installing the policy would overwrite edits in {', '.join(edited)}. Move the edits to the cluster's "
+                f"policy file, and then run: acp policy reload --force --dir {shell_quote(directory)}. To leave a node "
+                "as it is, reload the other nodes with --node."
+            )
         if client is not None or not any(_may_run(plan.node_dir) for plan in plans):
             results = _apply(plans, client)
         else:
             with Client(ClientConfig.from_directory(directory), rounds=1) as own_client:
                 results = _apply(plans, own_client)
-    except BaseException:
-        monitor_file.restore()
-        raise
-    if results and all(_is_rejection(result.error) for result in results):
-        monitor_file.restore()
+        _remove_unused_shadow_file(directory)
     return results
 
 
@@ -247,11 +278,24 @@ def _is_unanswered(error: ReplicationError) -> bool:
     return isinstance(error, UnavailableError | DeadlineExceededError | CallCancelledError)
 
 
-def validate_policy(policy: PolicySettings, node_dir: Path = Path()) -> None:
+def require_loadable(policy: PolicySettings, node_dir: Path = Path()) -> None:
     """Load a policy in a worker process as a node would, and raise `PolicyError` if that fails."""
     if policy.runs_in_worker:
         with policy_evaluator(policy, node_dir):
             pass
+
+
+def require_loadable_copy(source: SourceFiles) -> None:
+    """Raise `PolicyError` if a node could not load a copy of a source. Only checks and a judge need a worker."""
+    policy = validate_policy(source.texts)
+    if not policy.entries and not any(file.content.judge for file in policy.files):
+        return
+    with TemporaryDirectory() as copy:
+        write_copy(Path(copy), source.copy)
+        try:
+            require_loadable(PolicySettings(PolicyKind.FILE, copy))
+        except PolicyError as error:
+            raise PolicyError(str(error).replace(copy, str(source.directory))) from error
 
 
 def require_same_approvers(node_dir: Path, policy: PolicySettings) -> None:
@@ -269,30 +313,35 @@ def require_same_approvers(node_dir: Path, policy: PolicySettings) -> None:
 # ------------------------------------------------------------------------------------------------------------- planning
 
 
-def _requested_policy(directory: Path, node_dirs: Sequence[Path], change: PolicyChange) -> PolicySettings | None:
-    """Return the policy that the options select, and write the cluster's monitor file if that policy needs it."""
-    if not (change.policy or change.monitor):
-        return None
-    policy = parse_policy(change.policy or "monitor", change.approvers)
-    require_applicable(change.monitor, policy)
-    if policy.kind != PolicyKind.MONITOR or policy.file is not None:
-        return policy
-    file = cluster_monitor_file(directory)
-    for node_dir in () if change.policy else node_dirs:
-        current = read_config(NodeDirectory(node_dir).config).policy
-        source = read_record(node_dir).source_of(node_dir, current.file)
-        if current.kind != PolicyKind.MONITOR or (source is not None and source.resolve() != file.resolve()):
-            raise CallerError(
-                f"--profile and --effects change {file}, but {node_dir.name} runs {source or current.kind} instead. To "
-                "replace that policy, add --policy monitor."
-            )
-    text = monitor_text(change.monitor, file)
-    if _content_of(file) != text.encode():
-        write_file(file, text.encode())
-    return replace(policy, file=str(file))
+class _Sources:
+    """Reads and validates each source once, so that all of its nodes get the same version."""
+
+    def __init__(self, directory: Path, node_dirs: Sequence[Path], saved: SourceFiles | None) -> None:
+        self._is_development = is_development(directory)
+        self._node_dirs = node_dirs
+        self._readings = {} if saved is None else {saved.path: saved}
+        self._copies: dict[Path, dict[str, bytes]] = {}
+
+    def add_to(self, plan: _Plan, path: Path, read: Callable[[Path], SourceFiles]) -> _Plan:
+        """Return a plan that also installs a copy of `path`."""
+        if path not in self._copies:
+            self._readings[path] = self._readings.get(path) or read(path)
+            self._copies[path] = self._valid_copy(self._readings[path])
+        return replace(plan, source=self._readings[path], files=self._copies[path])
+
+    def _valid_copy(self, source: SourceFiles) -> dict[str, bytes]:
+        try:
+            policy = validate_policy(source.texts)
+            return with_shipped_files(source, policy) if self._is_development else source.copy
+        except PolicyError as error:
+            for node_dir in self._node_dirs:  # The nodes never see this version, but must report the failed reload.
+                record_rejection(node_dir, source, str(error))
+            raise
 
 
-def _plan(node_dir: Path, requested: PolicySettings | None, approvers: str, overwrite: bool, is_lenient: bool) -> _Plan:
+def _plan(
+    node_dir: Path, requested: PolicySettings | None, approvers: str, overwrite: bool, sources: _Sources
+) -> _Plan:
     config = read_config(NodeDirectory(node_dir).config)
     settings = _with_approvers(requested or config.policy, config.policy, approvers)
     if config.settings_file is not None and (requested is not None or settings != config.policy):
@@ -300,34 +349,25 @@ def _plan(node_dir: Path, requested: PolicySettings | None, approvers: str, over
             f"The policy of {config.id} is set in {node_dir / config.settings_file}. Edit that file, and then run acp "
             "policy reload without the options that select a policy."
         )
-    if requested is not None:
-        if requested.file is None:
-            return _Plan(node_dir, config, settings)
-        settings = replace(settings, file=NodeDirectory(node_dir).policy_file(settings.kind).name)
-        return _Plan(node_dir, config, settings, Path(requested.file), read_rules(Path(requested.file)))
+    if requested is not None and requested.file is not None:
+        plan = _Plan(node_dir, config, replace(settings, file=COPY_DIRECTORY))
+        return sources.add_to(plan, Path(requested.file), SourceFiles.read)
     plan = _Plan(node_dir, config, settings)
-    record = read_record(node_dir)
-    source = record.source_of(node_dir, settings.file)
-    if source is None or record.copy != plan.copy.name or (is_lenient and not source.is_file()):
+    source = read_record(node_dir).source_of(node_dir, settings.file)
+    if source is None:
         return plan
-    if not source.is_file():
-        raise PolicyError(
-            f"The policy file {source} no longer exists. Restore it from {plan.copy}, or select another with --policy."
-        )
-    require_owned(source, is_unreachable=True)  # Another user may have taken the path, for example in /tmp.
-    copying = replace(plan, source=source, text=read_rules(source))
-    has_only_own_edit = copying.overwrites_edit and record.has_installed(record.copy, copying.text.encode())
+    copying = sources.add_to(plan, source, lambda path: read_source(path, node_dir))
+    has_only_own_edit = copying.overwrites_edit and copying.was_installed
     return plan if has_only_own_edit and not overwrite else copying
 
 
 def _with_approvers(policy: PolicySettings, current: PolicySettings, approvers: str) -> PolicySettings:
     """Return `policy` with the approvers that the options name, or else with those that the node follows now."""
-    chosen = parse_policy("manual", approvers) if approvers else policy if policy.group else current
+    chosen = parse_policy("manual", approvers) if approvers else current
     if not chosen.group or (policy.kind == PolicyKind.MANUAL and not approvers):
         return policy
     return replace(
         policy,
-        kind=policy.kind if policy.runs_in_worker else PolicyKind.APPROVERS,
         group=chosen.group,
         min_approvals=chosen.min_approvals,
         min_rejections=chosen.min_rejections,
@@ -335,29 +375,22 @@ def _with_approvers(policy: PolicySettings, current: PolicySettings, approvers: 
     )
 
 
-def _check(directory: Path, plans: Sequence[_Plan], overwrite: bool) -> None:
-    """Check each distinct source file once, before any node's files change."""
-    for plan in plans:
-        with prefix_errors(NodeDirectory(plan.node_dir).config):
-            plan.current.quarantine.require_effective(plan.settings.kind)
-    for (kind, source), text in {(plan.settings.kind, plan.source): plan.text for plan in plans}.items():
-        if source is not None:
-            validate = validate_monitor_file if kind == PolicyKind.MONITOR else parse_cel_policy
-            try:
-                validate(text, str(source))
-            except PolicyError as error:
-                for plan in plans:  # The nodes never see this version, but must report that its reload failed.
-                    record_rejection(plan.node_dir, source, text.encode(), str(error))
-                raise
-    if not overwrite and (edited := [str(plan.copy) for plan in plans if plan.overwrites_edit]):
-        raise PolicyCopyEditedError(
-            f"Installing the policy would overwrite edits of {', '.join(edited)}. Move the edits to the cluster's "
-            f"policy file, and then run: acp policy reload --force --dir {shell_quote(directory)}. To leave a node as "
-            "it is, reload the other nodes with --node."
-        )
-
-
 # ----------------------------------------------------------------------------------------------------------- installing
+
+
+@contextmanager
+def _installing(directory: Path) -> Iterator[None]:
+    """Wait for any other installation, as when a user runs `acp policy reload` while `acp dev` reacts to the save."""
+    with (directory / "genesis.json").open("rb") as file:  # `acp dev` holds the lock of the directory itself.
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
+
+
+def _remove_unused_shadow_file(directory: Path) -> None:
+    """Remove the default file of `acp dev` once no node follows it, unless it has edits by the user."""
+    file = directory.resolve() / SHADOW_FILE.name
+    if _content_of(file) == SHADOW_FILE.text.encode() and file not in map(followed_source, list_node_dirs(directory)):
+        file.unlink()
 
 
 def _apply(plans: Sequence[_Plan], client: Client | None) -> list[NodeReload]:
@@ -383,15 +416,16 @@ def _install_and_reload(plan: _Plan, client: Client | None) -> NodeReload:
     """Install a policy on a running node and reload it. Unless that succeeds, the node's files stay as they were."""
     result = NodeReload(plan.current.id)
     if client is not None and _may_run(plan.node_dir):
-        backup = plan.backup()
+        backup = _Backup(NodeDirectory(plan.node_dir)) if plan.changes_files else None
         try:
             plan.install()
             result = _reload_node(client, plan.current.id)
         finally:
-            if result.policy is None:
+            if result.policy is None and backup is not None:
                 backup.restore()
     is_stopped = result.error is not None and _is_unanswered(result.error) and running_pid(plan.node_dir) is None
-    return replace(result, source=plan.source, error=None if is_stopped else result.error)
+    source = None if plan.source is None else plan.source.path
+    return replace(result, source=source, error=None if is_stopped else result.error)
 
 
 def _may_run(node_dir: Path) -> bool:
@@ -403,9 +437,11 @@ def _load_error(plan: _Plan) -> ReplicationError | None:
     approvers = ApproverPolicy.of(plan.settings)
     if approvers not in (None, ApproverPolicy.of(plan.current.policy)):
         return PolicyError("Only a running node can check a group of approvers. Start the cluster, and try again.")
-    file = plan.settings.file if plan.source is None else str(plan.source.absolute())
     try:
-        validate_policy(replace(plan.settings, file=file), plan.node_dir)
+        if plan.source is None:
+            require_loadable(plan.settings, plan.node_dir)
+        else:
+            require_loadable_copy(plan.source)
     except OperatorError as error:
         return error
     return None

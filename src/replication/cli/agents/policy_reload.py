@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Annotated
 
 from replication._util.plural import pluralize
-from replication.admin.local.monitor_file import MonitorOptions, cluster_monitor_file, is_followed
 from replication.admin.local.node_policy import (
     NodeReload,
     PolicyChange,
@@ -20,11 +19,9 @@ from replication.cli.common.main import ExitCode, exit_code
 from replication.cli.common.options import (
     ApproversOption,
     ConnectionOptions,
-    EffectsOption,
     PolicyOption,
-    ProfileOption,
 )
-from replication.cli.common.output import CommandResult, note, table
+from replication.cli.common.output import CommandResult, table
 from replication.errors import CallerError
 from replication.policy.engine import PolicyError
 from replication.ui.text.policies import RESTART_WARNING, describe_policy, policy_problems, short_digest
@@ -33,40 +30,35 @@ from replication.ui.text.policies import RESTART_WARNING, describe_policy, polic
 def reload(
     options: ConnectionOptions,
     policy: PolicyOption = "",
-    profile: ProfileOption = None,
-    effects: EffectsOption = None,
     approvers: ApproversOption = "",
     force: Annotated[bool, "Overwrite edits of the nodes' own copies of the policy file."] = False,
 ) -> CommandResult:
     """Activate an edited policy without a restart.
 
     Each node loads the new policy first, and keeps its old policy if that fails. No permit request is lost. A reload
-    covers the policy file, Python modules, and the [policy] and [quarantine] tables of the node's settings.
+    covers the policy files, Python modules, and the [policy] table of the node's settings.
 
-    In a cluster on this machine, edit monitor.toml in the cluster directory, or the file that you passed to --policy.
-    The command copies that file to every node, or only to --node. To switch to another policy, specify --policy,
-    --profile, --effects or --approvers.
+    In a cluster on this machine, edit the file or directory that you passed to --policy, or else policy.toml in the
+    cluster directory. The command copies the files and their Python checks to every node, or only to --node. To switch
+    to another policy, specify --policy or --approvers. The cluster keeps that choice.
 
     With --node-dir, or for a node on another host, the node reads its own files. A node accepts the command only
     through its local socket or from a key that it pins. --timeout does not limit the time that a policy takes to load.
 
     Examples:
         acp policy reload --dir cluster
-        acp policy reload --dir cluster --profile strict
-        acp policy reload --dir cluster --policy cel:policy.toml --node node-1
+        acp policy reload --policy policy.toml
+        acp policy reload --dir cluster --policy policies --node node-1
         acp policy reload --node-dir /var/lib/acp/node-1
     """
-    change = PolicyChange(policy, approvers, MonitorOptions.read(profile, effects))
+    change = PolicyChange(policy, approvers)
     node_dirs = _selected_node_dirs(options)
     if options.directory is not None and node_dirs:
         with replace(options, node=None).open() as client:
             results = apply_cluster_policy(options.directory, node_dirs, change, client=client, overwrite=force)
-        file = cluster_monitor_file(options.directory)
-        if file.exists() and not any(is_followed(file, node_dir) for node_dir in local_node_dirs(options.directory)):
-            note(f"No node runs {file}. To switch to that file, specify --policy monitor.")
     elif change or force:
         raise CallerError(
-            "--policy, --profile, --effects, --approvers and --force need --dir with the directories of the nodes. "
+            "--policy, --approvers and --force need --dir with the directories of the nodes. "
             "Otherwise, edit the node's settings and policy file on its host, and omit these options."
         )
     else:

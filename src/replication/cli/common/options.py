@@ -29,7 +29,6 @@ from agent_consensus.formats.escape import printable
 from replication._util.limits import MAX_GENESIS_BYTES, format_proposal_id
 from replication.cli.common.output import is_interactive, print_results
 from replication.errors import CallerError, OperatorError, ReplicationError
-from replication.policy.checks.findings import Profile
 
 if TYPE_CHECKING:
     from replication.client import Client, ClientConfig, Endpoint
@@ -60,22 +59,8 @@ OutputOption = Annotated[Path | None, typer.Option("--output", "-o", help="Outpu
 PolicyOption = Annotated[
     str,
     typer.Option(
-        help=(
-            "Voting policy: a policy file, monitor, monitor:FILE, manual, "
-            "cel:FILE, python:MODULE:CALLABLE or approvers:GROUP:YES:NO. With the "
-            "approvers policy, the device keys must come from f + 1 trust domains, where f is the number of "
-            "tolerated faults. For example, four nodes need two shared consoles if all approvers use "
-            "phones."
-        ),
-        metavar="POLICY",
-    ),
-]
-ProfileOption = Annotated[Profile | None, "Profile of the built-in monitor. Default: balanced."]
-EffectsOption = Annotated[
-    Path | None,
-    typer.Option(
-        help='TOML or JSON file that declares the effects of tools for the monitor, such as reads = ["get_balance"].',
-        metavar="FILE",
+        help="Policy file, or directory of policy files. The other values are manual and python:MODULE:CALLABLE.",
+        metavar="PATH",
     ),
 ]
 ApproversOption = Annotated[

@@ -18,21 +18,17 @@ from replication._util.shell import shell_quote
 from replication.admin.enrollment.provision import list_process_dirs
 from replication.admin.local.dev_directory import CLUSTER_NAME, claim
 from replication.admin.local.local_cluster import LocalCluster, sidecar_address
-from replication.admin.local.monitor_file import MonitorOptions
 from replication.api.messages import ClusterStatus
 from replication.cli.agents.sidecar import parse_listeners
 from replication.cli.common import sign_in
 from replication.cli.common.options import (
     ApproversOption,
-    EffectsOption,
     JsonOption,
     PolicyOption,
-    ProfileOption,
     RulesOption,
 )
 from replication.cli.common.output import CommandResult, note, print_results, show
 from replication.cli.common.signals import StoppableRunner, interruptible, until_first_ends
-from replication.cli.local import up_shadow
 from replication.cli.local.up import keep_running, prepare_cluster, wait_for_cluster
 from replication.client import ClientConfig
 from replication.errors import OperatorError
@@ -58,8 +54,6 @@ def dev(
         ),
     ] = None,
     policy: PolicyOption = "",
-    profile: ProfileOption = None,
-    effects: EffectsOption = None,
     approvers: ApproversOption = "",
     rules: RulesOption = None,
     port: Annotated[
@@ -94,9 +88,8 @@ def dev(
         sign_in.require_browser()
     sidecar = sidecar_address(directory)
     parse_listeners(listen, [], None)
-    monitor = MonitorOptions.read(profile, effects)
     with interruptible(), claim(directory):
-        prepare_cluster(directory, policy, approvers, monitor, rules, name=CLUSTER_NAME)
+        prepare_cluster(directory, policy, approvers, rules, name=CLUSTER_NAME)
         options = [] if listen is None else [f"--listen={listen}"]
         cluster = LocalCluster(list_process_dirs(directory), is_attached=True, sidecar_options=options)
         with StoppableRunner() as runner, cluster:
@@ -108,7 +101,6 @@ def dev(
                 "directory": directory.resolve(),
                 "sidecar": sidecar,
                 "started": {process_dir.name: pid for process_dir, pid in cluster.pids().items()},
-                "shadow_mode": status.shadow_mode,
             }
             introduction = [*_describe(directory, status), *_next_steps(directory, sidecar)]
 
@@ -160,7 +152,6 @@ def _require_linux() -> None:
 def _describe(directory: Path, status: ClusterStatus) -> Iterator[str]:
     yield f"{pluralize(status.n, 'voter')}, the sidecar and the console are running in {directory}."
     yield "That directory is kept between runs. To start over, stop this command and delete the directory."
-    yield from up_shadow.describe_shadow_mode(directory, status)
     yield from ("", WARNING, "")
 
 

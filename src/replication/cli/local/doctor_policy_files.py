@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from replication._util.shell import shell_quote
 from replication.admin.doctor.checks import Finding, Severity
-from replication.admin.local.node_policy import validate_policy
+from replication.admin.local.node_policy import require_loadable
 from replication.errors import OperatorError
 from replication.node.setup.config import read_config
-from replication.policy.engine import PolicyError, read_rules
+from replication.policy.engine import PolicyError
 from replication.policy.settings import PolicySettings
+from replication.policy.source_files import SourceFiles
 
 
 def check_stopped_policies(directory: Path | None, running: Collection[str]) -> Iterator[Finding]:
@@ -23,7 +23,7 @@ def check_stopped_policies(directory: Path | None, running: Collection[str]) -> 
     """
     if directory is None:
         return
-    loaded: set[tuple[PolicySettings, str]] = set()
+    loaded: set[tuple[PolicySettings, frozenset[tuple[str, bytes]]]] = set()
     for config_file in sorted([*directory.glob("config.toml"), *directory.glob("*/config.toml")]):
         try:
             config = read_config(config_file)
@@ -33,12 +33,13 @@ def check_stopped_policies(directory: Path | None, running: Collection[str]) -> 
             continue
         node_dir = config_file.parent
         try:
-            key = config.policy, read_rules(node_dir / config.policy.file) if config.policy.file else ""
+            files = SourceFiles.read(node_dir / config.policy.file).copy if config.policy.file else {}
+            key = config.policy, frozenset(files.items())
             if key not in loaded:
-                validate_policy(config.policy, node_dir)
+                require_loadable(config.policy, node_dir)
             loaded.add(key)
         except PolicyError as error:
-            advice = f"Correct it, and run acp policy test --examples --node-dir {shell_quote(node_dir)}."
+            advice = "Correct it, and start the node."
             yield Finding(
                 Severity.CRITICAL, config.id, f"the policy cannot be loaded: {str(error).rstrip('.')}", advice
             )

@@ -12,13 +12,10 @@ from replication._util.addresses import is_loopback, split_address
 from replication._util.shell import shell_quote
 from replication.admin.enrollment.provision import list_node_dirs, parse_policy, provision_cluster
 from replication.admin.local.known_clusters import remember
-from replication.admin.local.monitor_file import MonitorOptions, with_monitor_file
 from replication.admin.local.rules_file import read_founding_options
 from replication.cli.common.options import (
     ApproversOption,
-    EffectsOption,
     PolicyOption,
-    ProfileOption,
     RecoveryOption,
     RulesOption,
 )
@@ -41,8 +38,6 @@ def init(
         int | None, "Port of the first node. Default: free ports on this machine, or 7001 with --hosts.", "PORT"
     ] = None,
     policy: PolicyOption = "",
-    profile: ProfileOption = None,
-    effects: EffectsOption = None,
     approvers: ApproversOption = "",
     rules: RulesOption = None,
     recovery: RecoveryOption = None,
@@ -60,30 +55,25 @@ def init(
     certificates. All private keys are generated on this machine. To generate each node's keys on its own host, use `acp
     admin enroll`.
 
-    The default policy is manual. With --policy monitor, --profile or --effects, each node gets a copy of a commented
-    monitor file.
+    The default policy is manual. With --policy, each node gets a copy of the policy files and their Python checks.
 
     Examples:
         acp init cluster
-        acp init cluster --policy monitor --effects effects.toml
-        acp init cluster --hosts host-a,host-b,host-c,host-d --policy cel:policy.toml
+        acp init cluster --hosts host-a,host-b,host-c,host-d --policy policy.toml
     """
     voting_rules, predecessor = read_founding_options(rules, recovery)
-    monitor = MonitorOptions.read(profile, effects)
-    requested = parse_policy(policy or ("monitor" if monitor else "manual"), approvers)
-    with with_monitor_file(directory, requested, monitor) as chosen:
-        genesis = provision_cluster(
-            directory,
-            nodes=nodes,
-            name=name,
-            hosts=[host.strip() for host in hosts.split(",")] if hosts else (),
-            base_port=base_port,
-            policy=chosen,
-            executors=executor or (),
-            rules=voting_rules,
-            predecessor=predecessor,
-            metrics=metrics,
-        )
+    genesis = provision_cluster(
+        directory,
+        nodes=nodes,
+        name=name,
+        hosts=[host.strip() for host in hosts.split(",")] if hosts else (),
+        base_port=base_port,
+        policy=parse_policy(policy or "manual", approvers),
+        executors=executor or (),
+        rules=voting_rules,
+        predecessor=predecessor,
+        metrics=metrics,
+    )
     remember(directory)
     voters = [{"id": voter.id, "address": voter.address} for voter in genesis.epoch.voters]
     if metrics:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Coroutine, Iterable, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -16,35 +17,34 @@ from replication._util.shell import shell_quote
 from replication.admin.enrollment.ca import is_ca_dir
 from replication.admin.enrollment.enroll import renew_expiring
 from replication.admin.enrollment.provision import list_node_dirs, list_process_dirs, parse_policy, provision_cluster
+from replication.admin.local.default_policy import ENFORCING_FILE, SHADOW_FILE, staged_default
+from replication.admin.local.dev_directory import CLUSTER_NAME, is_development
 from replication.admin.local.known_clusters import remember
-from replication.admin.local.local_cluster import LocalCluster, is_gate, running_pid, sidecar_address
-from replication.admin.local.monitor_file import MonitorOptions, cluster_monitor_file, monitor_copy, with_monitor_file
+from replication.admin.local.local_cluster import LocalCluster, is_gate, sidecar_address
 from replication.admin.local.node_policy import (
+    NodeReload,
     PolicyChange,
     apply_cluster_policy,
+    followed_source,
+    require_loadable_copy,
     require_same_approvers,
-    validate_policy,
 )
+from replication.admin.local.rules_file import read_rules
 from replication.api.messages import ClusterStatus
 from replication.cli.common.options import (
     ApproversOption,
-    EffectsOption,
     PolicyOption,
-    ProfileOption,
     RequiredDirectoryOption,
     RulesOption,
 )
 from replication.cli.common.output import CommandResult, note
 from replication.cli.common.signals import StoppableRunner, interruptible, until_first_ends
-from replication.cli.local import up_shadow
 from replication.client import ClientConfig, wait_until_ready
 from replication.errors import CallerError, OperatorError, ReplicationError
 from replication.gate.cache import StatusListUnusableError
 from replication.gate.gate import Gate
-from replication.policy.checks.findings import Profile
-from replication.policy.engine import read_rules
-from replication.policy.monitor.settings import parse_monitor_file
-from replication.policy.settings import PolicyKind, PolicySettings
+from replication.policy.settings import PolicySettings
+from replication.policy.source_files import SourceFiles
 from replication.schema.voting_rules import ClusterRules
 from replication.verify.genesis_file import load_genesis
 
@@ -66,13 +66,9 @@ def up(
     directory: RequiredDirectoryOption,
     nodes: Annotated[int | None, "Number of voters in a new cluster. Default: 4."] = None,
     policy: PolicyOption = "",
-    profile: ProfileOption = None,
-    effects: EffectsOption = None,
     approvers: ApproversOption = "",
     rules: RulesOption = None,
     base_port: Annotated[int | None, "Port of the first node in a new cluster. Default: free ports.", "PORT"] = None,
-    shadow: up_shadow.ShadowOption = False,
-    record: up_shadow.RecordOption = False,
     detach: Annotated[bool, "Run the nodes in the background, and exit when the cluster is ready."] = False,
     timeout: Annotated[float, "Time in seconds to wait for the cluster to become ready."] = 30.0,
 ) -> Iterator[CommandResult]:
@@ -83,38 +79,29 @@ def up(
 
     The command also runs a sidecar. Agents of your user reach it at DIR/agent.sock, where they can use any agent name.
 
-    The default policy is the built-in monitor, which compares each tool call with the conversation that led to it. The
-    command writes its settings to monitor.toml in the directory. To change them, or the file that you passed to
-    --policy, edit the file and run `acp policy reload`.
+    Without --policy, a new cluster enforces policy.toml in its directory. That file has no labels yet, so every call
+    after untrusted text goes to review. To change the policy, edit its files and run `acp policy reload`.
 
-    On an existing cluster, the command also activates an edited policy file, --policy, --profile and --effects. The
-    other options for a new cluster must match the existing cluster.
+    On an existing cluster, the command also activates edited policy files and --policy. The other options for a new
+    cluster must match the existing cluster.
 
     Examples:
         acp up --dir cluster
-        acp up --dir cluster --profile strict --effects effects.toml
-        acp up --dir cluster --shadow --record
-        acp up --dir cluster --nodes 7 --policy cel:policy.toml --detach
-        acp up --dir cluster --policy cel:policy.toml --approvers oncall:2:1 --rules rules.toml
+        acp up --dir cluster --nodes 7 --policy policies --detach
+        acp up --dir cluster --policy policy.toml --approvers oncall:2:1 --rules rules.toml
     """
-    up_shadow.require_shadow_for_recording(shadow, record)
-    monitor = MonitorOptions.read(profile, effects)
-    prepare_cluster(directory, policy, approvers, monitor, rules, nodes=nodes, base_port=base_port, shadow=shadow)
-    if record:
-        up_shadow.start_recording(directory)
+    prepare_cluster(directory, policy, approvers, rules, nodes=nodes, base_port=base_port)
     cluster = LocalCluster(list_process_dirs(directory), is_attached=not detach)
     with StoppableRunner() as runner:
         try:
             started = cluster.start()
             status = runner.run(wait_for_cluster(directory, cluster, timeout))
-            if shadow:
-                up_shadow.require_shadow_mode(directory, status)
         except BaseException:
             cluster.stop(note)
             raise
         pids = {node_dir.name: pid for node_dir, pid in cluster.pids().items()}
         document = {"cluster_id": status.cluster_id, "directory": directory, "started": pids}
-        document |= {"sidecar": sidecar_address(directory), "shadow_mode": status.shadow_mode}
+        document |= {"sidecar": sidecar_address(directory)}
         nodes_started = sum(not is_gate(node_dir) for node_dir in started)
         yield CommandResult(document, messages=_describe_running_cluster(directory, status, nodes_started, detach))
         if not detach:
@@ -125,26 +112,25 @@ def prepare_cluster(
     directory: Path,
     policy: str,
     approvers: str,
-    monitor: MonitorOptions,
     rules: Path | None,
     *,
     name: str = "agent-consensus",
     nodes: int | None = None,
     base_port: int | None = None,
-    shadow: bool = False,
 ) -> None:
     """Create the cluster that the options of `acp up` describe, or apply the options to the existing cluster."""
     with interruptible():
         if (directory / "genesis.json").exists():
             _require_same_cluster(directory, nodes, rules, base_port)
-            _update_policy(directory, policy, approvers, monitor)
+            _update_policy(directory, policy, approvers)
         else:
-            requested = parse_policy(policy or "monitor", approvers)
-            with with_monitor_file(directory, requested, monitor) as chosen:
-                _create(directory, name, nodes, chosen, up_shadow.initial_rules(rules, shadow), base_port)
-            if requested.kind == PolicyKind.MONITOR:
-                file = requested.file or cluster_monitor_file(directory)
-                note(f"The voters run the built-in monitor. To configure it, edit {file} and run: acp policy reload")
+            default = SHADOW_FILE if name == CLUSTER_NAME else ENFORCING_FILE
+            with nullcontext(policy) if policy else staged_default(directory, default) as chosen:
+                _create(directory, name, nodes, parse_policy(str(chosen), approvers), read_rules(rules), base_port)
+            if name == CLUSTER_NAME:  # This adds the shipped files.
+                _require_success(apply_cluster_policy(directory, list_node_dirs(directory), PolicyChange()))
+            elif not policy:
+                note(f"The voters enforce {directory / default.name}. To change it, edit it and run: acp policy reload")
         remember(directory)
     _renew_certificates(directory)
 
@@ -192,21 +178,11 @@ def _is_ahead(gate: Gate) -> bool:
 def _create(
     directory: Path, name: str, nodes: int | None, policy: PolicySettings, rules: ClusterRules, base_port: int | None
 ) -> None:
-    if policy.kind == PolicyKind.MONITOR and policy.file is not None:
-        _prepare_monitors([Path(policy.file)])  # A monitor that cannot be loaded leaves no cluster behind.
+    if policy.file is not None:
+        require_loadable_copy(SourceFiles.read(Path(policy.file)))  # An invalid policy leaves no cluster behind.
     count = 4 if nodes is None else nodes
     provision_cluster(directory, name=name, nodes=count, policy=policy, rules=rules, base_port=base_port)
     note(f"Created a new cluster in {directory}.")
-
-
-def _prepare_monitors(files: Iterable[Path]) -> None:
-    """Load each distinct monitor that has a model or other code, so that the nodes do not all download the model."""
-    for text, file in {read_rules(file): file for file in files}.items():
-        settings = parse_monitor_file(text, str(file))
-        if settings.profile == Profile.MODELS:
-            note(f"Loading the model {settings.model.embedding}. The first start downloads it.")
-        if settings.profile == Profile.MODELS or settings.check or settings.judge:
-            validate_policy(PolicySettings(PolicyKind.MONITOR, str(file)))
 
 
 def _require_same_cluster(directory: Path, nodes: int | None, rules: Path | None, base_port: int | None) -> None:
@@ -223,28 +199,33 @@ def _require_same_cluster(directory: Path, nodes: int | None, rules: Path | None
             f"The first port of the cluster in {directory} is {port}, not {base_port}. Omit --base-port, or specify a "
             "different --dir."
         )
-    if rules is not None and up_shadow.initial_rules(rules, genesis.rules.shadow_mode) != genesis.rules:
+    if rules is not None and read_rules(rules) != genesis.rules:
         raise CallerError(
             f"The cluster in {directory} was created with other voting rules than those in {rules}. Omit --rules, and "
             "change the rules of the running cluster with acp admin rules propose."
         )
 
 
-def _update_policy(directory: Path, policy: str, approvers: str, monitor: MonitorOptions) -> None:
+def _update_policy(directory: Path, policy: str, approvers: str) -> None:
     """Install the requested policy, or the edits of the cluster's policy file, on the nodes that lack them."""
     node_dirs = list_node_dirs(directory)
     if policy or approvers:
-        requested = parse_policy(policy or "monitor", approvers)
+        requested = parse_policy(policy or "manual", approvers)
         for node_dir in node_dirs:
             require_same_approvers(node_dir, requested)
-    results = apply_cluster_policy(directory, node_dirs, PolicyChange(policy, "", monitor), only_changes=True)
+    if not policy and not is_development(directory):  # Without its source, a node starts from its copy.
+        node_dirs = [node_dir for node_dir in node_dirs if (source := followed_source(node_dir)) and source.exists()]
+    results = apply_cluster_policy(directory, node_dirs, PolicyChange(policy, approvers), only_changes=True)
     if installed := [result for result in results if result.error is None]:
         name = installed[0].source or policy
         note(f"Installed the policy {name} on {', '.join(result.node for result in installed)}.")
+    _require_success(results)
+
+
+def _require_success(results: Iterable[NodeReload]) -> None:
     for result in results:
         if result.error is not None:
             raise result.error
-    _prepare_monitors(filter(None, (monitor_copy(node_dir) for node_dir in node_dirs if running_pid(node_dir) is None)))
 
 
 def _renew_certificates(directory: Path) -> None:
@@ -261,11 +242,10 @@ def _describe_running_cluster(directory: Path, status: ClusterStatus, started: i
     """Yield the lines that describe the running cluster and suggest commands to try."""
     summary = f"{pluralize(started, 'node')} started" if started else f"All {status.n} nodes are already running"
     yield f"{summary}; coordinator {status.coordinator}, f = {status.f}."
-    yield from up_shadow.describe_shadow_mode(directory, status)
     yield "Next steps:" if detach else "Next steps, in another terminal:"
     yield f"  export ACP_DIR={shell_quote(directory.resolve())}"
     yield f"  export ACP_SIDECAR={shell_quote(sidecar_address(directory))}    # for PermitClient() in your agents"
-    yield from up_shadow.suggest_commands(directory) if status.shadow_mode else _COMMANDS_TO_TRY
+    yield from _COMMANDS_TO_TRY
     yield (
         f"Stop the cluster with: acp down --dir {shell_quote(directory)}" if detach else "Stop the cluster with Ctrl-C."
     )

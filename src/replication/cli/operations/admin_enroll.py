@@ -184,7 +184,7 @@ def install(
 
     Examples:
         acp admin enroll install node-1 node-1.bundle.json --settings /etc/acp/node.toml
-        acp admin enroll install node-1 node-1.bundle.json --policy cel:policy.toml
+        acp admin enroll install node-1 node-1.bundle.json --policy policy.toml
     """
     node = parse_node_options(settings, policy, approvers, metrics, pin)
     result = enrollment.install(

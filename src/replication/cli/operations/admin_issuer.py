@@ -146,7 +146,7 @@ def create_issuer(
 
 def _join_command(founder: Token) -> str:
     """Return a founder's command. It is indented, so that a terminal does not wrap it."""
-    node_options = " --address HOST:PORT --policy monitor" if founder.role is Role.NODE else ""
+    node_options = " --address HOST:PORT --policy policy.toml" if founder.role is Role.NODE else ""
     return f"  acp join {founder.text} --dir {founder.name}{node_options}"
 
 

@@ -93,9 +93,9 @@ def join(
     `acp admin enroll` keeps its keys, and starts to renew its certificate through the issuer.
 
     Examples:
-        acp join --address node-1.example.com:7001 --policy monitor
+        acp join --address node-1.example.com:7001 --policy policy.toml
         acp join --service publish --options '--metrics 127.0.0.1:9102'
-        acp join acp1.mbJp... --dir node-1 --address 10.0.0.11:7001 --policy monitor
+        acp join acp1.mbJp... --dir node-1 --address 10.0.0.11:7001 --policy policy.toml
         acp join --token-file crew.token --dir crew --role enforcer
         acp join --token-file node.token --dir node --address node-1.example.com:7001 --settings node.toml --wait
     """

@@ -31,6 +31,7 @@ from replication._util.names import ID_MAX_LENGTH, is_voter_id
 from replication._util.toml import ConfigError, read_toml, reject_setting, require_one_of, toml_lines
 from replication.policy.quarantine_settings import QuarantineSettings
 from replication.policy.settings import PolicySettings
+from replication.policy.source_files import policy_paths
 
 MAX_CONFIG_BYTES: Final = 256 * 1024
 """The maximum size of config.toml. A configuration with 100 peers takes less than 10 KiB."""
@@ -364,7 +365,8 @@ def file_with(table: str, path: Path, config: NodeConfig) -> Path:
 def input_files(node_dir: Path, config: NodeConfig) -> list[Path]:
     """Return the files besides config.toml that control the node's votes: the settings file and the policy's files."""
     names = (config.settings_file, *config.policy.files.values())
-    return [node_dir / name for name in names if name is not None]
+    files = [node_dir / name for name in names if name is not None and name != config.policy.file]
+    return files if config.policy.file is None else [*files, *policy_paths(node_dir / config.policy.file)]
 
 
 def _read_document(file: Path) -> Mapping[str, Any]:

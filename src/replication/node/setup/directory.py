@@ -12,9 +12,8 @@
 | data/ | The lock file, and ledger.db with everything that the voter has signed (mode 0700) |
 | data/node.sock | The local socket of the running node, on which its operator votes (mode 0600) |
 | node.pid, node.log | The process ID and the log of the running node, whose older lines are in node.log.1 |
-| policy.cel.toml | The rules of a CEL policy, unless config.toml names another file |
-| monitor.toml | The settings of the built-in monitor, unless config.toml names another file |
-| policy-source.json | In a local cluster, the file from which the policy file was copied |
+| policy/ | The policy files and their Python checks, unless config.toml names another path |
+| policy-source.json | In a local cluster, the path from which policy/ was copied |
 
 A founding voter's key must match the genesis file. A voter that is added later has `join_existing` in its config.toml,
 and only follows the cluster until its admission is committed.
@@ -55,7 +54,7 @@ from replication.crypto.revocation import NAME_PREFIX, certificate_entries, key_
 from replication.crypto.roles import CertificateMalformedError, Role
 from replication.errors import OperatorError, prefix_errors
 from replication.node.setup.config import NodeConfig, input_files, read_config
-from replication.policy.settings import PolicyKind
+from replication.policy.source_record import COPY_DIRECTORY
 from replication.schema.genesis import Genesis
 from replication.verify.genesis_file import load_genesis
 
@@ -95,15 +94,10 @@ class NodeDirectory:
         self.recordings = path / "recordings"
         self.pid = path / "node.pid"
         self.log = path / "node.log"
-        self.policy = path / "policy.cel.toml"
-        self.monitor = path / "monitor.toml"
+        self.policy = path / COPY_DIRECTORY
         credentials = (self.signing_key, self.tls_certificate, self.tls_key)
         self.required = (self.config, self.genesis, *credentials, self.ca_certificate_file)
         """The files that must exist before a node can start."""
-
-    def policy_file(self, kind: PolicyKind) -> Path:
-        """Return the path at which the file of a policy of this kind is installed."""
-        return self.monitor if kind == PolicyKind.MONITOR else self.policy
 
 
 @dataclass(frozen=True, slots=True)

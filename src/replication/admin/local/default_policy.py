@@ -1,0 +1,89 @@
+"""The policy files that a local cluster gets without asking: a default file, and the shipped files of `acp dev`."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final, NamedTuple
+
+import replication
+from replication._util.files import write_file
+from replication.admin.enrollment.provision import list_node_dirs
+from replication.policy.engine import PolicyError
+from replication.policy.file.loading import PolicySet, parse_policy, read_policy
+from replication.policy.source_files import SourceFiles
+from replication.policy.source_record import record_source
+
+SHIPPED_DIRECTORY: Final = Path(replication.__file__).parent / "policies"
+
+_AGENTS_KEY: Final = re.compile(r"^agents = \[[^]]*]", re.MULTILINE)
+
+
+class DefaultFile(NamedTuple):
+    """The policy file that a cluster directory gets if the cluster is created without --policy."""
+
+    name: str
+    text: str
+
+
+ENFORCING_FILE: Final = DefaultFile(
+    "policy.toml",
+    """\
+# The policy of every agent. To apply an edit, run: acp policy reload
+# After untrusted text, a call to a tool without labels goes to review. Label each tool, as in these examples:
+#
+# [tools.read_ticket]
+# reads = true
+#
+# [tools.send_email]
+# content = ["subject", "body"]
+""",
+)
+
+SHADOW_FILE: Final = DefaultFile(
+    "shadow.toml",
+    """\
+# In shadow mode, the voters judge each call and stop none.
+# Run your agent, and then write an enforcing policy file with: acp policy draft
+mode = "shadow"
+""",
+)
+
+
+@contextmanager
+def staged_default(directory: Path, default: DefaultFile) -> Iterator[Path]:
+    """Yield a temporary default file, and move it to the cluster directory once the caller has created the cluster."""
+    with TemporaryDirectory() as temporary:
+        staged = Path(temporary) / default.name
+        write_file(staged, default.text.encode())
+        yield staged
+    write_file(directory / default.name, default.text.encode())
+    for node_dir in list_node_dirs(directory):
+        record_source(node_dir, SourceFiles.read(directory / default.name))
+
+
+def with_shipped_files(source: SourceFiles, policy: PolicySet) -> dict[str, bytes]:
+    """Return a copy of the user's policy with the shipped files, each without the agents that the user's files name.
+
+    Raises:
+        PolicyError: One of the user's files has the name of a shipped file's copy.
+    """
+    copy = source.copy
+    texts = read_policy(SHIPPED_DIRECTORY)
+    for file in parse_policy(texts).files:
+        if agents := [agent for agent in file.content.agents or () if not _is_named(agent, policy)]:
+            name = f"shipped-{Path(file.path).name}"
+            if name in copy:
+                raise PolicyError(f"{source.directory / name}: acp dev uses this name for a shipped file. Rename it.")
+            copy[name] = _AGENTS_KEY.sub(f"agents = {json.dumps(agents)}", texts[file.path], count=1).encode()
+    return copy
+
+
+def _is_named(agent: str, policy: PolicySet) -> bool:
+    """Return whether a file other than the default file covers an agent."""
+    file = policy.select(agent)
+    return file is not None and file.content.agents is not None

@@ -1,0 +1,140 @@
+"""The files that travel together when a policy is copied: the policy files, and the Python modules beside them.
+
+A module belongs to the policy if a `[[check]]` names it, or if such a module imports it with an `import` statement.
+The modules are found without running them. Other files in the directory, such as the rest of a project, stay behind.
+"""
+
+from __future__ import annotations
+
+import ast
+import os
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import lru_cache
+from pathlib import Path
+from typing import Final
+
+from replication._util.files import read_file, write_file
+from replication._util.toml import parse_toml
+from replication.policy.engine import PolicyError
+from replication.policy.file.loading import read_policy
+from replication.policy.modules import MAX_SOURCE_BYTES
+
+POLICY_FILES: Final = "[!.]*.toml"
+"""The pattern of the files that a voter loads from a directory."""
+
+_NEVER_COPIED: Final = sys.stdlib_module_names | {"replication", "agent_consensus"}
+"""A project's file with one of these names must not replace the module that a check means to import."""
+
+
+@dataclass(frozen=True, slots=True)
+class SourceFiles:
+    """One reading of a policy file or directory, which need not be valid.
+
+    Attributes:
+        path: The file or directory.
+        texts: The text of each policy file, by path.
+        modules: The source of each Python module, by path.
+    """
+
+    path: Path
+    texts: dict[str, str]
+    modules: dict[Path, bytes]
+
+    @classmethod
+    def read(cls, path: Path) -> SourceFiles:
+        """Read a policy file or directory, and raise `PolicyError` if a file cannot be read."""
+        texts = read_policy(path)
+        directory = Path(next(iter(texts))).parent
+        modules: dict[Path, bytes] = {}
+        names = [name for text in texts.values() for name in _check_modules(text)]
+        while names:
+            for file in _module_files(directory, names.pop()):
+                if file not in modules:
+                    modules[file] = read_file(file, MAX_SOURCE_BYTES, PolicyError)
+                    names += _imports(modules[file], file.parent.relative_to(directory).parts)
+        return cls(path, texts, modules)
+
+    @property
+    def directory(self) -> Path:
+        """The directory that contains the policy files."""
+        return Path(next(iter(self.texts))).parent
+
+    @property
+    def contents(self) -> dict[Path, bytes]:
+        """The content of each file, by path."""
+        return {Path(file): text.encode() for file, text in self.texts.items()} | self.modules
+
+    @property
+    def copy(self) -> dict[str, bytes]:
+        """The content of each file, by its name in a copy."""
+        return {self.name_of(file): content for file, content in self.contents.items()}
+
+    def name_of(self, file: Path) -> str:
+        """Return a file's name in a copy. A copy is a directory, so its policy files must match `POLICY_FILES`."""
+        keeps_name = file in self.modules or file.match(POLICY_FILES)
+        return str(file.relative_to(self.directory)) if keeps_name else "policy.toml"
+
+
+def policy_paths(path: Path) -> list[Path]:
+    """Return a policy's file or directory with its files. Loading the policy reports a file that cannot be read."""
+    try:
+        return list(dict.fromkeys([path, *SourceFiles.read(path).contents]))
+    except PolicyError:
+        return [path]
+
+
+def read_copy(directory: Path) -> dict[str, bytes]:
+    """Return the policy files and modules in a copy by name. A missing directory has none."""
+    files = (*directory.glob(POLICY_FILES), *directory.rglob("*.py"))
+    return {str(file.relative_to(directory)): file.read_bytes() for file in files if file.is_file()}
+
+
+def write_copy(directory: Path, contents: Mapping[str, bytes]) -> None:
+    """Make `contents` the only policy files and modules in a directory."""
+    previous = read_copy(directory)
+    for name, content in contents.items():
+        if previous.get(name) != content:
+            (directory / name).parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+            write_file(directory / name, content)
+    # Files are removed last, so that an interruption cannot hand an agent to a laxer default file.
+    for name in previous.keys() - contents.keys():
+        (directory / name).unlink()
+
+
+@lru_cache(256)  # A node reads its source again for every status, and `acp dev` several times per second.
+def _check_modules(text: str) -> tuple[str, ...]:
+    """Return the modules that the checks of a policy file name. Validation reports a malformed file."""
+    with suppress(ValueError, LookupError, TypeError):
+        return tuple(str(check["entry"]).partition(":")[0] for check in parse_toml(text).get("check", ()))
+    return ()
+
+
+def _module_files(directory: Path, name: str) -> Iterator[Path]:
+    """Yield the files in a directory that the import of a module runs: its own, and those of its packages."""
+    parts = name.split(".")
+    if parts[0] in _NEVER_COPIED or not all(map(str.isidentifier, parts)):
+        return
+    for length in range(1, len(parts) + 1):
+        stem = directory.joinpath(*parts[:length])
+        yield from filter(os.path.isfile, (stem / "__init__.py", stem.with_suffix(".py")))
+
+
+@lru_cache(256)
+def _imports(source: bytes, package: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the absolute names that a module of `package` imports. Loading the module reports a syntax error."""
+    try:
+        tree = ast.parse(source)
+    except (SyntaxError, ValueError, RecursionError):
+        return ()
+    names: list[str] = []
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            names += (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            parents = package[: len(package) + 1 - node.level] if node.level else ()
+            module = ".".join(filter(None, (*parents, node.module)))
+            names += (module, *(f"{module}.{alias.name}" for alias in node.names))
+    return tuple(names)
