@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import ast
 import os
-import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -24,9 +23,6 @@ from replication.policy.modules import MAX_SOURCE_BYTES
 
 POLICY_FILES: Final = "[!.]*.toml"
 """The pattern of the files that a voter loads from a directory."""
-
-_NEVER_COPIED: Final = sys.stdlib_module_names | {"replication", "agent_consensus"}
-"""A project's file with one of these names must not replace the module that a check means to import."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +42,10 @@ class SourceFiles:
     @classmethod
     def read(cls, path: Path) -> SourceFiles:
         """Read a policy file or directory, and raise `PolicyError` if a file cannot be read."""
+        with suppress(OSError):  # `read_policy` reports a path that cannot be searched.
+            for file in (path, *path.glob(POLICY_FILES)):
+                if file.is_fifo():  # Reading it would block the node.
+                    raise PolicyError(f"{file} is a pipe. Save the policy in a regular file.")
         texts = read_policy(path)
         directory = Path(next(iter(texts))).parent
         modules: dict[Path, bytes] = {}
@@ -115,7 +115,7 @@ def _check_modules(text: str) -> tuple[str, ...]:
 def _module_files(directory: Path, name: str) -> Iterator[Path]:
     """Yield the files in a directory that the import of a module runs: its own, and those of its packages."""
     parts = name.split(".")
-    if parts[0] in _NEVER_COPIED or not all(map(str.isidentifier, parts)):
+    if not all(map(str.isidentifier, parts)):
         return
     for length in range(1, len(parts) + 1):
         stem = directory.joinpath(*parts[:length])

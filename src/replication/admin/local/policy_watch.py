@@ -29,7 +29,8 @@ class PolicyWatch:
     def __init__(self, node_dir: Path) -> None:
         self._node_dir = node_dir
         self._previous = self._read()
-        self._reported = self._previous
+        is_installed = isinstance(self._previous, SourceFiles) and not read_record(node_dir).edits(self._previous)
+        self._reported = self._previous if is_installed else None
 
     def poll(self) -> SourceFiles | None:
         """Read the source, and return it if it is a newly saved version. Each version is reported once.

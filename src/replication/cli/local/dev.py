@@ -6,18 +6,21 @@ import asyncio
 import os
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Final
 
 import typer
 
-from agent_consensus._discovery import dev_directory, find_dev_directory
+from agent_consensus._discovery import dev_directory
 from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
-from replication.admin.enrollment.provision import list_process_dirs
+from replication.admin.enrollment.provision import configure, list_node_dirs, list_process_dirs
 from replication.admin.local.dev_directory import CLUSTER_NAME, claim
 from replication.admin.local.local_cluster import LocalCluster, sidecar_address
+from replication.admin.local.policy_watch import PolicyWatch
 from replication.api.messages import ClusterStatus
 from replication.cli.agents.sidecar import parse_listeners
 from replication.cli.common import sign_in
@@ -29,9 +32,12 @@ from replication.cli.common.options import (
 )
 from replication.cli.common.output import CommandResult, note, print_results, show
 from replication.cli.common.signals import StoppableRunner, interruptible, until_first_ends
+from replication.cli.local import dev_policy
 from replication.cli.local.up import keep_running, prepare_cluster, wait_for_cluster
 from replication.client import ClientConfig
 from replication.errors import OperatorError
+from replication.node.setup.config import read_config
+from replication.node.setup.directory import NodeDirectory
 from replication.ui.console.server import OPERATOR, serve_local
 from replication.ui.console.sessions import SessionStore
 
@@ -68,8 +74,13 @@ def dev(
 ) -> None:
     """Run a development cluster with a sidecar and the web console.
 
-    The command starts four voters with the built-in monitor, and prints a link that signs you in to the console. There,
-    one click votes for all voters. Press Enter for a new link, and Ctrl-C to stop everything.
+    The command starts four voters, and prints a link that signs you in to the console. There, one click votes for all
+    voters. Press Enter for a new link, and Ctrl-C to stop everything.
+
+    The cluster keeps using --policy at later starts, and reloads the policy when you save it. A cluster that never had
+    a policy runs in shadow mode: it prints the calls that would have stopped, and stops none. Write your first policy
+    with `acp policy draft`. The shipped policies for coding agents and sample agents are enforced in both cases, except
+    for the agents that your files name.
 
     Run the command in your project's directory. The cluster is kept between runs, outside the project. PermitClient()
     and the commands that manage a cluster find it from that directory or below. To start over, delete the directory
@@ -79,8 +90,8 @@ def dev(
 
     Examples:
         acp dev
-        acp dev --open --profile strict
-        acp dev --policy cel:policy.toml --port 8080 --listen 127.0.0.1:8090
+        acp dev --open --policy policy.toml
+        acp dev --policy policies --port 8080 --listen 127.0.0.1:8090
     """
     _require_linux()
     directory = directory or dev_directory(Path())
@@ -89,32 +100,47 @@ def dev(
     sidecar = sidecar_address(directory)
     parse_listeners(listen, [], None)
     with interruptible(), claim(directory):
+        is_new = not (directory / "genesis.json").exists()
         prepare_cluster(directory, policy, approvers, rules, name=CLUSTER_NAME)
+        first = NodeDirectory(list_node_dirs(directory)[0])
+        if is_new:  # All voters receive the same calls, so one recording is enough.
+            configure(first.path, permits=replace(read_config(first.config).permits, record=True))
+        watch = PolicyWatch(first.path)
+        started_ms = time.time_ns() // 1_000_000
         options = [] if listen is None else [f"--listen={listen}"]
         cluster = LocalCluster(list_process_dirs(directory), is_attached=True, sidecar_options=options)
         with StoppableRunner() as runner, cluster:
             note("Starting the voters …")
             cluster.start()
             status = runner.run(wait_for_cluster(directory, cluster, timeout))
+            shadow_agents = () if status.policy is None else status.policy.shadow_agents
             document = {
                 "cluster_id": status.cluster_id,
                 "directory": directory.resolve(),
                 "sidecar": sidecar,
                 "started": {process_dir.name: pid for process_dir, pid in cluster.pids().items()},
+                "shadow_agents": shadow_agents,
             }
-            introduction = [*_describe(directory, status), *_next_steps(directory, sidecar)]
+            warnings = [*dev_policy.describe_policy(directory, shadow_agents), "", WARNING]
+            introduction = [*_describe(directory, status, first), *warnings, "", *_next_steps(directory, sidecar)]
 
             def announce(link: str, is_first: bool) -> None:
                 if as_json:
                     line = CommandResult(document | {"url": link.rpartition("/enter")[0], "link": link})
                     print_results(iter([line]), as_json=True)
-                    note(*[WARNING] * is_first)
+                    note(*warnings * is_first)
                 else:
                     _print_link(link, introduction if is_first else [])
                 if open_browser:
                     sign_in.open_in_browser(link, directory / REDIRECT_FILE)
 
-            keep_running(cluster, runner, _serve_console(directory, port, announce))
+            keep_running(
+                cluster,
+                runner,
+                _serve_console(directory, port, announce),
+                dev_policy.reload_on_save(directory, watch),
+                dev_policy.print_shadow_calls(directory, started_ms),
+            )
 
 
 async def _serve_console(directory: Path, port: int, announce: Callable[[str, bool], None]) -> None:
@@ -149,17 +175,17 @@ def _require_linux() -> None:
         )
 
 
-def _describe(directory: Path, status: ClusterStatus) -> Iterator[str]:
+def _describe(directory: Path, status: ClusterStatus, first: NodeDirectory) -> Iterator[str]:
     yield f"{pluralize(status.n, 'voter')}, the sidecar and the console are running in {directory}."
     yield "That directory is kept between runs. To start over, stop this command and delete the directory."
-    yield from ("", WARNING, "")
+    if read_config(first.config).permits.record:
+        yield f"Tool calls and their conversations are recorded there, in {first.recordings.relative_to(directory)}."
 
 
 def _next_steps(directory: Path, sidecar: str) -> Iterator[str]:
     yield "Next steps, in another terminal:"
     yield f"  Select this cluster:         export ACP_DIR={shell_quote(directory.resolve())}"
-    found = find_dev_directory(Path())
-    if "ACP_SIDECAR" in os.environ or found is None or found.resolve() != directory.resolve():
+    if "ACP_SIDECAR" in os.environ or not dev_policy.is_found_from_here(directory):
         yield f"  Select its sidecar:          export ACP_SIDECAR={shell_quote(sidecar)}"
     yield "  Protect a Python agent:      PermitClient()"
     yield (

@@ -46,6 +46,7 @@ from replication.gate.gate import Gate
 from replication.policy.settings import PolicySettings
 from replication.policy.source_files import SourceFiles
 from replication.schema.voting_rules import ClusterRules
+from replication.ui.text.status import describe_shadow_mode
 from replication.verify.genesis_file import load_genesis
 
 WATCH_SECONDS = 0.5
@@ -242,6 +243,8 @@ def _describe_running_cluster(directory: Path, status: ClusterStatus, started: i
     """Yield the lines that describe the running cluster and suggest commands to try."""
     summary = f"{pluralize(started, 'node')} started" if started else f"All {status.n} nodes are already running"
     yield f"{summary}; coordinator {status.coordinator}, f = {status.f}."
+    if status.policy is not None and status.policy.shadow_agents:
+        yield f"SHADOW MODE: {describe_shadow_mode(status.policy.shadow_agents)}"
     yield "Next steps:" if detach else "Next steps, in another terminal:"
     yield f"  export ACP_DIR={shell_quote(directory.resolve())}"
     yield f"  export ACP_SIDECAR={shell_quote(sidecar_address(directory))}    # for PermitClient() in your agents"

@@ -1,0 +1,88 @@
+"""What `acp dev` does about the policy while it runs: it reloads on save, and prints the calls that need attention."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from agent_consensus._discovery import find_dev_directory
+from agent_consensus.formats.escape import concat
+from replication._util.shell import shell_quote
+from replication.activity.calls import Call, CallFilter, Outcome, follow_calls
+from replication.admin.enrollment.provision import list_node_dirs
+from replication.admin.local.default_policy import SHADOW_FILE
+from replication.admin.local.node_policy import PolicyChange, apply_cluster_policy, followed_source
+from replication.admin.local.policy_watch import POLL_SECONDS, PolicyWatch
+from replication.cli.common.output import note
+from replication.client import AsyncClient, Client, ClientConfig
+from replication.errors import ReplicationError
+from replication.policy.source_files import SourceFiles
+from replication.ui.text.agents import call_reason
+from replication.ui.text.calls import render_name
+from replication.ui.text.status import describe_shadow_mode
+
+_WOULD: Final = {Outcome.REVIEW: "Would go to review", Outcome.DENIED: "Would be denied", Outcome.ERROR: "Would fail"}
+
+
+def describe_policy(directory: Path, shadow_agents: tuple[str, ...]) -> Iterator[str]:
+    """Yield the lines that name the policy, and warn of shadow mode."""
+    source = followed_source(list_node_dirs(directory)[0])
+    if source is not None:
+        yield f"Policy: {source}. It is reloaded when you save it."
+    if shadow_agents:
+        yield from ("", f"SHADOW MODE: {describe_shadow_mode(shadow_agents)}")
+        yield "Each call that would have stopped is printed here."
+    if source == directory.resolve() / SHADOW_FILE.name:
+        yield f"Run your agent, and then write an enforcing policy file with: {_draft_command(directory)}"
+
+
+async def reload_on_save(directory: Path, watch: PolicyWatch) -> None:
+    """Install each saved version of the policy, and report the result."""
+    with Client(ClientConfig.from_directory(directory), rounds=1) as client:  # Closing it ends a reload in progress.
+        while True:
+            await asyncio.sleep(POLL_SECONDS)
+            try:
+                if (saved := watch.poll()) is not None:
+                    note(*await asyncio.to_thread(_reload, directory, saved, client))
+            except (ReplicationError, OSError) as error:
+                note(f"POLICY NOT RELOADED: {error}", "The previous policy stays active.")
+
+
+def _reload(directory: Path, saved: SourceFiles, client: Client) -> list[str]:
+    """Install a version and return the lines to print. Raise the first error if every node has failed."""
+    node_dirs = [node_dir for node_dir in list_node_dirs(directory) if followed_source(node_dir) == saved.path]
+    results = apply_cluster_policy(directory, node_dirs, PolicyChange(), client=client, only_changes=True, saved=saved)
+    errors = {result.node: result.error for result in results if result.error is not None}
+    if errors and len(errors) == len(node_dirs):
+        raise errors[results[0].node]
+    shadow_agents = sorted({agent for result in results if result.policy for agent in result.policy.shadow_agents})
+    return [
+        f"The policy {saved.path} is active.",
+        *([f"SHADOW MODE: {describe_shadow_mode(shadow_agents)}"] if shadow_agents else []),
+        *(f"POLICY NOT RELOADED on {node}: {error}" for node, error in errors.items()),
+    ]
+
+
+async def print_shadow_calls(directory: Path, since_ms: int) -> None:
+    """Print each call that ran only because its agent is in shadow mode."""
+    async with AsyncClient(ClientConfig.from_directory(directory), rounds=1) as client:
+        async for call, _ in follow_calls(client, CallFilter(since_ms=since_ms)):
+            if call.is_shadow and call.outcome in _WOULD:
+                note(*_describe_call(call), f"  To write an enforcing policy, run: {_draft_command(directory)}")
+
+
+def _describe_call(call: Call) -> Iterator[str]:
+    yield concat(f"{_WOULD[call.outcome]}: ", render_name(call.tool), " by ", render_name(call.agent))
+    yield concat("  ", call_reason(call))
+
+
+def is_found_from_here(directory: Path) -> bool:
+    """Return whether clients and commands find a development cluster from the working directory."""
+    found = find_dev_directory(Path())
+    return found is not None and found.resolve() == directory.resolve()
+
+
+def _draft_command(directory: Path) -> str:
+    return "acp policy draft" + ("" if is_found_from_here(directory) else f" --dir {shell_quote(directory.resolve())}")
