@@ -46,7 +46,7 @@ groups:
           description: The policy was edited but not reloaded, or the reload failed. The previous policy is still active.
           runbook: deploy/docs/operate/monitoring.md#activate-the-same-policy-everywhere
       - alert: AcpPoliciesDiffer
-        expr: count by (cluster) (count by (cluster, kind, digest) (acp_policy_info{kind!~"manual|approvers"})) > 1
+        expr: count by (cluster) (count by (cluster, kind, digest) (acp_policy_info{kind!="manual"})) > 1
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -62,7 +62,7 @@ groups:
           )
           > on (cluster, value) group_left
           clamp_min(quantile by (cluster, value) (0.5, sum by (cluster, instance, value) (increase(acp_permit_verdicts_total[15m]))) / 2, 10)
-          unless on (cluster, instance) acp_policy_info{kind=~"manual|approvers"}
+          unless on (cluster, instance) acp_policy_info{kind="manual"}
         for: 15m
         labels: {severity: warning}
         annotations:

@@ -187,10 +187,10 @@ def test_trial_voters_have_stable_addresses_and_update_one_at_a_time(releases: R
 
 def test_node_settings_are_valid_configuration_and_change_the_checksum(releases: Releases) -> None:
     def config_of(mode: str) -> NodeConfig:
-        text = releases[mode]["ConfigMap/acp-node"]["data"]["acp-node-1.toml"]
+        text = releases[mode]["ConfigMap/acp-node"]["data"]["acp-node-1.conf"]
         return parse_config(f'id = "a"\nlisten = "0.0.0.0:7001"\n{text}', "the ConfigMap")
 
-    assert (config_of("trial").policy.kind, config_of("trial").monitoring.listen) == ("monitor", "0.0.0.0:9101")
+    assert (config_of("trial").policy.kind, config_of("trial").monitoring.listen) == ("file", "0.0.0.0:9101")
     config = config_of("voter")
     assert config.policy.http is not None
     assert (config.policy.http.url.endswith("a&b"), config.policy.http.send_proposals) == (True, True)
@@ -219,7 +219,7 @@ def with_memory(limit: object, settings: Manifest) -> Manifest:
 )
 def test_node_memory_follows_the_limit(tmp_path: Path, limit: object, settings: Manifest, mib: int) -> None:
     file = tmp_path / "settings.toml"
-    file.write_text(render(with_memory(limit, settings))["ConfigMap/acp-node"]["data"]["acp-node-1.toml"])
+    file.write_text(render(with_memory(limit, settings))["ConfigMap/acp-node"]["data"]["acp-node-1.conf"])
     assert read_settings(file)["memory_mib"] == mib
 
 

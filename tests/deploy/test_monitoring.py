@@ -217,8 +217,8 @@ CASES: Final[dict[str, tuple[Series, Series]]] = {
         per_node("acp_policy_change_pending", "0x20 1x40") | per_node("acp_policy_reload_failed", "0x60"),
     ),
     "AcpPoliciesDiffer": (
-        policies("monitor", "aa", MAJORITY) | policies("monitor", "bb", MINORITY),
-        policies("monitor", "aa", MAJORITY) | policies("manual", "bb", MINORITY),
+        policies("file", "aa", MAJORITY) | policies("file", "bb", MINORITY),
+        policies("file", "aa", MAJORITY) | policies("manual", "bb", MINORITY),
     ),
     "AcpVoterDisagrees": (  # One voter allows everything. The silent case has a node that was down for five minutes.
         denials("0+2x60", MAJORITY) | denials("0x60", MINORITY),

@@ -32,8 +32,11 @@ PATIENCE_SECONDS = 400
 INITIAL_VALUES = {
     "issuer": {"certificateLifetime": "2m"},
     "node": {
-        "settings": {"policy": {"kind": "monitor", "file": "monitor.toml"}},
-        "files": {"monitor.toml": '[effects]\nreads = ["read_file", "list_*"]\n'},
+        "files": {
+            "policy.toml": '[tools."list_*"]\nreads = true\n',
+            "billing.toml": 'agents = ["billing"]\n[[check]]\nname = "limit"\nentry = "checks:limit"\n',
+            "checks.py": "def limit(call):\n    return None\n",
+        },
     },
 }
 

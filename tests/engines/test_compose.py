@@ -48,7 +48,7 @@ class Project:
 
     def policies(self) -> list[str]:
         """Return the policy digest of each node that is up."""
-        return re.findall(r"^node-\d .* cel (\w+) .* up\b", self.compose("exec client acp status"), re.MULTILINE)
+        return re.findall(r"^node-\d .* file (\w+) .* up\b", self.compose("exec client acp status"), re.MULTILINE)
 
 
 @pytest.fixture(scope="module")

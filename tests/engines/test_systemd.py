@@ -49,8 +49,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
 http.server.HTTPServer(("127.0.0.1", 8099), Handler).serve_forever()
 """
 
-POLICY: Final = '[effects]\nreads = ["get_balance"]\nreview = ["delete_*"]\n'
-SETTINGS: Final = '[policy]\nkind = "monitor"\nfile = "monitor.toml"\n\n[monitoring]\nlisten = "127.0.0.1:9101"\n'
+POLICY: Final = '[tools.get_balance]\nreads = true\n[[check]]\nname = "limit"\nentry = "checks:limit"\n'
+SETTINGS: Final = '[policy]\nkind = "file"\nfile = "policy"\n\n[monitoring]\nlisten = "127.0.0.1:9101"\n'
 
 
 @dataclass
@@ -245,7 +245,7 @@ def test_join_with_bad_token_is_refused_and_starts_nothing(deployment: Deploymen
         assert token not in result.stdout + result.stderr
         return result.stderr
 
-    node_options = "--address console.example.com:7001 --policy monitor"
+    node_options = "--address console.example.com:7001 --policy manual"
     expired = deployment.token("viewer late --expires 1s")
     assert "[TOKEN_USED]" in refusal(deployment.steps[2].find(TOKEN), node_options)
     assert "needs a token with the role viewer" in refusal(deployment.token("node node-9"), "--service publish")
@@ -365,7 +365,8 @@ def test_node_whose_port_is_busy_retries_and_exports_process_metrics(
     deployment: Deployment, probe: PermitProbe
 ) -> None:
     host = deployment.nodes[3]
-    host.write("/root/config/monitor.toml", POLICY)
+    host.write("/root/config/policy/policy.toml", POLICY)
+    host.write("/root/config/policy/checks.py", "def limit(call):\n    return None\n")
     host.write("/root/config/node.toml", SETTINGS)
     host.run(
         "acp join --settings /root/config/node.toml; rm -r /root/config", stdin=deployment.steps[2].find_all(TOKEN)[3]

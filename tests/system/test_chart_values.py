@@ -5,12 +5,15 @@ from __future__ import annotations
 import shutil
 import subprocess
 from collections.abc import Callable
+from pathlib import Path
 from typing import NoReturn
 
 import pytest
 from tests.support.chart import CHART, ISSUER, TRIAL, VOTER, Manifest, RejectedValuesError, pods, render
 
-MONITOR_FILE = {"kind": "monitor", "file": "monitor.toml"}
+from replication.admin.local.node_policy import require_loadable
+from replication.node.setup.config import read_settings
+from replication.policy.source_files import SourceFiles
 
 REJECTED: list[tuple[Manifest, str]] = [
     ({}, "mode"),
@@ -34,11 +37,12 @@ REJECTED: list[tuple[Manifest, str]] = [
     ({**TRIAL, "networkPolicy": {"clients": [{"namespaceSelector": {"team": "a"}}]}}, "team"),
     ({**TRIAL, "node": {"maxUnavailable": 2}}, "maxUnavailable"),
     ({**TRIAL, "node": {"env": [{"name": "ACP_NODE_DIR", "value": "/tmp"}]}}, "ACP_NODE_DIR"),
-    ({**TRIAL, "node": {"settings": {"quarantine": {"treshold": 3}}}}, "treshold"),
+    ({**TRIAL, "node": {"settings": {"permits": {"wokers": 3}}}}, "wokers"),
     ({**TRIAL, "node": {"settings": {"monitoring": {"listen": ""}}}}, "monitoring"),
     ({**TRIAL, "node": {"settings": {"policy": {"file": "a.toml"}}, "files": {"a.toml": ""}}}, "kind"),
-    ({**TRIAL, "node": {"settings": {"policy": MONITOR_FILE}}}, "monitor.toml"),
-    ({**TRIAL, "node": {"files": {"monitor.toml": "profile = 'strict'"}}}, "monitor.toml"),
+    ({**TRIAL, "node": {"settings": {"policy": {"kind": "file", "file": "a.toml"}}}}, "policy.file"),
+    ({**TRIAL, "node": {"settings": {"policy": {"kind": "manual"}}, "files": {"a.toml": ""}}}, "a.toml"),
+    ({**TRIAL, "node": {"files": {"policy.yaml": ""}}}, "policy.yaml"),
     ({**TRIAL, "node": {"files": {"checks.py": ""}}}, "checks.py"),
     ({**TRIAL, "node": {"files": {"acp-node-1.toml": ""}}}, "acp-node-1.toml"),
     ({"mode": "issuer"}, "issuer.founders"),
@@ -74,10 +78,22 @@ def test_chart_with_release_name_that_no_service_can_have_fails() -> None:
         render(TRIAL, release="1.acp")
 
 
-def test_chart_with_python_check_ships_its_module() -> None:
-    files = {"monitor.toml": '[[check]]\nname = "limit"\nentry = "checks:limit"\n', "checks.py": "limit = print\n"}
-    objects = render({**VOTER, "node": {"settings": {"policy": MONITOR_FILE}, "files": files}})
-    assert files.items() <= objects["ConfigMap/acp-node"]["data"].items()
+SEVERAL_FILES = {
+    "default.toml": '[[check]]\nname = "limit"\nentry = "checks:limit"\n',
+    "support.toml": 'agents = ["support"]\n',
+    "checks.py": "def limit(call):\n    return None\n",
+}
+
+
+@pytest.mark.parametrize(("files", "loaded"), [({}, {"policy.toml"}), (SEVERAL_FILES, set(SEVERAL_FILES))])
+def test_chart_config_map_is_a_policy_of_exactly_the_given_files(
+    tmp_path: Path, files: dict[str, str], loaded: set[str]
+) -> None:
+    for name, text in render({**VOTER, "node": {"files": files}})["ConfigMap/acp-node"]["data"].items():
+        (tmp_path / name).write_text(text)
+    policy = read_settings(tmp_path / "acp-node-1.conf")["policy"]
+    require_loadable(policy)
+    assert SourceFiles.read(Path(policy.file)).copy.keys() == loaded
 
 
 def test_chart_with_optional_parts_disabled_has_only_voters_and_issuer() -> None:

@@ -56,12 +56,12 @@ voter:
 # does not wait for another voter that is down. Check first that every voter is ready.
 node:
   # The tables of the node's settings file, with the keys in deploy/docs/reference/configuration.md.
-  # Default: the built-in monitor with the profile `balanced`. For example:
-  #   policy: {kind: monitor, file: monitor.toml}
-  #   quarantine: {threshold: 3}
+  # The default kind of policy is `file`, and the chart sets `policy.file` itself. For example:
+  #   policy: {kind: file, group: oncall, min_approvals: 2, min_rejections: 1}
   #   log: {format: json}
   settings: {}
-  # The contents of files beside the settings file, by name: the policy file, and Python modules for the policy.
+  # The policy's files, by name. Each *.toml is a policy file, and each *.py is a module for a check or a Python policy.
+  # Default: a policy file without labels, which sends every call after untrusted text to review.
   files: {}
   # A Secret whose keys become files in /run/acp/secrets, such as the token for a policy server.
   secret: ""

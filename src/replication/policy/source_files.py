@@ -79,9 +79,9 @@ class SourceFiles:
 
 
 def policy_paths(path: Path) -> list[Path]:
-    """Return a policy's file or directory with its files. Loading the policy reports a file that cannot be read."""
+    """Return the paths of a policy's files, or only `path` if one cannot be read. Loading the policy reports that."""
     try:
-        return list(dict.fromkeys([path, *SourceFiles.read(path).contents]))
+        return list(SourceFiles.read(path).contents)
     except PolicyError:
         return [path]
 

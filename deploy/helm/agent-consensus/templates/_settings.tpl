@@ -50,7 +50,10 @@ the kernel, and for the commands that an operator runs in the container. Takes t
 {{/* The settings file of a node. Takes the chart's context. */}}
 {{- define "acp.settings" -}}
 {{- $tables := deepCopy .Values.node.settings }}
-{{- $_ := set $tables "policy" ($tables.policy | default (dict "kind" "monitor")) }}
+{{- $_ := set $tables "policy" ($tables.policy | default (dict "kind" "file")) }}
+{{- if eq $tables.policy.kind "file" }}
+  {{- $_ := set $tables.policy "file" "." }}
+{{- end }}
 {{- $_ := set $tables "monitoring" (dict "listen" "0.0.0.0:9101") }}
 memory_mib = {{ include "acp.memoryMib" . }}
 {{ range $name, $table := omit $tables "memory_mib" }}
@@ -58,12 +61,18 @@ memory_mib = {{ include "acp.memoryMib" . }}
 {{- end }}
 {{- end }}
 
-{{/* The data of the nodes' ConfigMap, which the pods mount at /config. Takes the chart's context. */}}
+{{/*
+The data of the nodes' ConfigMap, which the pods mount at /config. A voter loads each *.toml there as a policy file, so
+the settings files have another suffix. Takes the chart's context.
+*/}}
 {{- define "acp.nodeFiles" -}}
 {{- $files := deepCopy .Values.node.files }}
+{{- if and (empty $files) (eq (dig "policy" "kind" "file" .Values.node.settings) "file") }}
+  {{- $_ := set $files "policy.toml" "# No tool has labels. Put your policy files in node.files.\n" }}
+{{- end }}
 {{- $settings := include "acp.settings" . | trim }}
 {{- range $index := include "acp.indexes" . | fromJsonArray }}
-{{- $_ := set $files (printf "%s-node-%v.toml" $.Release.Name $index) (print $settings "\n") }}
+{{- $_ := set $files (printf "%s-node-%v.conf" $.Release.Name $index) (print $settings "\n") }}
 {{- end }}
 {{- $_ := set $files "restore.sh" (.Files.Get "files/restore.sh") }}
 {{- toYaml $files }}

@@ -86,18 +86,24 @@
 {{- define "acp.validatePolicy" }}
 {{- $node := .Values.node }}
 {{- $policy := $node.settings.policy | default dict }}
-{{- $file := $policy.file | default "" }}
-{{- if and $file (not (hasKey $node.files $file)) }}
-  {{- fail (printf "node.settings.policy.file is %q, but node.files has no such file. Add its contents to node.files." $file) }}
+{{- if hasKey $policy "file" }}
+  {{- fail "node.settings.policy.file is set, but the voters load every *.toml in node.files. Remove the value." }}
 {{- end }}
-{{- $references := printf "%s %s" (toJson $node.settings) (get $node.files $file) }}
+{{- $policyFiles := dict }}
+{{- range $name, $text := $node.files }}
+  {{- if and (hasSuffix ".toml" $name) (eq ($policy.kind | default "file") "file") }}
+    {{- $_ := set $policyFiles $name $text }}
+  {{- end }}
+{{- end }}
+{{- $texts := values $policyFiles | join "\n" }}
+{{- $references := printf "%s %s" (toJson $node.settings) $texts }}
 {{- range $name, $_ := $node.files }}
   {{- if or (eq $name "restore.sh") (hasPrefix (print $.Release.Name "-node-") $name) }}
     {{- fail (printf "node.files contains %q, which is the name of one of the chart's own files. Choose another name." $name) }}
   {{- end }}
   {{- $isModule := and (hasSuffix ".py" $name) (contains "entry" $references) }}
-  {{- if not (or $isModule (eq $name $file) (contains (print $name "\"") (get $node.files $file)) (has $name (values ($policy.http | default dict)))) }}
-    {{- fail (printf "node.files contains %q, which has no effect because the policy does not use it. Set node.settings.policy.file, or remove the file." $name) }}
+  {{- if not (or $isModule (hasKey $policyFiles $name) (contains (print $name "\"") $texts) (has $name (values ($policy.http | default dict)))) }}
+    {{- fail (printf "node.files contains %q, which has no effect because the policy does not use it. Remove the file. A policy file's name must end with .toml, and needs the kind file." $name) }}
   {{- end }}
 {{- end }}
 {{- range $node.env }}

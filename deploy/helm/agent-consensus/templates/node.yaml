@@ -112,7 +112,7 @@ spec:
             - --dir=$(ACP_NODE_DIR)
             - --address={{ $address }}
             - --listen=0.0.0.0:7001
-            - --settings=/config/$(POD).toml
+            - --settings=/config/$(POD).conf
             {{- if $isTrial }}
             # A trial tolerates only crashes, and its administrator controls the issuer and every voter.
             - --trust-issuer

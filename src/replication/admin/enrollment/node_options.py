@@ -24,7 +24,6 @@ from replication.node.setup.config import (
 )
 from replication.node.setup.directory import NodeDirectory
 from replication.policy.file.loading import read_policy
-from replication.policy.file.policy import validate_policy
 from replication.policy.settings import PolicySettings
 from replication.policy.source_files import SourceFiles
 
@@ -113,6 +112,8 @@ class NodeOptions:
 def validate_policy_file(policy: PolicySettings) -> None:
     """Raise `PolicyError` if a policy has an invalid file. Python code is validated only when the node starts."""
     if policy.file is not None:
+        from replication.policy.file.policy import validate_policy  # Most commands need neither CEL nor the checks.
+
         validate_policy(read_policy(Path(policy.file)))
 
 

@@ -15,7 +15,7 @@ from agent_consensus import PermitClient
 
 
 def main(address: str, agent: str, tool: str, arguments: str, interval: str) -> None:
-    # The built-in monitor sends a call without a transcript to review.
+    # Without a transcript, a call to an unlabeled tool goes to review.
     messages = [{"role": "user", "content": os.environ.get("PROMPT", "Continue with your task.")}]
     client = PermitClient(address)
     while not select.select([sys.stdin], [], [], float(interval))[0]:
