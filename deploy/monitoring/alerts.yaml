@@ -273,7 +273,7 @@ groups:
           description: The agents of a sidecar can call no tool. The status list of a publisher will become stale, and gates that depend on it will deny all agents.
           runbook: deploy/docs/operate/troubleshooting.md#fix-a-stale-status-list
       - alert: AcpPermitRequestsRefused
-        expr: sum by (cluster, instance, cause) (rate(acp_permit_problems_total{cause=~"clock_skew|queue_quota|cpu_quota|policy_quota|denial_quota|policy_overloaded"}[5m])) > 0
+        expr: sum by (cluster, instance, cause) (rate(acp_permit_problems_total{cause=~"clock_skew|queue_quota|cpu_quota|policy_quota|policy_overloaded"}[5m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -309,8 +309,8 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Cluster {{ $labels.cluster }} is in shadow mode.
-          description: No policy blocks a tool call. Only holds and restrictions apply.
+          summary: Cluster {{ $labels.cluster }} has agents in shadow mode.
+          description: Only holds and restrictions block the tool calls of these agents. acp status names them.
           runbook: deploy/docs/policy/shadow-mode.md#5-enforce-the-policy
       - alert: AcpVerdictsNotCommitted
         expr: acp_uncommitted_verdict_age_seconds > 200

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from replication.policy.engine import Evaluation, PolicyInput, PythonPolicy
+from replication.policy.engine import PolicyInput, PythonPolicy
+from replication.policy.evaluation import Evaluation
 
 
 def evaluate_now(policy: PythonPolicy, policy_input: PolicyInput) -> Evaluation:

@@ -23,11 +23,7 @@ T = TypeVar("T")
 SECONDS = 90.0
 """The limit of every wait. Only a failing test reaches it."""
 
-ALLOW_ALL = """[[rule]]
-when = 'action == "permit"'
-vote = "approve"
-reason = "test"
-"""
+ALLOW_ALL = '[tools."*"]\nskip = ["origin"]\n'
 
 
 def wait_for(condition: Callable[[], T | None], description: str) -> T:

@@ -30,27 +30,20 @@ from replication.schema.permits import Permit, PermitRequest, PermitVerdict, Sig
 from replication.sidecar.tokens import TokenStore
 
 RULES = """\
-[[rule]]
-when = 'action == "permit" && has(evidence.arguments.abroad) && evidence.arguments.abroad == true'
-vote = "reject"
-reason = "not abroad"
+[tools."*"]
+skip = ["origin"]
+deny = [
+  { when = "has(args.abroad) && args.abroad == true", reason = "not abroad" },
+  { when = "has(args.amount) && args.amount > 5000", reason = "too much" },
+]
+review = "!has(args.amount) || args.amount >= 1000"
 
-[[rule]]
-when = 'action != "permit" || evidence.arguments.amount < 1000'
+[[proposal]]
+when = "true"
 vote = "approve"
 reason = "small"
-
-[[rule]]
-when = 'evidence.arguments.amount > 5000'
-vote = "reject"
-reason = "too much"
-
-[[rule]]
-when = 'evidence.context.trusted && voter in ["node-3", "node-4"]'
-vote = "approve"
-reason = "a trusted run"
 """
-"""A bank's policy. Amounts from 1,000 to 5,000 need human approval, but in a trusted run only at two voters."""
+"""A bank's policy. Amounts from 1,000 to 5,000 need a review, and so does a call without an amount."""
 
 
 def request_for(cluster: str, now_ms: int, amount: int = 900, /, **overrides: Any) -> PermitRequest:
@@ -100,7 +93,7 @@ def bank_cluster(
 ) -> Iterator[Cluster]:
     """Run a cluster of four voters with the `RULES` policy, and keep its gate up to date."""
     (directory / "rules.toml").write_text(policy_text)
-    policy = PolicySettings(PolicyKind.CEL, str(directory / "rules.toml"))
+    policy = PolicySettings(PolicyKind.FILE, str(directory / "rules.toml"))
     with provisioned_cluster(directory / "c", start=False, policy=policy, **more) as cluster:
         for node in cluster.ids:
             configure(cluster.node_dir(node), permits=PermitSettings(commit_interval_seconds=commit_interval_seconds))

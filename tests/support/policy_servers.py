@@ -20,7 +20,8 @@ from tests.support.served_http import ServedHttp
 
 from agent_consensus.formats.transcripts import Transcript
 from replication._util.http import connection_of, serve_http
-from replication.policy.engine import Evaluation, PolicyInput
+from replication.policy.engine import PolicyInput
+from replication.policy.evaluation import Evaluation
 from replication.policy.remote.connection import pin_of
 from replication.policy.remote.settings import HttpSettings
 from replication.policy.settings import PolicyKind, PolicySettings
@@ -77,7 +78,7 @@ def http_policy(protocol: Any, url: str, **options: Any) -> PolicySettings:
 
 def call(tool: str = "transfer_funds", transcript: Transcript | None = None, /, **arguments: object) -> PolicyInput:
     """Return the input for a tool call of agent-7."""
-    evidence = {"tool": tool, "arguments": arguments, "context": {}}
+    evidence = {"tool": tool, "arguments": arguments, "context": {}, "request": {}}
     return PolicyInput("enforcer", "permit", "agent-7", evidence, True, 0, 0, 0, "node-1", transcript=transcript)
 
 
@@ -93,7 +94,3 @@ def evaluate_all(settings: PolicySettings, *policy_inputs: PolicyInput, seconds:
             await process.end()
 
     return asyncio.run(run())
-
-
-def vote_of(evaluation: Evaluation) -> str:
-    return "none" if evaluation.result is None else evaluation.result.value.value

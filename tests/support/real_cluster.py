@@ -42,7 +42,7 @@ from replication.verify.genesis_file import load_genesis
 WAIT_SECONDS = 90.0
 """The default timeout of a wait, which is generous so that tests also pass on a heavily loaded machine."""
 
-APPROVE_ALL = '[[rule]]\nwhen = "true"\nvote = "approve"\nreason = "test"\n'
+APPROVE_ALL = '[tools."*"]\nskip = ["origin"]\n\n[[proposal]]\nwhen = "true"\nvote = "approve"\nreason = "test"\n'
 
 
 @dataclass(frozen=True)
@@ -324,7 +324,7 @@ def provisioned_cluster(
     if approving:
         file = directory.with_name("approve.toml")
         file.write_text(APPROVE_ALL, encoding="utf-8")
-        options["policy"] = PolicySettings(PolicyKind.CEL, str(file), vote_on_governance=True)
+        options["policy"] = PolicySettings(PolicyKind.FILE, str(file), vote_on_governance=True)
     genesis = provision_cluster(directory, **{"nodes": 4, "rules": DEFAULT_RULES, **options})
     cluster = Cluster(directory, genesis)
     try:

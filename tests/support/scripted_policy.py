@@ -12,7 +12,7 @@ _planned_crashes: list[None] = []
 
 
 def decide(policy_input: PolicyInput) -> str:
-    """Approve every proposal and every tool call, except for the tools that this function names."""
+    """Approve every proposal and allow every tool call, except for the tools that this function names."""
     arguments = policy_input.evidence.get("arguments", {})
     if _planned_crashes:
         os._exit(1)
@@ -30,10 +30,10 @@ def decide(policy_input: PolicyInput) -> str:
             while time.thread_time() < deadline:
                 pass
         case "forbidden":
-            return "reject"
-    return "approve"
+            return "deny"
+    return "allow" if policy_input.action == "permit" else "approve"
 
 
 def require_transcript(policy_input: PolicyInput) -> str | None:
-    """Approve a tool call if its transcript has arrived."""
-    return "approve" if policy_input.transcript else None
+    """Allow a tool call if its transcript has arrived."""
+    return "allow" if policy_input.transcript else None

@@ -32,6 +32,7 @@ def decide(policy_input: PolicyInput) -> str:
         line = json.dumps([policy_input.created_ms, call["call_id"], policy_input.target, call["tool"], entries])
         with (Path(os.environ[DIRECTORY_VARIABLE]) / f"{policy_input.voter}.jsonl").open("a") as file:
             file.write(f"{line}\n")
+        return "allow"
     return "approve"
 
 
@@ -85,12 +86,13 @@ def recording_cluster(directory: Path, entry: str = f"{__name__}:decide") -> Ite
 
 
 @contextmanager
-def monitor_cluster(directory: Path) -> Iterator[Cluster]:
-    """Run a cluster whose voters have the default monitor."""
+def file_cluster(directory: Path, policy_text: str = "") -> Iterator[Cluster]:
+    """Run a cluster whose voters have one policy file."""
     from tests.support.real_cluster import provisioned_cluster
 
     from replication.policy.settings import PolicyKind, PolicySettings
 
-    with provisioned_cluster(directory / "c", policy=PolicySettings(PolicyKind.MONITOR)) as cluster:
+    (file := directory / "policy.toml").write_text(policy_text)
+    with provisioned_cluster(directory / "c", policy=PolicySettings(PolicyKind.FILE, str(file))) as cluster:
         cluster.start_gate()
         yield cluster

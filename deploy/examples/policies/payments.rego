@@ -5,11 +5,11 @@
 # The decision is at /v1/data/acp/decision. The first branch that matches decides.
 package acp
 
-default decision := {"vote": "none", "reason": "no rule matches"}
+default decision := {"answer": "review", "reason": "no rule matches"}
 
-decision := {"vote": "reject", "reason": "the amount is above 5,000"} if {
+decision := {"answer": "deny", "reason": "the amount is above 5,000"} if {
 	amount > 5000
-} else := {"vote": "approve", "reason": "the amount is at most 1,000"} if {
+} else := {"answer": "allow", "reason": "the amount is at most 1,000"} if {
 	amount > 0
 	amount <= 1000
 }

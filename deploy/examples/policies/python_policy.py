@@ -6,14 +6,13 @@ To use the policy, put this directory on PYTHONPATH and add this table to config
     kind = "python"
     entry = "python_policy:decide"
 
-The function receives a `PolicyInput`. It returns a `PolicyResult`, "approve", "reject" or "abstain", or None to leave
-the vote to an operator. If the function raises an exception or exceeds the node's time limit, the voter casts no vote,
-so avoid slow network calls. The proposer writes the evidence, so check its types before you rely on it.
+The function receives a `PolicyInput`. It answers a proposal with "approve", "reject" or "abstain", and a tool call with
+"allow", "deny" or "review". None leaves the decision to people. If the function raises an exception or exceeds the
+node's time limit, a proposal gets no vote and a tool call fails. The proposer writes the evidence, so check its types.
 """
 
 from __future__ import annotations
 
-from replication.consensus import VoteValue
 from replication.policy import PolicyInput, PolicyResult
 
 __all__ = ["decide"]
@@ -26,8 +25,10 @@ CRITICAL_POINTS = 5
 
 def decide(incident: PolicyInput) -> PolicyResult | None:
     """Vote according to the signal's severity and the number of voters that confirm the signal."""
+    if incident.action == "permit":
+        return PolicyResult("review", "this policy decides only on proposals")
     if incident.target == incident.voter:
-        return PolicyResult(VoteValue.ABSTAIN, "this voter is the target")
+        return PolicyResult("abstain", "this voter is the target")
     if incident.action == "release":
         return None  # An operator decides whether an agent may run again.
     signal = incident.evidence.get("signal")
@@ -36,8 +37,8 @@ def decide(incident: PolicyInput) -> PolicyResult | None:
     points = WEIGHTS[signal] + _confirmations(incident)
     needed = CRITICAL_POINTS if incident.critical else CRITICAL_POINTS / 2
     if points >= needed:
-        return PolicyResult(VoteValue.APPROVE, f"{signal}: {points} points")
-    return PolicyResult(VoteValue.REJECT, f"{signal}: {points} points of {needed}")
+        return PolicyResult("approve", f"{signal}: {points} points")
+    return PolicyResult("reject", f"{signal}: {points} points of {needed}")
 
 
 def _confirmations(incident: PolicyInput) -> int:

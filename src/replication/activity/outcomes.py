@@ -200,7 +200,7 @@ def decide_call(verdicts: Mapping[str, tuple[PermitVerdict, Explanation | None]]
     """Apply the quorum rule to the verdicts on one call, which are given with their explanations by voter."""
     # Outside shadow mode, a Byzantine voter must not be able to present its `allow` as an objection.
     in_shadow = sum(verdict.shadow is not None for verdict, _ in verdicts.values())
-    is_shadow = in_shadow > (0 if epoch.rules.shadow_mode else epoch.max_faulty)
+    is_shadow = in_shadow > epoch.max_faulty
     shown = tuple(
         VoterVerdict(
             voter, verdict.opinion if is_shadow else verdict.effect, verdict.reason, explanation, verdict.number

@@ -8,6 +8,7 @@ Times are milliseconds since the Unix epoch, and 0 means not set. Hashes are low
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from enum import StrEnum
 from typing import Annotated, Any, Final, Generic, Literal, TypeVar
 
@@ -689,6 +690,8 @@ class PolicyInfo(Struct, frozen=True):
     last_error: str = ""
     restart_keys: tuple[str, ...] = ()
     """The keys of config.toml that were edited and take effect only when the node restarts."""
+    shadow_agents: tuple[str, ...] = ()
+    """The agents whose policy files are in shadow mode. "*" stands for the agents of the default file."""
 
 
 class PolicyReload(Struct, frozen=True):
@@ -737,8 +740,6 @@ class ClusterStatus(Struct, frozen=True):
     """The age of the newest status list that this node can prove, at most its uptime. Negative if it is ahead."""
     max_status_list_age_ms: int = 0
     """The status list age above which gates block all agents, from the voting rules."""
-    shadow_mode: bool = False
-    """Whether the voting rules set shadow mode, in which no policy blocks a tool call."""
     policy: PolicyInfo | None = None
     """The policy of this node's voter."""
     certificate_lifetime_ms: int = 0
@@ -1103,3 +1104,8 @@ class SetLogLevelRequest(Request[LogLevelChange], frozen=True):
     """A request to change the node's log level until the node restarts."""
 
     level: LogLevel
+
+
+def shadow_agents(statuses: Iterable[ClusterStatus]) -> list[str]:
+    """Return the agents that any node reports as in shadow mode, so that no node can conceal one."""
+    return sorted({agent for status in statuses if status.policy for agent in status.policy.shadow_agents})

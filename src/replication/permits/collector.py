@@ -8,10 +8,11 @@ from typing import Final
 from agent_consensus.calls import permit_error
 from agent_consensus.formats.transcripts import Transcript
 from replication._util.codec import MalformedError, decode
-from replication.errors import PermitDeniedError, PermitUnavailableError
+from replication.errors import InvalidToolCallError, PermitDeniedError, PermitError, PermitUnavailableError
 from replication.permits.objections import OBJECTIONS, OutvotedObjections
 from replication.schema.epochs import Epoch, Voter
 from replication.schema.permits import (
+    INVALID_CALL,
     Permit,
     PermitRequest,
     PermitVerdict,
@@ -45,8 +46,10 @@ class VerdictCollector:
     __slots__ = (
         "_allow_count",
         "_denials",
+        "_invalid",
         "_quorum",
         "_reasons",
+        "_shadow_count",
         "_verdicts",
         "missing",
         "newest_hold_height",
@@ -73,7 +76,9 @@ class VerdictCollector:
         self._reasons: dict[str, str] = {}
         """The reasons of the voters that did not allow the call."""
         self._allow_count = 0
+        self._shadow_count = 0
         self._denials: dict[str, str] = {}
+        self._invalid: dict[str, str] = {}
 
     def add(self, voter: str, batch: SignedVerdicts, index: int) -> None:
         """Count a verdict from a batch whose signature has been verified with the voter's key."""
@@ -90,6 +95,8 @@ class VerdictCollector:
             self._reasons[voter] = verdict.reason
             if verdict.effect == _DENY:
                 self._denials[voter] = verdict.reason
+            elif verdict.is_invalid:
+                self._invalid[voter] = verdict.reason.removeprefix(f"{INVALID_CALL}: ")
         elif verdict.epoch < self.voters.repaired:
             self._reasons[voter] = "the voter has not yet applied the clock repair"
         elif verdict.height < self.newest_hold_height:
@@ -97,6 +104,7 @@ class VerdictCollector:
         elif value == _ALLOW:
             self._verdicts[voter] = batch, index
             self._allow_count += 1
+            self._shadow_count += verdict.shadow is not None
         else:
             self._verdicts[voter] = batch, index
             self._reasons[voter] = verdict.reason or "the call needs review"
@@ -111,6 +119,11 @@ class VerdictCollector:
     def is_allowed(self) -> bool:
         """Whether a commit quorum has allowed the call."""
         return self._allow_count >= self._quorum
+
+    @property
+    def is_shadow(self) -> bool:
+        """Whether at least one correct voter has allowed the call in shadow mode."""
+        return self._shadow_count > self.voters.max_faulty
 
     @property
     def outcome(self) -> VerdictValue | None:
@@ -133,6 +146,7 @@ class VerdictCollector:
 
         Raises:
             PermitDeniedError: The verdicts deny the tool call.
+            InvalidToolCallError: The voters that found the call invalid rule out a quorum, so one of them is correct.
             PermitUnavailableError: Too few voters gave a verdict.
         """
         request = self.request
@@ -143,11 +157,17 @@ class VerdictCollector:
             excerpts = (excerpt for batch, _ in self._verdicts.values() for excerpt in batch.excerpts)
             signed = (proof.verdict.excerpt for proof in proofs.values())
             return Permit(request, proofs, excerpts=select_excerpts(signed, excerpts))
-        kind = PermitDeniedError if self.outcome == _DENY else PermitUnavailableError
-        objections = {voter: reason for voter, reason in self._reasons.items() if voter not in self._verdicts}
-        if kind is PermitDeniedError:  # The model reads the message, and an unreachable node is not why it was denied.
-            objections = self._denials
-        raise permit_error(kind, request.agent, request.tool, summarize_reasons(objections), reasons=self.reasons)
+        # The model reads the message, and an unreachable node is not why a call is denied or invalid.
+        if self.outcome == _DENY:
+            raise self._error(PermitDeniedError, self._denials)
+        if len(self._invalid) > self.voters.n - self._quorum:
+            raise self._error(InvalidToolCallError, self._invalid)
+        failures = {voter: reason for voter, reason in self._reasons.items() if voter not in self._verdicts}
+        raise self._error(PermitUnavailableError, failures)
+
+    def _error(self, kind: type[PermitError], causes: dict[str, str]) -> PermitError:
+        request = self.request
+        return permit_error(kind, request.agent, request.tool, summarize_reasons(causes), reasons=self.reasons)
 
 
 class PendingCalls:
@@ -213,7 +233,7 @@ class PendingCalls:
         collector, settled = self._calls[digest]
         # A call that is not allowed waits for the remaining voters, so that its error has every voter's reason.
         # In shadow mode every call waits for them, so that the slowest voter also evaluates and records the call.
-        if not collector.missing or (collector.is_allowed and not collector.voters.rules.shadow_mode):
+        if not collector.missing or (collector.is_allowed and not collector.is_shadow):
             del self._calls[digest]
             if collector.is_allowed:
                 self.outvoted.allowed(collector.request, collector.missing)

@@ -1,15 +1,16 @@
 """Policies: the code that decides how one voter votes.
 
-A Python policy is a function that takes a `PolicyInput` and returns a `PolicyResult`, or None to cast no vote:
+A Python policy is a function that takes a `PolicyInput` and returns a `PolicyResult`, or None to let people decide:
 
 ```python
-from replication.consensus import VoteValue
 from replication.policy import PolicyInput, PolicyResult
 
 
-def decide(proposal: PolicyInput) -> PolicyResult | None:
-    if proposal.action == "quarantine" and proposal.evidence.get("score", 0) >= 0.9:
-        return PolicyResult(VoteValue.APPROVE, "high anomaly score")
+def decide(item: PolicyInput) -> PolicyResult | None:
+    if item.action == "permit" and item.evidence["tool"] == "drop_table":
+        return PolicyResult("deny", "tables are never dropped")
+    if item.action == "quarantine" and item.evidence.get("score", 0) >= 0.9:
+        return PolicyResult("approve", "high anomaly score")
     return None
 ```
 
@@ -18,12 +19,12 @@ run only code that you trust with the voter's key.
 
 The modules of this package are internal:
 
-* `engine`: the input and result types, and the evaluation of CEL and Python policies.
+* `engine`: the input and result types, and the evaluation of Python policies. `evaluation` has the outcome.
 * `cel`: the compilation of one CEL condition, and the variables that conditions can use.
 * `worker`: the child process that keeps a slow or crashing policy from stopping the node. `worker_main` is its
   program, `worker_pipe` is the node's end of it, and `waiting` runs the evaluations that wait for the network.
 * `remote`: the policies that ask a server over HTTP. `urls` validates the addresses of such servers.
-* `monitor`: the built-in monitor, which inspects tool calls.
+* `file`: the policy file. `checks` has its checks of tool calls.
 * `transcript_pipe`: the transfer of transcripts to a worker process.
 * `approvers`: the policy that follows the votes of a group of approvers.
 * `dry_run`: the comparison of a policy's votes with expected or past votes, for `acp policy test`.

@@ -56,7 +56,7 @@ class QuarantineSettings:
 
     def is_enabled(self, kind: PolicyKind) -> bool:
         """Return whether a voter with the given kind of policy counts calls."""
-        return self.mode == QuarantineMode.ON or (self.mode == QuarantineMode.AUTO and kind == PolicyKind.MONITOR)
+        return self.mode == QuarantineMode.ON or (self.mode == QuarantineMode.AUTO and kind == PolicyKind.FILE)
 
     def is_shared(self, agent: str) -> bool:
         """Return whether the operator has marked an agent as shared."""

@@ -17,28 +17,22 @@ class PolicyKind(StrEnum):
     """The mechanism that decides how a voter votes."""
 
     MANUAL = "manual"
-    """An operator casts each vote by hand."""
-    CEL = "cel"
-    """Rules in the Common Expression Language (CEL) decide."""
+    """People decide: an operator, or the approvers of `group`."""
+    FILE = "file"
+    """Policy files decide."""
     PYTHON = "python"
     """A Python function decides."""
-    MONITOR = "monitor"
-    """The built-in monitor inspects tool calls."""
     HTTP = "http"
     """A policy server decides: Open Policy Agent or an AuthZEN server."""
-    APPROVERS = "approvers"
-    """The voter follows the votes of a group of approvers."""
 
 
 _APPROVER_KEYS: Final = ("group", "min_approvals", "min_rejections")
 
 _REQUIRED_KEYS: Final[dict[str, tuple[str, ...]]] = {
     PolicyKind.MANUAL: (),
-    PolicyKind.CEL: ("file",),
+    PolicyKind.FILE: ("file",),
     PolicyKind.PYTHON: ("entry",),
-    PolicyKind.MONITOR: (),
     PolicyKind.HTTP: ("http",),
-    PolicyKind.APPROVERS: _APPROVER_KEYS,
 }
 """The configuration keys that each kind of policy requires."""
 
@@ -56,11 +50,11 @@ class PolicySettings:
     """The policy that decides how this node's voter votes."""
 
     kind: PolicyKind = PolicyKind.MANUAL
-    """The kind of policy: "manual", "monitor", "cel", "python", "http" or "approvers"."""
+    """The kind of policy: "manual", "file", "python" or "http"."""
     file: str | None = None
-    """The path of the CEL policy file or of the monitor file, absolute or relative to the file that has this key.
+    """The path of a policy file or of a directory of them. Required for kind "file".
 
-    Required for kind "cel". Without a file, the monitor uses the profile `balanced` and the default effects.
+    The path is absolute or relative to the file that has this key.
     """
     entry: str | None = None
     """The policy function as "package.module:callable". Required for kind "python".
@@ -68,10 +62,10 @@ class PolicySettings:
     The module must be installed or on the node's `PYTHONPATH`.
     """
     group: str | None = None
-    """The group in the voting rules whose approvers the voter follows. Required for kind "approvers".
+    """The group in the voting rules whose approvers the voter follows.
 
-    With any other kind but "manual", the voter follows the group on every proposal and tool call that the policy leaves
-    undecided. Approvers never override the policy's own rejection.
+    The voter follows the group on every proposal that the policy leaves undecided, and on every tool call that needs a
+    review. Approvers never override the policy's own denial or rejection.
     """
     min_approvals: int | None = None
     """The number of approvers (1 to 1,000) who must approve before the voter approves. Required with `group`."""
@@ -95,15 +89,13 @@ class PolicySettings:
         for key, count in ("min_approvals", self.min_approvals), ("min_rejections", self.min_rejections):
             if count is not None and not 1 <= count <= 1000:
                 reject_setting(key, count, "it must be a number of approvers, from 1 to 1000")
-        if self.vote_on_governance and self.kind == PolicyKind.MANUAL:
-            reject_setting("vote_on_governance", self.vote_on_governance, 'a policy of kind "manual" does not use it')
+        if self.vote_on_governance and self.kind == PolicyKind.MANUAL and not self.group:
+            reject_setting("vote_on_governance", self.vote_on_governance, 'a policy of kind "manual" needs a group')
         if self.group and not is_action(self.group):
             reject_setting("group", self.group, "it must be the name of a group in the cluster's voting rules")
         required = _REQUIRED_KEYS[self.kind]
-        if self.kind == PolicyKind.MONITOR and self.file is not None:
-            required += ("file",)
         kind = f'a policy of kind "{self.kind}"'
-        if self.runs_in_worker and any(getattr(self, key) is not None for key in _APPROVER_KEYS):
+        if any(getattr(self, key) is not None for key in _APPROVER_KEYS):
             required += _APPROVER_KEYS
             kind += " that follows approvers"
         for key in ("file", "entry", "http", *_APPROVER_KEYS):
@@ -143,12 +135,12 @@ class PolicySettings:
 
     @property
     def reads_transcripts(self) -> bool:
-        """Whether the policy can read the transcript of a tool call. CEL rules cannot."""
+        """Whether the policy can read the transcript of a tool call."""
         if self.http is not None:
             return self.http.send_transcript
-        return self.runs_in_worker and self.kind != PolicyKind.CEL
+        return self.runs_in_worker
 
     @property
     def runs_in_worker(self) -> bool:
         """Whether a program decides the votes. Such a policy runs in a worker process."""
-        return self.kind in (PolicyKind.MONITOR, PolicyKind.CEL, PolicyKind.PYTHON, PolicyKind.HTTP)
+        return self.kind != PolicyKind.MANUAL

@@ -18,7 +18,8 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from replication._util.listener import connection_limit
-from replication.policy.engine import Evaluation, lost_evaluation, raised_evaluation
+from replication.policy.engine import lost_evaluation, raised_evaluation
+from replication.policy.evaluation import Evaluation
 
 WAITING_CPU_FRACTION: Final = 0.05
 """The CPU use below which a timeout is attributed to a slow service, and not to the input."""

@@ -1,13 +1,13 @@
 """The evaluation of a policy in a child process that the node can kill.
 
 Hostile evidence can make a policy slow: one regular expression over 64 KiB can hold the GIL for ten seconds. A policy
-that computes for longer than `RULES_CPU_SECONDS` (CEL only) or its timeout casts no vote. Its process is killed and
-restarted, so a Python policy loses its in-memory state.
+that computes for longer than `RULES_CPU_SECONDS` in its rules, or for its timeout, fails. Its process is killed
+and restarted, so a Python policy loses its in-memory state.
 
 A policy that waits for the network does not occupy the process, which goes on to the next input. A slow answer is
 cancelled at the timeout, and affects no other input.
 
-The round trip to the child costs more than most rules do. `InlineRules` avoids it if the cost is known to be small.
+The round trip to the child costs more than most rules do. `InlinePolicy` avoids it if the cost is known to be small.
 
 `worker_main` is the child's program, and `worker_pipe` is the node's end of one child.
 """
@@ -26,19 +26,12 @@ from typing import Any, Final
 from msgspec import structs
 from msgspec.json import Decoder, encode
 
-from replication.consensus.approval import PERMIT
 from replication.policy.checks.protected_paths import cluster_paths
-from replication.policy.engine import (
-    CelPolicy,
-    Evaluation,
-    PolicyError,
-    PolicyInput,
-    lost_evaluation,
-    parse_cel_policy,
-    read_rules,
-)
+from replication.policy.engine import PolicyError, PolicyInput, lost_evaluation
+from replication.policy.evaluation import Evaluation
+from replication.policy.file.loading import PolicySet, parse_policy, read_policy
 from replication.policy.modules import Module
-from replication.policy.settings import PolicyKind, PolicySettings
+from replication.policy.settings import PolicySettings
 from replication.policy.source_record import read_record
 from replication.policy.worker_main import PolicySource
 from replication.policy.worker_pipe import INTERRUPTED, Outcome, WorkerPipe
@@ -46,52 +39,42 @@ from replication.policy.worker_pipe import INTERRUPTED, Outcome, WorkerPipe
 LOAD_SECONDS: Final = 30.0
 """The time limit for starting the worker's interpreter and importing the operator's module."""
 
-MONITOR_LOAD_SECONDS: Final = 600.0
-"""The time limit for loading the monitor, which may have to download a model."""
-
 EVALUATION_TIMEOUT_SECONDS: Final = 5.0
 """The wall-clock time limit for evaluating one policy input."""
 
-INLINE_RULE_CHARACTERS: Final = 4096
-"""The maximum total length of the conditions that `InlineRules` evaluates."""
 INLINE_INPUT_BYTES: Final = 2048
-"""The maximum size of the target and the encoded evidence that `InlineRules` evaluates."""
+"""The maximum size of the target and the encoded evidence that `InlinePolicy` evaluates."""
 
-_read_input: Final = Decoder(PolicyInput).decode
 _read_evidence: Final = Decoder(dict[str, Any]).decode
 
 
-class InlineRules:
-    """A short CEL policy without loops or patterns, which is cheap enough to evaluate in the node's own process."""
+class InlinePolicy:
+    """Evaluates the tool calls that are cheap enough for the node's own process."""
 
-    def __init__(self, policy: CelPolicy) -> None:
-        self._policy = policy
+    def __init__(self, policy_set: PolicySet, protected_paths: Sequence[str]) -> None:
+        from replication.policy.file.policy import FilePolicy  # A top-level import would slow every node's startup.
+
+        self._policy = FilePolicy(policy_set, protected_paths=protected_paths)
 
     def evaluate(self, policy_input: PolicyInput) -> Evaluation | None:
-        """Evaluate the policy in the node's own process, or return None if the input is too large.
-
-        The evaluation is the same as the worker process would return.
-        """
+        """Return the evaluation that the worker would return for a tool call, or None if the call needs the worker."""
+        if policy_input.transcript is not None:  # Only the workers have memory for indexes of conversations.
+            return None
         text = encode(policy_input.evidence)  # decoded as in the worker, so that both see the same values
         if len(text) + len(policy_input.target) > INLINE_INPUT_BYTES:
             return None
-        if policy_input.action != PERMIT or b'"$' in text:
-            return self._policy.evaluate(_read_input(encode(replace(policy_input, transcript=None))))
-        evidence = _read_evidence(text)  # Arguments without tags are their own plain view.
-        if "arguments" in evidence:
-            evidence["encoded_arguments"] = evidence["arguments"]
-        return self._policy.evaluate_plain(policy_input, evidence)
+        return self._policy.evaluate_cheaply(replace(policy_input, evidence=_read_evidence(text)))
 
 
 class PolicyProcess:
     """A node's configured policy, evaluated in a worker process. Several tasks may use it at once.
 
-    The policy file and the operator's modules are read once, so a restarted worker runs the same policy. A relative
-    path is resolved against `node_dir`. With `only_proposals`, the monitor loads its checks only when it must evaluate
-    a pending call. A policy does not load if it takes more than `memory_bytes`, and its caches get the remainder.
+    The policy files and the operator's modules are read once, so a restarted worker runs the same policy. A relative
+    path is resolved against `node_dir`. A policy does not load if it takes more than `memory_bytes`, and its caches get
+    the remainder.
 
     Raises:
-        PolicyError: The policy file cannot be read.
+        PolicyError: A policy file is unreadable or invalid.
     """
 
     def __init__(
@@ -100,18 +83,19 @@ class PolicyProcess:
         node_dir: Path,
         *,
         timeout_seconds: float = EVALUATION_TIMEOUT_SECONDS,
-        only_proposals: bool = False,
         memory_bytes: int | None = None,
     ) -> None:
         self.kind = settings.kind
         self.rules: tuple[str, ...] = ()
-        """The condition of each CEL rule, in order; set by `start`. Empty for a Python policy."""
+        """The location of each rule as `FILE:LINE`, after `start`."""
         file = node_dir / (settings.file or "")
         self.name = settings.entry or (str(file) if settings.file else str(settings.kind))
         if settings.http is not None:
             self.name = settings.http.url
-        self.text = read_rules(file) if settings.file else ""
-        """The content of the policy file."""
+        self.texts = read_policy(file) if settings.file else {}
+        """The content of each policy file, by path."""
+        self.policy_set = parse_policy(self.texts) if settings.file else None
+        """The parsed policy files, or None for another kind of policy."""
         protected_paths = cluster_paths(node_dir)
         if (source_file := read_record(node_dir).source_of(node_dir, settings.file)) is not None:
             protected_paths.append(str(source_file))  # The next reload installs the content of this file.
@@ -119,9 +103,8 @@ class PolicyProcess:
             settings,
             str(node_dir),
             self.name,
-            self.text,
+            self.texts,
             timeout_seconds,
-            only_proposals,
             protected_paths,
             {},
             memory_bytes,
@@ -133,7 +116,7 @@ class PolicyProcess:
     def sibling(self, timeout_seconds: float) -> PolicyProcess:
         """Return a worker for permit requests that shares this worker's policy file and modules."""
         sibling = copy(self)
-        sibling._source = structs.replace(self._source, timeout_seconds=timeout_seconds, only_proposals=False)
+        sibling._source = structs.replace(self._source, timeout_seconds=timeout_seconds)
         sibling._pipe = None
         sibling._turn = asyncio.Lock()
         return sibling
@@ -145,7 +128,7 @@ class PolicyProcess:
 
     @property
     def checks(self) -> tuple[str, ...]:
-        """The names of the monitor's checks, after `start`."""
+        """The names of the policy's checks, after `start`."""
         return () if self._pipe is None else self._pipe.checks
 
     @property
@@ -154,17 +137,15 @@ class PolicyProcess:
         return self._pipe.cpu_seconds if self._pipe is not None and self._pipe.is_usable else 0.0
 
     @cached_property
-    def inline(self) -> InlineRules | None:
-        """An evaluator that runs the policy in the node's own process, or None if that could be too slow.
+    def inline(self) -> InlinePolicy | None:
+        """An evaluator for the node's own process, or None if the policy has Python code or asks a server.
 
         The first access takes a few tenths of a second.
         """
-        if self.kind != PolicyKind.CEL:
+        policies = self.policy_set
+        if policies is None or policies.entries or any(file.content.judge for file in policies.files):
             return None
-        policy = parse_cel_policy(self._source.text, self.name)
-        return (
-            InlineRules(policy) if policy.is_linear and len("".join(policy.rules)) <= INLINE_RULE_CHARACTERS else None
-        )
+        return InlinePolicy(policies, self._source.protected_paths)
 
     async def start(self) -> None:
         """Start the worker process and load the policy, unless the worker is already running.
@@ -193,12 +174,11 @@ class PolicyProcess:
         return pipe
 
     async def _load(self, pipe: WorkerPipe) -> None:
-        seconds = MONITOR_LOAD_SECONDS if self.kind == PolicyKind.MONITOR else LOAD_SECONDS
         try:
-            async with asyncio.timeout(seconds):
+            async with asyncio.timeout(LOAD_SECONDS):
                 loaded = await pipe.loaded
         except TimeoutError:
-            raise PolicyError(f"{self.name}: the policy was not imported within {seconds:g} s") from None
+            raise PolicyError(f"{self.name}: the policy was not imported within {LOAD_SECONDS:g} s") from None
         if loaded is None:
             raise PolicyError(f"{self.name}: the worker process exited while importing the policy")
         if loaded.problem:
@@ -235,7 +215,7 @@ class PolicyProcess:
             try:
                 pipe = await self._running_pipe()
             except PolicyError as error:  # the policy loaded earlier, but fails on restart
-                return [replace(lost_evaluation(str(error)), cause="the policy failed: its worker cannot start")]
+                return [replace(lost_evaluation(str(error)), reason="the policy's worker cannot start")]
             try:
                 return await pipe.submit(policy_inputs)
             except asyncio.CancelledError:
@@ -259,7 +239,7 @@ def policy_evaluator(
     """Run a policy in a worker process for the duration of a `with` statement.
 
     Yields:
-        A blocking function that evaluates one input, and the conditions of the policy's rules.
+        A blocking function that evaluates one input, and the locations of the policy's rules.
 
     Raises:
         PolicyError: The policy cannot be loaded.

@@ -15,7 +15,7 @@ import resource
 import signal
 import sys
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Sequence
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
@@ -25,9 +25,10 @@ from msgspec import Struct
 from msgspec.json import Decoder, decode, encode
 
 from replication._util.memory import resident_bytes
-from replication.policy.engine import Evaluation, PolicyError, PolicyInput, load_python_policy, parse_cel_policy
+from replication.policy.engine import PolicyError, PolicyInput, load_python_policy
+from replication.policy.evaluation import Evaluation
 from replication.policy.modules import Module, pin_modules
-from replication.policy.settings import PolicyKind, PolicySettings
+from replication.policy.settings import PolicySettings
 from replication.policy.transcript_pipe import TranscriptReceiver
 from replication.policy.waiting import WaitingLoop
 
@@ -45,14 +46,13 @@ GC_THRESHOLD: Final = 10_000
 
 
 class PolicySource(Struct, frozen=True):
-    """The policy to load. `text` is the content of the policy file, and `origin` is its name in error messages."""
+    """The policy to load. `texts` has the content of each policy file by path, and `origin` names the policy."""
 
     settings: PolicySettings
     node_dir: str
     origin: str
-    text: str
+    texts: dict[str, str]
     timeout_seconds: float
-    only_proposals: bool
     protected_paths: list[str]
     modules: dict[str, Module]
     """The operator's modules that earlier workers of this policy have imported."""
@@ -93,7 +93,7 @@ class Policy(Protocol):
 
     @property
     def rules(self) -> Sequence[str]:
-        """The condition of each CEL rule, in order."""
+        """The location of each rule, as `FILE:LINE`."""
 
     @property
     def checks(self) -> Sequence[str]:
@@ -136,30 +136,18 @@ def _load(source: PolicySource) -> Policy:
     if source.settings.entry is not None:
         pin_modules(source.modules, [source.settings.entry])
         return load_python_policy(source.settings.entry)
-    if source.settings.kind == PolicyKind.CEL:
-        return parse_cel_policy(source.text, source.origin)
     if source.settings.http is not None:
         from replication.policy.remote.policy import HttpPolicy
 
         return HttpPolicy(source.settings.http, Path(source.node_dir))
-    from replication.policy.monitor.settings import parse_monitor_file
+    from replication.policy.file.loading import parse_policy
+    from replication.policy.file.policy import FilePolicy
 
-    settings = parse_monitor_file(source.text, source.origin)
-    pin_modules(source.modules, [check.entry for check in settings.check])
-    create: Callable[..., Policy]
-    if source.only_proposals:
-        from replication.policy.monitor.proposals import ProposalMonitor
-
-        create = ProposalMonitor
-    else:
-        from replication.policy.monitor.monitor import Monitor
-
-        create = Monitor
-    return create(
-        settings,
-        source.origin,
+    policy_set = parse_policy(source.texts)
+    pin_modules(source.modules, policy_set.entries)
+    return FilePolicy(
+        policy_set,
         protected_paths=source.protected_paths,
-        timeout_seconds=source.timeout_seconds,
         rules_cpu_seconds=RULES_CPU_SECONDS,
     )
 
@@ -176,7 +164,6 @@ class _Worker:
         self._policy = policy
         self._source = source
         self._responses = responses
-        self._cpu_limit_seconds = RULES_CPU_SECONDS if source.settings.kind == PolicyKind.CEL else 0
         self._tickets = count(1)
         self._loop: WaitingLoop | None = None
         """The loop of the waiting evaluations. A policy that never waits does not pay for one."""
@@ -193,12 +180,10 @@ class _Worker:
         deadline = time.monotonic() + BATCH_SECONDS
         total_cpu_seconds = _own_cpu_seconds()
         for policy_input in policy_inputs:
-            # These signals kill the process even inside native code. The wall-clock timer covers a dead parent.
-            signal.setitimer(signal.ITIMER_PROF, self._cpu_limit_seconds)
+            # This signal kills the process even inside native code, and even if the node has died.
             signal.setitimer(signal.ITIMER_REAL, 2 * self._source.timeout_seconds)
             started = time.monotonic()
             evaluation = self._policy.evaluate(policy_input)
-            signal.setitimer(signal.ITIMER_PROF, 0)
             signal.setitimer(signal.ITIMER_REAL, 0)
             finished = time.monotonic()
             previous_cpu_seconds = total_cpu_seconds

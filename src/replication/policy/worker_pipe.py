@@ -16,8 +16,8 @@ from typing import Final, TypeAlias, cast
 from msgspec import DecodeError, structs
 from msgspec.json import Decoder, Encoder
 
-from replication.policy.engine import Evaluation, PolicyInput, lost_evaluation
-from replication.policy.settings import PolicyKind
+from replication.policy.engine import PolicyInput, lost_evaluation
+from replication.policy.evaluation import Evaluation
 from replication.policy.transcript_pipe import TranscriptSender
 from replication.policy.waiting import MARKER_BYTES, WAITING_CPU_FRACTION
 from replication.policy.worker_main import RULES_CPU_SECONDS, LateResponse, Loaded, PolicySource, Response
@@ -51,7 +51,7 @@ class WorkerPipe(asyncio.SubprocessProtocol):
         self.checks: tuple[str, ...] = ()
         self.is_usable = True
         self._source = source
-        self._encoder = Encoder(enc_hook=TranscriptSender(source.settings.kind != PolicyKind.CEL).encode)
+        self._encoder = Encoder(enc_hook=TranscriptSender(source.settings.reads_transcripts).encode)
         self._exited = asyncio.Event()
         self._unfinished_line = b""
         self._batch: asyncio.Future[list[Outcome]] | None = None

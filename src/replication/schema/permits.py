@@ -80,6 +80,9 @@ UNAUTHORIZED_AGENT: Final = "unauthorized_agent"
 
 _EMPTY: Final = Raw(b"{}")
 
+INVALID_CALL: Final = "invalid_call"
+"""The start of the reason of the `error` verdict on a call that the policy cannot judge, and that no retry cures."""
+
 Agent = Annotated[str, Meta(max_length=256)]
 _ProposalId = Annotated[str, Meta(pattern=r"\A(prop-[0-9]{1,16})?\Z")]
 MerklePath = Annotated[tuple[Digest, ...], Meta(max_length=53)]
@@ -95,7 +98,7 @@ class VerdictValue(StrEnum):
     REVIEW = "review"
     """The voter defers the tool call to approvers."""
     ERROR = "error"
-    """The voter could not evaluate the tool call, for example because a quota is used up."""
+    """The voter could not evaluate the tool call, for example because its policy failed or a quota is used up."""
 
 
 VERDICT_RANKS: Final = {VerdictValue.ALLOW: 0, VerdictValue.REVIEW: 1, VerdictValue.DENY: 2, VerdictValue.ERROR: 3}
@@ -297,6 +300,11 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
         The most permissive verdict comes first, because the enforcement point can put any of them into a permit.
         """
         return VERDICT_RANKS[self.value], self.number
+
+    @property
+    def is_invalid(self) -> bool:
+        """Whether the voter's policy found the call invalid."""
+        return self.reason.startswith(INVALID_CALL) and self.value is VerdictValue.ERROR
 
     @property
     def is_unauthorized(self) -> bool:

@@ -1,4 +1,4 @@
-"""The format of recordings: the tool calls that a node saves in shadow mode, and that `acp eval` replays.
+"""The format of recordings: the tool calls that a node saves, and that `acp eval` replays.
 
 A recording is a trace file with one JSON line for each call. The last of the line's `messages` is the call as the voter
 received it, and `scored_calls` has its ID, which is the digest of the permit request. The other messages and the

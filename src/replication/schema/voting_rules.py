@@ -128,11 +128,6 @@ class ClusterRules:
 
     Evidence that is still needed at that time is erased later. The default is six months.
     """
-    shadow_mode: bool = False
-    """Whether voters allow every tool call, and only log the verdict that their policy would have given.
-
-    Holds and restrictions still apply. `acp admin rules shadow` proposes to change this key.
-    """
     protocol_version: int = 1
     """The protocol version that all voters use, whichever software release they run.
 
@@ -149,9 +144,8 @@ class ClusterRules:
         self._require_pending_calls()
         _require_range("permit_ttl_ms", self.permit_ttl_ms, 1000, MAX_PERMIT_TTL_MS)
         _require_range("approved_permit_ttl_ms", self.approved_permit_ttl_ms, 1000, MAX_LIFETIME_MS)
-        for field in ("allow_vote_change", "shadow_mode"):
-            if not isinstance(switch := getattr(self, field), bool):
-                raise ValueError(f"{field} must be true or false, not {switch!r:.80}")
+        if not isinstance(self.allow_vote_change, bool):
+            raise ValueError(f"allow_vote_change must be true or false, not {self.allow_vote_change!r:.80}")
         _require_range("max_active_proposals", self.max_active_proposals, 1, MAX_ACTIVE_PROPOSALS)
         _require_range("audit_log_mib", self.audit_log_mib, 1, MAX_AUDIT_LOG_MIB)
         _require_range("evidence_retention_days", self.evidence_retention_days, 1, MAX_EVIDENCE_DAYS)

@@ -2206,7 +2206,6 @@ class ClusterStatus(_message.Message):
     MISSING_EVIDENCE_FIELD_NUMBER: _builtins.int
     STATUS_LIST_AGE_MS_FIELD_NUMBER: _builtins.int
     MAX_STATUS_LIST_AGE_MS_FIELD_NUMBER: _builtins.int
-    SHADOW_MODE_FIELD_NUMBER: _builtins.int
     POLICY_FIELD_NUMBER: _builtins.int
     CERTIFICATE_LIFETIME_MS_FIELD_NUMBER: _builtins.int
     RENEWAL_ERROR_FIELD_NUMBER: _builtins.int
@@ -2256,8 +2255,6 @@ class ClusterStatus(_message.Message):
     """
     max_status_list_age_ms: _builtins.int
     """The status list age above which gates block all agents, from the voting rules."""
-    shadow_mode: _builtins.bool
-    """Whether the voting rules set shadow mode, in which no policy blocks a tool call."""
     certificate_lifetime_ms: _builtins.int
     """The time from the issuing of this node's TLS certificate to its expiry."""
     renewal_error: _builtins.str
@@ -2323,7 +2320,6 @@ class ClusterStatus(_message.Message):
         missing_evidence: Global___Backlog | None = ...,
         status_list_age_ms: _builtins.int = ...,
         max_status_list_age_ms: _builtins.int = ...,
-        shadow_mode: _builtins.bool = ...,
         policy: Global___PolicyInfo | None = ...,
         certificate_lifetime_ms: _builtins.int = ...,
         renewal_error: _builtins.str = ...,
@@ -2332,7 +2328,7 @@ class ClusterStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["approver_policy", b"approver_policy", "counters", b"counters", "missing_evidence", b"missing_evidence", "policy", b"policy", "unrecorded_votes", b"unrecorded_votes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approver_policy", b"approver_policy", "can_progress", b"can_progress", "certificate_expires_ms", b"certificate_expires_ms", "certificate_lifetime_ms", b"certificate_lifetime_ms", "clock_ms", b"clock_ms", "clock_skew_ms", b"clock_skew_ms", "cluster_id", b"cluster_id", "commit_quorum", b"commit_quorum", "coordinator", b"coordinator", "counters", b"counters", "epoch", b"epoch", "f", b"f", "max_status_list_age_ms", b"max_status_list_age_ms", "missing_evidence", b"missing_evidence", "n", b"n", "name", b"name", "node_id", b"node_id", "pending_commands", b"pending_commands", "pinned_keys", b"pinned_keys", "policy", b"policy", "renewal_error", b"renewal_error", "revocation_digest", b"revocation_digest", "shadow_mode", b"shadow_mode", "signing_disabled_reason", b"signing_disabled_reason", "status_list_age_ms", b"status_list_age_ms", "suspected", b"suspected", "tally_quorum", b"tally_quorum", "unrecorded_votes", b"unrecorded_votes", "version", b"version", "view", b"view", "volume_shortfall_bytes", b"volume_shortfall_bytes", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approver_policy", b"approver_policy", "can_progress", b"can_progress", "certificate_expires_ms", b"certificate_expires_ms", "certificate_lifetime_ms", b"certificate_lifetime_ms", "clock_ms", b"clock_ms", "clock_skew_ms", b"clock_skew_ms", "cluster_id", b"cluster_id", "commit_quorum", b"commit_quorum", "coordinator", b"coordinator", "counters", b"counters", "epoch", b"epoch", "f", b"f", "max_status_list_age_ms", b"max_status_list_age_ms", "missing_evidence", b"missing_evidence", "n", b"n", "name", b"name", "node_id", b"node_id", "pending_commands", b"pending_commands", "pinned_keys", b"pinned_keys", "policy", b"policy", "renewal_error", b"renewal_error", "revocation_digest", b"revocation_digest", "signing_disabled_reason", b"signing_disabled_reason", "status_list_age_ms", b"status_list_age_ms", "suspected", b"suspected", "tally_quorum", b"tally_quorum", "unrecorded_votes", b"unrecorded_votes", "version", b"version", "view", b"view", "volume_shortfall_bytes", b"volume_shortfall_bytes", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2390,6 +2386,7 @@ class PolicyInfo(_message.Message):
     RECENT_ERRORS_FIELD_NUMBER: _builtins.int
     LAST_ERROR_FIELD_NUMBER: _builtins.int
     RESTART_KEYS_FIELD_NUMBER: _builtins.int
+    SHADOW_AGENTS_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """The value of `policy.kind` in the node's configuration."""
     profile: _builtins.str
@@ -2426,6 +2423,10 @@ class PolicyInfo(_message.Message):
     def restart_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The keys of config.toml that were edited and take effect only when the node restarts."""
 
+    @_builtins.property
+    def shadow_agents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The agents whose policy files are in shadow mode. "*" stands for the agents of the default file."""
+
     def __init__(
         self,
         *,
@@ -2443,10 +2444,11 @@ class PolicyInfo(_message.Message):
         recent_errors: _builtins.int = ...,
         last_error: _builtins.str = ...,
         restart_keys: _abc.Iterable[_builtins.str] | None = ...,
+        shadow_agents: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["quarantine", b"quarantine"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_files", b"changed_files", "checks", b"checks", "digest", b"digest", "effects_digest", b"effects_digest", "kind", b"kind", "last_error", b"last_error", "load_error", b"load_error", "loaded_ms", b"loaded_ms", "pending_change", b"pending_change", "profile", b"profile", "quarantine", b"quarantine", "recent_errors", b"recent_errors", "restart_keys", b"restart_keys", "rules_digest", b"rules_digest"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_files", b"changed_files", "checks", b"checks", "digest", b"digest", "effects_digest", b"effects_digest", "kind", b"kind", "last_error", b"last_error", "load_error", b"load_error", "loaded_ms", b"loaded_ms", "pending_change", b"pending_change", "profile", b"profile", "quarantine", b"quarantine", "recent_errors", b"recent_errors", "restart_keys", b"restart_keys", "rules_digest", b"rules_digest", "shadow_agents", b"shadow_agents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

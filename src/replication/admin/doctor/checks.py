@@ -16,7 +16,7 @@ from itertools import combinations
 from typing import Final
 
 from replication._util.plural import pluralize
-from replication.api.messages import ApproverInfo, ClusterStatus, Membership, Summary, VoterState
+from replication.api.messages import ApproverInfo, ClusterStatus, Membership, Summary, VoterState, shadow_agents
 from replication.api.renewal import describe_seconds, expiry_warning_seconds, write_problem
 from replication.client.config import ClientConfig, followed_files
 from replication.client.status import ClusterOverview, merge
@@ -170,19 +170,15 @@ def diagnose(observed: Observations) -> list[Finding]:
     return sorted(findings, key=lambda finding: (finding.severity is not Severity.CRITICAL, finding.subject))
 
 
-def is_in_shadow_mode(observed: Observations) -> bool:
-    """Return whether the verified voting rules, or any node, report shadow mode."""
-    has_rule = observed.rules is not None and observed.rules.shadow_mode
-    return has_rule or any(status.shadow_mode for status in observed.statuses.values())
-
-
 def _check_shadow_mode(observed: Observations) -> Iterator[Finding]:
-    if is_in_shadow_mode(observed):
+    if agents := shadow_agents(observed.statuses.values()):
+        nodes = sorted(node for node, status in observed.statuses.items() if shadow_agents([status]))
+        names = ", ".join("the default policy file" if agent == "*" else agent for agent in agents)
         yield Finding(
             Severity.WARNING,
             "cluster",
-            "shadow mode is on: no policy blocks a tool call",
-            "Review the verdicts with acp permits. To enforce them, run acp admin rules shadow off.",
+            f"shadow mode is on for {names} at {', '.join(nodes)}: the policy blocks none of those tool calls",
+            'Review the verdicts with acp permits. To enforce them, remove mode = "shadow" and run acp policy reload.',
         )
 
 

@@ -28,7 +28,6 @@ _AGENT_ADVICE: Final = "Issue a TLS certificate that names the agent, or investi
 _POLICY_ADVICE: Final = "Read the policy's errors in the node's log, and check the policy with acp policy test."
 _CAPACITY_ADVICE: Final = "Slow down or quarantine the agent, or increase permits.workers in the node's settings."
 _BUDGET_ADVICE: Final = "Quarantine the agent, or increase permits.policy_cpu_percent in the node's settings."
-_DENIAL_ADVICE: Final = "List the denied calls with acp permits --agent NAME, and correct or quarantine the agent."
 _TRANSCRIPT_ADVICE: Final = "Check the network from the enforcement point to the node, or slow down the agent."
 _LOG_ADVICE: Final = "Increase permits.max_log_mib and the node's volume, or reduce permits.retention_days."
 _PENDING_ADVICE: Final = "Decide the calls that acp proposal inbox lists, or quarantine the agent to close its calls."
@@ -39,7 +38,6 @@ _PROBLEMS: Final[Mapping[str, tuple[str, str]]] = {
     Problem.QUEUE_QUOTA: ("permit requests refused because too many waited for the policy", _CAPACITY_ADVICE),
     Problem.CPU_QUOTA: ("permit requests refused because they took too long to parse", "Slow down the agent."),
     Problem.POLICY_QUOTA: ("permit requests refused because the policy used too much CPU time", _BUDGET_ADVICE),
-    Problem.DENIAL_QUOTA: ("permit requests refused because too many calls were denied", _DENIAL_ADVICE),
     Problem.POLICY_OVERLOADED: ("permit requests that expired while they waited for the policy", _CAPACITY_ADVICE),
     Problem.POLICY_FAILED: ("permit requests on which the policy failed", _POLICY_ADVICE),
     Problem.TRANSCRIPT_MISSING: ("tool calls evaluated without their transcripts", _TRANSCRIPT_ADVICE),
@@ -51,7 +49,6 @@ _PROBLEMS: Final[Mapping[str, tuple[str, str]]] = {
 _QUOTAS: Final[Mapping[str, tuple[str, str]]] = {
     "enforcer_queue": ("an enforcement point's quota of queued requests", _CAPACITY_ADVICE),
     "account_queue": ("an agent's quota of queued requests", _CAPACITY_ADVICE),
-    "account_denials": ("an agent's quota of remembered denials", _DENIAL_ADVICE),
     "verdict_log": ("the verdict log", _LOG_ADVICE),
     "cluster_pending_calls": ("the cluster's quota of pending calls", _PENDING_ADVICE),
     "enforcer_pending_calls": ("an enforcement point's quota of pending calls", _PENDING_ADVICE),
@@ -134,18 +131,6 @@ def diagnose_permits(probes: Mapping[str, ProbeResult], quorum: int) -> Iterator
             yield Finding(Severity.WARNING, node, f"the policy failed on the probe: {summary}", advice)
         if probe.health is not None:
             yield from _check_health(node, probe.health)
-
-
-def diagnose_recording(probes: Mapping[str, ProbeResult], is_shadow: bool) -> Iterator[Finding]:
-    """Report the nodes whose `permits.record` has no effect."""
-    for node, probe in probes.items():
-        if probe.health is not None and probe.health.is_recording and not is_shadow:
-            yield Finding(
-                Severity.WARNING,
-                node,
-                "permits.record has no effect, because the cluster is not in shadow mode",
-                "Remove the key from the node's settings, and delete the recordings that you no longer need.",
-            )
 
 
 def _check_health(node: str, health: PermitHealth) -> Iterator[Finding]:

@@ -317,10 +317,6 @@ COMMANDS: Final[Commands] = {
         ),
         "admin rules show": (".operations.admin_rules:show_rules", "Print the current voting rules as TOML."),
         "admin rules propose": (".operations.admin_rules:propose_rules", "Propose new voting rules."),
-        "admin rules shadow": (
-            ".operations.admin_rules:propose_shadow_mode",
-            "Propose to switch shadow mode on or off.",
-        ),
         "admin recover": (
             ".operations.admin_recover:recover",
             "Prepare a successor for a cluster that has lost its quorum forever.",

@@ -26,7 +26,6 @@ from replication.admin.doctor.checks import (
     Observations,
     Severity,
     diagnose,
-    is_in_shadow_mode,
     prefixes_to_compare,
 )
 from replication.admin.doctor.doctor_outcomes import (
@@ -42,7 +41,6 @@ from replication.admin.doctor.doctor_permits import (
     check_probe,
     describe_answers,
     diagnose_permits,
-    diagnose_recording,
 )
 from replication.admin.doctor.doctor_policies import (
     describe_checks,
@@ -197,7 +195,6 @@ def _check_permits(config: ClientConfig, observed: Observations, seconds: float)
     return [
         *diagnose_permits(probes, quorum),
         *diagnose_refusals({node: probe.refusals for node, probe in probes.items()}, quorum),
-        *diagnose_recording(probes, is_in_shadow_mode(observed)),
     ]
 
 

@@ -11,7 +11,7 @@ from dataclasses import replace
 from msgspec.structs import asdict
 
 from replication._util.plural import pluralize
-from replication.api.messages import ExecutorInfo, PolicyInfo, Summary, VoterState
+from replication.api.messages import ExecutorInfo, PolicyInfo, Summary, VoterState, shadow_agents
 from replication.cli.common.options import ConnectionOptions
 from replication.cli.common.output import CommandResult, note, table
 from replication.client import Client, ClusterOverview, merge
@@ -19,7 +19,7 @@ from replication.errors import RemoteError, ReplicationError, VerificationError
 from replication.ui.console.health import ClusterHealth, VoterHealth, assess
 from replication.ui.text.labels import label
 from replication.ui.text.policies import describe_policy, policy_problems, problems_by_nodes, short_digest
-from replication.ui.text.status import SHADOW_MODE, ago
+from replication.ui.text.status import ago, describe_shadow_mode
 from replication.verify import EpochChain
 
 NODE_LOCAL_FIELDS = {
@@ -62,10 +62,7 @@ def status(options: ConnectionOptions) -> CommandResult:
             faulty = [voter.id for voter in membership.voters if voter.faulty]
         epochs = _proven_epochs(client, list(statuses))
     pin = "" if epochs is None else epochs.pins[-1]
-    # One node must not be able to conceal shadow mode.
-    is_shadow = (
-        epochs.latest.rules.shadow_mode if epochs is not None else any(item.shadow_mode for item in statuses.values())
-    )
+    in_shadow = shadow_agents(statuses.values())
     overview = merge(statuses, preferred=options.node)
     health = assess([voter.id for voter in overview.voters], statuses, faulty)
     versions = {name: node_status.version for name, node_status in statuses.items()}
@@ -85,14 +82,14 @@ def status(options: ConnectionOptions) -> CommandResult:
     voters = table("", ("voter", "address", "version", "policy", ">height", "head", "state"), rows)
     document = _document(overview, versions, policies, summary)
     document |= {
-        "shadow_mode": is_shadow,
+        "shadow_agents": in_shadow,
         "epoch_pin": pin,
         "executors": executors,
         "spare_faults": health.spare_faults,
     }
     return CommandResult(
         document,
-        *_format_overview(overview, health, summary, is_shadow),
+        *_format_overview(overview, health, summary, in_shadow),
         voters,
         *_format_policy_problems(policies),
         *_format_executors_and_epoch(pin, executors),
@@ -163,14 +160,14 @@ def _document(
 
 
 def _format_overview(
-    overview: ClusterOverview, health: ClusterHealth, summary: Summary | None, is_shadow: bool
+    overview: ClusterOverview, health: ClusterHealth, summary: Summary | None, in_shadow: list[str]
 ) -> Iterator[str]:
     state = overview.status
     reachable = sum(voter.reachable for voter in overview.voters)
     condition = "UNAVAILABLE" if not overview.can_decide else "Healthy" if health.healthy == state.n else "Degraded"
     yield f"{condition}: {reachable} of {state.n} nodes online (quorum: {state.commit_quorum})"
-    if is_shadow:
-        yield f"SHADOW MODE: {SHADOW_MODE}"
+    if in_shadow:
+        yield f"SHADOW MODE: {describe_shadow_mode(in_shadow)}"
     yield (
         f"{state.name} ({state.cluster_id[:16]}), epoch {state.epoch}, view {state.view}, "
         f"coordinator {state.coordinator}, {_describe_tolerance(health)}"

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated
 
 import msgspec
 import typer
@@ -53,24 +52,3 @@ def propose_rules(
     """
     rules = read_rules(file)
     return propose_change(client, "rules", UpdateRules(rules), window, wait)
-
-
-def propose_shadow_mode(
-    client: Client,
-    state: Annotated[Literal["on", "off"], typer.Argument(metavar="STATE", help="New state of shadow mode.")],
-    window: WindowOption = None,
-    wait: WaitOption = False,
-) -> CommandResult:
-    """Propose to switch shadow mode on or off.
-
-    In shadow mode, voters allow every tool call and only log the verdict of their policy. Holds and restrictions still
-    apply. The other voting rules stay as they are.
-
-    Examples:
-        acp admin rules shadow off --node node-1
-    """
-    rules = client.epoch().rules
-    is_on = state == "on"
-    if rules.shadow_mode == is_on:
-        return CommandResult({"shadow_mode": is_on}, messages=f"Shadow mode is already {state}.")
-    return propose_change(client, "rules", UpdateRules(replace(rules, shadow_mode=is_on)), window, wait)

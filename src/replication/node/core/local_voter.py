@@ -84,6 +84,7 @@ class VoteState:
         vote: The vote, or None until the policy or an operator has voted.
         requests: The request IDs of manual votes, oldest first.
         is_deferred: Whether the policy has left the vote to approvers.
+        has_policy_failed: Whether the policy could not judge the proposal.
     """
 
     proposer: str
@@ -93,6 +94,7 @@ class VoteState:
     vote: Vote | None = None
     requests: tuple[str, ...] = ()
     is_deferred: bool = False
+    has_policy_failed: bool = False
 
 
 class LocalVoter:
@@ -217,7 +219,7 @@ class LocalVoter:
     def _vote_from_approvals(self, digests: Iterable[str]) -> None:
         """Cast the votes on the given proposals that follow from this voter's verdicts or from approvers' votes.
 
-        A node with a CEL or Python policy follows approvers only on proposals that the policy has left undecided.
+        A node with a policy follows approvers only on proposals that the policy has left undecided.
         """
         for digest in digests:
             item = self._application.state.open.get(digest)
@@ -248,12 +250,14 @@ class LocalVoter:
         if verdict is not None:
             return choice
         self.verdicts.awaited[item.proposal.request_id] = item.proposal.digest
+        if choice is None or choice[0] is not VoteValue.APPROVE or not self._has_policy:
+            return choice
         # This voter may have denied the call and forgotten that, so its policy can object before approvers prevail.
-        if choice is not None and choice[0] is VoteValue.APPROVE and self._has_policy and not tracked.is_deferred:
-            if item.proposal.digest not in self.awaiting_policy:
-                self._request_policy(item.proposal)
-            return None
-        return choice
+        if tracked.is_deferred:
+            return None if tracked.has_policy_failed else choice
+        if item.proposal.digest not in self.awaiting_policy:
+            self._request_policy(item.proposal)
+        return None
 
     def _own_verdict(self, item: OpenProposal, call: PendingCall) -> tuple[VerdictValue, str] | None:
         """Return this voter's strictest known verdict on a pending call, with its reason."""
@@ -281,11 +285,15 @@ class LocalVoter:
         else:
             self._cast_automatically(digest, VoteValue.REJECT, reason, now_ms)
 
-    def policy_deferred(self, digest: str) -> None:
-        """Leave the vote on a proposal to approvers, because the policy has returned no vote."""
+    def policy_deferred(self, digest: str, *, has_failed: bool = False) -> None:
+        """Leave the vote on a proposal to approvers, because the policy has returned no vote.
+
+        If the policy has failed on a pending call, approvers can only reject that call.
+        """
         self.awaiting_policy.discard(digest)
         if (tracked := self._known.get(digest)) is not None:
             tracked.is_deferred = True
+            tracked.has_policy_failed = has_failed
             self._vote_from_approvals([digest])
 
     def approve_by_count(self, digest: str, reason: str, now_ms: int) -> None:

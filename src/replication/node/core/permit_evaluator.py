@@ -6,15 +6,15 @@ A request passes through these methods of `PermitEvaluator`:
 
 1. `precheck` returns a verdict if the request needs no evaluation or cannot be evaluated.
 2. `policy_input` returns the input for the policy.
-3. `verdict` turns the policy's result into allow, deny or review.
-4. `in_shadow_mode` replaces that verdict with `allow`, if the voting rules set `shadow_mode`.
+3. `verdict` turns the policy's evaluation into allow, deny, review or error.
+4. `in_shadow_mode` replaces that verdict with `allow`, if the agent's policy file is in shadow mode.
 
 Denials are kept only in memory. A node that restarts loses its own denials, but the other nodes keep theirs.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection
 from enum import StrEnum
 from typing import Final, NamedTuple
 
@@ -22,12 +22,11 @@ from agent_consensus.formats.names import lineage
 from agent_consensus.formats.tags import is_opaque
 from agent_consensus.formats.transcripts import Transcript
 from replication.consensus.approval import PERMIT
-from replication.consensus.model import VoteValue
-from replication.ledger.state import State
 from replication.node.core.denials import DEFAULT_MAX_DENIALS, DenialMemory
 from replication.node.core.state_machine import Core
-from replication.policy.engine import Evaluation, PolicyInput, PolicyResult
-from replication.schema.permits import UNAUTHORIZED_AGENT, PermitRequest, VerdictValue
+from replication.policy.engine import PolicyInput
+from replication.policy.evaluation import Answer, Evaluation
+from replication.schema.permits import INVALID_CALL, UNAUTHORIZED_AGENT, PermitRequest, VerdictValue
 from replication.schema.records import MAX_REASON
 from replication.schema.status_list import Hold
 
@@ -49,6 +48,8 @@ class Problem(StrEnum):
 
     INVALID_REQUEST = "invalid_request"
     """The request is for another cluster, or its arguments are not canonical JSON."""
+    INVALID_CALL = INVALID_CALL
+    """The policy cannot judge the call, for example because an argument is missing or opaque."""
     UNAUTHORIZED = UNAUTHORIZED_AGENT
     """The enforcement point's TLS certificate does not name the agent."""
     CLOCK_SKEW = "clock_skew"
@@ -59,12 +60,10 @@ class Problem(StrEnum):
     """The account's arguments take too long to parse."""
     POLICY_QUOTA = "policy_quota"
     """The account or its enforcement point has used too much of the policy's CPU time."""
-    DENIAL_QUOTA = "denial_quota"
-    """The agent has filled its account's memory of denials."""
     POLICY_OVERLOADED = "policy_overloaded"
     """The request expired while it waited for the policy."""
     POLICY_FAILED = "policy_failed"
-    """The policy raised an exception, crashed or timed out. The verdict on a tool call is then `review`."""
+    """The policy raised an exception, crashed, timed out or could not reach its server."""
     TRANSCRIPT_MISSING = "transcript_missing"
     """The request's transcript was late, invalid or over a quota, so the policy evaluated the call without it."""
     VERDICTS_DROPPED = "verdicts_dropped"
@@ -82,8 +81,6 @@ class Problem(StrEnum):
         return cls(error.reason.partition(":")[0])
 
 
-_SUSPENDED: Final = Problem.DENIAL_QUOTA.error("too many recent calls of this agent were denied; retry later")
-
 _REQUEST_PROBLEMS: Final = (Problem.INVALID_REQUEST, Problem.UNAUTHORIZED, Problem.CLOCK_SKEW, Problem.CPU_QUOTA)
 """The problems that keep a node from validating a request. They do not depend on the policy."""
 
@@ -95,13 +92,30 @@ def is_due_to_policy(outcome: Evaluation | Judgment) -> bool:
     return outcome.value is VerdictValue.ERROR and Problem.of(outcome) not in _REQUEST_PROBLEMS
 
 
-def is_shadow_mode(possible_states: Iterable[State]) -> bool:
-    """Return whether a voter is in shadow mode, given `Core.possible_states`.
+def judgment_of(evaluation: Evaluation) -> Judgment:
+    """Return the verdict that a policy's evaluation of a tool call gives, apart from holds and shadow mode."""
+    match evaluation.answer:
+        case Answer.ALLOW:
+            return Judgment(VerdictValue.ALLOW, evaluation.reason)
+        case Answer.DENY:
+            return Judgment(VerdictValue.DENY, evaluation.reason or "the policy denied the call")
+        case Answer.REVIEW:
+            return Judgment(VerdictValue.REVIEW, evaluation.reason or "the policy asked for review")
+        case Answer.INVALID:
+            return Problem.INVALID_CALL.error(evaluation.reason)
+    return Problem.POLICY_FAILED.error(evaluation.reason)
 
-    Shadow mode starts when the change is committed, and ends as soon as the voter has signed COMMIT for its end. A
-    coordinator therefore cannot prolong shadow mode by withholding the commit certificate.
-    """
-    return all(state.epoch.rules.shadow_mode for state in possible_states)
+
+def manual_evaluation(request: PermitRequest) -> Evaluation:
+    """Return the evaluation of a tool call by a voter whose policy is manual."""
+    if is_opaque(bytes(request.arguments)):
+        return Evaluation(Answer.INVALID, "an argument is opaque, so no approver could inspect it")
+    return Evaluation(Answer.REVIEW, "the voter has no policy for tool calls")
+
+
+def is_repeatable(request: PermitRequest, reads_transcripts: bool) -> bool:
+    """Return whether the proposal of a pending call has everything that the policy would have seen of the call."""
+    return not (reads_transcripts and request.transcript)
 
 
 class PermitEvaluator:
@@ -112,12 +126,12 @@ class PermitEvaluator:
         cluster: The cluster's ID.
         hold_reason: A function that describes the hold that blocks an agent, or returns an empty string.
         restriction_on: A function of an agent and a tool that returns the effect of the agent's restrictions.
-        on_denial: A function that receives each request that the policy denies, with the checks that fired. Denials
-            with any other cause, such as a hold, do not count toward a quarantine.
+        on_denial: A function that receives each request that the policy denies, with the evaluation. It receives no
+            denial with another cause, such as a hold, and none in shadow mode.
+        is_shadow: A function that returns whether the agent with a fixed name is in shadow mode.
 
     Attributes:
-        denials: The memory of recent denials.
-        is_shadow: Whether the voter is in shadow mode, in which it neither reads nor changes `denials`.
+        denials: The memory of recent denials. A call in shadow mode neither reads nor changes it.
     """
 
     def __init__(
@@ -126,8 +140,9 @@ class PermitEvaluator:
         cluster: str,
         hold_reason: Callable[[str], str],
         restriction_on: Callable[[str, str], tuple[VerdictValue, str] | None],
-        on_denial: Callable[[PermitRequest, tuple[str, ...]], None] = lambda _request, _checks: None,
+        on_denial: Callable[[PermitRequest, Evaluation], None] = lambda _request, _evaluation: None,
         max_denials: int = DEFAULT_MAX_DENIALS,
+        is_shadow: Callable[[str], bool] = lambda _fixed_name: False,
     ) -> None:
         self._voter = voter
         self._cluster = cluster
@@ -135,7 +150,7 @@ class PermitEvaluator:
         self._restriction_on = restriction_on
         self._on_denial = on_denial
         self.denials = DenialMemory(max_denials)
-        self.is_shadow = False
+        self._is_shadow = is_shadow
 
     def check_origin(
         self, request: PermitRequest, agents: Collection[str], now_ms: int, max_clock_skew_ms: int
@@ -164,35 +179,28 @@ class PermitEvaluator:
         return (
             self.check_origin(request, agents, now_ms, max_clock_skew_ms)
             or self._held(request, self._restriction_on(request.agent, request.tool))
-            or self._remembered(request, now_ms)
+            or self.remembered(request, now_ms)
         )
 
     def policy_input(self, request: PermitRequest, now_ms: int, transcript: Transcript | None = None) -> PolicyInput:
         """Return the input that the policy evaluates for a permit request."""
-        return call_input(
-            request, self._voter, 0 if self.is_shadow else self.denials.count(request, now_ms), transcript
-        )
+        refusals = 0 if self._is_shadow(request.account) else self.denials.count(request, now_ms)
+        return call_input(request, self._voter, refusals, transcript)
 
-    def verdict(
-        self,
-        request: PermitRequest,
-        choice: PolicyResult | None,
-        now_ms: int,
-        cause: str = "",
-        checks: tuple[str, ...] = (),
-    ) -> Judgment:
-        """Turn the policy's result for a permit request into a verdict and a reason.
+    def verdict(self, request: PermitRequest, evaluation: Evaluation, now_ms: int) -> Judgment:
+        """Turn the policy's evaluation of a permit request into a verdict and a reason.
 
-        `cause` explains why the policy has no result. The caller must sign the verdict before it processes other input.
+        The caller must sign the verdict before it processes other input.
         """
         # During the evaluation, the agent may have been quarantined, or an identical call may have been denied.
         restricted = self._restriction_on(request.agent, request.tool)
-        if known := self._held(request, restricted) or self._remembered(request, now_ms):
+        if known := self._held(request, restricted) or self.remembered(request, now_ms):
             return known
-        judgment = self._policy_verdict(request, choice, now_ms, cause)
-        if choice is not None and choice.value is VoteValue.REJECT:
-            self._on_denial(request, checks)
-        if restricted is None or judgment.value is VerdictValue.DENY:
+        judgment = judgment_of(evaluation)
+        if judgment.value is VerdictValue.DENY and not self._is_shadow(request.account):
+            self.denials.add(request, now_ms, judgment.reason[:MAX_REASON], 1000 * evaluation.deny_cache_seconds)
+            self._on_denial(request, evaluation)
+        if restricted is None or judgment.value in (VerdictValue.DENY, VerdictValue.ERROR):
             return judgment
         # Votes derive from the signed verdict, so the policy's allow cannot approve a call that needs a review.
         policy_cause = judgment.reason if judgment.value is VerdictValue.REVIEW else ""
@@ -212,32 +220,22 @@ class PermitEvaluator:
         reason = judgment.reason if is_explained else f"{restricted[1]}; {judgment.reason}"
         return Judgment(VerdictValue.REVIEW, reason), judgment.value
 
-    def _policy_verdict(self, request: PermitRequest, choice: PolicyResult | None, now_ms: int, cause: str) -> Judgment:
-        if choice is None:
-            return Judgment(VerdictValue.REVIEW, cause)
-        if choice.value is VoteValue.APPROVE:
-            if not choice.allow_opaque and is_opaque(bytes(request.arguments)):
-                return Judgment(VerdictValue.REVIEW, "an argument is opaque, and the policy does not set allow_opaque")
-            return Judgment(VerdictValue.ALLOW, choice.reason)
-        reason = choice.reason or f"the policy returned {choice.value.value}"
-        if choice.value is VoteValue.REJECT and not self.is_shadow:
-            self.denials.add(request, now_ms, reason[:MAX_REASON], 1000 * choice.deny_cache_seconds)
-        return Judgment(VerdictValue.DENY, reason)
-
     def _held(self, request: PermitRequest, restricted: tuple[VerdictValue, str] | None) -> Judgment | None:
         """Return the denial that a hold causes, or None. Such a denial is not counted against the agent."""
         if reason := self._hold_reason(request.agent):
             return Judgment(VerdictValue.DENY, reason)
         return Judgment(*restricted) if restricted is not None and restricted[0] is VerdictValue.DENY else None
 
-    def _remembered(self, request: PermitRequest, now_ms: int) -> Judgment | None:
-        """Return the verdict that earlier denials cause, or None. A retry of a denied call counts as another denial."""
-        if self.is_shadow or not self.denials.knows(request):
+    def remembered(self, request: PermitRequest, now_ms: int, transcript: Transcript | None = None) -> Judgment | None:
+        """Return the verdict on a retry of a denied call, which counts as another denial, or None.
+
+        A retry later in the conversation is recognized only with the request's `transcript`.
+        """
+        reason = self.denials.cached_reason(request, now_ms, transcript)
+        if not reason or self._is_shadow(request.account):
             return None
-        if reason := self.denials.cached_reason(request, now_ms):
-            self.denials.add(request, now_ms)
-            return Judgment(VerdictValue.DENY, reason)
-        return _SUSPENDED if self.denials.is_suspended(request, now_ms) else None
+        self.denials.add(request, now_ms)
+        return Judgment(VerdictValue.DENY, reason)
 
 
 def call_input(request: PermitRequest, voter: str, refusals: int, transcript: Transcript | None = None) -> PolicyInput:
@@ -260,13 +258,10 @@ def call_input(request: PermitRequest, voter: str, refusals: int, transcript: Tr
 
 def describe_evaluation(evaluation: Evaluation) -> str:
     """Describe the policy's answer to a probe. If the policy failed, the text starts with `Problem.POLICY_FAILED`."""
-    if evaluation.has_failed:
-        return f"{Problem.POLICY_FAILED}: {evaluation.diagnostics[0].summary}"
-    result = evaluation.result
-    if result is None:
-        return f"{VerdictValue.REVIEW} ({evaluation.cause})"
-    value = VerdictValue.ALLOW if result.value is VoteValue.APPROVE else VerdictValue.DENY
-    return f"{value} ({result.reason})" if result.reason else value.value
+    if evaluation.answer is Answer.ERROR:
+        summary = evaluation.diagnostics[0].summary if evaluation.diagnostics else evaluation.reason
+        return f"{Problem.POLICY_FAILED}: {summary}"
+    return f"{evaluation.answer} ({evaluation.reason})" if evaluation.reason else evaluation.answer.value
 
 
 def hold_reason(core: Core, agent: str) -> str:

@@ -344,7 +344,7 @@ class QuarantinePolicy:
     # --------------------------------------------------------------------------------------------------------- counting
 
     def _is_active(self, state: State) -> bool:
-        return self._is_enabled and not state.epoch.rules.shadow_mode
+        return self._is_enabled
 
     def _root(self, enforcer: str, agent: str, fixed_parts: int) -> str:
         """Return the highest name to which an agent's calls accrue.

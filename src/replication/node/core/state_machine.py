@@ -661,9 +661,9 @@ class Core:
         self._awaiting_evidence = []
         self.local_voter.change_policy(has_policy=has_policy, approver_policy=approver_policy)
 
-    def policy_deferred(self, digest: str) -> None:
+    def policy_deferred(self, digest: str, *, has_failed: bool = False) -> None:
         """Record that the policy returned no vote for a proposal, which leaves the vote to an approver."""
-        self.local_voter.policy_deferred(digest)
+        self.local_voter.policy_deferred(digest, has_failed=has_failed)
 
     def _act_on_counts(self, now_ms: int) -> None:
         """Propose, approve and close holds as this voter's count of denied calls requires (§17.10)."""

@@ -352,8 +352,8 @@ _SNAPSHOT_METRICS: Final = (
     ),
     _gauge(
         "acp_shadow_mode",
-        "1 if the cluster is in shadow mode, in which no policy blocks a tool call, otherwise 0.",
-        lambda node: node.status.shadow_mode,
+        "1 if a policy file of this voter is in shadow mode, in which it blocks no tool call, otherwise 0.",
+        lambda node: bool(node.policy.shadow_agents),
     ),
     _counter(
         "acp_permit_shadow_verdicts_total",
@@ -400,7 +400,7 @@ _SNAPSHOT_METRICS: Final = (
     _counter(
         "acp_permit_problems_total",
         "The number of problems with permit requests since the process started. The causes invalid_request, "
-        "unauthorized_agent, clock_skew, queue_quota, cpu_quota, policy_quota, denial_quota and policy_overloaded "
+        "invalid_call, unauthorized_agent, clock_skew, queue_quota, cpu_quota, policy_quota and policy_overloaded "
         "count `error` verdicts. "
         "policy_failed counts exceptions, crashes and timeouts of the policy. transcript_missing counts the calls "
         "whose transcript was late, invalid or over a quota. verdicts_dropped counts the verdicts "
@@ -412,7 +412,7 @@ _SNAPSHOT_METRICS: Final = (
     _gauge(
         "acp_permit_quota_used_ratio",
         "The used fraction of the fullest instance of each permit quota: account_queue, enforcer_queue, "
-        "account_denials, account_pending_calls, enforcer_pending_calls, cluster_pending_calls or verdict_log. "
+        "account_pending_calls, enforcer_pending_calls, cluster_pending_calls or verdict_log. "
         "The audit log has audit_log_share, audit_log_client, audit_log_common, and the reserves audit_log_holds, "
         "audit_log_roots and audit_log_operator. "
         "`acp doctor` names the agent and the enforcement point.",

@@ -2,8 +2,7 @@
 
 `replication.schema.permits` defines the formats, and `node.verdicts.permit_quotas` the limits. Verdicts bypass the
 driver, because they read the core's state but never change it. They use separate policy processes, so that a vote on a
-quarantine never waits behind the suspect agent's tool calls. Simple CEL rules run inline and need no process. Nothing
-is started or written before the first request.
+quarantine never waits behind the suspect agent's tool calls. Cheap inputs of a policy file need no process.
 """
 
 from __future__ import annotations
@@ -26,7 +25,6 @@ from replication.api import messages as api_messages
 from replication.api.messages import QuotaUsage
 from replication.ledger.state import State
 from replication.node.core import NotSigningError
-from replication.node.core.denials import MAX_ACCOUNT_DENIALS
 from replication.node.core.dry_run import audit_log_usage, refusals
 from replication.node.core.permit_evaluator import (
     Judgment,
@@ -35,7 +33,7 @@ from replication.node.core.permit_evaluator import (
     describe_evaluation,
     hold_reason,
     is_due_to_policy,
-    is_shadow_mode,
+    manual_evaluation,
 )
 from replication.node.core.restrictions import RestrictionLookup
 from replication.node.rpc.status import RequestRejectedError, RpcReason, field_error
@@ -59,9 +57,9 @@ from replication.node.verdicts.recorder import Recorder, RecordingFiles
 from replication.node.verdicts.verdict_counts import VerdictCounts
 from replication.node.verdicts.verdict_keeper import VerdictKeeper
 from replication.policy.checks.explanations import explain
-from replication.policy.engine import Evaluation, PolicyInput
+from replication.policy.engine import PolicyInput
+from replication.policy.evaluation import Evaluation
 from replication.policy.settings import PolicyKind
-from replication.policy.worker import INLINE_INPUT_BYTES
 from replication.schema.permits import (
     MAX_BATCH_BYTES,
     PROBE_NAME,
@@ -107,7 +105,6 @@ TRANSCRIPT_WAIT_FRACTION: Final = 1 / 6
 """The fraction of a permit's lifetime for which a request waits for its transcript."""
 
 _OBJECTIONS: Final = (VerdictValue.REVIEW, VerdictValue.DENY)
-_NO_POLICY: Final = Evaluation(None, cause="the voter has no policy for tool calls")
 _INVALID: Final = Problem.INVALID_REQUEST.error("the arguments or the context are not a JSON object in canonical form")
 _TOO_EXPENSIVE: Final = Problem.CPU_QUOTA.error("the agent's requests take too much of the node's time; retry later")
 _IN_DEBT: Final = Problem.POLICY_QUOTA.error("recent requests took too much of the policy's CPU time; retry later")
@@ -184,8 +181,15 @@ class PermitService:
         """The states whose holds are cached. `_begin_turn` clears the cache when they change."""
         self._hold_reason = lru_cache(MAX_CACHED_AGENTS)(partial(hold_reason, driver.core))
         self._restriction_on = lru_cache(MAX_CACHED_AGENTS)(RestrictionLookup(driver.core))
+        self._is_shadow = lru_cache(MAX_CACHED_AGENTS)(lambda account: self._policy.is_shadow(account))
         self._evaluator = PermitEvaluator(
-            config.id, self._cluster, self._hold_reason, self._restriction_on, self._count_denial, memory.records
+            config.id,
+            self._cluster,
+            self._hold_reason,
+            self._restriction_on,
+            self._count_denial,
+            memory.records,
+            self._is_shadow,
         )
         self._policy = policy
         self._reads_transcripts = policy.settings.reads_transcripts
@@ -211,8 +215,6 @@ class PermitService:
 
     def start(self) -> None:
         """Start probing the policy server, which may be down."""
-        if self._recorder is not None and not self._core.application.epoch.rules.shadow_mode:
-            self._recorder.warn_unused()
         if self._policy.settings.kind == PolicyKind.HTTP:
             self._first_probe = asyncio.create_task(self._probe_until_answered())
 
@@ -254,6 +256,9 @@ class PermitService:
         self._queue = self._new_queue()
         if policy.settings.kind != previous.settings.kind:  # The budgets and the costs depend on the kind.
             self._budget = self._new_budget()
+        elif previous.info.shadow_agents != policy.info.shadow_agents:
+            self._budget.forgive()  # Otherwise a debt from shadow mode would refuse calls afterward.
+        self._is_shadow.cache_clear()
         self._evaluator.denials.forget_cached()
         for stream in self._handlers:
             stream.ready[:] = [(request, account, _uncached(outcome)) for request, account, outcome in stream.ready]
@@ -287,7 +292,7 @@ class PermitService:
         percent, burst_ms = permit_quotas.default_policy_budget(kind)
         return PolicyBudget(
             (self._settings.policy_cpu_percent or percent) / 100,
-            permit_quotas.MAX_CEL_CHARGE_SECONDS if kind == PolicyKind.CEL else self._settings.timeout_seconds,
+            self._settings.timeout_seconds,
             self._settings.workers,
             burst_ms,
         )
@@ -425,10 +430,10 @@ class PermitService:
         stream.must_respond |= bool(stream.transcripts.missing)
 
     def _wants_transcripts(self) -> bool:
-        return self._reads_transcripts or (self._recorder is not None and self._evaluator.is_shadow)
+        return self._reads_transcripts or self._recorder is not None
 
     def _record(self, stream: _Stream, request: PermitRequest, transcript: Transcript | None) -> None:
-        if self._recorder is not None and self._evaluator.is_shadow and not stream.prober:
+        if self._recorder is not None and not stream.prober:
             self._recorder.add(request, transcript)
 
     def _receive_parts(self, stream: _Stream, parts: Sequence[TranscriptPart]) -> list[tuple[str, Ending]]:
@@ -459,7 +464,7 @@ class PermitService:
                 judgment = self._evaluator.check_origin(request, stream.agents, now_ms, max_skew_ms)
             else:
                 judgment = self._evaluator.precheck(request, stream.agents, now_ms, max_skew_ms)
-            if refusal is _IN_DEBT and self._evaluator.is_shadow:  # The request will be allowed, so it must be valid.
+            if refusal is _IN_DEBT and self._is_shadow(account):  # The request will be allowed, so it must be valid.
                 judgment = judgment or _check_contents(request)
             judgment = judgment or refusal or _check_contents(request)
             if judgment is None:
@@ -480,8 +485,8 @@ class PermitService:
                 self._enqueue(_QueuedRequest(stream, request, account), None)
                 continue
             self._record(stream, request, transcript)
-            if not self._policy.permit_workers:
-                stream.ready.append((request, account, _NO_POLICY))
+            if outcome := self._without_policy(request, transcript, now_ms):
+                stream.ready.append((request, account, outcome))
                 continue
             policy_input = self._evaluator.policy_input(request, now_ms, transcript)
             if inline is not None and (evaluation := inline.evaluate(policy_input)):
@@ -517,15 +522,27 @@ class PermitService:
     def _resume(self, queued: _QueuedRequest, transcript: Transcript | None) -> None:
         """Pass a request that no longer waits for its transcript to the policy."""
         self._record(queued.stream, queued.request, transcript)
-        if self._policy.permit_workers:
+        if outcome := self._without_policy(queued.request, transcript, host_time_ms()):
+            self._on_evaluation(queued, outcome)
+        else:
             policy_input = self._evaluator.policy_input(queued.request, host_time_ms(), transcript)
             self._queue.ask(queued, policy_input, queued.account, proposer=queued.stream.owner)
-        else:
-            self._on_evaluation(queued, _NO_POLICY)
+
+    def _without_policy(
+        self, request: PermitRequest, transcript: Transcript | None, now_ms: int
+    ) -> Evaluation | Judgment | None:
+        """Return the outcome if the policy is manual, or has denied the call earlier in the conversation."""
+        if self._policy.permit_workers:
+            return None if transcript is None else self._evaluator.remembered(request, now_ms, transcript)
+        started = time.thread_time()
+        evaluation = manual_evaluation(request)
+        if (seconds := time.thread_time() - started) > FREE_SECONDS:  # It parses the arguments again.
+            self._parsing_ms.reserve(f"{request.enforcer}/{request.account}", time.monotonic(), 1000 * seconds)
+        return evaluation
 
     def _limit_wait(self, queued: _QueuedRequest) -> None:
         """In shadow mode, answer a request before its enforcement point gives up, however slow the policy is."""
-        if self._evaluator.is_shadow:
+        if self._is_shadow(queued.account) and not queued.stream.prober:
             seconds = self._core.application.epoch.rules.permit_ttl_ms / 2000
             queued.shadow_deadline = asyncio.get_running_loop().call_later(seconds, self._give_up, queued)
 
@@ -618,7 +635,8 @@ class PermitService:
             size += _size_of(request)
             if not stream.prober:
                 self._core.local_voter.verdicts.record(request, verdict)
-                self.verdict_counts.add(verdict, outcome.checks if isinstance(outcome, Evaluation) else ())
+                findings = outcome.findings if isinstance(outcome, Evaluation) else ()
+                self.verdict_counts.add(verdict, [finding.check for finding in findings])
         stream.unanswered_bytes -= size
         stream.quota.answered(size)
         signed = encode(SignedVerdicts.by(self._key, self._cluster, verdicts, _for_approvers(verdicts, excerpts)))
@@ -637,40 +655,35 @@ class PermitService:
         """Return the verdict on a tool call, and add the excerpt that it signs to `excerpts`."""
         judgment = self._judge(request, outcome, now_ms)
         shadow = None
-        if self._evaluator.is_shadow and is_due_to_policy(outcome):
+        if self._is_shadow(request.account) and is_due_to_policy(outcome):
             judgment, shadow = self._evaluator.in_shadow_mode(request, judgment)
         excerpt = None
-        if isinstance(outcome, Evaluation) and outcome.excerpt and (shadow or judgment.value) in _OBJECTIONS:
-            excerpt = excerpt_of(request, explain((), outcome.excerpt))
+        if isinstance(outcome, Evaluation) and outcome.findings and (shadow or judgment.value) in _OBJECTIONS:
+            excerpt = excerpt_of(request, explain(outcome.findings, outcome.user_message))
             excerpts[excerpt.digest] = excerpt
         return PermitVerdict.to(request, number, *judgment, position, excerpt, shadow)
 
     def _judge(self, request: PermitRequest, outcome: Evaluation | Judgment, now_ms: int) -> Judgment:
         if isinstance(outcome, Evaluation):
-            if outcome.diagnostics and outcome.has_failed:
-                self.problems.add(Problem.POLICY_FAILED, request.enforcer, request.account)
-            started = time.thread_time() if len(request.line) > INLINE_INPUT_BYTES else 0.0
-            outcome = self._evaluator.verdict(request, outcome.result, now_ms, outcome.cause, outcome.checks)
-            if started:  # The check for opaque values parses the arguments again.
-                spent_ms = 1000 * (time.thread_time() - started)
-                self._parsing_ms.reserve(f"{request.enforcer}/{request.account}", time.monotonic(), spent_ms)
+            outcome = self._evaluator.verdict(request, outcome, now_ms)
         if outcome.value is VerdictValue.ERROR:
             self.problems.add(Problem.of(outcome), request.enforcer, request.account)
         return outcome
 
-    def _count_denial(self, request: PermitRequest, checks: tuple[str, ...]) -> None:
-        self._core.quarantine.denied(self._core.application.state, request, checks, host_time_ms())
-        self._driver.wake()
+    def _count_denial(self, request: PermitRequest, evaluation: Evaluation) -> None:
+        if checks := tuple(dict.fromkeys(item.check for item in evaluation.findings if item.deny and item.is_attack)):
+            self._core.quarantine.denied(self._core.application.state, request, checks, host_time_ms())
+            self._driver.wake()
 
     def _judge_probe(self, request: PermitRequest, outcome: Evaluation | Judgment) -> Judgment:
         """Return the verdict on a probe, which is never `allow` or `review`, whatever the policy returned.
 
-        An exception in the policy does not fail the probe, because the voter can still sign `review` verdicts.
+        An exception in the policy does not fail the probe, because the policy may work for the agents' tools.
         """
         if not isinstance(outcome, Evaluation):
             return outcome
         if outcome.is_lost:
-            return Problem.POLICY_FAILED.error(f"the policy {outcome.diagnostics[0].summary}")
+            return Problem.POLICY_FAILED.error(outcome.reason)
         if reason := self._hold_reason(EVERY_TARGET):
             return Judgment(VerdictValue.DENY, f"all agents are blocked: {reason}")
         restricted = self._restriction_on(EVERY_TARGET, request.tool)
@@ -699,15 +712,7 @@ class PermitService:
             self._states = states
             self._hold_reason.cache_clear()
             self._restriction_on.cache_clear()
-            self._set_shadow_mode(is_shadow_mode(states))
         return now_ms
-
-    def _set_shadow_mode(self, is_shadow: bool) -> None:
-        if self._evaluator.is_shadow and not is_shadow:
-            self._budget.forgive()  # Otherwise a debt from shadow mode would refuse calls afterward.
-            if self._recorder is not None:
-                self._recorder.warn_unused()
-        self._evaluator.is_shadow = is_shadow
 
     # ------------------------------------------------------------------------------------------------------ diagnostics
 
@@ -730,7 +735,7 @@ class PermitService:
 
     def health(self) -> api_messages.PermitHealth:
         """Return the fullest instance of each quota, and the recent problems."""
-        usage = [*self._queue_usage(), *self._denial_usage(), *self._pending_usage(), self.log.usage()]
+        usage = [*self._queue_usage(), *self._pending_usage(), self.log.usage()]
         usage += audit_log_usage(self._core.application.state, self._core.voter)
         fullest = {item.quota: item for item in sorted(usage, key=lambda item: item.used / item.limit)}
         return api_messages.PermitHealth(
@@ -748,11 +753,6 @@ class PermitService:
             usage.append(QuotaUsage("enforcer_queue", quota.queued_bytes, permit_quotas.MAX_ENFORCER_BYTES, enforcer))
             usage.append(QuotaUsage("account_queue", used, permit_quotas.MAX_ACCOUNT_BYTES, enforcer, account))
         return usage
-
-    def _denial_usage(self) -> list[QuotaUsage]:
-        accounts = self._evaluator.denials.usage(host_time_ms())
-        enforcer, account, used = max(accounts, key=lambda item: item[2], default=("", "", 0))
-        return [QuotaUsage("account_denials", used, MAX_ACCOUNT_DENIALS, enforcer, account)]
 
     def _pending_usage(self) -> list[QuotaUsage]:
         state = self._core.application.state
@@ -800,8 +800,8 @@ def _for_approvers(verdicts: tuple[PermitVerdict, ...], excerpts: dict[str, Exce
 
 def _uncached(outcome: Evaluation | Judgment) -> Evaluation | Judgment:
     """Return an outcome of a replaced policy, which decides its own request but not a retry."""
-    if isinstance(outcome, Evaluation) and outcome.result is not None:
-        return replace(outcome, result=replace(outcome.result, deny_cache_seconds=0))
+    if isinstance(outcome, Evaluation):
+        return replace(outcome, deny_cache_seconds=0)
     return outcome
 
 

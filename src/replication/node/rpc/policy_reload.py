@@ -196,7 +196,7 @@ class PolicyReloader:
         return policy
 
     async def _require_server(self, policy: ActivePolicy, file: Path) -> None:
-        """Raise `PolicyError` if the policy server does not answer, because every call would then need a review."""
+        """Raise `PolicyError` if the policy server does not answer, because every call would then fail."""
         worker = policy.permit_workers[0]
         [evaluation] = await worker.evaluate([self._permits.probe_input()])
         if evaluation.is_lost:

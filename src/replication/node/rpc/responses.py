@@ -335,7 +335,6 @@ def status(
         policy=policy_info,
         revocation_digest=_revocation_digest(tls.files.revoked),
         volume_shortfall_bytes=volume.shortfall,
-        shadow_mode=epoch.rules.shadow_mode,
     )
 
 

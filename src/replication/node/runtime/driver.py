@@ -29,16 +29,18 @@ from replication._util.ratelimit import RateLimiter
 from replication._util.times import steady_ms
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.holds import RELEASE
+from replication.consensus.model import VoteValue
 from replication.errors import PeerError, ReplicationError
 from replication.ledger.results import Outcome
 from replication.node.core import Core, Fetch, Ready, UnhandledMessageError
-from replication.node.core.permit_evaluator import call_input
+from replication.node.core.permit_evaluator import call_input, is_repeatable
 from replication.node.runtime.counters import Totals
 from replication.node.runtime.peers import PeerConnections
 from replication.node.runtime.policy_queue import PolicyQueue
 from replication.node.runtime.quotas import AsyncInbox, ReadScheduler
 from replication.node.setup.active_policy import ActivePolicy
-from replication.policy.engine import Evaluation, PolicyInput, PolicyResult, released_hold, tool_patterns
+from replication.policy.engine import PolicyInput, released_hold, tool_patterns
+from replication.policy.evaluation import Answer, Evaluation
 from replication.schema.epochs import Epoch
 from replication.schema.permits import proposed_request
 from replication.schema.records import Block, Commit, Proposal, QuorumCertificate
@@ -66,6 +68,14 @@ READ_PAUSE_FACTOR: Final = 3
 
 WARNING_INTERVAL_SECONDS: Final = 5.0
 """The minimum interval between log lines about one peer's invalid messages."""
+
+_VOTES: Final = {
+    Answer.APPROVE: VoteValue.APPROVE,
+    Answer.REJECT: VoteValue.REJECT,
+    Answer.ABSTAIN: VoteValue.ABSTAIN,
+    Answer.DENY: VoteValue.REJECT,
+}
+"""The answers that become votes. Only a verdict or approvers can approve a pending call."""
 
 _log = logging.getLogger(__name__)
 
@@ -124,7 +134,7 @@ class Driver:
         self._store = store
         self._connections = connections
         self._policy = None if policy is None else self._queue_for(policy)
-        self._evaluates_governance = policy is not None and policy.settings.evaluates_governance
+        self._active_policy = policy
         self._epoch_changed = epoch_changed
         self._calls: deque[Callable[[int], None]] = deque()
         self._readers = ReadScheduler()
@@ -261,7 +271,7 @@ class Driver:
                 return
             core = self.core
             self._policy = self._queue_for(policy)
-            self._evaluates_governance = policy.settings.evaluates_governance
+            self._active_policy = policy
             core.change_policy(has_policy=self._policy is not None, approver_policy=policy.approvers)
             core.quarantine.configure(policy.quarantine, core.application.state, core.replica.host_ms(now_ms))
             activate()
@@ -458,17 +468,33 @@ class Driver:
             self.inbox.charge(sender, raw, cost_ms, now_ms, is_invalid=is_invalid)
 
     def _request_policy_votes(self) -> None:
+        policy = self._active_policy
         for proposal, evidence in self.core.take_policy_requests():
+            if policy is None or self._policy is None:  # A reload is in progress, and repeats the request.
+                continue
             # The issuer can create an operator, so a broad rule would otherwise let the issuer replace the voters.
-            if proposal.action == GOVERNANCE and not self._evaluates_governance:
-                self._on_policy_result(proposal.digest, None)
-            elif self._policy is not None:
+            is_withheld = proposal.action == GOVERNANCE and not policy.settings.evaluates_governance
+            if proposal.call is not None:
+                self._evaluate_pending_call(proposal, evidence, policy, self._policy)
+            elif is_withheld or not policy.evaluates_proposals:
+                self._on_evaluation(proposal.digest, Evaluation(Answer.NONE))
+            else:
                 self._policy.ask(proposal.digest, self._policy_input(proposal, evidence))
+
+    def _evaluate_pending_call(
+        self, proposal: Proposal, evidence: bytes, policy: ActivePolicy, queue: PolicyQueue[str]
+    ) -> None:
+        """Evaluate a call on which this voter has no verdict, typically because the node has restarted (§17.9)."""
+        request = proposed_request(proposal, evidence, self.core.genesis.cluster)
+        if policy.is_shadow(request.account):
+            self._on_evaluation(proposal.digest, Evaluation(Answer.REVIEW))
+        elif is_repeatable(request, policy.settings.reads_transcripts):
+            queue.ask(proposal.digest, call_input(request, self.core.voter, 0))
+        else:
+            self._on_evaluation(proposal.digest, Evaluation(Answer.ERROR))
 
     def _policy_input(self, proposal: Proposal, evidence: bytes) -> PolicyInput:
         """Return the input that the policy evaluates for a proposal."""
-        if proposal.call is not None:  # This voter has no verdict on the call, typically because it has restarted.
-            return call_input(proposed_request(proposal, evidence, self.core.genesis.cluster), self.core.voter, 0)
         # A release gets no early votes. It is committed, so no hold can be added to those that it would end (§17.6).
         holds = self.core.application.state.holds_on(proposal.target) if proposal.action == RELEASE else []
         return PolicyInput(
@@ -490,19 +516,13 @@ class Driver:
         )
 
     def _on_evaluation(self, digest: str, evaluation: Evaluation) -> None:
-        self._on_policy_result(digest, evaluation.result)
-
-    def _on_policy_result(self, digest: str, choice: PolicyResult | None) -> None:
-        """Queue the result of a policy evaluation as an input for the state machine.
-
-        A result of None leaves the vote to an approver.
-        """
-        if choice is None:
-            self._calls.append(lambda _: self.core.policy_deferred(digest))
-            self._input.set()
-            return
-        self.counters.cast[choice.value.value] += 1
-        self._calls.append(lambda now_ms: self.core.policy_voted(digest, choice.value, choice.reason, now_ms))
+        """Queue the result of a policy evaluation as an input for the state machine."""
+        if (vote := _VOTES.get(evaluation.answer)) is not None:
+            self.counters.cast[vote.value] += 1
+            self._calls.append(lambda now_ms: self.core.policy_voted(digest, vote, evaluation.reason, now_ms))
+        else:
+            has_failed = evaluation.answer in (Answer.ERROR, Answer.INVALID)
+            self._calls.append(lambda _: self.core.policy_deferred(digest, has_failed=has_failed))
         self._input.set()
 
     async def _execute(self, ready: Ready, *, is_busy: bool) -> None:

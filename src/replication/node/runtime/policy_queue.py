@@ -18,7 +18,8 @@ from functools import partial
 from heapq import nlargest
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
-from replication.policy.engine import Evaluation, PolicyError, PolicyErrorLog, PolicyInput
+from replication.policy.engine import PolicyError, PolicyErrorLog, PolicyInput
+from replication.policy.evaluation import Evaluation
 from replication.policy.settings import PolicyKind
 from replication.policy.worker import PolicyProcess
 from replication.policy.worker_pipe import Outcome
@@ -26,7 +27,7 @@ from replication.policy.worker_pipe import Outcome
 Key = TypeVar("Key", bound=Hashable)
 
 INITIAL_BATCH_SIZE: Final = 8
-"""The initial number of inputs per batch for a CEL policy.
+"""The initial number of inputs per batch for a policy file.
 
 The worker returns the inputs that it had no time for (`BATCH_SECONDS`), so each batch has twice as many inputs
 as the worker completed of the previous batch. A Python policy can take seconds per input, so it gets one at a time.
@@ -223,7 +224,7 @@ class PolicyQueue(Generic[Key]):
 
     async def _run(self, policy: PolicyProcess) -> None:
         clock = asyncio.get_running_loop().time
-        while batch := self._next(self._batch_size if policy.kind == PolicyKind.CEL else 1):
+        while batch := self._next(self._batch_size if policy.kind == PolicyKind.FILE else 1):
             started = clock()
             outcomes = await policy.submit([policy_input for _, _, policy_input in batch])
             seconds = clock() - started

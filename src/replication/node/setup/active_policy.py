@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 from collections.abc import Iterator
 from contextlib import suppress
@@ -12,18 +13,19 @@ from pathlib import Path
 
 from msgspec import structs
 
+from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.files import read_file
 from replication.api.messages import PolicyInfo, QuarantineInfo
 from replication.errors import OperatorError
 from replication.node.setup.config import NodeConfig
 from replication.node.setup.memory import MemorySizes
 from replication.policy.approvers import ApproverPolicy
-from replication.policy.engine import MAX_POLICY_BYTES, PolicyErrorLog
+from replication.policy.engine import PolicyErrorLog
+from replication.policy.file.loading import MAX_POLICY_BYTES
 from replication.policy.modules import MAX_SOURCE_BYTES
-from replication.policy.monitor.settings import digest_of, parse_monitor_file
 from replication.policy.settings import PolicyKind
 from replication.policy.source_record import read_record
-from replication.policy.worker import InlineRules, PolicyProcess
+from replication.policy.worker import InlinePolicy, PolicyProcess
 
 
 class ActivePolicy:
@@ -37,7 +39,8 @@ class ActivePolicy:
         approvers: The group of approvers that the voter follows, or None.
         proposal_worker: The worker for proposals, or None if no program decides.
         permit_workers: The workers for permit requests.
-        inline: The rules that the node evaluates without a worker, after `compile_inline`.
+        policy_set: The policy files, or None for another kind of policy.
+        inline: The evaluator of cheap calls in the node itself, after `compile_inline`.
         errors: The log of the errors of this version.
 
     Raises:
@@ -54,12 +57,13 @@ class ActivePolicy:
         self.proposal_worker: PolicyProcess | None = None
         self.permit_workers: list[PolicyProcess] = []
         if settings.runs_in_worker:
-            worker = PolicyProcess(settings, node_dir, only_proposals=True, memory_bytes=memory_bytes)
+            worker = PolicyProcess(settings, node_dir, memory_bytes=memory_bytes)
             self.proposal_worker = worker
             self.permit_workers = [
                 worker.sibling(config.permits.timeout_seconds) for _ in range(config.permits.workers)
             ]
-        self.inline: InlineRules | None = None
+        self.policy_set = None if self.proposal_worker is None else self.proposal_worker.policy_set
+        self.inline: InlinePolicy | None = None
         self.errors = PolicyErrorLog("" if self.proposal_worker is None else self.proposal_worker.name)
         self._node_dir = node_dir
         http_files = [node_dir / path for path in settings.files.values()] if settings.http else []
@@ -69,27 +73,39 @@ class ActivePolicy:
     async def start(self) -> None:
         """Load the policy in as few workers as its validation needs. The other workers start on demand.
 
-        The monitor starts its workers for permits, so that no request waits for a parser or for a model.
+        A policy that decides only on tool calls starts its workers for permits, so that no request waits for them.
 
         Raises:
             PolicyError: The policy cannot be loaded.
         """
-        if self.settings.kind == PolicyKind.MONITOR:
+        if self.proposal_worker is not None and self.evaluates_proposals:
+            await self.proposal_worker.start()
+        else:
             for worker in self.permit_workers:
                 await worker.start()
-        elif self.proposal_worker is not None:
-            await self.proposal_worker.start()
         self._info = self._describe()
+
+    @property
+    def evaluates_proposals(self) -> bool:
+        """Whether the policy's program can vote on a proposal."""
+        if self.policy_set is None:
+            return self.settings.runs_in_worker
+        return self.policy_set.proposal_file is not None
+
+    def is_shadow(self, fixed_name: str) -> bool:
+        """Return whether the policy file that applies to an agent is in shadow mode."""
+        file = None if self.policy_set is None else self.policy_set.select(fixed_name)
+        return file is not None and file.content.is_shadow
 
     async def warm_up(self) -> None:
         """Prepare for permit requests, so that the policy can take over from another without a delay."""
         await self.compile_inline()
-        for worker in self.permit_workers if self.inline is None else ():
+        for worker in self.permit_workers:
             await worker.start()
 
     async def compile_inline(self) -> None:
         """Set `inline` if the policy is cheap enough. The first call takes a few tenths of a second."""
-        if self.settings.kind == PolicyKind.CEL and self.inline is None:
+        if self.settings.kind == PolicyKind.FILE and self.inline is None:
             self.inline = await asyncio.to_thread(lambda: self.permit_workers[0].inline)
 
     async def end(self) -> None:
@@ -108,14 +124,13 @@ class ActivePolicy:
         if worker is None:
             return
         files = self._http_files | {Path(module.path): module.source for module in worker.modules.values()}
-        if self.settings.file:
-            files[self._node_dir / self.settings.file] = worker.text.encode()
+        files |= {Path(path): text.encode() for path, text in worker.texts.items()}
         yield from (path for path, content in files.items() if _content_of(path, MAX_SOURCE_BYTES) != content)
         record = read_record(self._node_dir)
         source = record.source_of(self._node_dir, self.settings.file)
         if source is not None and os.path.exists(source):  # noqa: PTH110  # `Path.exists` can raise.
             content = _content_of(source, MAX_POLICY_BYTES)
-            if content is None or not (content == worker.text.encode() or record.has_installed(record.copy, content)):
+            if content is None or not (content in files.values() or record.has_installed(record.copy, content)):
                 yield source
 
     def source_error(self) -> str:
@@ -140,24 +155,22 @@ class ActivePolicy:
             shared_agents = tuple(sorted(set(counting.shared_agents)))
             quarantine = QuarantineInfo(counting.threshold, counting.window_seconds, shared_agents)
             info = structs.replace(info, quarantine=quarantine)
-        if self.settings.kind != PolicyKind.MONITOR:
-            return info
-        worker = self.permit_workers[0]
-        monitor = parse_monitor_file(worker.text, worker.name)
-        return structs.replace(
-            info,
-            profile=monitor.profile,
-            checks=worker.checks,
-            effects_digest=monitor.effects_digest,
-            rules_digest=monitor.rules_digest,
-        )
+        workers = filter(None, (self.proposal_worker, *self.permit_workers))
+        checks = next((worker.checks for worker in workers if worker.checks), ())
+        return structs.replace(info, checks=checks, shadow_agents=tuple(sorted(self._shadow_agents())))
+
+    def _shadow_agents(self) -> Iterator[str]:
+        for file in () if self.policy_set is None else self.policy_set.files:
+            if file.content.is_shadow:
+                yield from (EVERY_TARGET,) if file.content.agents is None else file.content.agents
 
     def _digest(self) -> str:
         """Return a digest that does not depend on the paths of the policy file and the modules."""
         parts: list[object] = [{**asdict(self.settings), "file": None}, self.quarantine and asdict(self.quarantine)]
         if (worker := self.proposal_worker) is not None:
-            parts += [worker.text, {name: sha256(item.source).hexdigest() for name, item in worker.modules.items()}]
-        return digest_of(parts)
+            parts.append(None if self.policy_set is None else self.policy_set.digest)
+            parts.append({name: sha256(item.source).hexdigest() for name, item in worker.modules.items()})
+        return sha256(json.dumps(parts, sort_keys=True, default=str).encode()).hexdigest()[:12]
 
 
 def _content_of(path: Path, limit: int) -> bytes | None:

@@ -133,7 +133,7 @@ class PermitSettings:
     record: bool = False
     """Whether the node saves tool calls and their transcripts in its `recordings` directory, for `acp eval`.
 
-    The node records only in shadow mode. Recordings are not redacted.
+    Recordings are not redacted.
     """
     max_recording_mib: int = 1024
     """The size limit of the recordings, in MiB (1 to 16,777,216).

@@ -31,7 +31,7 @@ class MemorySizes(NamedTuple):
 
     Attributes:
         transcript_bytes: The transcripts in the node. Each policy process for permits has a copy.
-        worker_bytes: One policy process with the monitor's indexes, but without its copy of the transcripts.
+        worker_bytes: One policy process with its indexes, but without its copy of the transcripts.
         request_bytes: The permit requests that wait for the policy. As many again can wait to be answered.
         buffer_bytes: The incomplete requests and the unread responses of all connections.
         recorder_bytes: The recorder's backlog and its tables of written entries.

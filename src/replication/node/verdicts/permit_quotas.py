@@ -66,7 +66,7 @@ and is slowed down instead of refused.
 """
 
 ACCOUNT_INLINE_SHARE: Final = 0.3
-"""The fraction of the node's time that inline CEL rules may take for one account. Further requests are queued."""
+"""The fraction of the node's time that inline evaluations may take for one account. Further requests are queued."""
 
 FREE_POLICY_SECONDS: Final = 0.003
 """The CPU time of each evaluation that is never charged. Fair queuing is enough for such short evaluations."""
@@ -83,14 +83,11 @@ POLICY_BURST_MS: Final = 500
 POLICY_CPU_PERCENT: Final = 5
 """The default of `permits.policy_cpu_percent`."""
 
-MONITOR_CPU_PERCENT: Final = 20
-"""The default for the monitor, which pays for a model's most expensive ordinary call (300 ms) every 1.5 seconds."""
+FILE_CPU_PERCENT: Final = 20
+"""The default for a policy file, whose checks parse the arguments and index the conversation."""
 
-MONITOR_BURST_MS: Final = 5000
-"""The burst for the monitor, which reads a whole conversation on its first call and after a restart."""
-
-MAX_CEL_CHARGE_SECONDS: Final = 1.0
-"""The highest charge for one evaluation of a CEL policy, which covers its CPU time limit and a restart."""
+FILE_BURST_MS: Final = 5000
+"""The burst for a policy file, which reads a whole conversation on the first call and after a restart."""
 
 ENFORCER_POLICY_SHARES: Final = 4
 """An enforcement point's budget of policy CPU time, as a multiple of an account's budget."""
@@ -248,8 +245,8 @@ class _SharedBudget:
 
 def default_policy_budget(kind: PolicyKind) -> tuple[int, int]:
     """Return an account's default percentage of one core, and its burst in milliseconds."""
-    if kind == PolicyKind.MONITOR:
-        return MONITOR_CPU_PERCENT, MONITOR_BURST_MS
+    if kind == PolicyKind.FILE:
+        return FILE_CPU_PERCENT, FILE_BURST_MS
     return POLICY_CPU_PERCENT, POLICY_BURST_MS
 
 

@@ -1,4 +1,4 @@
-"""Saves tool calls and their transcripts in shadow mode, in the format of `schema.recordings`.
+"""Saves tool calls and their transcripts in the format of `schema.recordings`.
 
 One thread encodes, writes and deletes, so a slow or full disk never delays a verdict. Each account has its own files,
 so that an agent that floods the node displaces only its own recordings.
@@ -175,10 +175,6 @@ class Recorder:
     def _write(self, request: PermitRequest, transcript: Transcript | None) -> None:
         self._files.write(request, transcript)
         self._files.close_excess(self._memory_bytes // 2 // ENTRY_BYTES)
-
-    def warn_unused(self) -> None:
-        """Log that the node records nothing, because the cluster is not in shadow mode."""
-        _log.warning("permits.record has no effect, because the cluster is not in shadow mode")
 
     async def close(self) -> None:
         """Wait until the queued calls are written."""

@@ -18,15 +18,21 @@ class TooComplexError(Exception):
 class Budget:
     """Counts steps instead of time, so that every voter reaches the same verdict."""
 
-    def __init__(self) -> None:
+    def __init__(self, max_steps: int = MAX_STEPS) -> None:
+        self._max_steps = max_steps
         self._steps = 0
 
     def charge(self, text: str = "", steps: int = 1) -> None:
         """Count `steps` and the length of `text`.
 
         Raises:
-            TooComplexError: The call has exceeded `MAX_STEPS`.
+            TooComplexError: The call has exceeded the budget.
         """
         self._steps += steps + len(text) // STEP_CHARACTERS
-        if self._steps > MAX_STEPS:
+        if self._steps > self._max_steps:
+            raise TooComplexError
+
+    def require_full(self) -> None:
+        """Raise `TooComplexError` if this is the reduced budget of a node's own process, which runs no parser."""
+        if self._max_steps < MAX_STEPS:
             raise TooComplexError

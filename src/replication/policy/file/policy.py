@@ -37,6 +37,11 @@ if TYPE_CHECKING:
 
 MAX_CACHED_TOOLS: Final = 256
 
+CHEAP_STEPS: Final = 200
+"""The budget of each check in `FilePolicy.evaluate_cheaply`."""
+CHEAP_RULE_CHARACTERS: Final = 4096
+"""The total length of a file's conditions above which its calls are not cheap."""
+
 _UNLABELED: Final = Finding(RULE, "the policy denies unlabeled tools; label the tool with `acp policy draft`", True)
 
 
@@ -64,7 +69,6 @@ class FilePolicy:
     Attributes:
         rules: The location of every rule.
         checks: The names of the checks that some file runs.
-        is_linear: Whether the length of the rules for tool calls bounds their cost.
 
     Raises:
         PolicyError: A rule is invalid, or a custom check or the judge cannot be loaded.
@@ -83,7 +87,6 @@ class FilePolicy:
         rules = [rule for policy in self._policies.values() for rule in policy.rules]
         conditions = () if self._proposals is None else self._proposals.conditions
         self.rules = (*(rule.location for rule in rules), *(location for location, _ in conditions))
-        self.is_linear = all(rule.when.is_linear for rule in rules)
         has_judge = any(file.content.judge for file in policy_set.files)
         custom = sorted({check.name for file in policy_set.files for check in file.content.check})
         self.checks = (*(name for name in BUILT_IN_CHECKS if name != "judge" or has_judge), *custom)
@@ -93,12 +96,24 @@ class FilePolicy:
         if policy_input.action != PERMIT:
             with _cpu_limit(self._rules_cpu_seconds):
                 return NO_MATCH if self._proposals is None else self._proposals.evaluate(policy_input)
+        report = Report()
+        return self._select(policy_input, report).evaluate(policy_input, report)
+
+    def evaluate_cheaply(self, policy_input: PolicyInput) -> Evaluation | None:
+        """Return what `evaluate` returns for a small tool call, or None if that could be slow or need a parser."""
+        report = Report(max_steps=CHEAP_STEPS)
+        policy = self._select(policy_input, report)
+        evaluation = policy.evaluate(policy_input, report) if policy.is_cheap else None
+        return evaluation if isinstance(evaluation, Evaluation) and not report.is_exhausted else None
+
+    def _select(self, policy_input: PolicyInput, report: Report) -> _AgentPolicy:
         agent = policy_input.account or policy_input.target.partition("/")[0]
         if (file := self._set.select(agent)) is not None:
-            return self._policies[file].evaluate(policy_input, Report())
+            return self._policies[file]
         # The checks still run. Otherwise a missing file would turn a denial into a review.
         missing = Finding(POLICY, f"no policy file applies to the agent {agent}; write one with `acp policy draft`")
-        return self._empty.evaluate(policy_input, Report([missing]))
+        report.findings.append(missing)
+        return self._empty
 
     def limit_caches(self, max_bytes: int) -> None:
         """Set the memory for what the origin check remembers about conversations."""
@@ -146,7 +161,10 @@ class _AgentPolicy:
         self.rules = list(compile_rules(file))
         self._file = file.content
         self._origin = origin
-        self._cpu_seconds = 0.0 if all(rule.when.is_linear for rule in self.rules) else cpu_seconds
+        is_linear = all(rule.when.is_linear for rule in self.rules)
+        is_short = sum(len(rule.when.source) for rule in self.rules) <= CHEAP_RULE_CHARACTERS
+        self.is_cheap = is_linear and is_short and not file.content.check and file.content.judge is None
+        self._cpu_seconds = 0.0 if is_linear else cpu_seconds
         self._arguments = ArgumentChecks((*paths, *file.content.protected_paths))
         self._custom_checks = _import_checks(file)
         self._judge = _load_judge(file)
@@ -175,7 +193,7 @@ class _AgentPolicy:
         owner = policy_input.proposer, policy_input.account
         try:
             origins = self._origin.inspect(
-                self._file, call.tool, call.args, declared, policy_input.transcript, owner, Budget()
+                self._file, call.tool, call.args, declared, policy_input.transcript, owner, Budget(report.max_steps)
             )
         except Exception as error:
             report.add_failure("origin", error)  # The call is refused, but a rule or a check can still deny it.
@@ -216,8 +234,10 @@ class _AgentPolicy:
         labels = origins.labels
         declared = self._restrictions_of(call.tool)
         if "secrets" not in labels.skip:
-            report.run("secrets", lambda: check_secrets(call.args, origins.unknown, origins.traced, Budget()))
-        inspect = partial(self._arguments.inspect, call.tool, call.args, call.request, budget=Budget())
+            report.run(
+                "secrets", lambda: check_secrets(call.args, origins.unknown, origins.traced, Budget(report.max_steps))
+            )
+        inspect = partial(self._arguments.inspect, call.tool, call.args, call.request, budget=Budget(report.max_steps))
         report.run(
             "arguments", lambda: inspect(reads=labels.reads, shell=declared.shell, sql=declared.sql, skip=labels.skip)
         )

@@ -8,7 +8,7 @@ from typing import Final
 
 from replication._util.logs import describe
 from replication.policy.cel import short_text
-from replication.policy.checks.budget import TooComplexError
+from replication.policy.checks.budget import MAX_STEPS, TooComplexError
 from replication.policy.checks.explanations import reason_for
 from replication.policy.checks.findings import Finding
 from replication.policy.evaluation import Answer, Diagnostic, Evaluation
@@ -27,6 +27,8 @@ class Report:
         diagnostics: The details of what could not be evaluated.
         rules: The locations of the rules that matched.
         user_message: The start of the user's latest message.
+        max_steps: The budget of each check.
+        is_exhausted: Whether a check has used up its budget.
     """
 
     findings: list[Finding] = field(default_factory=list)
@@ -35,6 +37,8 @@ class Report:
     diagnostics: list[Diagnostic] = field(default_factory=list)
     rules: list[str] = field(default_factory=list)
     user_message: str = ""
+    max_steps: int = MAX_STEPS
+    is_exhausted: bool = False
 
     def run(self, name: str, check: Callable[[], Iterable[Finding]]) -> None:
         """Add the findings of a check, including those that it yields before it fails."""
@@ -48,6 +52,7 @@ class Report:
         if isinstance(error, KeyboardInterrupt):
             raise error
         if isinstance(error, TooComplexError):
+            self.is_exhausted = True
             self.invalid.append(f"the call is too large or too complex for the {name} check; split it up")
             return
         failure = f"the {name} check raised {type(error).__name__}"

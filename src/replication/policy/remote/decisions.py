@@ -4,27 +4,28 @@ from __future__ import annotations
 
 import json
 from dataclasses import fields
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 from msgspec import UNSET, Struct, UnsetType, structs
 
-from replication._util.limits import truncate_text
-from replication.consensus import VoteValue
 from replication.consensus.approval import PERMIT
-from replication.policy.engine import Evaluation, PolicyInput, PolicyResult, failed_evaluation, with_plain_arguments
+from replication.policy.engine import PolicyInput, PolicyResult, evaluation_of, failed_evaluation, with_plain_arguments
+from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.remote.connection import Server, ServerError
 from replication.policy.remote.settings import HttpSettings
 
+_DEFAULT_REASON: Final = "decided by the policy server"
 _INPUT_KEYS: Final = tuple(field.name for field in fields(PolicyInput) if field.name != "transcript")
 
 
-class _OpaVote(Struct, forbid_unknown_fields=True):
-    vote: Literal["approve", "reject", "abstain", "none"]
+class _OpaDecision(Struct, forbid_unknown_fields=True):
+    answer: str
     reason: str = ""
+    allow_opaque: bool = False
 
 
 class _OpaAnswer(Struct):
-    result: bool | _OpaVote | UnsetType = UNSET
+    result: bool | _OpaDecision | UnsetType = UNSET
 
 
 class _AuthzenAnswer(Struct):
@@ -41,6 +42,7 @@ class OpaClient:
 
     async def ask(self, policy_input: PolicyInput) -> Evaluation:
         """Return the server's decision, or raise `ServerError`."""
+        policy_input, opaque = with_plain_arguments(policy_input)
         body = _encode({"input": _document(policy_input, self._settings)})
         # Otherwise an error in a built-in function makes a rule undefined, and hostile input could skip a deny rule.
         answer = await self._server.post(f"{self._settings.url}?strict-builtin-errors=true", body, _OpaAnswer)
@@ -48,8 +50,13 @@ class OpaClient:
             problem = "has an undefined decision; check the path in policy.http.url, and give the rule a default"
             return failed_evaluation(problem, problem)
         if isinstance(answer.result, bool):
-            return _evaluation("approve" if answer.result else "reject", "")
-        return _evaluation(answer.result.vote, answer.result.reason)
+            result = PolicyResult(_yes_or_no(answer.result, policy_input.action), _DEFAULT_REASON)
+        else:
+            decision = answer.result
+            result = PolicyResult(
+                decision.answer, decision.reason or _DEFAULT_REASON, allow_opaque=decision.allow_opaque
+            )
+        return evaluation_of(result, policy_input.action, opaque)
 
 
 class AuthzenClient:
@@ -61,6 +68,7 @@ class AuthzenClient:
 
     async def ask(self, policy_input: PolicyInput) -> Evaluation:
         """Return the server's decision, or raise `ServerError`."""
+        policy_input, opaque = with_plain_arguments(policy_input)
         body = _encode(_access_request(_document(policy_input, self._settings)))
         answer = await self._server.post(self._settings.url, body, _AuthzenAnswer)
         context = answer.context or {}
@@ -69,13 +77,15 @@ class AuthzenClient:
             raise ServerError("the server reported an error instead of a decision")
         reason = next((text for key in ("message", "reason") if isinstance(text := context.get(key), str)), "")
         if outcome in ("review", "pending"):
-            return _evaluation("none", reason)
-        return _evaluation("approve" if answer.decision else "reject", reason)
+            value = Answer.REVIEW if policy_input.action == PERMIT else Answer.NONE
+        else:
+            value = _yes_or_no(answer.decision, policy_input.action)
+        result = PolicyResult(value, reason or _DEFAULT_REASON, allow_opaque=context.get("allow_opaque") is True)
+        return evaluation_of(result, policy_input.action, opaque)
 
 
 def _document(policy_input: PolicyInput, settings: HttpSettings) -> dict[str, Any]:
-    plain_input, _ = with_plain_arguments(policy_input)
-    document = {key: getattr(plain_input, key) for key in _INPUT_KEYS}
+    document = {key: getattr(policy_input, key) for key in _INPUT_KEYS}
     if settings.send_transcript:
         transcript = policy_input.transcript
         document["transcript"] = None if transcript is None else list(map(structs.asdict, transcript))
@@ -115,7 +125,7 @@ def _encode(document: object) -> bytes:
         raise UnrepresentableError from error
 
 
-def _evaluation(vote: str, reason: str) -> Evaluation:
-    if vote == "none":
-        return Evaluation(None, cause=truncate_text(f"the policy server asked for review: {reason}".removesuffix(": ")))
-    return Evaluation(PolicyResult(VoteValue(vote), truncate_text(reason or "decided by the policy server")))
+def _yes_or_no(decision: bool, action: str) -> Answer:
+    if action == PERMIT:
+        return Answer.ALLOW if decision else Answer.DENY
+    return Answer.APPROVE if decision else Answer.REJECT

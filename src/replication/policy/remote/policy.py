@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Final
 
 from replication.consensus.approval import PERMIT
-from replication.policy.engine import Evaluation, PolicyInput, lost_evaluation
+from replication.policy.engine import PolicyInput, lost_evaluation
+from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.remote.connection import Server, ServerError
 from replication.policy.remote.decisions import AuthzenClient, OpaClient, UnrepresentableError
 from replication.policy.remote.settings import HttpProtocol, HttpSettings
-from replication.policy.settings import PolicyKind
 
 _CLIENTS: Final[dict[HttpProtocol, type[OpaClient | AuthzenClient]]] = {
     HttpProtocol.OPA: OpaClient,
@@ -20,13 +20,12 @@ _CLIENTS: Final[dict[HttpProtocol, type[OpaClient | AuthzenClient]]] = {
 
 
 class HttpPolicy:
-    """A policy that asks a server. Without a valid answer the policy casts no vote, which sends a call to review.
+    """A policy that asks a server. Without a valid answer from the server, the policy fails.
 
     Raises:
         PolicyError: The token file cannot be read.
     """
 
-    kind: Final = PolicyKind.HTTP
     rules: Final = ()
     checks: Final = ()
 
@@ -38,13 +37,13 @@ class HttpPolicy:
     def evaluate(self, policy_input: PolicyInput) -> Evaluation | Awaitable[Evaluation]:
         """Ask the server, unless the input is a proposal that the server does not decide."""
         if policy_input.action != PERMIT and not self._sends_proposals:
-            return Evaluation(None, cause="the policy server decides only on tool calls")
+            return Evaluation(Answer.NONE, "the policy server decides only on tool calls")
         return self._ask(policy_input)
 
     async def _ask(self, policy_input: PolicyInput) -> Evaluation:
         try:
             return await self._client.ask(policy_input)
         except UnrepresentableError:
-            return Evaluation(None, cause="an argument cannot be written as JSON for the policy server")
+            return Evaluation(Answer.INVALID, "an argument cannot be written as JSON for the policy server")
         except ServerError as error:
             return lost_evaluation(f"has no answer: {error}")

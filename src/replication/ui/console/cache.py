@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import logging
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
@@ -22,7 +23,7 @@ from msgspec import structs
 
 from replication._util.limits import MAX_PAGE_SIZE
 from replication.api import messages
-from replication.api.messages import Membership, ProposalInfo, VoteValue
+from replication.api.messages import Membership, ProposalInfo, VoteValue, shadow_agents
 from replication.client import AsyncClient, ClusterOverview, merge
 from replication.consensus.approval import PERMIT
 from replication.errors import ReplicationError, UnavailableError
@@ -134,10 +135,12 @@ class ConsoleCache:
         return ClusterRules() if self.epochs is None else self.epochs.latest.rules
 
     @property
-    def is_shadow_mode(self) -> bool:
-        """Whether the verified voting rules or the operator's own node report shadow mode."""
-        own_status = self.statuses.get(self.own_node or "")
-        return self.rules.shadow_mode or (own_status is not None and own_status.shadow_mode)
+    def shadow_agents(self) -> list[str]:
+        """The agents that the operator's own node, or more than f nodes, report as in shadow mode."""
+        reports = Counter(agent for status in self.statuses.values() for agent in shadow_agents([status]))
+        own = shadow_agents(status for node, status in self.statuses.items() if node == self.own_node)
+        max_faulty = 0 if self.epochs is None else self.epochs.latest.max_faulty
+        return sorted(agent for agent, count in reports.items() if count > max_faulty or agent in own)
 
     def description(self, proposal: ProposalInfo) -> Description:
         return describe_proposal(proposal, self.epochs)

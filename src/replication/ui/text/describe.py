@@ -196,24 +196,17 @@ def _differences(old: Mapping[str, str], new: Mapping[str, str]) -> tuple[Differ
 def _describe_rule_change(old: ClusterRules, new: ClusterRules) -> Description:
     """Summarize a change of the voting rules: the most important changed setting, and how many settings differ.
 
-    Shadow mode and a dropped approval requirement are more important than any other difference.
+    A dropped approval requirement is more important than any other difference.
     """
     differences = _differences(
         *(_flatten_settings(msgspec.to_builtins(rules, enc_hook=str, order="sorted")) for rules in (old, new))
     )
     if not differences:
         return Description("change the rules", "no changes")
-    important = "; ".join(filter(None, (_describe_shadow_change(old, new), _describe_requirement_change(old, new))))
-    first = important or "{} from {} to {}".format(*differences[0])
+    first = _describe_requirement_change(old, new) or "{} from {} to {}".format(*differences[0])
     return Description(
         "change the rules", first + (f" ({len(differences)} settings differ)" if differences[1:] else ""), differences
     )
-
-
-def _describe_shadow_change(old: ClusterRules, new: ClusterRules) -> str:
-    if old.shadow_mode == new.shadow_mode:
-        return ""
-    return "start shadow mode, in which no policy blocks a tool call" if new.shadow_mode else "end shadow mode"
 
 
 def _flatten_settings(table: Mapping[str, Any], path: str = "") -> dict[str, str]:

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
+from agent_consensus.formats.escape import printable
+from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.plural import pluralize
 from replication.api.messages import (
     ApprovalInfo,
@@ -28,9 +30,6 @@ from replication.consensus.holds import HOLD_ACTIONS
 from replication.schema.records import TallyCause
 from replication.schema.status_list import count_trust_domains
 from replication.ui.text.labels import label, word_for
-
-SHADOW_MODE: Final = "Tool calls are allowed regardless of the voters' policies. Holds and restrictions still apply."
-"""The explanation that follows the words "shadow mode" wherever the status of the cluster is shown."""
 
 MAX_LISTED_PROPOSALS: Final = 50
 """The maximum number of open proposals that are listed at once, most urgent first. A cluster can have thousands."""
@@ -348,3 +347,11 @@ def pending_voters(proposal: ProposalInfo, membership: Membership | None) -> str
 
 def _join_with_or(names: Sequence[str]) -> str:
     return " or ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))
+
+
+def describe_shadow_mode(agents: Sequence[str]) -> str:
+    """Return the explanation that follows the words "shadow mode", given `PolicyInfo.shadow_agents`."""
+    names = [printable(agent) for agent in agents if agent != EVERY_TARGET]
+    if EVERY_TARGET in agents:
+        names.append("agents without a policy file of their own")
+    return f"The policy blocks no tool call of {', '.join(names)}. Holds and restrictions still apply."

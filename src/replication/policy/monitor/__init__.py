@@ -1,1 +1,0 @@
-"""The built-in monitor: a policy that inspects an agent's tool calls and the conversation that led to them."""
