@@ -20,13 +20,12 @@ from msgspec import Raw
 
 from acp_harness.simulation.host import Environment, Host
 from replication._util.codec import encode
-from replication.consensus.model import VoteValue
 from replication.errors import PeerError, VerificationError
 from replication.node.core import Core, NotSigningError
 from replication.node.core.permit_evaluator import PermitEvaluator, hold_reason
 from replication.node.core.restrictions import RestrictionLookup
 from replication.permits.collector import PendingCalls, VerdictCollector
-from replication.policy.engine import PolicyResult
+from replication.policy.evaluation import Answer, Evaluation
 from replication.schema.epochs import Epoch, Voter
 from replication.schema.permits import (
     PermitRequest,
@@ -39,9 +38,9 @@ from replication.schema.permits import (
 from replication.verify.permits import verify_permit
 
 POLICY_RESULTS: Final = {
-    "read": PolicyResult(VoteValue.APPROVE),
-    "pay": None,
-    "delete": PolicyResult(VoteValue.REJECT, "never"),
+    "read": Evaluation(Answer.ALLOW),
+    "pay": Evaluation(Answer.REVIEW),
+    "delete": Evaluation(Answer.DENY, "never"),
 }
 """The policy result of every correct voter, by tool name."""
 
@@ -137,15 +136,15 @@ class SimulatedEnforcer:
             NotSigningError: The voter is not currently signing.
         """
 
-        def count_denial(request: PermitRequest, checks: tuple[str, ...]) -> None:
-            core.quarantine.denied(core.application.state, request, checks, host.local_ms())
+        def count_denial(request: PermitRequest, _: Evaluation) -> None:
+            core.quarantine.denied(core.application.state, request, ("paths",), host.local_ms())
 
         core.quarantine.authorize(ENFORCER_NAME, self.agents)
         holds = partial(hold_reason, core)
         evaluator = PermitEvaluator(host.voter, self._cluster, holds, RestrictionLookup(core), count_denial)
         evaluator = self._evaluators.setdefault((host.endpoint, host.incarnation), evaluator)
         request = read_request(raw)
-        choice = POLICY_RESULTS.get(request.tool)
+        choice = POLICY_RESULTS.get(request.tool, POLICY_RESULTS["pay"])
         objection = evaluator.precheck(request, self.agents, now_ms, core.application.epoch.rules.max_clock_skew_ms)
         judgment = objection or evaluator.verdict(request, choice, now_ms)
         verdict = PermitVerdict.to(request, next(self._numbers), *judgment)

@@ -157,6 +157,14 @@ def test_voter_without_a_verdict_lets_its_policy_object_before_it_follows_approv
     assert node.vote() == vote
 
 
+@pytest.mark.parametrize(("value", "vote"), [("approve", ""), ("reject", "reject")])
+def test_voter_whose_policy_failed_on_a_call_follows_only_a_rejection(node: Node, value: str, vote: str) -> None:
+    call = node.commits_call(None)
+    node.voter.policy_deferred(call.digest, has_failed=True)
+    node.approvers_vote(call, value)
+    assert (node.vote(), node.voter.policy_requests) == (vote, [])
+
+
 def test_policy_result_alone_never_approves_a_call(node: Node) -> None:
     node.voter.policy_voted(node.commits_call(None).digest, VoteValue.APPROVE, "", node.builder.now_ms)
     assert node.vote() == ""

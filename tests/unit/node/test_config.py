@@ -37,8 +37,8 @@ id = "node-1"
 listen = "127.0.0.1:7001"
 pinned_keys = {"pager.2" = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef"}
 [policy]
-kind = "cel"
-file = "policy.cel.toml"
+kind = "file"
+file = "policy.toml"
 [timing]
 idle_timeout_ms = 1000
 retransmit_ms = 100
@@ -54,7 +54,7 @@ def test_parse_config_with_all_tables_returns_their_values() -> None:
     assert parse_config(FULL, "x") == NodeConfig(
         id="node-1",
         listen="127.0.0.1:7001",
-        policy=PolicySettings(PolicyKind.CEL, file="policy.cel.toml"),
+        policy=PolicySettings(PolicyKind.FILE, file="policy.toml"),
         timing=TimingSettings(1000, 100),
         log=LogSettings("debug"),
         peers={"node-2": "voter-2.example.net:7002", "node.3": "[2001:db8::1]:7003"},
@@ -93,7 +93,7 @@ def test_node_config_is_immutable() -> None:
             "listn = 1\n" + HEAD,
             "unknown key `listn`; valid keys are id, join_existing, listen, log, memory_mib, monitoring, peers",
         ),
-        ("policy = 'cel'\n" + HEAD, "Expected `object`, got `str` - at `policy`"),
+        ("policy = 'file'\n" + HEAD, "Expected `object`, got `str` - at `policy`"),
         ("pinned_keys = ['alice']\n" + HEAD, "got `array` - at `pinned_keys`"),
         (HEAD + "[pinned_keys]\nalice = 'abc'", "pinned_keys.alice = 'abc' is invalid"),
         (HEAD + f"[pinned_keys]\n'a b' = '{'a' * 64}'", "pinned_keys = 'a b' is invalid"),
@@ -103,18 +103,18 @@ def test_node_config_is_immutable() -> None:
         ("peers = 1\n" + HEAD, "got `int` - at `peers`"),
         ("log = 1\n" + HEAD, "got `int` - at `log`"),
         (
-            HEAD + "[policy]\nkin = 'cel'\n",
+            HEAD + "[policy]\nkin = 'file'\n",
             "unknown key `policy.kin`; valid keys are entry, file, group, http, kind",
         ),
         (
             HEAD + "[policy]\nkind = 'cell'\n",
             "'cell' - at `policy.kind`; it must be one of manual, cel, python",
         ),
-        (HEAD + "[policy]\nkind = ['cel']\n", "at `policy.kind`"),
-        (HEAD + "[policy]\nkind = 'cel'\n", 'file = None is invalid: a policy of kind "cel" needs it'),
-        (HEAD + "[policy]\nkind = 'cel'\nfile = ''\n", "file = '' is invalid"),
-        (HEAD + '[policy]\nkind = "cel"\nfile = "a\\u0000b"\n', "file = 'a\\x00b' is invalid"),
-        (HEAD + "[policy]\nkind = 'cel'\nfile = 'x'\nentry = 'm:f'\n", 'policy of kind "cel" does not use it'),
+        (HEAD + "[policy]\nkind = ['file']\n", "at `policy.kind`"),
+        (HEAD + "[policy]\nkind = 'file'\n", 'file = None is invalid: a policy of kind "file" needs it'),
+        (HEAD + "[policy]\nkind = 'file'\nfile = ''\n", "file = '' is invalid"),
+        (HEAD + '[policy]\nkind = "file"\nfile = "a\\u0000b"\n', "file = 'a\\x00b' is invalid"),
+        (HEAD + "[policy]\nkind = 'file'\nfile = 'x'\nentry = 'm:f'\n", 'policy of kind "file" does not use it'),
         (HEAD + "[policy]\nfile = 'x'\n", "file = 'x' is invalid: a policy of kind \"manual\" does not"),
         (HEAD + "[policy]\nkind = 'python'\n", 'entry = None is invalid: a policy of kind "python" needs it'),
         (HEAD + "[policy]\nkind = 'python'\nentry = 'module'\n", 'it must be "package.module:callable"'),
@@ -255,7 +255,7 @@ texts = st.text(min_size=1).filter(str.isprintable)
 timings = st.builds(TimingSettings, **{name: st.integers(*limits) for name, limits in TIMING_RANGES.items()})
 settings = st.one_of(
     st.just(PolicySettings()),
-    st.builds(PolicySettings, st.just("cel"), file=texts),
+    st.builds(PolicySettings, st.just("file"), file=texts),
     st.builds(PolicySettings, st.just("python"), entry=st.just("package.module:thing.method")),
 )
 
@@ -288,7 +288,7 @@ def test_formatted_config_parses_to_the_same_config(
 
 def test_write_config_replaces_the_file_and_leaves_no_temporary_files(tmp_path: Path) -> None:
     path = tmp_path / "config.toml"
-    first = NodeConfig("node-1", "127.0.0.1:7001", PolicySettings(PolicyKind.CEL, file='a "b"\\cé🙄.toml'))
+    first = NodeConfig("node-1", "127.0.0.1:7001", PolicySettings(PolicyKind.FILE, file='a "b"\\cé🙄.toml'))
     second = NodeConfig("node-1", "127.0.0.1:7002", peers={"node-2": "[::1]:7"}, log=LogSettings(format="json"))
     third = NodeConfig("node-1", "127.0.0.1:7003", join_existing=True)
     for config in (first, second, third):
@@ -301,8 +301,8 @@ def test_settings_constructor_with_invalid_value_raises_config_error() -> None:
     for make in (
         lambda: NodeConfig("node 1", "a:1"),
         lambda: NodeConfig("node-1", "a"),
-        lambda: PolicySettings(PolicyKind.CEL),
-        lambda: PolicySettings(PolicyKind.CEL, file="\ud800"),
+        lambda: PolicySettings(PolicyKind.FILE),
+        lambda: PolicySettings(PolicyKind.FILE, file="\ud800"),
         lambda: TimingSettings(retransmit_ms=-1),
         lambda: LogSettings("loud"),
         lambda: MonitoringSettings("9101"),

@@ -60,8 +60,8 @@ def test_policy_budget_with_neighbor_limits_expensive_account(cpu_seconds: float
 
 
 @pytest.mark.parametrize(("pause_seconds", "is_flood"), [(2.0, False), (0.0, True)])
-def test_policy_budget_of_monitor_refuses_only_a_flood(pause_seconds: float, is_flood: bool) -> None:
-    percent, burst_ms = default_policy_budget(PolicyKind.MONITOR)
+def test_policy_budget_of_policy_file_refuses_only_a_flood(pause_seconds: float, is_flood: bool) -> None:
+    percent, burst_ms = default_policy_budget(PolicyKind.FILE)
     budget = PolicyBudget(percent / 100, 15, 1, burst_ms)
     now = 0.0
     busy_seconds = 0.0

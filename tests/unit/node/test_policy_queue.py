@@ -8,16 +8,16 @@ from itertools import count
 from typing import Any
 from unittest.mock import patch
 
-from replication.consensus.model import VoteValue
 from replication.node.runtime.policy_queue import PolicyQueue
-from replication.policy.engine import Evaluation, PolicyInput, PolicyResult
+from replication.policy.engine import PolicyInput
+from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.worker_pipe import Outcome
 
 
 class FakePolicy:
     """A policy that approves everything. An input with the target "slow" waits for the `go` event."""
 
-    kind = "cel"
+    kind = "file"
     name = "test"
 
     def __init__(self) -> None:
@@ -26,7 +26,7 @@ class FakePolicy:
     async def submit(self, incidents: Sequence[PolicyInput]) -> list[Outcome]:
         if any(incident.target == "slow" for incident in incidents):
             await self.go.wait()
-        return [Evaluation(PolicyResult(VoteValue.APPROVE, "yes")) for _ in incidents]
+        return [Evaluation(Answer.APPROVE, "yes") for _ in incidents]
 
 
 def incident(target: str) -> PolicyInput:
@@ -80,7 +80,7 @@ class TimedPolicy:
 
     async def submit(self, _inputs: Sequence[PolicyInput]) -> list[Outcome]:
         self.now += 1
-        return [Evaluation(None)]
+        return [Evaluation(Answer.NONE)]
 
 
 def served_order(queued: Sequence[tuple[str, str]], arrivals: Iterator[tuple[str, str]] | None = None) -> list[str]:
@@ -149,7 +149,7 @@ def test_policy_queue_at_concurrency_limit_starts_next_input_when_one_finishes()
         queue = PolicyQueue[object]([policy], lambda _: True, lambda key, _: finished.append(key), concurrency=4)
         await flooded(queue, ("gateway", "busy"))
         assert len(policy.waiting) == 4
-        policy.waiting[2][1].set_result(Evaluation(None))
+        policy.waiting[2][1].set_result(Evaluation(Answer.NONE))
         for _ in range(5):
             await asyncio.sleep(0)
         assert (len(finished), len(policy.waiting)) == (1, 5)

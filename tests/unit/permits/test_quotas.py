@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import logging
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -15,18 +14,18 @@ from replication._util.codec import encode
 from replication._util.logs import LineFormatter
 from replication.admin.doctor.doctor_permits import ProbeResult, check_probe, diagnose_permits
 from replication.api.messages import PermitHealth, PermitProbe, PermitProblem, QuotaUsage
-from replication.consensus import VoteValue
 from replication.crypto.keys import SigningKey
 from replication.node.core import denials
 from replication.node.core.permit_evaluator import PermitEvaluator, describe_evaluation
 from replication.node.verdicts.permit_quotas import MAX_ENFORCER_BYTES, RequestPool
-from replication.policy.engine import Evaluation, PolicyResult, failed_evaluation
+from replication.policy.engine import failed_evaluation
+from replication.policy.evaluation import Answer, Evaluation
 from replication.schema.permits import PROBE_PASSED, PermitVerdict, SignedVerdicts, VerdictValue, probe_request
 
 CLUSTER = "ab" * 32
 NOW = 10**12
-APPROVE = PolicyResult(VoteValue.APPROVE)
-REJECT = PolicyResult(VoteValue.REJECT, "too much", 3600)
+ALLOWED = Evaluation(Answer.ALLOW)
+DENIED = Evaluation(Answer.DENY, "too much", deny_cache_seconds=3600)
 
 
 @pytest.fixture
@@ -35,7 +34,7 @@ def evaluator(monkeypatch: pytest.MonkeyPatch) -> PermitEvaluator:
     return PermitEvaluator("m1", CLUSTER, lambda _: "", lambda *_: None, max_denials=400)
 
 
-def judge(evaluator: PermitEvaluator, agent: str, amount: int, result: PolicyResult = APPROVE, **more: Any) -> str:
+def judge(evaluator: PermitEvaluator, agent: str, amount: int, result: Evaluation = ALLOWED, **more: Any) -> str:
     now_ms = more.pop("now_ms", NOW)
     return evaluator.verdict(request_for(CLUSTER, now_ms, amount, agent=agent, **more), result, now_ms).value
 
@@ -44,43 +43,30 @@ def remembered(evaluator: PermitEvaluator) -> int:
     return sum(account.size for accounts in evaluator.denials._accounts.values() for account in accounts.values())
 
 
-@pytest.mark.parametrize(
-    ("flooder", "unaffected"),
-    [
-        (lambda _: "crew/a", ["crew", "crew/b", "crew/a/child"]),
-        (lambda number: f"crew/a/{number}", ["crew", "crew/a", "crew/b"]),
-        (lambda number: f"crew/a/{number // 50}/{number % 2}", ["crew", "crew/a", "crew/b"]),
-        (lambda number: f"crew/{number}", ["crew"]),
-        (lambda _: "crew", ["crew/b"]),
-    ],
-)
-def test_denial_flood_suspends_only_the_flooder_and_allows_no_denied_call(
-    evaluator: PermitEvaluator, flooder: Callable[[int], str], unaffected: list[str]
-) -> None:
-    judge(evaluator, "neighbor", 0, REJECT)
+def test_denial_flood_refuses_no_other_call_and_displaces_only_its_own_denials(evaluator: PermitEvaluator) -> None:
+    others = "crew", "crew/b", "crew/a/child", "neighbor"
+    for agent in others:
+        judge(evaluator, agent, 0, DENIED)
     for number in range(1500):
-        judge(evaluator, flooder(number), number, REJECT)
+        judge(evaluator, "crew/a", number, DENIED)
     assert remembered(evaluator) < 100
-    assert "allow" not in {judge(evaluator, flooder(number), number) for number in range(1500)}
-    assert judge(evaluator, flooder(0), 9999) == "error"
-    assert {judge(evaluator, agent, 9999) for agent in (*unaffected, "neighbor")} == {"allow"}
-    assert judge(evaluator, "neighbor", 0) == "deny"
-    assert judge(evaluator, flooder(0), 9999, enforcer="other") == "allow"
-    assert judge(evaluator, flooder(0), 0, now_ms=NOW + 3_600_000) == "allow"
+    assert {judge(evaluator, "crew/a", number) for number in range(1470, 1500)} == {"deny"}
+    assert {judge(evaluator, agent, 9999) for agent in (*others, "crew/a")} == {"allow"}
+    assert {judge(evaluator, agent, 0) for agent in others} == {"deny"}
 
 
 def test_denial_flood_from_fresh_accounts_is_bounded_and_locks_out_no_neighbor(evaluator: PermitEvaluator) -> None:
-    judge(evaluator, "quiet", 0, REJECT, enforcer="other")
+    judge(evaluator, "quiet", 0, DENIED, enforcer="other")
     for number in range(3000):
-        judge(evaluator, f"fresh-{number}", 0, REJECT)
+        judge(evaluator, f"fresh-{number}", 0, DENIED)
         assert number % 100 or remembered(evaluator) <= 401
     assert [judge(evaluator, "neighbor", 0), judge(evaluator, "quiet", 0, enforcer="other")] == ["allow", "deny"]
 
 
 def test_denial_floods_of_many_accounts_do_not_displace_denial_of_small_account(evaluator: PermitEvaluator) -> None:
-    judge(evaluator, "quiet", 0, REJECT)
+    judge(evaluator, "quiet", 0, DENIED)
     for number in range(1500):
-        judge(evaluator, f"flood-{number % 50}", number, REJECT)
+        judge(evaluator, f"flood-{number % 50}", number, DENIED)
     assert [judge(evaluator, "quiet", 0), judge(evaluator, "quiet", 1)] == ["deny", "allow"]
 
 
@@ -90,27 +76,27 @@ def test_refusals_count_per_account_whatever_the_sub_agent_name(evaluator: Permi
         return evaluator.policy_input(request, NOW).evidence["refusals"]
 
     for number in range(3):
-        judge(evaluator, f"team/a/{number}", 0, REJECT, fixed_parts=2)
+        judge(evaluator, f"team/a/{number}", 0, DENIED, fixed_parts=2)
     assert [refusals("team/a/fresh", 2), refusals("team/b", 2)] == [3, 0]
 
 
 @pytest.mark.parametrize("family", ["crew/a", "crew", "*"])
 def test_hold_clears_denials_of_its_family_only(evaluator: PermitEvaluator, family: str) -> None:
-    judge(evaluator, "crew/b", 0, REJECT)
+    judge(evaluator, "crew/b", 0, DENIED)
     for number in range(100):
-        judge(evaluator, "crew/a", number, REJECT)
+        judge(evaluator, "crew/a", number, DENIED)
     evaluator.denials.clear(family)
-    assert judge(evaluator, "crew/a", 0) == "allow"
+    assert judge(evaluator, "crew/a", 99) == "allow"
     assert judge(evaluator, "crew/b", 0) == ("deny" if family == "crew/a" else "allow")
 
 
-def test_forget_cached_ends_denials_and_suspensions_but_keeps_counts(evaluator: PermitEvaluator) -> None:
-    judge(evaluator, "quiet", 0, REJECT)
+def test_forget_cached_ends_denials_but_keeps_counts(evaluator: PermitEvaluator) -> None:
+    judge(evaluator, "quiet", 0, DENIED)
     for number in range(100):
-        judge(evaluator, "flooder", number, REJECT)
-    assert [judge(evaluator, "quiet", 0), judge(evaluator, "flooder", 0)] == ["deny", "error"]
+        judge(evaluator, "flooder", number, DENIED)
+    assert [judge(evaluator, "quiet", 0), judge(evaluator, "flooder", 99)] == ["deny", "deny"]
     evaluator.denials.forget_cached()
-    assert [judge(evaluator, "quiet", 0), judge(evaluator, "flooder", 0)] == ["allow", "allow"]
+    assert [judge(evaluator, "quiet", 0), judge(evaluator, "flooder", 99)] == ["allow", "allow"]
     assert evaluator.denials.count(request_for(CLUSTER, NOW, agent="quiet"), NOW) == 2
 
 
@@ -152,7 +138,7 @@ def test_check_probe_accepts_only_the_voters_signature_on_this_probe() -> None:
         (ProbeResult("", PermitHealth(roots_left_ms=0)), ["warning"]),
         (ProbeResult("", PermitHealth(uncommitted_ms=300_000)), ["warning"]),
         (ProbeResult("", answer=describe_evaluation(failed_evaluation("", "raised KeyError"))), ["warning"]),
-        (ProbeResult("", answer=describe_evaluation(Evaluation(None, cause="no rule matched"))), []),
+        (ProbeResult("", answer=describe_evaluation(Evaluation(Answer.REVIEW, "no rule matched"))), []),
         (ProbeResult("the node is not signing"), ["critical", "warning"]),
     ],
 )

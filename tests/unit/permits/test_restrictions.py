@@ -14,21 +14,20 @@ from tests.support.ledger_builder import LedgerBuilder
 from tests.support.permits import request_for
 from tests.support.small_world import SmallWorld
 
-from replication.consensus import VoteValue
 from replication.errors import VerificationError
 from replication.ledger.admission import require_valid_proposal
 from replication.node.core.permit_evaluator import PermitEvaluator, hold_reason
 from replication.node.core.restrictions import RestrictionLookup
 from replication.ordering.application import CommandError
-from replication.policy.engine import PolicyResult
+from replication.policy.evaluation import Answer, Evaluation
 from replication.schema.permits import VerdictValue
 from replication.schema.restrictions import MAX_PATTERNS, MAX_WILDCARDS, Restriction
 from replication.verify import verify_certificate, verify_export
 
 CLUSTER = "ab" * 32
 NOW = 10**12
-APPROVE = PolicyResult(VoteValue.APPROVE)
-REJECT = PolicyResult(VoteValue.REJECT, "too much")
+ALLOWED = Evaluation(Answer.ALLOW)
+DENIED = Evaluation(Answer.DENY, "too much")
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
@@ -38,7 +37,7 @@ def evaluator_for(builder: LedgerBuilder) -> PermitEvaluator:
     return PermitEvaluator("m1", CLUSTER, lambda _: "", RestrictionLookup(core))
 
 
-def verdict(evaluator: PermitEvaluator, agent: str, tool: str, choice: PolicyResult | None = APPROVE) -> str:
+def verdict(evaluator: PermitEvaluator, agent: str, tool: str, choice: Evaluation = ALLOWED) -> str:
     return evaluator.verdict(request_for(CLUSTER, NOW, agent=agent, tool=tool), choice, NOW).value
 
 
@@ -119,7 +118,7 @@ def test_verdict_with_restrictions_on_agent_and_parents_applies_all_of_them() ->
 def test_verdict_with_review_pattern_keeps_a_denial_by_the_policy() -> None:
     builder = LedgerBuilder()
     builder.decide("restrict", restriction=Restriction(review=("*",)))
-    assert verdict(evaluator_for(builder), "agent-7", "pay", REJECT) == "deny"
+    assert verdict(evaluator_for(builder), "agent-7", "pay", DENIED) == "deny"
 
 
 def test_denial_by_restriction_is_neither_counted_nor_cached() -> None:
@@ -129,7 +128,7 @@ def test_denial_by_restriction_is_neither_counted_nor_cached() -> None:
     request = request_for(CLUSTER, NOW)
     judgment = evaluator.precheck(request, ["*"], NOW, 1000)
     assert judgment is not None
-    assert (judgment.value, verdict(evaluator, "agent-7", "pay", REJECT)) == ("deny", "deny")
+    assert (judgment.value, verdict(evaluator, "agent-7", "pay", DENIED)) == ("deny", "deny")
     assert evaluator.policy_input(request, NOW).evidence["refusals"] == 0
     builder.decide("release")
     assert verdict(evaluator, "agent-7", "pay") == "allow"
@@ -151,5 +150,14 @@ def test_restriction_with_withheld_commit_certificate_already_denies() -> None:
 def test_review_verdict_names_the_restriction_and_the_policys_cause() -> None:
     evaluator = PermitEvaluator("m1", CLUSTER, lambda _: "", lambda *_: (VerdictValue.REVIEW, "restricted"))
     request = request_for(CLUSTER, NOW)
-    assert evaluator.verdict(request, APPROVE, NOW) == ("review", "restricted")
-    assert evaluator.verdict(request, None, NOW, "no rule matched") == ("review", "restricted; no rule matched")
+    assert evaluator.verdict(request, ALLOWED, NOW) == ("review", "restricted")
+    assert evaluator.verdict(request, Evaluation(Answer.REVIEW, "no rule matched"), NOW) == (
+        "review",
+        "restricted; no rule matched",
+    )
+
+
+@pytest.mark.parametrize("answer", [Answer.ERROR, Answer.INVALID])
+def test_restriction_to_review_does_not_make_an_error_approvable(answer: Answer) -> None:
+    evaluator = PermitEvaluator("m1", CLUSTER, lambda _: "", lambda *_: (VerdictValue.REVIEW, "restricted"))
+    assert evaluator.verdict(request_for(CLUSTER, NOW), Evaluation(answer), NOW).value == "error"

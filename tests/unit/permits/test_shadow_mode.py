@@ -4,35 +4,29 @@ from __future__ import annotations
 
 import logging
 from itertools import product
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from msgspec import Raw
 from msgspec.structs import replace
 from tests.support.ledger_builder import LedgerBuilder
 from tests.support.permits import request_for, signed
 
 from replication._util.codec import MalformedError, encode
 from replication.activity.outcomes import decide_calls
-from replication.consensus import VoteValue
-from replication.node.core.permit_evaluator import Judgment, PermitEvaluator, Problem, is_due_to_policy, is_shadow_mode
+from replication.node.core.permit_evaluator import Judgment, PermitEvaluator, Problem, is_due_to_policy
 from replication.node.core.verdict_memory import VerdictMemory
 from replication.node.verdicts.permit_quotas import PolicyBudget
 from replication.node.verdicts.verdict_counts import MAX_CHECK_NAMES, VerdictCounts
 from replication.permits.collector import PendingCalls, VerdictCollector
-from replication.policy.engine import PolicyResult
-from replication.schema.epochs import UpdateRules
-from replication.schema.permits import PermitRequest, PermitVerdict, VerdictValue, combined_verdict
-from replication.schema.voting_rules import ClusterRules
-from replication.ui.text.describe import describe_change
+from replication.policy.evaluation import Answer, Evaluation
+from replication.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue, combined_verdict
 from replication.verify import EpochChain
 from replication.verify.permits import AuditedVerdict, LogStatus
 
 CLUSTER = "ab" * 32
 NOW = 10**12
-APPROVE = PolicyResult(VoteValue.APPROVE, "fine")
-REJECT = PolicyResult(VoteValue.REJECT, "too much", 100)
+ALLOWED = Evaluation(Answer.ALLOW, "fine")
+DENIED = Evaluation(Answer.DENY, "too much", deny_cache_seconds=100)
 ALLOW, DENY, REVIEW = VerdictValue.ALLOW, VerdictValue.DENY, VerdictValue.REVIEW
 RESTRICTIONS = {"wipe": (DENY, "restricted"), "send": (REVIEW, "needs review")}
 
@@ -44,29 +38,37 @@ def call(**fields: Any) -> PermitRequest:
 
 
 @pytest.fixture
-def evaluator() -> PermitEvaluator:
-    evaluator = PermitEvaluator(
-        "m1", CLUSTER, lambda agent: "held" if agent == "held" else "", lambda _, tool: RESTRICTIONS.get(tool)
+def shadowed() -> set[str]:
+    return {"agent-7", "held"}
+
+
+@pytest.fixture
+def evaluator(shadowed: set[str]) -> PermitEvaluator:
+    return PermitEvaluator(
+        "m1",
+        CLUSTER,
+        lambda agent: "held" if agent == "held" else "",
+        lambda _, tool: RESTRICTIONS.get(tool),
+        is_shadow=shadowed.__contains__,
     )
-    evaluator.is_shadow = True
-    return evaluator
 
 
 @pytest.mark.parametrize(
     ("fields", "result", "expected"),
     [
-        ({}, APPROVE, ("allow", "allow")),
-        ({}, REJECT, ("allow", "deny")),
-        ({}, None, ("allow", "review")),
-        ({"arguments": Raw(b'{"token":{"$secret":"00"}}')}, APPROVE, ("allow", "review")),
-        ({"agent": "held"}, APPROVE, ("deny", None)),
-        ({"tool": "wipe"}, APPROVE, ("deny", None)),
-        ({"tool": "send"}, APPROVE, ("review", "review")),
-        ({"tool": "send"}, REJECT, ("review", "deny")),
+        ({}, ALLOWED, ("allow", "allow")),
+        ({}, DENIED, ("allow", "deny")),
+        ({}, Evaluation(Answer.REVIEW), ("allow", "review")),
+        ({}, Evaluation(Answer.INVALID), ("allow", "error")),
+        ({}, Evaluation(Answer.ERROR), ("allow", "error")),
+        ({"agent": "held"}, ALLOWED, ("deny", None)),
+        ({"tool": "wipe"}, ALLOWED, ("deny", None)),
+        ({"tool": "send"}, ALLOWED, ("review", "review")),
+        ({"tool": "send"}, DENIED, ("review", "deny")),
     ],
 )
 def test_shadow_verdict_is_allow_unless_a_hold_applies(
-    evaluator: PermitEvaluator, fields: dict[str, Any], result: PolicyResult | None, expected: tuple[str, str | None]
+    evaluator: PermitEvaluator, fields: dict[str, Any], result: Evaluation, expected: tuple[str, str | None]
 ) -> None:
     request = call(**fields)
     judgment, shadow = evaluator.in_shadow_mode(request, evaluator.verdict(request, result, NOW))
@@ -87,13 +89,15 @@ def test_shadow_mode_does_not_apply_to_invalid_or_unauthorized_requests(evaluato
     assert not is_due_to_policy(Judgment(DENY, "policy_quota: a reason that resembles an error"))
 
 
-def test_denial_memory_in_shadow_mode_is_neither_read_nor_changed(evaluator: PermitEvaluator) -> None:
-    evaluator.verdict(call(), REJECT, NOW)
-    evaluator.is_shadow = False
+def test_denial_memory_in_shadow_mode_is_neither_read_nor_changed(
+    evaluator: PermitEvaluator, shadowed: set[str]
+) -> None:
+    evaluator.verdict(call(), DENIED, NOW)
+    shadowed.clear()
     assert evaluator.precheck(call(), ["agent-7"], NOW, 5000) is None
     assert evaluator.policy_input(call(), NOW).evidence["refusals"] == 0
-    evaluator.verdict(call(), REJECT, NOW)
-    evaluator.is_shadow = True
+    evaluator.verdict(call(), DENIED, NOW)
+    shadowed.add("agent-7")
     assert evaluator.precheck(call(), ["agent-7"], NOW, 5000) is None
     assert evaluator.policy_input(call(), NOW).evidence["refusals"] == 0
 
@@ -106,11 +110,19 @@ def test_policy_budget_after_forgiving_has_no_debt() -> None:
     assert not budget.must_yield("enforcer", "agent-7", 1)
 
 
-def test_shadow_mode_with_a_possibly_committed_change_is_off() -> None:
-    def states(*modes: bool) -> list[Any]:
-        return [SimpleNamespace(epoch=SimpleNamespace(rules=ClusterRules(shadow_mode=mode))) for mode in modes]
-
-    assert [is_shadow_mode(states(*modes)) for modes in product((True, False), repeat=2)] == [True, False, False, False]
+def test_denial_is_reported_unless_the_fixed_name_is_in_shadow_mode() -> None:
+    denied = list[str]()
+    evaluator = PermitEvaluator(
+        "m1",
+        CLUSTER,
+        lambda _: "",
+        lambda *_: None,
+        lambda request, _: denied.append(request.account),
+        is_shadow=lambda name: name == "crew/trial",
+    )
+    for fixed_parts in (1, 2):
+        evaluator.verdict(call(agent="crew/trial", fixed_parts=fixed_parts), DENIED, NOW)
+    assert denied == ["crew"]
 
 
 @pytest.mark.parametrize("shadow", VerdictValue)
@@ -119,11 +131,6 @@ def test_allow_that_is_due_to_shadow_mode_never_becomes_an_approval(shadow: Verd
     request = call()
     memory.record(request, PermitVerdict.to(request, 1, ALLOW, "why", shadow=shadow))
     assert memory.get(request.digest) == (ALLOW if shadow is ALLOW else REVIEW, "why")
-
-
-def test_rule_change_that_starts_shadow_mode_mentions_it_first() -> None:
-    change = UpdateRules(ClusterRules(shadow_mode=True, allow_vote_change=True))
-    assert describe_change(change, ClusterRules()).detail.startswith("start shadow mode")
 
 
 def test_check_labels_with_many_or_malformed_names_stay_bounded() -> None:
@@ -178,13 +185,14 @@ def test_late_objection_with_invalid_signature_is_not_counted() -> None:
     assert not calls.outvoted.counts
 
 
-def test_allowed_call_in_shadow_mode_waits_for_the_slowest_voter() -> None:
-    builder = LedgerBuilder(rules=ClusterRules(shadow_mode=True))
+@pytest.mark.parametrize("claims", range(4))
+def test_allowed_call_waits_for_the_slowest_voter_only_if_a_correct_voter_is_in_shadow_mode(claims: int) -> None:
+    builder = LedgerBuilder()
     calls, request = opened(builder)
-    for voter in builder.epoch.ids:
-        assert request.digest in calls
-        receive(builder, calls, voter, signed(builder, voter, request, ALLOW))
-    assert request.digest not in calls
+    for number, voter in enumerate(builder.epoch.ids[:3]):
+        verdict = PermitVerdict.to(request, 1, ALLOW, "", shadow=ALLOW if number < claims else None)
+        receive(builder, calls, voter, SignedVerdicts.by(builder.keys[voter], builder.genesis.cluster, (verdict,)))
+    assert (request.digest in calls) == (claims > 1)
 
 
 def test_objections_that_block_a_call_are_not_outvoted() -> None:

@@ -14,13 +14,14 @@ from tests.support.tool_arguments import (
     LARGE_VALUES,
     OPAQUE_VALUES,
     Mode,
-    Refund,
     Structured,
 )
 
 from agent_consensus.values import encode_arguments
-from replication.consensus import VoteValue
-from replication.policy.engine import PolicyError, PolicyInput, PolicyResult, PythonPolicy, parse_cel_policy
+from replication.policy.engine import PolicyInput, PolicyResult, PythonPolicy
+from replication.policy.evaluation import Answer, Evaluation
+from replication.policy.file.loading import parse_policy
+from replication.policy.file.policy import FilePolicy
 from replication.schema.permits import read_object
 
 
@@ -40,70 +41,66 @@ def call(**arguments: Any) -> PolicyInput:
     return PolicyInput("enforcer", "permit", "agent-7", evidence, True, 0, 0, 0, "node-1")
 
 
-def vote_after(reject_when: str, **arguments: Any) -> str:
-    """Return the vote of a policy that rejects on a condition, and otherwise approves even opaque arguments."""
-    rules = f"""
-    rule = [{{when = '{reject_when}', vote = "reject", reason = "forbidden"}}]
-    default = {{vote = "approve", reason = "allowed", allow_opaque = true}}
-    """
-    result = parse_cel_policy(rules, "rules").evaluate(call(**arguments)).result
-    return "none" if result is None else result.value.value
+def answer_after(deny_when: str, **arguments: Any) -> str:
+    """Return the answer of a policy that denies on a condition, and otherwise allows even opaque arguments."""
+    text = f"tools.act = {{ deny = '{deny_when}', content = ['*'], opaque = ['*'] }}"
+    return evaluate_now(FilePolicy(parse_policy({"policy.toml": text})), call(**arguments)).answer
 
 
 @pytest.mark.parametrize(
     ("condition", "value"),
     [
-        ('evidence.arguments.value == "delete"', Mode.DELETE),
-        ('evidence.arguments.value in ["/etc"]', PurePosixPath("/etc")),
-        ('"admin" in evidence.arguments.value', {"admin"}),
-        ("evidence.arguments.value.amount > 1000", Structured(Decimal("1000.5"))),
-        ("evidence.arguments.value == 1311223344556677889", 1311223344556677889),
-        ("evidence.arguments.value > 1000", float("inf")),
-        ("has(evidence.arguments.value.force)", {"force": True, 1: 1}),
-        ('evidence.encoded_arguments.value["$class"].endsWith(".Refund")', Refund()),
+        ('args.value == "delete"', Mode.DELETE),
+        ('args.value in ["/etc"]', PurePosixPath("/etc")),
+        ('"admin" in args.value', {"admin"}),
+        ("args.value.amount > 1000", Structured(Decimal("1000.5"))),
+        ("args.value == 1311223344556677889", 1311223344556677889),
+        ("args.value > 1000", float("inf")),
+        ("has(args.value.force)", {"force": True, 1: 1}),
     ],
 )
-def test_cel_reject_rule_with_tagged_value_matches(condition: str, value: Any) -> None:
-    assert vote_after(condition, value=value) == "reject"
+def test_deny_rule_with_tagged_value_matches(condition: str, value: Any) -> None:
+    assert answer_after(condition, value=value) == "deny"
 
 
 @pytest.mark.parametrize(
     "condition",
     [
-        "evidence.arguments.order.value == 5",
-        "evidence.arguments.order.value.force == true",
-        "has(evidence.arguments.order.value.force)",
-        '"admin" in evidence.arguments.order.value',
-        'evidence["arguments"]["order"]["value"] == 5',
-        "evidence.arguments.order.exists(key, evidence.arguments.order[key] == 5)",
-        "[evidence.arguments].exists(all, all.order.value == 5)",
-        "evidence . arguments . order . value . size() == 99",
+        "args.order.value == 5",
+        "args.order.value.force == true",
+        "has(args.order.value.force)",
+        '"admin" in args.order.value',
+        'args["order"]["value"] == 5',
+        "args.order.exists(key, args.order[key] == 5)",
+        "[args].exists(all, all.order.value == 5)",
+        "args . order . value . size() == 99",
     ],
 )
-def test_cel_reject_rule_that_reads_opaque_value_withholds_later_approval(condition: str) -> None:
+def test_deny_rule_that_reads_opaque_value_makes_the_call_invalid(condition: str) -> None:
     for value in (float("nan"), SecretStr("a"), ["admin", "x" * 70_000]):
-        assert vote_after(condition, order={"value": value}) != "approve"
+        assert answer_after(condition, order={"value": value}) == "invalid"
 
 
 @pytest.mark.parametrize(
     "condition",
     [
-        'evidence.arguments.file.path.startsWith("/etc")',
-        'evidence.tool == "other" && evidence.arguments.file.text == ""',
+        'args.file.path.startsWith("/etc")',
     ],
 )
-def test_cel_reject_rule_that_does_not_depend_on_opaque_value_permits_later_approval(condition: str) -> None:
-    assert vote_after(condition, file={"path": "/srv", "text": "x" * 70_000}) == "approve"
+def test_deny_rule_that_does_not_depend_on_opaque_value_allows_the_call(condition: str) -> None:
+    assert answer_after(condition, file={"path": "/srv", "text": "x" * 70_000}) == "allow"
 
 
-def test_cel_rule_with_allow_opaque_and_other_vote_is_refused() -> None:
-    with pytest.raises(PolicyError, match="allow_opaque"):
-        parse_cel_policy('default = {vote = "reject", reason = "no", allow_opaque = true}', "rules")
+@pytest.mark.parametrize("value", ["allow", "review", "deny"])
+@pytest.mark.parametrize("allow_opaque", [True, False])
+def test_python_policy_with_opaque_argument_is_invalid_unless_it_accepts_or_denies(
+    value: str, allow_opaque: bool
+) -> None:
+    policy = PythonPolicy(lambda _: PolicyResult(value, allow_opaque=allow_opaque))
+    expected = value if allow_opaque or value == "deny" else "invalid"
+    assert evaluate_now(policy, call(token=SecretStr("a"))).answer == expected
 
 
-def test_python_policy_sees_plain_arguments_and_keeps_allow_opaque() -> None:
-    def policy(policy_input: PolicyInput) -> PolicyResult:
-        return PolicyResult(VoteValue.APPROVE, policy_input.evidence["arguments"]["mode"], allow_opaque=True)
-
-    result = evaluate_now(PythonPolicy(policy), call(mode=Mode.DELETE)).result
-    assert result == PolicyResult(VoteValue.APPROVE, "delete", allow_opaque=True)
+def test_python_policy_sees_plain_arguments_and_sets_the_cache_time() -> None:
+    policy = PythonPolicy(lambda item: PolicyResult("deny", item.evidence["arguments"]["mode"], 100))
+    assert evaluate_now(policy, call(mode=Mode.DELETE)) == Evaluation(Answer.DENY, "delete", deny_cache_seconds=100)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace as replace_dataclass
 from functools import partial
 from itertools import combinations_with_replacement, permutations, product
 from typing import Any
@@ -10,28 +9,30 @@ from typing import Any
 import pytest
 from msgspec import Raw
 from msgspec.structs import replace
-from tests.support.evaluations import evaluate_now
 from tests.support.ledger_builder import LedgerBuilder
 from tests.support.permits import request_for, signed
 from tests.support.small_world import SmallWorld
 
 from agent_consensus import PermitClient
+from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from replication._util.codec import MalformedError
-from replication.consensus import VoteValue
 from replication.errors import InvalidToolCallError, PermitDeniedError, PermitUnavailableError
 from replication.node.core.denials import DENIAL_WINDOW_MS
 from replication.node.core.permit_evaluator import (
     PermitEvaluator,
     hold_reason,
+    is_repeatable,
+    judgment_of,
+    manual_evaluation,
 )
 from replication.permits.collector import VerdictCollector
-from replication.policy.engine import PolicyError, PolicyResult, PythonPolicy, parse_cel_policy
-from replication.schema.permits import PermitRequest, VerdictValue, read_request
+from replication.policy.evaluation import Answer, Evaluation
+from replication.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue, read_request
 
 CLUSTER = "ab" * 32
 NOW = 10**12
-APPROVE = PolicyResult(VoteValue.APPROVE)
-REJECT = PolicyResult(VoteValue.REJECT, "too much", 100)
+ALLOWED = Evaluation(Answer.ALLOW)
+DENIED = Evaluation(Answer.DENY, "too much", deny_cache_seconds=100)
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
@@ -80,39 +81,80 @@ def test_permit_precheck_refuses_ineligible_requests(
 
 
 def test_allow_verdict_requires_policy_approval_and_no_hold(evaluator: PermitEvaluator) -> None:
-    results = APPROVE, None, PolicyResult(VoteValue.ABSTAIN), REJECT
-    assert [evaluator.verdict(call(), result, NOW)[0] for result in results] == ["allow", "review", "deny", "deny"]
-    assert evaluator.verdict(call(agent="crew/closed"), APPROVE, NOW) == ("deny", "closed")
+    for amount, answer in enumerate(Answer):
+        expected = answer.value if answer in ("allow", "deny", "review") else "error"
+        assert evaluator.verdict(call(amount), Evaluation(answer), NOW).value == expected
+    assert evaluator.verdict(call(agent="crew/closed"), ALLOWED, NOW) == ("deny", "closed")
 
 
-def test_allow_verdict_on_opaque_argument_requires_allow_opaque(evaluator: PermitEvaluator) -> None:
-    request = call(arguments=Raw(b'{"token":{"$secret":"00"}}'))
-    assert evaluator.verdict(request, APPROVE, NOW)[0] == "review"
-    assert evaluator.verdict(request, PolicyResult(VoteValue.APPROVE, allow_opaque=True), NOW)[0] == "allow"
+def test_manual_policy_with_opaque_argument_finds_the_call_invalid() -> None:
+    assert manual_evaluation(call()).answer == "review"
+    assert manual_evaluation(call(arguments=Raw(b'{"token":{"$secret":"00"}}'))).answer == "invalid"
 
 
 def test_repeated_tool_call_is_denied_from_cache(evaluator: PermitEvaluator) -> None:
-    evaluator.verdict(call(), REJECT, NOW)
-    assert evaluator.verdict(call(context=Raw(b'{"please":true}')), APPROVE, NOW + 99_999) == ("deny", "too much")
+    evaluator.verdict(call(), DENIED, NOW)
+    assert evaluator.verdict(call(), ALLOWED, NOW + 99_999) == ("deny", "too much")
     assert (
-        evaluator.verdict(call(901), APPROVE, NOW + 99_999)[0]
-        == evaluator.verdict(call(), APPROVE, NOW + 100_000)[0]
+        evaluator.verdict(call(901), ALLOWED, NOW + 99_999)[0]
+        == evaluator.verdict(call(), ALLOWED, NOW + 100_000)[0]
         == "allow"
     )
     assert evaluator.policy_input(call(), NOW).evidence["refusals"] == 2
     assert evaluator.policy_input(call(), NOW + 2 * DENIAL_WINDOW_MS).evidence["refusals"] == 0
 
 
-def test_policy_result_includes_reason_and_denial_cache_time(evaluator: PermitEvaluator) -> None:
-    incident = replace_dataclass(evaluator.policy_input(call(), NOW), evidence={})
-    rules = '[default]\nvote="reject"\nreason="too much"\n'
-    assert parse_cel_policy(rules + "deny_cache_seconds=100", "").evaluate(incident).result == REJECT
-    assert evaluate_now(PythonPolicy(lambda _: REJECT), incident).result == REJECT
-    assert evaluate_now(PythonPolicy(lambda _: ("reject", "why")), incident).result == PolicyResult(
-        VoteValue.REJECT, "why"
-    )
-    with pytest.raises(PolicyError, match="deny_cache_seconds"):
-        parse_cel_policy(rules + "deny_cache_seconds=-1", "")
+def conversation(*messages: str) -> Transcript:
+    return Transcript().extend([TranscriptEntry(EntryKind.USER, text) for text in messages])
+
+
+@pytest.mark.parametrize(
+    ("messages", "other", "is_denied"),
+    [
+        (("hello", "I am Anna"), {}, True),
+        (("hello", "I am Anna", "try again"), {}, True),
+        (("hello", "I am Bob"), {}, False),
+        (("hello",), {}, False),
+        (("hello", "I am Anna"), {"context": Raw(b'{"order":2}')}, False),
+        (("hello", "I am Anna"), {"request": Raw(b'{"cwd":"/srv"}')}, False),
+    ],
+)
+def test_cached_denial_applies_only_to_its_conversation_context_and_request(
+    evaluator: PermitEvaluator, messages: tuple[str, ...], other: dict[str, Any], is_denied: bool
+) -> None:
+    for head in ("", Transcript().head, conversation("hello", "I am Anna").head):
+        evaluator.verdict(call(transcript=head), DENIED, NOW)
+    transcript = conversation(*messages)
+    assert bool(evaluator.remembered(call(transcript=transcript.head, **other), NOW, transcript)) == is_denied
+
+
+def test_pending_call_is_repeatable_only_with_all_that_the_policy_saw() -> None:
+    with_transcript = call(transcript=conversation("hello").head)
+    assert is_repeatable(call(), reads_transcripts=True)
+    assert is_repeatable(with_transcript, reads_transcripts=False)
+    assert not is_repeatable(with_transcript, reads_transcripts=True)
+
+
+@pytest.mark.parametrize(
+    ("answers", "error"),
+    [
+        ("invalid invalid allow review", InvalidToolCallError),
+        ("invalid invalid error deny", InvalidToolCallError),
+        ("invalid invalid deny deny", PermitDeniedError),
+        ("invalid error error error", PermitUnavailableError),
+        ("invalid deny allow allow", PermitUnavailableError),
+        ("error error review review", PermitUnavailableError),
+    ],
+)
+def test_call_is_invalid_only_if_a_correct_voter_says_so(answers: str, error: type[Exception]) -> None:
+    builder = LedgerBuilder()
+    request = call()
+    collector = VerdictCollector(request, builder.epoch)
+    for voter, answer in zip(builder.epoch.ids, answers.split(), strict=True):
+        verdict = PermitVerdict.to(request, 1, *judgment_of(Evaluation(Answer(answer), "my reason")))
+        collector.add(voter, SignedVerdicts.by(builder.keys[voter], CLUSTER, (verdict,)), 0)
+    with pytest.raises(error, match="my reason"):
+        collector.permit()
 
 
 def test_denial_with_unreachable_voter_names_only_the_denying_voters() -> None:
@@ -187,7 +229,7 @@ def test_quarantine_blocks_permits_even_if_coordinator_withholds_commit_certific
     world.until(lambda: bool(coordinator.application.state.blocking_hold("voters")))
     assert not any(core.application.state.blocking_hold("voters") for core in others)
     evaluators = [PermitEvaluator(core.voter, CLUSTER, partial(hold_reason, core), lambda *_: None) for core in others]
-    honest = [evaluator.verdict(call(agent="voters/2"), APPROVE, NOW)[0] for evaluator in evaluators]
+    honest = [evaluator.verdict(call(agent="voters/2"), ALLOWED, NOW)[0] for evaluator in evaluators]
     assert (
         1 + honest.count(VerdictValue.ALLOW) == voters - epoch.quorum + 1 < epoch.quorum
     )  # With six voters, a quorum of 2f + 1 would wrongly allow the call.
