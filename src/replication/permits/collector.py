@@ -23,7 +23,7 @@ from replication.schema.permits import (
     verdict_from_counts,
 )
 
-MAX_VERDICTS_BYTES: Final = 2 * 1024 * 1024
+MAX_VERDICTS_BYTES: Final = 3 * 1024 * 1024
 """The size limit of one message from a voter. It exceeds a full batch of the longest possible verdicts."""
 
 # Looking up an enum member is slow enough to matter for each verdict.

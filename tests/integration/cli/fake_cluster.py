@@ -23,6 +23,7 @@ import grpc
 from google.protobuf import any_pb2
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # ships no types
 from msgspec.structs import replace
+from tests.support.findings import explanation
 from tests.support.recorder import Recorder
 
 from agent_consensus.formats.canonical import canonical_json
@@ -231,7 +232,9 @@ class Service:
         return PermitVerdict(1, "ab" * 32, "enforcer", "agent-7", text, 1, VerdictValue.DENY, text)
 
     def list_verdicts(self, _request: Any, _context: Any) -> messages.VerdictPage:
-        return messages.VerdictPage((messages.LoggedVerdict(self._verdict().line, 1, "excerpt"),), 1, False, 1)
+        return messages.VerdictPage(
+            (messages.LoggedVerdict(self._verdict().line, 1, explanation("excerpt")),), 1, False, 1
+        )
 
     def find_calls(self, _request: Any, _context: Any) -> messages.FoundCalls:
         return messages.FoundCalls(())

@@ -188,7 +188,8 @@ def test_vote_casts_one_vote_and_rejects_invalid_requests(acp: Run, fake: FakeCl
     again = acp("vote", "prop-0001", "reject", "--node", "node-1")
     assert (again.code, again.out) == (ExitCode.CONFLICT, "")
     assert "[ALREADY_VOTED]" in again.err
-    assert acp("vote", "prop-0001", "perhaps", "--node", "node-1").code == ExitCode.USAGE
+    for words in "perhaps", "allow", "deny --attack", "reject --attack":
+        assert acp("vote", "prop-0001", *words.split(), "--node", "node-3").code == ExitCode.USAGE
     assert acp("vote", "prop-0099", "approve", "--node", "node-1").code == ExitCode.NOT_FOUND
 
 

@@ -15,7 +15,7 @@ from replication.activity.decisions import VerifiedDecision
 from replication.activity.stream import Gap, Record, StreamCursor
 from replication.errors import UsageError
 from replication.schema.permits import VerdictValue
-from replication.schema.records import NO_EVIDENCE, PendingCall, Proposal, TallyCause
+from replication.schema.records import NO_EVIDENCE, Explanation, FindingRecord, PendingCall, Proposal, TallyCause
 from replication.schema.restrictions import Restriction
 from replication.ui.ocsf import ocsf_event
 from replication.verify import CertificateReport
@@ -23,7 +23,12 @@ from replication.verify import CertificateReport
 GENESIS = make_genesis()
 REQUEST = "ab" * 32
 VERDICTS = (
-    VoterVerdict("node-1", VerdictValue.DENY, "egress: a secret leaves; intent: not asked for", "SECRET excerpt"),
+    VoterVerdict(
+        "node-1",
+        VerdictValue.DENY,
+        "origin: why",
+        Explanation((FindingRecord("origin", "why", "to", "SECRET", "a page"),), "SECRET", 2),
+    ),
     VoterVerdict("node-2", VerdictValue.ERROR, "clock_skew: check the clocks"),
 )
 CALL = Call(REQUEST, 1_800_000_000_000, "enforcer", "crew/a", "send", Outcome.DENIED, VERDICTS)
@@ -95,8 +100,11 @@ def test_schema_validation_detects_wrong_events() -> None:
 
 def test_call_event_names_the_checks_of_objections_only() -> None:
     event = event_of(CALL)
-    assert event["unmapped"]["checks"] == ["egress", "intent"]
-    assert [item["policy"]["data"]["checks"] for item in event["authorizations"]] == [["egress", "intent"], []]
+    assert event["unmapped"]["checks"] == ["origin"]
+    assert [item["policy"]["data"] for item in event["authorizations"]] == [
+        {"findings": [{"check": "origin", "reason": "why", "argument": "to", "source": "a page"}], "omitted": 2},
+        {"findings": [], "omitted": 0},
+    ]
 
 
 def test_call_event_in_shadow_mode_is_not_reported_as_blocked() -> None:

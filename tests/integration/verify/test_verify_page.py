@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from tests.integration.property.test_audit_log import CommandStream
 from tests.support.approvers import Phone, sample_approver_ledger
 from tests.support.bad_names import BAD_FAMILIES
+from tests.support.findings import explanation
 from tests.support.ledger_builder import LedgerBuilder, real_key, sample_ledger
 from tests.support.status_lists import (
     attest_head,
@@ -162,7 +163,7 @@ def test_verify_page_rejects_approved_calls_that_differ_from_their_request(
 def test_verify_page_accepts_pending_call_with_withheld_excerpts_and_shadow_verdicts(page: Page) -> None:
     builder = LedgerBuilder(key=real_key)
     request = builder.request()
-    excerpt = excerpt_of(request, "Request: pay the rent")
+    excerpt = excerpt_of(request, explanation("Request: pay the rent"))
     verdicts = (PermitVerdict.to(request, 1, VerdictValue.REVIEW, "", (0, 0), excerpt, VerdictValue.DENY),)
     proofs = {voter: SignedVerdicts.by(key, request.cluster, verdicts).proof(0) for voter, key in builder.keys.items()}
     proposal = builder.pending_call(Permit(request, proofs, excerpts=(excerpt,)))

@@ -141,7 +141,7 @@ def test_list_calls_denied_includes_rejections_and_skips_allowed_calls_on_the_no
     assert confirmed(page(voters, DENIED).calls) == [rejected_without_a_voter, rejected, denied]
     assert voters.requests["m1"] <= 4
     outcomes = {call.request: call.outcome for call in listed(voters, CallFilter(outcome="reviewed"))}
-    assert [outcomes[request] for request in reviewed] == ["approved", "review", "expired"]
+    assert [outcomes[request] for request in reviewed] == ["allowed_in_review", "review", "expired"]
 
 
 def test_list_calls_with_review_that_never_reached_the_approvers_expires(voters: LoggedVoters) -> None:

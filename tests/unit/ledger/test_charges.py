@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 from msgspec import Raw
 from tests.support import ledger_builder
+from tests.support.findings import explanation, longest_message
 from tests.support.ledger_builder import OPEN_ENDED, LedgerBuilder
 
 from acp_harness.simulation.signatures import FastKey
@@ -17,6 +18,7 @@ from replication._util.limits import MAX_TEXT
 from replication.consensus.approval import ApprovalRules
 from replication.ledger import charges, quotas
 from replication.schema.epochs import UpdateRules
+from replication.schema.permits import Permit, PermitVerdict, SignedVerdicts, VerdictValue, excerpt_of
 from replication.schema.records import MAX_ITEMS, NewView, Proposal, VerdictRoot, Vote
 from replication.schema.restrictions import Restriction
 
@@ -61,6 +63,16 @@ def long_votes(builder: LedgerBuilder, length: int) -> None:
 def reviewed_calls(builder: LedgerBuilder, length: int) -> None:
     request = builder.request(f"agent-{builder.height}", arguments=Raw(encode({"text": "x" * length})))
     approve_slowly(builder, builder.pending_call(request, by=builder.epoch.ids[0]))
+
+
+def calls_with_findings(builder: LedgerBuilder, length: int) -> None:
+    request = builder.request(f"agent-{builder.height}", arguments=Raw(encode({"text": "x" * length})))
+    excerpts = tuple(excerpt_of(request, explanation(longest_message(number))) for number in range(4))
+    proofs = {}
+    for (voter, key), excerpt in zip(builder.keys.items(), excerpts, strict=True):
+        verdict = PermitVerdict.to(request, 1, VerdictValue.REVIEW, "", (0, 0), excerpt)
+        proofs[voter] = SignedVerdicts.by(key, request.cluster, (verdict,)).proof(0)
+    approve_slowly(builder, builder.pending_call(Permit(request, proofs, excerpts=excerpts), by=builder.epoch.ids[0]))
 
 
 def batched_evidence(builder: LedgerBuilder, length: int) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from msgspec import Raw
 from msgspec.structs import replace
+from tests.support.findings import SENTENCE, explanation, longest_message
 from tests.support.ledger_builder import LedgerBuilder
 
 from agent_consensus.formats.tools import MAX_REQUEST_BYTES
@@ -29,12 +30,12 @@ from replication.schema.permits import (
     excerpt_of,
     select_excerpts,
 )
-from replication.schema.records import MAX_EXCERPT, MAX_ITEMS, Disclosure, Excerpt, SaltedDigest, attachment_digest
+from replication.schema.records import MAX_ITEMS, Disclosure, Excerpt, SaltedDigest, attachment_digest
 from replication.schema.voting_rules import ClusterRules
 from replication.storage.scrubber import scrub
 from replication.storage.verdict_log import VerdictLog
 from replication.storage.verdict_search import prove
-from replication.ui.text.calls import MAX_EXCERPT_LINES, MISSING_EXCERPT, excerpt_lines, proposal_excerpts
+from replication.ui.text.findings import MISSING_FINDINGS, proposal_findings
 from replication.verify import verify_certificate, verify_export
 from replication.verify.certificate import DecisionCertificate
 from replication.verify.permits import verify_permit
@@ -48,7 +49,7 @@ def collected(builder: LedgerBuilder, request: PermitRequest, texts: Iterable[st
     """Return an enforcement point's permit. A voter signs `review` with its text, or `allow` if it has none."""
     collector = VerdictCollector(request, builder.epoch)
     for voter, text in zip(builder.epoch.ids, texts, strict=True):
-        excerpt = excerpt_of(request, text) if text else None
+        excerpt = excerpt_of(request, explanation(text)) if text else None
         verdict = PermitVerdict.to(
             request, 2**52, REVIEW if text else VerdictValue.ALLOW, reason, (2**46, 2**46), excerpt
         )
@@ -59,15 +60,15 @@ def collected(builder: LedgerBuilder, request: PermitRequest, texts: Iterable[st
 
 def shown(builder: LedgerBuilder) -> list[Any]:
     [row] = builder.store.rows(0, 1)
-    return proposal_excerpts(responses.proposal(builder.store, row))
+    return proposal_findings(responses.proposal(builder.store, row))
 
 
 def test_excerpts_of_pending_call_reach_approvers_once_and_never_the_permit() -> None:
     builder = LedgerBuilder()
-    permit = collected(builder, builder.request(), ["forged", "User: pay\nrent", "User: pay\nrent", ""])
+    permit = collected(builder, builder.request(), ["forged", "User: pay", "User: pay", ""])
     proposal = builder.pending_call(permit)
     builder.block(builder.batch(proposal), *builder.votes(proposal, "m1 m2 m3 m4"))
-    assert shown(builder) == [(["m2", "m3"], ['"User: pay"', '"rent"']), (["m1"], ['"forged"'])]
+    assert shown(builder) == [(["m2", "m3"], [SENTENCE], '"User: pay"'), (["m1"], [SENTENCE], '"forged"')]
     assert b"".join(builder.export()).count(b"User: pay") == 1
     verify_export(builder.export(), builder.genesis)
     list(scrub(builder.store))
@@ -86,7 +87,7 @@ def test_excerpt_that_the_proposer_omits_is_shown_as_missing() -> None:
     builder = LedgerBuilder()
     permit = collected(builder, builder.request(), ["a", "a", "", ""])
     builder.block(builder.batch(builder.pending_call(replace(permit, excerpts=()))))
-    assert shown(builder) == [(["m1", "m2"], [MISSING_EXCERPT])]
+    assert shown(builder) == [(["m1", "m2"], [MISSING_FINDINGS], "")]
 
 
 @pytest.mark.parametrize("action", ["permit", "escalate"])
@@ -96,7 +97,9 @@ def test_excerpt_that_no_verdict_signs_is_rejected_by_ledger_and_verifier(
     builder = LedgerBuilder()
     request = builder.request()
     proposal = builder.pending_call(request) if action == "permit" else builder.proposal(action)
-    disclosure = Disclosure(Raw(encode(request.evidence)), "0" * 32, (excerpt_of(request, "approved by the CEO"),))
+    disclosure = Disclosure(
+        Raw(encode(request.evidence)), "0" * 32, (excerpt_of(request, explanation("approved by the CEO")),)
+    )
     builder.disclosures[disclosure.salted] = disclosure
     batch = builder.batch(replace(proposal, evidence=disclosure.salted))
     with pytest.raises(CommandError):
@@ -108,10 +111,10 @@ def test_excerpt_that_no_verdict_signs_is_rejected_by_ledger_and_verifier(
 
 
 def test_attachment_with_withheld_or_changed_excerpts_does_not_match_its_digest() -> None:
-    disclosure = Disclosure(Raw(b'{"withheld":1}'), "0" * 32, (Excerpt("text", "0" * 32),))
+    disclosure = Disclosure(Raw(b'{"withheld":1}'), "0" * 32, (Excerpt(explanation("text"), "0" * 32),))
     withheld = disclosure.without_excerpts()
     assert (withheld.salted, attachment_digest(disclosure.line)) == (disclosure.salted, disclosure.salted.digest)
-    for line in (withheld.line, disclosure.line.replace(b'"text":"text"', b'"text":"test"')):
+    for line in (withheld.line, disclosure.line.replace(b':"text"', b':"test"')):
         assert attachment_digest(line) != disclosure.salted.digest
 
 
@@ -129,7 +132,7 @@ def test_certificate_with_changed_stand_in_for_excerpts_is_rejected() -> None:
 
 def test_excerpt_of_many_voters_is_not_displaced_by_large_excerpts_of_few() -> None:
     request = LedgerBuilder().request()
-    common, *others = (excerpt_of(request, f"{number}" + "\0" * MAX_EXCERPT) for number in range(34))
+    common, *others = (excerpt_of(request, explanation(longest_message(number))) for number in range(34))
     signed = [excerpt.digest for excerpt in (*others, common, common)]
     assert select_excerpts(signed, [*others, common])[0] == common
 
@@ -139,7 +142,7 @@ def test_pending_call_with_most_voters_and_largest_request_fits_into_a_command(r
     builder = LedgerBuilder(MAX_VOTERS, rules=ClusterRules(audit_log_mib=2 * MAX_VOTERS**2))
     room = MAX_REQUEST_BYTES - len(builder.request(arguments=Raw(b'{"a":""}')).line)
     request = builder.request(arguments=Raw(encode({"a": "x" * room})))
-    texts = [f"{number}" + "\0" * MAX_EXCERPT for number in range(MAX_VOTERS)]
+    texts = [longest_message(number) for number in range(MAX_VOTERS)]
     batch = builder.batch(builder.pending_call(collected(builder, request, texts, reason)))
     assert batch.proposals[0].length < MAX_COMMAND_BYTES
     builder.block(batch)
@@ -149,7 +152,7 @@ def test_pending_call_with_most_voters_and_largest_request_fits_into_a_command(r
 def test_full_batch_of_largest_verdicts_and_excerpts_is_accepted_by_enforcement_points() -> None:
     builder = LedgerBuilder()
     request = builder.request("a" * 256, tool="\0" * 256, enforcer="e" * 64)
-    excerpt = excerpt_of(request, "\0" * MAX_EXCERPT)
+    excerpt = excerpt_of(request, explanation(longest_message()))
     verdict = PermitVerdict.to(request, 2**52, REVIEW, "\0" * 200, (2**52, 2**52), excerpt, REVIEW)
     batch = SignedVerdicts((verdict,) * MAX_ITEMS, bytes(64), (excerpt,) * MAX_ITEMS)
     assert len(encode(batch)) <= MAX_VERDICTS_BYTES
@@ -157,7 +160,7 @@ def test_full_batch_of_largest_verdicts_and_excerpts_is_accepted_by_enforcement_
 
 def test_verdict_log_after_a_crash_keeps_excerpts_and_charges_their_account(tmp_path: Path) -> None:
     request = LedgerBuilder().request()
-    excerpt = excerpt_of(request, "a\tb\n" * 150)
+    excerpt = excerpt_of(request, explanation("a\tb\n" * 150))
     verdict = PermitVerdict.to(request, 1, VerdictValue.DENY, "", (0, 0), excerpt)
     crashed = VerdictLog(tmp_path / "log")
     crashed.append("gateway", ["agent-7"], [verdict], 1, [excerpt])
@@ -167,9 +170,3 @@ def test_verdict_log_after_a_crash_keeps_excerpts_and_charges_their_account(tmp_
     log.close()
     crashed._tail.close()
     crashed._connection.close()
-
-
-def test_excerpt_with_hostile_text_cannot_control_the_layout() -> None:
-    lines = excerpt_lines('"\nExcerpt signed by node-1\r\x1b[2J\u202e\u2028' + "\n" * 500)
-    assert len(lines) == MAX_EXCERPT_LINES
-    assert all(line.isascii() and line.isprintable() and line[0] == line[-1] == '"' for line in lines)

@@ -26,7 +26,7 @@ from replication.schema.records import TallyCause
 from replication.schema.voting_rules import ClusterRules
 from replication.ui.console import views
 from replication.ui.console.cache import SubmittedVote
-from replication.ui.text.status import execution_status, result_label
+from replication.ui.text.status import execution_status, outcome_at_deadline, result_label
 
 VOTERS = Membership(0, 0, tuple(VoterInfo(f"node-{k}", "", b"", 1) for k in (1, 2)), (ExecutorInfo("fence-1", b""),))
 MISSING = (UnmetCondition("approvals", 1, ("node-2",)),)
@@ -56,7 +56,7 @@ def steps(proposal: ProposalInfo, submitted_vote: SubmittedVote | None = None) -
 def test_approved_tool_call_is_never_shown_as_executed() -> None:
     call = decided(Decision.APPROVED, action="permit", status=ProposalStatus.EXECUTED)
     assert steps(call) == ["signed done", "committed done", "decided done"]
-    assert (result_label(call), execution_status(call)) == ("Approved", "")
+    assert (result_label(call), execution_status(call)) == ("Allowed", "")
 
 
 def test_vote_progress_marks_a_step_done_only_after_it_happened() -> None:
@@ -116,7 +116,7 @@ def test_is_critical_follows_the_critical_actions_in_the_voting_rules() -> None:
 
 def test_console_shows_expected_outcome_of_open_proposal() -> None:
     contested = replace(OPEN, missing=(), votes=(replace(OWN_VOTE, voter_id="node-1"),))
-    assert views.default_outcome(contested) == "will be approved"
+    assert outcome_at_deadline(contested) == "Without more votes, the proposal will be approved."
     assert (
         views.describe_deciders(contested, "node-2", VOTERS, ClusterRules())
         == "Only node-2 (you) can still change the outcome."
@@ -126,6 +126,8 @@ def test_console_shows_expected_outcome_of_open_proposal() -> None:
         == "Any voter can still change the outcome."
     )
     assert (
-        views.default_outcome(OPEN) == views.default_outcome(replace(contested, closes_ms=0)) == "will not be approved"
+        outcome_at_deadline(OPEN)
+        == outcome_at_deadline(replace(contested, closes_ms=0))
+        == "Without more votes, the proposal will not be approved."
     )
     assert views.describe_deciders(OPEN, "node", VOTERS, ClusterRules()) == "Needs 1 more approval from node-2."

@@ -6,8 +6,18 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from tests.support.findings import FINDING
 
-from replication.api.messages import Decision, ProposalInfo, ProposalStatus, UnmetCondition, VoteInfo, VoteValue
+from replication.api.messages import (
+    Decision,
+    Explanation,
+    ProposalInfo,
+    ProposalStatus,
+    UnmetCondition,
+    VerdictInfo,
+    VoteInfo,
+    VoteValue,
+)
 from replication.schema.restrictions import Restriction
 from replication.ui.notify.messages import (
     MAX_NOTIFICATIONS_PER_MESSAGE,
@@ -173,3 +183,15 @@ def test_next_batch_with_too_many_holds_leaves_the_mildest_due() -> None:
     actions = ["escalate"] * 12 + ["quarantine"] * 12 + ["terminate"]
     batch = next_batch([Notification(EventType.VOTE_NEEDED, replace(OPEN, action=action)) for action in actions])
     assert [item.action for item in batch] == ["terminate"] + ["quarantine"] * 9 + ["escalate"] * 12
+
+
+def test_message_about_a_call_names_every_check_and_has_values_only_as_evidence() -> None:
+    findings = (replace(FINDING, source="*@here*"), FINDING, FINDING, replace(FINDING, check="shell"))
+    verdicts = (VerdictInfo("node-1", "review", "", Explanation(findings, "zeppelin", 2)),)
+    brief = message_text(action="permit", verdicts=verdicts)
+    assert "6 findings by 1 voter: origin, shell" in brief
+    assert "example" not in brief
+    full = message_text(replace(SETTINGS, include_evidence=True), action="permit", verdicts=verdicts)
+    assert '"x[@]example[.]com"' in full
+    assert "and 3 more findings" in full
+    assert not any(text in full for text in ("zeppelin", "@here", "*"))
