@@ -82,7 +82,7 @@ def test_join_lost_volume_needs_only_readmit_and_votes(cluster: IssuedCluster) -
     cluster.approve(proposal_id, *FOUNDERS[:3])
     cluster.wait_until_ready("node-4")
     assert members(cluster)["node-4"] != old_key
-    assert read_config(directory / "config.toml").policy.kind == "cel"
+    assert read_config(directory / "config.toml").policy.kind == "file"
 
 
 def test_join_replaced_executor_is_removed_and_then_added(cluster: IssuedCluster) -> None:

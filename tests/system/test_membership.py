@@ -55,7 +55,7 @@ class GrowingCluster:
         ca_options = ("--role", "node", "--ca-dir", str(directory), "--new-key", "--json")
         signed = self.acp("admin", "enroll", "sign", created["request"], *ca_options)
         assert signed["digest"] == created["digest"]
-        policy = f"cel:{directory.with_name('approve.toml')}"
+        policy = str(directory.with_name("approve.toml"))
         self.acp("admin", "enroll", "install", str(node_dir), signed["bundle"], "--policy", policy, "--json")
         configure(node_dir, policy=replace(read_config(node_dir / "config.toml").policy, vote_on_governance=True))
         return Path(created["request"])

@@ -33,8 +33,8 @@ from replication.node.setup.config import MonitoringSettings, StatusListSettings
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-CEL = '[policy]\nkind = "cel"\nfile = "rules.toml"\n'
-DENY_SHELL = f'[[rule]]\nwhen = \'evidence.tool == "shell"\'\nvote = "reject"\nreason = "no"\n{APPROVE_ALL}'
+SETTINGS = '[policy]\nkind = "file"\nfile = "."\n'
+DENY_SHELL = f"[tools.shell]\ndeny = true\n{APPROVE_ALL}"
 WAITING_POLICY = """
 import pathlib, time
 
@@ -45,7 +45,7 @@ def wait_for(name):
 
 def decide(_):
     wait_for("verdict")
-    return "approve"
+    return "allow"
 
 wait_for("import")
 """
@@ -85,13 +85,15 @@ def mounted_cluster(directory: Path, nodes: int, files: dict[str, str]) -> Itera
     project(directory / "volume", files)
     with provisioned_cluster(directory / "cluster", start=False, nodes=nodes, metrics=True) as cluster:
         for node in cluster.ids:
-            NodeOptions(settings_file=directory / "volume" / "node.toml").apply(cluster.node_dir(node))
+            NodeOptions(settings_file=directory / "volume" / "node.conf").apply(cluster.node_dir(node))
         yield cluster
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with mounted_cluster(tmp_path_factory.mktemp("mounted"), 4, {"node.toml": CEL, "rules.toml": APPROVE_ALL}) as nodes:
+    with mounted_cluster(
+        tmp_path_factory.mktemp("mounted"), 4, {"node.conf": SETTINGS, "rules.toml": APPROVE_ALL}
+    ) as nodes:
         nodes.start()
         nodes.start_gate()
         yield nodes
@@ -104,8 +106,8 @@ def test_volume_update_is_reported_and_takes_effect_on_reload(cluster: Cluster) 
 
     permits = cluster.permits()
     permits.permit("agent-7", "shell", {})
-    settings = f"{CEL}[permits]\nworkers = 2\n"
-    project(cluster.directory.parent / "volume", {"node.toml": settings, "rules.toml": DENY_SHELL})
+    settings = f"{SETTINGS}[permits]\nworkers = 2\n"
+    project(cluster.directory.parent / "volume", {"node.conf": settings, "rules.toml": DENY_SHELL})
     until(lambda: all(policy.changed_files == ("rules.toml",) for policy in policies()), "the edit is reported")
     assert cluster.acp("doctor").code == ExitCode.CONFLICT
     for node in cluster.ids:
@@ -182,7 +184,7 @@ def test_node_is_live_while_it_loads_and_answers_its_requests_before_it_stops(
     (tmp_path / "waiting_policy.py").write_text(WAITING_POLICY)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
     settings = '[policy]\nkind = "python"\nentry = "waiting_policy:decide"\n'
-    with mounted_cluster(tmp_path, 1, {"node.toml": settings}) as cluster:
+    with mounted_cluster(tmp_path, 1, {"node.conf": settings}) as cluster:
         cluster.local.start()  # A forked test process would not read PYTHONPATH.
         until((tmp_path / "awaits-import").exists, "the policy is loading")
         assert [probe(cluster, "node-1", path)[0] for path in ("/livez", "/readyz")] == [200, 503]
@@ -213,7 +215,7 @@ def test_node_is_not_ready_until_its_policy_server_answers_and_reports_a_rotated
     with ExitStack() as stack:
         server = stack.enter_context(scripted_server(respond))
         http = f'protocol = "opa"\nurl = "http://127.0.0.1:{server.port}/v1/data/allow"\ntoken_file = "token"\n'
-        files = {"node.toml": f'[policy]\nkind = "http"\n[policy.http]\n{http}', "token": secrets.token_hex(32)}
+        files = {"node.conf": f'[policy]\nkind = "http"\n[policy.http]\n{http}', "token": secrets.token_hex(32)}
         cluster = stack.enter_context(mounted_cluster(tmp_path, 1, files))
         cluster.start()
         assert "policy server" in probe(cluster, "node-1", "/readyz")[1]

@@ -18,6 +18,7 @@ from tests.support.policy_servers import scripted_server
 from tests.support.real_cluster import APPROVE_ALL, WAIT_SECONDS, Cluster, provisioned_cluster, run_acp, until
 
 from agent_consensus import PermitClient
+from agent_consensus.errors import PermitUnavailableError
 from replication._util.codec import encode
 from replication._util.files import write_private
 from replication.admin.enrollment import pins
@@ -35,10 +36,8 @@ from replication.ui.text.policies import RESTART_WARNING
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 DENY_SECRET = """\
-[[rule]]
-when = 'action == "permit" && evidence.tool == "get_secret"'
-vote = "reject"
-reason = "no secrets"
+[tools.get_secret]
+deny = { when = "true", reason = "no secrets" }
 """
 
 MODULE = """\
@@ -55,13 +54,12 @@ def decide(call):
         while not marker.exists():
             time.sleep(0.01)
         time.sleep(1)  # Outlast the time that a stopped worker gets to exit.
-        return "approve"
-    return "approve" if call.evidence["arguments"]["amount"] < LIMIT else "reject"
+        return "allow"
+    return "allow" if call.evidence["arguments"]["amount"] < LIMIT else "deny"
 """
 
 DENY_LIST_MODULE = """\
 import pathlib, time
-from replication.consensus import VoteValue
 from replication.policy import PolicyResult
 
 DENIED = pathlib.Path(__file__).with_name("denied.txt").read_text().split()
@@ -72,7 +70,7 @@ def decide(call):
         marker.with_name(call.voter).touch()
         while not marker.exists():
             time.sleep(0.01)
-    return PolicyResult(VoteValue.REJECT, "listed", 3600) if call.evidence["tool"] in DENIED else "approve"
+    return PolicyResult("deny", "listed", 3600) if call.evidence["tool"] in DENIED else "allow"
 """
 
 
@@ -80,7 +78,7 @@ def decide(call):
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     root = tmp_path_factory.mktemp("reload")
     (root / "rules.toml").write_text(APPROVE_ALL)
-    policy = PolicySettings(PolicyKind.CEL, str(root / "rules.toml"))
+    policy = PolicySettings(PolicyKind.FILE, str(root / "rules.toml"))
     with provisioned_cluster(root / "c", start=False, policy=policy) as cluster:
         # The nodes start without the fork server, whose module path is fixed.
         with pytest.MonkeyPatch.context() as patch:
@@ -94,11 +92,11 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture
 def cluster(shared: Cluster) -> Cluster:
-    """Return the cluster, with a CEL policy that approves everything."""
+    """Return the cluster, with a policy file that approves everything."""
     is_edited = rules(shared).read_text() != APPROVE_ALL
-    if is_edited or any(info.kind != "cel" or info.pending_change for info in policies(shared)):
+    if is_edited or any(info.kind != "file" or info.pending_change for info in policies(shared)):
         rules(shared).write_text(APPROVE_ALL)
-        reload(shared, "--policy", f"cel:{rules(shared)}", "--force")
+        reload(shared, "--policy", str(rules(shared)), "--force")
     return shared
 
 
@@ -175,12 +173,13 @@ def test_reload_of_edited_source_is_reported_until_it_is_active(cluster: Cluster
 
 def test_reload_of_unloadable_policy_keeps_old_policy_and_files(cluster: Cluster, permits: PermitClient) -> None:
     def files() -> dict[Path, bytes]:
-        return {file: file.read_bytes() for file in cluster.directory.glob("node-*/*.*") if file.suffix != ".log"}
+        paths = (*cluster.directory.glob("node-*/*.*"), *cluster.directory.glob("node-*/policy/*"))
+        return {file: file.read_bytes() for file in paths if file.suffix != ".log"}
 
     before = files(), [info.digest for info in policies(cluster)]
-    monitor = cluster.directory.with_name("broken.toml")
-    monitor.write_text('[[check]]\nname = "mine"\nentry = "no_such_module:check"')
-    for options in ("--policy", f"monitor:{monitor}"), ("--approvers", "no-such-group:2:1"):
+    broken = cluster.directory.with_name("broken.toml")
+    broken.write_text('[[check]]\nname = "mine"\nentry = "no_such_module:check"')
+    for options in ("--policy", str(broken)), ("--approvers", "no-such-group:2:1"):
         assert cluster.acp("policy", "reload", *options).code == ExitCode.OPERATOR
     assert (files(), [info.digest for info in policies(cluster)]) == before
     until(lambda: not any(info.load_error for info in policies(cluster)))
@@ -188,9 +187,9 @@ def test_reload_of_unloadable_policy_keeps_old_policy_and_files(cluster: Cluster
 
 
 def test_reload_of_invalid_source_file_is_reported_until_the_next_edit(cluster: Cluster) -> None:
-    reload(cluster, "--policy", f"cel:{rules(cluster)}")
+    reload(cluster, "--policy", str(rules(cluster)))
     valid = rules(cluster).read_text()
-    rules(cluster).write_text('[[rule]]\nwhen = "true"\nvote = "perhaps"\n')
+    rules(cluster).write_text('[[proposal]]\nwhen = "true"\nvote = "perhaps"\n')
     assert cluster.acp("policy", "reload").code == ExitCode.OPERATOR
     until(lambda: all("rules.toml" in info.load_error for info in policies(cluster)))
     rules(cluster).write_text(valid)
@@ -202,19 +201,23 @@ def test_sighup_reloads_own_files_and_reports_errors_and_restart_keys(cluster: C
     config = node_dir / "config.toml"
     url = f"http://127.0.0.1:{pick_free_ports(1)[0]}/v1/data/acp"
     server = f'kind = "http"\n[policy.http]\nprotocol = "opa"\nurl = "{url}"'
-    with edited(config, 'kind = "cel"\nfile = "policy.cel.toml"', server):
+    with edited(config, 'kind = "file"\nfile = "policy"', server):
         cluster.signal("node-1", signal.SIGHUP)
         until(lambda: "has no answer" in policies(cluster)[0].load_error)
-        assert policies(cluster)[0].kind == "cel"
+        assert policies(cluster)[0].kind == "file"
         with edited(config, "/v1/data/acp", "/v1/data/corrected"):
             until(lambda: policies(cluster)[0].pending_change and not policies(cluster)[0].load_error)
-    with edited(config, 'mode = "auto"', 'mode = "on"'), edited(config, "workers = 1", "workers = 2"):
+    added = node_dir / "policy" / "added.toml"
+    added.write_text('agents = ["trial"]\nmode = "shadow"')
+    until(lambda: policies(cluster)[0].changed_files == ("added.toml",))
+    with edited(config, "workers = 1", "workers = 2"):
         cluster.signal("node-1", signal.SIGHUP)
-        until(lambda: policies(cluster)[0].quarantine)
+        until(lambda: policies(cluster)[0].shadow_agents)
         info = policies(cluster)[0]
         assert (info.restart_keys, info.load_error, info.pending_change) == (("permits.workers",), "", False)
+    added.unlink()
     assert run_acp("policy", "reload", "--node-dir", str(node_dir)).code == ExitCode.OK
-    assert (policies(cluster)[0].quarantine, policies(cluster)[0].restart_keys) == (None, ())
+    assert (policies(cluster)[0].shadow_agents, policies(cluster)[0].restart_keys) == ((), ())
 
 
 def test_reload_with_tls_certificate_alone_is_denied(cluster: Cluster) -> None:
@@ -238,7 +241,7 @@ def test_reload_with_pinned_key_activates_files_of_that_node_only(cluster: Clust
     with ExitStack() as stack:
         pins.pin(node_dir, "alice", key_digest(certificate))
         stack.callback(pins.unpin, node_dir, "alice")
-        stack.enter_context(edited(node_dir / "policy.cel.toml", APPROVE_ALL, DENY_SECRET + APPROVE_ALL))
+        stack.enter_context(edited(node_dir / "policy" / "rules.toml", APPROVE_ALL, DENY_SECRET + APPROVE_ALL))
         result = run_acp(*command, "--node", "node-1", directory=remote)
         assert result.code == ExitCode.OK, result.err
         assert [(row["node"], row["result"]) for row in result.json] == [("node-1", "changed")]
@@ -257,13 +260,13 @@ def test_reload_to_live_policy_server_lets_server_decide(cluster: Cluster, permi
 
     async def respond(request: Request) -> JSONResponse:
         tool = (await request.json())["input"]["evidence"]["tool"]
-        return JSONResponse({"result": {"vote": "reject", "reason": "by the server"} if tool in denied else True})
+        return JSONResponse({"result": {"vote": "deny", "reason": "by the server"} if tool in denied else True})
 
     with scripted_server(respond) as server, ExitStack() as stack:
         table = f'kind = "http"\n[policy.http]\nprotocol = "opa"\nurl = "http://127.0.0.1:{server.port}/v1/data/acp"'
         for node in cluster.ids:
             config = cluster.node_dir(node) / "config.toml"
-            stack.enter_context(edited(config, 'kind = "cel"\nfile = "policy.cel.toml"', table))
+            stack.enter_context(edited(config, 'kind = "file"\nfile = "policy"', table))
         reload(cluster)
         assert {(info.kind, info.pending_change, info.load_error) for info in policies(cluster)} == {
             ("http", False, "")
@@ -358,12 +361,12 @@ def test_python_policy_after_crash_runs_active_modules_and_reports_errors(
     install_module(cluster, 100)
     cluster.directory.with_name("reload_limits.py").write_text("LIMIT = 900\n")
     until(lambda: all(info.changed_files == ("reload_limits.py",) for info in policies(cluster)))
-    with pytest.raises(PermitPendingError):
+    with pytest.raises(PermitUnavailableError):
         permits.permit("crasher", "crash", {}, wait=False)
     with pytest.raises(PermitDeniedError):
         permits.permit("payer", "pay", {"amount": 500})
 
-    with pytest.raises(PermitPendingError, match=r"raised KeyError at reload_policy\.py:\d+"):
+    with pytest.raises(PermitUnavailableError, match=r"raised KeyError at reload_policy\.py:\d+"):
         permits.permit("reader", "read_file", {"path": "private-value"}, wait=False)
     report = doctor(cluster)
     assert "most recently: raised KeyError" in report
@@ -395,8 +398,6 @@ def test_reload_during_evaluation_lets_old_policy_answer(
 
 
 def test_reload_under_load_with_change_of_kind_allows_every_call(cluster: Cluster, permits: PermitClient) -> None:
-    monitor = cluster.directory.with_name("mine.toml")
-    monitor.write_text(APPROVE_ALL)
     is_done = Event()
 
     def call_until_done(agent: str) -> int:
@@ -410,8 +411,8 @@ def test_reload_under_load_with_change_of_kind_allows_every_call(cluster: Cluste
     with ThreadPoolExecutor() as threads:
         callers = [threads.submit(call_until_done, f"busy-{number}") for number in range(3)]
         try:
-            reload(cluster, "--policy", f"monitor:{monitor}")
-            reload(cluster, "--policy", f"cel:{rules(cluster)}")
+            install_module(cluster, 100)
+            reload(cluster, "--policy", str(rules(cluster)))
         finally:
             is_done.set()
         assert all(caller.result() for caller in callers)
@@ -424,7 +425,7 @@ def test_reload_evaluates_proposals_that_were_left_undecided(cluster: Cluster) -
     with cluster.client() as client:
         proposal = client.propose("quarantine", "undecided", {}, node="node-1", timeout_seconds=WAIT_SECONDS)
         client.vote(proposal.id, "reject", "by hand", node="node-1", timeout_seconds=WAIT_SECONDS)
-        reload(cluster, "--policy", f"cel:{rules(cluster)}")
+        reload(cluster, "--policy", str(rules(cluster)))
         until(lambda: client.get_proposal(proposal.id).decided)
         votes = [client.get_proposal(proposal.id).vote_of(node) for node in cluster.ids[:2]]
     assert [vote and vote.value.value for vote in votes] == ["reject", "approve"]

@@ -29,20 +29,20 @@ MONITORING = Path(__file__).parents[2] / "deploy" / "monitoring"
 PANELS = json.loads((MONITORING / "dashboard.json").read_text())["panels"]
 VARIABLES = {"$cluster": "test", "$__rate_interval": "5m", "$__range": "5m"}
 
-MONITOR = """\
-[effects]
-reads = ["look"]
-review = ["wire"]
+POLICY = """\
+[tools.look]
+reads = true
 
-[[rule]]
-when = 'action != "permit"'
+[tools.wire]
+review = true
+
+[tools.drop]
+deny = true
+
+[[proposal]]
+when = "true"
 vote = "approve"
 reason = "test"
-
-[[rule]]
-when = 'action == "permit" && evidence.tool == "drop"'
-vote = "reject"
-reason = "forbidden"
 """
 
 
@@ -88,8 +88,8 @@ def prometheus(tmp_path_factory: pytest.TempPathFactory, not_run: Any) -> Iterat
     """Provide a Prometheus with the example configuration, which scraped four nodes before and after `call_tools`."""
     program = shutil.which("prometheus") or not_run("prometheus is not installed")
     directory = tmp_path_factory.mktemp("prometheus")
-    (directory / "monitor.toml").write_text(MONITOR)
-    policy = PolicySettings(PolicyKind.MONITOR, str(directory / "monitor.toml"))
+    (directory / "policy.toml").write_text(POLICY)
+    policy = PolicySettings(PolicyKind.FILE, str(directory / "policy.toml"))
     with provisioned_cluster(directory / "c", start=False, policy=policy) as cluster:
         address, *targets = (f"127.0.0.1:{port}" for port in pick_free_ports(5))
         for node, target in zip(cluster.ids, targets, strict=True):
@@ -125,7 +125,7 @@ def test_dashboard_counts_each_agent_and_call_once(prometheus: Prometheus) -> No
 
 
 def test_dashboard_shows_the_first_objection_of_each_check(prometheus: Prometheus) -> None:
-    assert {"rule deny", "effect review"} <= set(prometheus.panel("Objections by check"))
+    assert {"rule deny", "rule review"} <= set(prometheus.panel("Objections by check"))
 
 
 def test_dashboard_lists_the_policy_of_each_voter(prometheus: Prometheus) -> None:

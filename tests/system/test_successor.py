@@ -46,7 +46,7 @@ class LostCluster:
 
     def init(self, directory: Path, recovery: Any) -> Path:
         policy = self.directory.with_name("approve.toml")
-        acp("init", directory, "--recovery", recovery["file"], "--policy", f"cel:{policy}")
+        acp("init", directory, "--recovery", recovery["file"], "--policy", str(policy))
         return directory
 
 

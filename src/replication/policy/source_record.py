@@ -69,6 +69,17 @@ def read_record(node_dir: Path) -> SourceRecord:
         return SourceRecord()
 
 
+def source_paths(node_dir: Path, policy_file: str | None) -> list[str]:
+    """Return the paths and patterns of the files that the next reload installs, which agents must not change."""
+    record = read_record(node_dir)
+    source = record.source_of(node_dir, policy_file)
+    if source is None:
+        return []
+    pattern = source / "*.toml" if os.path.isdir(source) else source  # noqa: PTH112  # `Path.is_dir` can raise.
+    paths = [pattern, *(pattern.parent / name for name in record.copied if pattern != source or name.endswith(".py"))]
+    return sorted({*map(os.path.normpath, paths), *map(os.path.realpath, paths)})
+
+
 def is_recorded_source(node_dir: Path, path: Path) -> bool:
     """Return whether a node's copy was last installed from `path`."""
     source = read_record(node_dir).source_of(node_dir, COPY_DIRECTORY)

@@ -24,7 +24,7 @@ from replication.node.setup.directory import NodeDirectory, check_node_dir
 from replication.policy.settings import PolicyKind, PolicySettings
 
 PASSPHRASE = "correct horse battery"
-POLICY = 'default = { vote = "reject", reason = "not by rule" }\n'
+POLICY = 'proposal = [{ when = "true", vote = "reject", reason = "not by rule" }]\n[[check]]\nname = "mine"\nentry = "checks:mine"'
 
 
 def no_passphrase() -> str:
@@ -42,13 +42,14 @@ def _quick_passphrases() -> Iterator[None]:
 
 
 class BackupSetup:
-    """A cluster whose nodes use a CEL policy, and a backup of node-1."""
+    """A cluster whose nodes use a policy file, and a backup of node-1."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         (directory / "rules.toml").write_text(POLICY, encoding="utf-8")
+        (directory / "checks.py").write_text("mine = print", encoding="utf-8")
         provision_cluster(
-            directory / "cluster", nodes=2, policy=PolicySettings(PolicyKind.CEL, str(directory / "rules.toml"))
+            directory / "cluster", nodes=2, policy=PolicySettings(PolicyKind.FILE, str(directory / "rules.toml"))
         )
         self.node_dir = directory / "cluster" / "node-1"
         self.lost = directory / "lost"
@@ -94,7 +95,7 @@ def attacker_files(setup: BackupSetup, passphrase: str) -> bytes:
     """Return an attacker's encrypted files, with a policy that approves everything and an extra trusted CA."""
     head = setup.file.read_bytes().split(b"\n")[0]
     forged = {name: data.decode() for name, data in files(setup.node_dir).items()}
-    forged["policy.cel.toml"] = POLICY.replace("reject", "approve")
+    forged["policy/rules.toml"] = POLICY.replace("reject", "approve")
     forged["tls/ca.crt"] += create_ca("evil")[0].decode()
     return base64.b64encode(seal(json.dumps(forged).encode(), passphrase, head))
 
@@ -132,11 +133,21 @@ def test_restore_without_keys_cannot_create_a_node_directory(setup: BackupSetup,
 def test_restore_of_lost_database_keeps_existing_files(setup: BackupSetup, tmp_path: Path) -> None:
     node_dir = tmp_path / "node_dir"
     restore(setup.file, node_dir, lambda: PASSPHRASE)
-    NodeDirectory(node_dir).policy.write_text("# changed since\n" + POLICY, encoding="utf-8")
+    (node_dir / "policy" / "rules.toml").write_text("# changed since\n" + POLICY, encoding="utf-8")
     NodeDirectory(node_dir).ledger.unlink()
     before = files(node_dir)
     result = restore(setup.edited(sealed=attacker_files(setup, PASSPHRASE)), node_dir, no_passphrase)
     assert (result.includes_keys, files(node_dir)) == (False, before)
+
+
+def test_restore_of_lost_key_does_not_bring_back_a_removed_policy_file(setup: BackupSetup, tmp_path: Path) -> None:
+    node_dir = NodeDirectory(tmp_path / "node_dir")
+    restore(setup.file, node_dir.path, lambda: PASSPHRASE)
+    (node_dir.policy / "rules.toml").rename(node_dir.policy / "newer.toml")
+    node_dir.ledger.unlink()
+    node_dir.signing_key.unlink()
+    restore(setup.file, node_dir.path, lambda: PASSPHRASE)
+    assert files(node_dir.policy).keys() == {"newer.toml", "checks.py"}
 
 
 def test_restore_includes_revocation_list(setup: BackupSetup, tmp_path: Path) -> None:
@@ -153,13 +164,13 @@ def test_restore_includes_revocation_list(setup: BackupSetup, tmp_path: Path) ->
 def test_restore_on_a_host_without_the_external_policy_file_uses_the_copy(setup: BackupSetup, tmp_path: Path) -> None:
     node_dir = NodeDirectory(tmp_path / "node_dir")
     restore(setup.file, node_dir.path, lambda: PASSPHRASE)
-    external = node_dir.policy.rename(tmp_path / "rules.toml")
-    policy = PolicySettings(PolicyKind.CEL, str(external))
+    external = node_dir.policy.rename(tmp_path / "policies")
+    policy = PolicySettings(PolicyKind.FILE, str(external))
     write_config(node_dir.config, replace(read_config(node_dir.config), policy=policy))
     back_up(node_dir.path, tmp_path / "file", PASSPHRASE)
-    external.unlink()
+    external.rename(tmp_path / "lost")
     assert restore(tmp_path / "file", tmp_path / "new", lambda: PASSPHRASE).problems == ()
-    assert Path(str(read_config(tmp_path / "new" / "config.toml").policy.file)).read_text() == POLICY
+    assert files(Path(str(read_config(tmp_path / "new" / "config.toml").policy.file))) == files(tmp_path / "lost")
 
 
 def test_backup_and_restore_warn_about_a_python_policy(

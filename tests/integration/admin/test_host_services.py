@@ -19,8 +19,8 @@ from replication.errors import CallerError
 from replication.node.setup.config import read_settings
 
 GROUP = grp.getgrgid(os.getegid()).gr_name
-MONITOR = NodeOptions(parse_policy("monitor"))
-SETTINGS = '[policy]\nkind = "monitor"\nfile = "{}"\n'
+MANUAL = NodeOptions(parse_policy("manual"))
+SETTINGS = '[policy]\nkind = "file"\nfile = "{}"\n'
 
 
 def install(directory: Path, options: NodeOptions) -> bool:
@@ -54,19 +54,19 @@ def test_format_options_with_line_break_raises() -> None:
 
 def test_settings_from_options_are_complete_read_only_and_kept(tmp_path: Path) -> None:
     source = tmp_path / "source.toml"
-    source.write_text('profile = "strict"\n')
+    source.write_text('unlabeled = "deny"\n')
     directory = tmp_path / "node-1"
-    options = NodeOptions(parse_policy(f"monitor:{source}", "oncall:2:1"), "127.0.0.1:9101", {"anna": "a" * 64})
+    options = NodeOptions(parse_policy(str(source), "oncall:2:1"), "127.0.0.1:9101", {"anna": "a" * 64})
     assert install(directory, options)
     tables = read_settings(directory / "settings.toml")
     assert (Path(tables["policy"].file).parent, tables["policy"].group) == (directory, "oncall")
     assert (tables["monitoring"].listen, tables["pinned_keys"]) == ("127.0.0.1:9101", {"anna": "a" * 64})
-    assert {path.stat().st_mode & 0o777 for path in directory.iterdir()} == {0o640}
+    assert {path.stat().st_mode & 0o777 for path in directory.rglob("*.toml")} == {0o640}
     assert not install(directory, options)
     assert not install(directory, NodeOptions())
 
-    source.write_text('profile = "balanced"\n')
-    for other in (options, MONITOR, NodeOptions(metrics="127.0.0.1:1")):
+    source.write_text('unlabeled = "review"\n')
+    for other in (options, MANUAL, NodeOptions(metrics="127.0.0.1:1")):
         with pytest.raises(CallerError):
             install(directory, other)
 
@@ -80,7 +80,7 @@ def test_settings_without_policy_raise(tmp_path: Path, options: NodeOptions) -> 
 def test_settings_file_is_copied_with_its_policy_file(tmp_path: Path) -> None:
     source = tmp_path / "source" / "node.toml"
     (source.parent / "rules").mkdir(parents=True)
-    for file in (source.parent / "rules" / "a.toml", source.parent / "monitor", tmp_path / "a.toml"):
+    for file in (source.parent / "rules" / "a.toml", source.parent / "file", tmp_path / "a.toml"):
         file.write_text("")
     directory = tmp_path / "node-1"
     source.write_text(SETTINGS.format("rules/a.toml"))
@@ -95,10 +95,31 @@ def test_settings_file_is_copied_with_its_policy_file(tmp_path: Path) -> None:
         settings_files(directory, NodeOptions(settings_file=source))
 
 
+@pytest.mark.parametrize("has_settings_file", [False, True])
+def test_policy_directory_is_copied_with_its_checks_and_never_merged(tmp_path: Path, has_settings_file: bool) -> None:
+    source = tmp_path / "policy"
+    source.mkdir()
+    files = {"a.toml": '[[check]]\nname = "mine"\nentry = "checks:mine"', "b.toml": 'agents = ["b"]', "checks.py": ""}
+    for name, text in (files | {"agent.py": ""}).items():
+        (source / name).write_text(text)
+    settings = tmp_path / "node.toml"
+    settings.write_text(SETTINGS.format("policy"))
+    options = NodeOptions(settings_file=settings) if has_settings_file else NodeOptions(parse_policy(str(source)))
+    install(tmp_path / "node-1", options)
+    assert {file.name for file in (tmp_path / "node-1" / "policy").iterdir()} == files.keys()
+
+    (source / "b.toml").unlink()
+    with pytest.raises(CallerError):
+        install(tmp_path / "node-1", options)
+    (source / "checks.py").chmod(0o666)
+    with pytest.raises(KeyFileError):
+        install(tmp_path / "node-2", options)
+
+
 def test_settings_after_failed_join_are_restored(tmp_path: Path) -> None:
-    install(tmp_path, MONITOR)
+    install(tmp_path, MANUAL)
     before = (tmp_path / "settings.toml").read_bytes()
-    files = {tmp_path / "settings.toml": b"other", tmp_path / "monitor.toml": b""}
+    files = {tmp_path / "settings.toml": b"other", tmp_path / "policy.toml": b""}
     with pytest.raises(KeyboardInterrupt), installing_settings(tmp_path, files, GROUP):
         raise KeyboardInterrupt
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == {"settings.toml": before}
@@ -126,4 +147,4 @@ def test_settings_that_another_user_can_change_are_not_copied(tmp_path: Path, un
         settings_files(tmp_path / "node-1", NodeOptions(settings_file=source))
     if tmp_path / unsafe != source:
         with pytest.raises(KeyFileError):
-            settings_files(tmp_path / "node-1", NodeOptions(parse_policy(f"monitor:{rules}")))
+            settings_files(tmp_path / "node-1", NodeOptions(parse_policy(str(rules))))

@@ -27,8 +27,8 @@ from replication.node.setup.directory import NodeDirectory, check_access
 from replication.policy.engine import PolicyError
 from replication.policy.settings import PolicyKind, PolicySettings
 
-RULES = 'default = { vote = "reject", reason = "no" }\n'
-POLICY = '[policy]\nkind = "cel"\nfile = "rules.toml"\n'
+RULES = 'proposal = [{ when = "true", vote = "reject", reason = "no" }]\n'
+POLICY = '[policy]\nkind = "file"\nfile = "rules.toml"\n'
 SETTINGS = f'{POLICY}[log]\nlevel = "debug"\n'
 KEY = "a" * 64
 PINS = f'[pinned_keys]\nalice = "{KEY}"\n'
@@ -63,11 +63,11 @@ def config_of(node_dir: Path) -> NodeConfig:
 
 
 def test_read_config_with_settings_file_follows_its_edits(node_dir: Path, settings: Path) -> None:
-    assert config_of(node_dir).policy == PolicySettings(PolicyKind.CEL, str(settings.with_name("rules.toml")))
+    assert config_of(node_dir).policy == PolicySettings(PolicyKind.FILE, str(settings.with_name("rules.toml")))
     assert config_of(node_dir).log.level == "debug"
-    settings.write_text('[policy]\nkind = "monitor"\n[permits]\nworkers = 2\n[quarantine]\nthreshold = 3\n')
+    settings.write_text('[policy]\nkind = "manual"\n[permits]\nworkers = 2\n')
     config = config_of(node_dir)
-    assert (config.policy.kind, config.permits.workers, config.log.level) == (PolicyKind.MONITOR, 2, "info")
+    assert (config.policy.kind, config.permits.workers, config.log.level) == (PolicyKind.MANUAL, 2, "info")
 
 
 @pytest.mark.parametrize(
@@ -121,9 +121,17 @@ def test_edit_of_a_table_in_the_settings_file_fails_and_changes_nothing(node_dir
     assert ((node_dir / "config.toml").read_bytes(), settings.read_bytes()) == before
 
 
+def test_check_with_python_check_that_others_can_change_raises(settings: Path, tmp_path: Path) -> None:
+    settings.with_name("rules.toml").write_text('[[check]]\nname = "mine"\nentry = "checks:mine"')
+    settings.with_name("checks.py").touch()
+    settings.with_name("checks.py").chmod(0o666)
+    with pytest.raises(KeyFileError):
+        NodeOptions(settings_file=settings).check(tmp_path / "missing")
+
+
 def test_check_before_the_node_exists_validates_the_policy_file(settings: Path, tmp_path: Path) -> None:
     NodeOptions(settings_file=settings).check(tmp_path / "missing")
-    settings.with_name("rules.toml").write_text("[[rule]]\n")
+    settings.with_name("rules.toml").write_text("[[proposal]]\n")
     with pytest.raises(PolicyError):
         NodeOptions(settings_file=settings).check(tmp_path / "missing")
 

@@ -441,7 +441,7 @@ class Service:
         )
 
     def reload_policy(self, _request: messages.ReloadPolicyRequest, _context: Any) -> messages.PolicyReload:
-        policy = messages.PolicyInfo("cel", digest="digest", recent_errors=1, last_error="raised KeyError")
+        policy = messages.PolicyInfo("file", digest="digest", recent_errors=1, last_error="raised KeyError")
         return messages.PolicyReload(self.node, policy, "previous")
 
     def set_log_level(self, _request: messages.SetLogLevelRequest, _context: Any) -> messages.LogLevelChange:

@@ -14,6 +14,7 @@ from replication.cli.common.main import ExitCode, main
 from replication.cli.common.options import ConnectionOptions
 from replication.cli.local import dev
 from replication.errors import UnavailableError
+from replication.policy.file.loading import parse_policy, read_policy
 
 STARTED = ExitCode.UNAVAILABLE
 
@@ -47,10 +48,43 @@ def test_dev_in_existing_empty_directory_makes_it_private_and_reuses_the_cluster
     assert contents(directory) == created
 
 
+def files_of(directory: Path, *agents: str) -> list[str | None]:
+    """Return the name of the policy file that a voter selects for each agent."""
+    policy = parse_policy(read_policy(directory / "node-4" / "policy"))
+    return [None if file is None else Path(file.path).name for file in map(policy.select, agents)]
+
+
+def test_dev_keeps_its_policy_and_never_returns_to_shadow_mode(directory: Path) -> None:
+    assert main(["dev"]) == STARTED
+    assert files_of(directory, "support") == ["shadow.toml"]
+    Path("mine.toml").write_text('agents = ["support"]')
+    assert main(["dev", "--policy", "mine.toml"]) == main(["dev"]) == STARTED
+    Path("mine.toml").unlink()
+    assert main(["dev"]) == ExitCode.OPERATOR
+    assert files_of(directory, "support", "other") == ["mine.toml", None]
+    assert not list(directory.rglob("shadow.toml"))
+
+
+def test_dev_loads_shipped_files_except_for_the_agents_that_the_user_names(directory: Path) -> None:
+    Path("default.toml").write_text("")
+    Path("coding-agents.toml").write_text('agents = ["codex", "sample-mail", "claude-code/helper"]')
+    assert main(["dev", "--policy", "."]) == STARTED
+    expected = {
+        "codex": "coding-agents.toml",
+        "sample-mail": "coding-agents.toml",
+        "claude-code": "shipped-coding-agents.toml",
+        "sample-billing": "shipped-sample-billing.toml",
+        "other": "default.toml",
+    }
+    assert files_of(directory, *expected) == list(expected.values())
+    Path("default.toml").rename("shipped-coding-agents.toml")
+    assert main(["dev"]) == ExitCode.OPERATOR
+
+
 def test_dev_with_other_cluster_is_refused_without_changes(directory: Path) -> None:
     provision_cluster(directory, nodes=1)
     before = contents(directory)
-    assert main(["dev", "--policy", "monitor"]) == ExitCode.USAGE
+    assert main(["dev", "--policy", "manual"]) == ExitCode.USAGE
     assert contents(directory) == before
 
 
@@ -109,7 +143,7 @@ def test_dev_while_another_run_starts_is_refused(directory: Path) -> None:
 
 @pytest.mark.parametrize(
     "options",
-    [["--open"], ["--policy", "manual", "--profile", "strict"], ["--listen", "nowhere"]],
+    [["--open"], ["--policy", "missing.toml"], ["--listen", "nowhere"]],
     ids=" ".join,
 )
 def test_dev_with_unusable_option_fails_and_creates_nothing(directory: Path, options: list[str]) -> None:

@@ -36,7 +36,7 @@ from replication.node.setup.directory import check_node_dir, read_pid
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.verify.genesis_file import load_genesis
 
-APPROVE = '[[rule]]\nwhen = "true"\nvote = "approve"\nreason = "test"\n'
+APPROVE = '[[proposal]]\nwhen = "true"\nvote = "approve"\nreason = "test"\n'
 
 
 def test_provision_creates_all_certificates_and_owner_only_keys(tmp_path: Path) -> None:
@@ -97,9 +97,9 @@ def test_provision_into_empty_directory_succeeds(tmp_path: Path) -> None:
 
 def test_failed_provision_removes_the_cluster_directory(tmp_path: Path) -> None:
     policy = tmp_path / "bad.toml"
-    policy.write_text('[[rule]]\nwhen = "((("\nvote = "approve"\n', encoding="utf-8")
-    with pytest.raises(OperatorError, match="rule 1"):
-        provision_cluster(tmp_path / "cluster", nodes=2, policy=PolicySettings(PolicyKind.CEL, str(policy)))
+    policy.write_text('[[proposal]]\nwhen = "((("\nvote = "approve"\n', encoding="utf-8")
+    with pytest.raises(OperatorError, match=r"bad\.toml:\d"):
+        provision_cluster(tmp_path / "cluster", nodes=2, policy=PolicySettings(PolicyKind.FILE, str(policy)))
     assert not (tmp_path / "cluster").exists()
     with pytest.raises(ClusterPlanError, match="node-9"):
         provision_cluster(tmp_path / "cluster", nodes=2, policies={"node-9": PolicySettings()})
@@ -112,14 +112,14 @@ def test_provision_installs_default_and_per_node_policies(tmp_path: Path) -> Non
     provision_cluster(
         tmp_path / "cluster",
         nodes=3,
-        policy=PolicySettings(PolicyKind.CEL, str(policy)),
+        policy=PolicySettings(PolicyKind.FILE, str(policy)),
         policies={"node-2": PolicySettings(PolicyKind.PYTHON, entry="mine:decide"), "node-3": PolicySettings()},
     )
     first, second, third = (
         read_config(node_dir / "config.toml").policy for node_dir in list_node_dirs(tmp_path / "cluster")
     )
-    assert (first.kind, first.file) == ("cel", "policy.cel.toml")
-    assert (tmp_path / "cluster" / "node-1" / "policy.cel.toml").read_text(encoding="utf-8") == APPROVE
+    assert (first.kind, first.file) == ("file", "policy")
+    assert (tmp_path / "cluster" / "node-1" / "policy" / policy.name).read_text(encoding="utf-8") == APPROVE
     assert (second.kind, second.entry) == ("python", "mine:decide")
     assert third.kind == "manual"
 

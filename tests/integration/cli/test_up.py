@@ -13,8 +13,8 @@ from replication.errors import UnavailableError
 from replication.node.setup.config import read_config
 from replication.node.setup.directory import check_node_dir
 
-OLD = '[default]\nvote = "approve"\nreason = "old"\n'
-NEW = '[default]\nvote = "reject"\nreason = "new"\n'
+OLD = '[[proposal]]\nwhen = "true"\nvote = "approve"\nreason = "old"\n'
+NEW = '[[proposal]]\nwhen = "true"\nvote = "reject"\nreason = "new"\n'
 STARTED = ExitCode.UNAVAILABLE
 """The exit code of a command that accepted its options, and reached the point at which it starts the nodes."""
 
@@ -24,7 +24,7 @@ def run_up(*options: str) -> int:
 
 
 def installed() -> set[str]:
-    return {file.read_text() for file in Path("cluster").glob("*/policy.cel.toml")}
+    return {file.read_text() for file in Path("cluster").glob("*/policy/*.toml")}
 
 
 @pytest.fixture(autouse=True)
@@ -36,31 +36,28 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("policy.toml").write_text(OLD)
     Path("rules.toml").write_text("default_window_ms = 120000")
-    assert (
-        run_up("--nodes", "2", "--policy", "cel:policy.toml", "--rules", "rules.toml", "--base-port", "7001") == STARTED
-    )
+    assert run_up("--nodes", "2", "--policy", "policy.toml", "--rules", "rules.toml", "--base-port", "7001") == STARTED
 
 
 def test_up_with_edited_policy_on_stopped_cluster_installs_it() -> None:
     Path("policy.toml").write_text(NEW)
     assert run_up() == STARTED
     assert installed() == {NEW}
-    assert run_up("--policy", "cel:policy.toml") == STARTED
+    assert run_up("--policy", "policy.toml") == STARTED
     check_node_dir(Path("cluster/node-2"))
     assert run_up("--policy", "manual") == STARTED
     assert read_config("cluster/node-2/config.toml").policy.kind == "manual"
 
 
 def test_up_with_invalid_policy_keeps_the_old_policy() -> None:
-    Path("policy.toml").write_text("[[rule]]")
-    assert run_up("--policy", "cel:policy.toml") == ExitCode.OPERATOR
+    Path("policy.toml").write_text("[[proposal]]")
+    assert run_up("--policy", "policy.toml") == ExitCode.OPERATOR
     assert run_up("--policy", "python:no_such_module:decide") == ExitCode.OPERATOR
     assert installed() == {OLD}
 
 
-def test_up_on_running_cluster_accepts_only_the_same_options(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(up, "running_pid", lambda node_dir: 1 if node_dir.name == "node-2" else None)
-    assert run_up("--policy", "cel:policy.toml", "--rules", "rules.toml", "--base-port", "7001") == STARTED
+def test_up_on_existing_cluster_accepts_only_the_same_options() -> None:
+    assert run_up("--policy", "policy.toml", "--rules", "rules.toml", "--base-port", "7001") == STARTED
     Path("policy.toml").write_text(NEW)
     Path("rules.toml").write_text("default_window_ms = 60000")
     for option in ("--rules=rules.toml", "--base-port=7002", "--approvers=oncall:2:1"):
@@ -69,7 +66,7 @@ def test_up_on_running_cluster_accepts_only_the_same_options(monkeypatch: pytest
 
 
 def test_up_with_policy_that_would_drop_approvers_is_refused() -> None:
-    configure(Path("cluster/node-2"), policy=parse_policy("approvers:oncall:2:1"))
+    configure(Path("cluster/node-2"), policy=parse_policy("manual", "oncall:2:1"))
     Path("policy.toml").write_text(NEW)
-    assert run_up("--policy", "cel:policy.toml") == ExitCode.USAGE
+    assert run_up("--policy", "policy.toml") == ExitCode.USAGE
     assert installed() == {OLD}

@@ -101,7 +101,7 @@ def test_node_directory_has_the_documented_paths() -> None:
     }
     assert [str(path) for path in (node_dir.ledger, node_dir.lock)] == ["h/data/ledger.db", "h/data/lock"]
     assert [str(path) for path in (node_dir.pid, node_dir.log, node_dir.policy)] == [
-        *("h/node.pid", "h/node.log", "h/policy.cel.toml")
+        *("h/node.pid", "h/node.log", "h/policy")
     ]
 
 
@@ -188,7 +188,7 @@ def test_open_node_dir_with_key_accessible_to_other_users_raises(
 @pytest.mark.parametrize("name", [".", "tls", "config.toml", "genesis.json", "tls/ca.crt", "rules.toml"])
 def test_check_node_dir_with_file_writable_by_other_users_raises(node_dir: NodeDirectory, name: str) -> None:
     (node_dir.path / "rules.toml").write_text("", encoding="utf-8")
-    write_config(node_dir.config, NodeConfig("node-1", "127.0.0.1:7001", PolicySettings(PolicyKind.CEL, "rules.toml")))
+    write_config(node_dir.config, NodeConfig("node-1", "127.0.0.1:7001", PolicySettings(PolicyKind.FILE, "rules.toml")))
     node_dir.path.chmod(0o755)
     check_node_dir(node_dir.path)
     path = node_dir.path / name
@@ -217,7 +217,7 @@ def test_network_exposed_node_rejects_world_writable_parent_directory(node_dir: 
 def test_check_node_dir_rejects_policy_writable_by_others(node_dir: NodeDirectory, tmp_path: Path) -> None:
     rules = tmp_path / "rules.toml"
     rules.write_text("", encoding="utf-8")
-    write_config(node_dir.config, NodeConfig("node-1", "127.0.0.1:7001", PolicySettings(PolicyKind.CEL, str(rules))))
+    write_config(node_dir.config, NodeConfig("node-1", "127.0.0.1:7001", PolicySettings(PolicyKind.FILE, str(rules))))
     node_dir.path.chmod(0o700)
     rules.chmod(0o664)
     with pytest.raises(KeyFileError, match=r"rules\.toml can be changed by other users"):

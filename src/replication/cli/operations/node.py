@@ -262,7 +262,7 @@ def _restore_settings(file: Path, directory: Path, passphrase_file: Path | None)
     return CommandResult(
         {"settings_file": settings_file, "files": files},
         messages=(
-            f"Restored {', '.join(path.name for path in files)} to {directory}.",
+            f"Restored {', '.join(str(path.relative_to(directory)) for path in files)} to {directory}.",
             *([token_hint] if token_file in files else []),
             (
                 "Review the policy, the pinned keys and the addresses, which date from the backup. Then pass this "
