@@ -260,7 +260,7 @@ def test_reload_to_live_policy_server_lets_server_decide(cluster: Cluster, permi
 
     async def respond(request: Request) -> JSONResponse:
         tool = (await request.json())["input"]["evidence"]["tool"]
-        return JSONResponse({"result": {"vote": "deny", "reason": "by the server"} if tool in denied else True})
+        return JSONResponse({"result": {"answer": "deny", "reason": "by the server"} if tool in denied else True})
 
     with scripted_server(respond) as server, ExitStack() as stack:
         table = f'kind = "http"\n[policy.http]\nprotocol = "opa"\nurl = "http://127.0.0.1:{server.port}/v1/data/acp"'

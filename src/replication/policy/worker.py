@@ -32,7 +32,7 @@ from replication.policy.evaluation import Evaluation
 from replication.policy.file.loading import PolicySet, parse_policy, read_policy
 from replication.policy.modules import Module
 from replication.policy.settings import PolicySettings
-from replication.policy.source_record import read_record
+from replication.policy.source_record import source_paths
 from replication.policy.worker_main import PolicySource
 from replication.policy.worker_pipe import INTERRUPTED, Outcome, WorkerPipe
 
@@ -96,9 +96,7 @@ class PolicyProcess:
         """The content of each policy file, by path."""
         self.policy_set = parse_policy(self.texts) if settings.file else None
         """The parsed policy files, or None for another kind of policy."""
-        protected_paths = cluster_paths(node_dir)
-        if (source_file := read_record(node_dir).source_of(node_dir, settings.file)) is not None:
-            protected_paths.append(str(source_file))  # The next reload installs the content of this file.
+        protected_paths = [*cluster_paths(node_dir), *source_paths(node_dir, settings.file)]
         self._source = PolicySource(
             settings,
             str(node_dir),

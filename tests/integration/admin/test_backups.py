@@ -24,7 +24,10 @@ from replication.node.setup.directory import NodeDirectory, check_node_dir
 from replication.policy.settings import PolicyKind, PolicySettings
 
 PASSPHRASE = "correct horse battery"
-POLICY = 'proposal = [{ when = "true", vote = "reject", reason = "not by rule" }]\n[[check]]\nname = "mine"\nentry = "checks:mine"'
+POLICY = (
+    'proposal = [{ when = "true", vote = "reject", reason = "not by rule" }]\n'
+    '[[check]]\nname = "mine"\nentry = "checks:mine"'
+)
 
 
 def no_passphrase() -> str:

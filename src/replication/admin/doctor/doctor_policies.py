@@ -13,9 +13,9 @@ from replication.admin.doctor.checks import Finding, Severity
 from replication.api.messages import PolicyInfo, QuarantineInfo
 from replication.policy.settings import PolicyKind
 
-_ADVICE = "Give every voter the same monitor file, and run acp policy reload."
+_ADVICE = "Give every voter the same policy files and [policy] table, and run acp policy reload."
 _QUARANTINE_ADVICE = "Use the same [quarantine] table in every node's settings, and run acp policy reload."
-_AUTOMATIC_KINDS = (PolicyKind.MONITOR, PolicyKind.CEL, PolicyKind.PYTHON, PolicyKind.HTTP)
+_AUTOMATIC_KINDS = (PolicyKind.FILE, PolicyKind.PYTHON, PolicyKind.HTTP)
 
 
 def describe_checks(policies: Mapping[str, PolicyInfo]) -> list[str]:
@@ -46,7 +46,7 @@ def diagnose_automation(policies: Mapping[str, PolicyInfo], voters: int, quorum:
         message = f"only {names} can decide automatically, and a permit needs {quorum} voters, so {consequence}"
         others = ", ".join(sorted(policies.keys() - automatic))
         advice = (
-            f"Give at least {needed} voters a monitor, CEL, Python or HTTP policy, and run acp policy reload. If one "
+            f"Give at least {needed} voters a policy that is not manual, and run acp policy reload. If one "
             f"of {others} was replaced, recover its policy with acp node restore --settings-dir."
         )
         yield Finding(Severity.WARNING, "cluster", message, advice)
@@ -85,7 +85,7 @@ def _describe_count(settings: QuarantineInfo | None) -> str:
 
 
 def diagnose_policies(policies: Mapping[str, PolicyInfo], voters: int, quorum: int) -> Iterator[Finding]:
-    """Report checks that too few voters run, and monitors whose settings differ.
+    """Report checks that too few voters run, and policy files that differ.
 
     Args:
         policies: The policy of each voter that responded. A voter that did not respond may run any check.
@@ -106,15 +106,10 @@ def diagnose_policies(policies: Mapping[str, PolicyInfo], voters: int, quorum: i
             f"runs it: {', '.join(checks)}",
             _ADVICE,
         )
-    monitors = {node: policy for node, policy in policies.items() if policy.kind == PolicyKind.MONITOR}
-    for setting, values in (
-        ("profiles", {node: policy.profile for node, policy in monitors.items()}),
-        ("declared effects", {node: policy.effects_digest for node, policy in monitors.items()}),
-        ("rules or protected paths", {node: policy.rules_digest for node, policy in monitors.items()}),
-    ):
-        if len(groups := _group(values)) > 1:
-            listed = "; ".join(f"{value}: {', '.join(nodes)}" for value, nodes in groups.items())
-            yield Finding(Severity.WARNING, "cluster", f"the monitors have different {setting}: {listed}", _ADVICE)
+    digests = {node: policy.digest for node, policy in policies.items() if policy.kind == PolicyKind.FILE}
+    if len(groups := _group(digests)) > 1:
+        listed = "; ".join(f"{digest}: {', '.join(nodes)}" for digest, nodes in groups.items())
+        yield Finding(Severity.WARNING, "cluster", f"the voters run different policies: {listed}", _ADVICE)
 
 
 def _group(values: Mapping[str, str]) -> dict[str, list[str]]:

@@ -20,11 +20,11 @@ from replication.errors import OperatorError
 from replication.node.setup.config import NodeConfig
 from replication.node.setup.memory import MemorySizes
 from replication.policy.approvers import ApproverPolicy
-from replication.policy.engine import PolicyErrorLog
-from replication.policy.file.loading import MAX_POLICY_BYTES
+from replication.policy.engine import PolicyError, PolicyErrorLog
 from replication.policy.modules import MAX_SOURCE_BYTES
 from replication.policy.settings import PolicyKind
-from replication.policy.source_record import read_record
+from replication.policy.source_files import POLICY_FILES, SourceFiles
+from replication.policy.source_record import COPY_DIRECTORY, digests, read_record
 from replication.policy.worker import InlinePolicy, PolicyProcess
 
 
@@ -119,35 +119,37 @@ class ActivePolicy:
         return structs.replace(self._info, recent_errors=count, last_error=last_error)
 
     def edited_files(self) -> Iterator[Path]:
-        """Yield the policy's files that differ from what was loaded, and the source file if it is not installed."""
+        """Yield the policy's files that differ from what was loaded, and the source's files that are not installed."""
         worker = self.proposal_worker
         if worker is None:
             return
         files = self._http_files | {Path(module.path): module.source for module in worker.modules.values()}
         files |= {Path(path): text.encode() for path, text in worker.texts.items()}
         yield from (path for path, content in files.items() if _content_of(path, MAX_SOURCE_BYTES) != content)
+        if self.settings.file:
+            with suppress(OSError):
+                yield from sorted(set((self._node_dir / self.settings.file).glob(POLICY_FILES)) - files.keys())
         record = read_record(self._node_dir)
         source = record.source_of(self._node_dir, self.settings.file)
         if source is not None and os.path.exists(source):  # noqa: PTH110  # `Path.exists` can raise.
-            content = _content_of(source, MAX_POLICY_BYTES)
-            if content is None or not (content in files.values() or record.has_installed(record.copy, content)):
-                yield source
+            reading = _read_source(source)
+            yield from [source] if reading is None else record.edits(reading)
 
     def source_error(self) -> str:
-        """Return the error with which `acp policy reload` rejected the current source file, or an empty string."""
+        """Return the error with which `acp policy reload` rejected the current source, or an empty string."""
         record = read_record(self._node_dir)
-        source = record.source_of(self._node_dir, self.settings.file) if record.rejected else None
-        content = None if source is None else _content_of(source, MAX_POLICY_BYTES)
-        return record.rejection if content is not None and sha256(content).hexdigest() == record.rejected else ""
+        source = _read_source(record.source_of(self._node_dir, self.settings.file)) if record.rejected else None
+        return record.rejection if source is not None and digests(source.copy) == record.rejected else ""
 
     def in_terms_of_source(self, error: str) -> str:
-        """Return a load error with the path of the source file, if the node's policy file is a copy of that file."""
-        record = read_record(self._node_dir)
-        source = record.source_of(self._node_dir, record.copy)
-        copy = self._node_dir / record.copy
-        if source is None or _content_of(source, MAX_POLICY_BYTES) != _content_of(copy, MAX_POLICY_BYTES):
-            return error
-        return error.replace(str(copy), str(source))
+        """Return a load error with the path of each source file in place of the node's identical copy."""
+        source = _read_source(read_record(self._node_dir).source_of(self._node_dir, COPY_DIRECTORY))
+        if source is not None:
+            for file, content in source.contents.items():
+                copy = self._node_dir / COPY_DIRECTORY / source.name_of(file)
+                if _content_of(copy, MAX_SOURCE_BYTES) == content:
+                    error = error.replace(str(copy), str(file))
+        return error
 
     def _describe(self) -> PolicyInfo:
         info = PolicyInfo(self.settings.kind, digest=self._digest())
@@ -171,6 +173,12 @@ class ActivePolicy:
             parts.append(None if self.policy_set is None else self.policy_set.digest)
             parts.append({name: sha256(item.source).hexdigest() for name, item in worker.modules.items()})
         return sha256(json.dumps(parts, sort_keys=True, default=str).encode()).hexdigest()[:12]
+
+
+def _read_source(path: Path | None) -> SourceFiles | None:
+    with suppress(PolicyError):
+        return None if path is None else SourceFiles.read(path)
+    return None
 
 
 def _content_of(path: Path, limit: int) -> bytes | None:

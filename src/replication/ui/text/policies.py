@@ -35,9 +35,8 @@ class PolicyProblem(NamedTuple):
 
 
 def describe_policy(policy: PolicyInfo) -> str:
-    """Return the kind of a policy, with the profile of a monitor, such as "monitor (balanced)"."""
-    kind = _clip(policy.kind, MAX_NAME_CHARACTERS)
-    return f"{kind} ({_clip(policy.profile, MAX_NAME_CHARACTERS)})" if policy.profile else kind
+    """Return the kind of a policy."""
+    return _clip(policy.kind, MAX_NAME_CHARACTERS)
 
 
 def short_digest(policy: PolicyInfo) -> str:
