@@ -3,7 +3,7 @@
 Usage: `python -m tests.benchmarks.bench_hook [ROUNDS]`
 
 The two commands alternate. The hook is the installed shell command, and it gets a permit for a `Read` from four voters
-with the example policy for coding agents.
+with the shipped policy for coding agents.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tests.support.real_cluster import provisioned_cluster
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.sidecar.hook_config import hook_command
 
-POLICY = Path(__file__).resolve().parents[2] / "deploy/examples/policies/coding_agent.toml"
+POLICY = Path(__file__).resolve().parents[2] / "src/replication/policies/coding-agents.toml"
 WARM_UP_ROUNDS = 3
 
 
@@ -38,11 +38,11 @@ def milliseconds(command: list[str], project: Path, stdin: str = "") -> float:
 def measure(project: Path, rounds: int) -> list[tuple[float, float]]:
     """Return the durations of the hook and of `acp gate` in each round."""
     event = {"hook_event_name": "PreToolUse", "session_id": "s", "cwd": str(project), "tool_name": "Read"}
-    with provisioned_cluster(project / "c", policy=PolicySettings(PolicyKind.CEL, str(POLICY))) as cluster:
+    with provisioned_cluster(project / "c", policy=PolicySettings(PolicyKind.FILE, str(POLICY))) as cluster:
         cluster.start_gate()
-        with running_sidecar(cluster, "--agent", "claude", address=f"unix:{project}/s") as sidecar:
+        with running_sidecar(cluster, "--agent", "claude-code", address=f"unix:{project}/s") as sidecar:
             hook = ["/bin/sh", "-c", hook_command("claude-code", sidecar.address, None)]
-            gate = [str(Path(sys.executable).with_name("acp")), "gate", "claude", "--dir", str(cluster.directory)]
+            gate = [str(Path(sys.executable).with_name("acp")), "gate", "claude-code", "--dir", str(cluster.directory)]
             events = ({**event, "tool_input": {"file_path": f"{number}.py"}} for number in range(rounds))
             return [(milliseconds(hook, project, json.dumps(call)), milliseconds(gate, project)) for call in events]
 

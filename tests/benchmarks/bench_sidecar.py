@@ -9,8 +9,8 @@ measurements see the same background load. The target is a ratio of the medians 
 The benchmark first counts the failures among 600 simultaneous calls of one agent. It then measures the rate of a lone
 busy agent, which the isolation must not throttle.
 
-The `policy-` floods are expensive for the policy. They run on a second cluster, whose policy is the example for coding
-agents. With `--python`, that cluster has a Python policy of about the same cost instead.
+The `policy-` floods are expensive for the policy. They run on a second cluster, whose policy matches patterns against
+a list. With `--python`, that cluster has a Python policy of about the same cost instead.
 """
 
 from __future__ import annotations
@@ -46,21 +46,31 @@ PAUSE_SECONDS = 0.02
 """The well-behaved agent's pause between two calls."""
 
 
-CODING_POLICY = Path(__file__).resolve().parents[2] / "deploy/examples/policies/coding_agent.toml"
+COSTLY_POLICY = r"""
+context = ["paths"]
+
+[tools.TodoWrite]
+reads = true
+deny = '''context.paths.exists(path,
+    path.matches(r"(?i)\.(key|pem|token|p12|pfx)$|/\.(ssh|aws|gnupg)(/|$)|/id_(rsa|dsa|ecdsa|ed25519)[^/.]*$")
+    || path.matches(r"(?i)/(\.?credentials\.(json|toml|ya?ml)|\.git-credentials|\.netrc|\.pgpass|\.pypirc)$")
+    || path.matches(r"(?i)/\.(claude|codex|gemini)(\.json|/(settings[^/]*|hooks\.json|config\.toml|\.env))$")
+    || path.matches(r"(?i)/(etc|Application Support)/(claude-?code|codex|gemini-?cli)(/|$)"))'''
+"""
 PAYMENT = '{"tool":"pay","arguments":{"amount":1}}'
 
 
 def spin_per_path(policy_input: PolicyInput) -> str:
-    """Approve a call after 0.7 ms of CPU time for each of its paths."""
+    """Allow a call after 0.7 ms of CPU time for each of its paths."""
     deadline = time.thread_time() + 0.0007 * len(policy_input.evidence.get("context", {}).get("paths", ()))
     while time.thread_time() < deadline:
         pass
-    return "approve"
+    return "allow"
 
 
 def todo(paths: int) -> str:
-    """Return a call that the policy for coding agents allows, after it has matched each path against its patterns."""
-    return json.dumps({"tool": "TodoWrite", "arguments": {}, "context": {"sidecar_dir": "/x", "paths": ["a"] * paths}})
+    """Return a call that `COSTLY_POLICY` allows, after it has matched each path against its patterns."""
+    return json.dumps({"tool": "TodoWrite", "arguments": {}, "context": {"paths": ["a"] * paths}})
 
 
 def post(token: str, arguments: str, more_headers: str = "") -> bytes:
@@ -241,15 +251,15 @@ def main() -> None:
             measure_bursts(cluster)
             measure_all(cluster, "small", other_floods, PAYMENT, options)
     if policy_floods:
-        policy = PolicySettings(PolicyKind.CEL, str(CODING_POLICY))
-        if options.python:
-            policy = PolicySettings(PolicyKind.PYTHON, entry=f"{__spec__.name}:spin_per_path")
-        with (
-            tempfile.TemporaryDirectory() as directory,
-            provisioned_cluster(Path(directory) / "c", policy=policy) as cluster,
-        ):
-            cluster.start_gate()
-            measure_all(cluster, "policy-medium", policy_floods, todo(1), options)
+        with tempfile.TemporaryDirectory() as directory:
+            file = Path(directory, "policy.toml")
+            file.write_text(COSTLY_POLICY)
+            policy = PolicySettings(PolicyKind.FILE, str(file))
+            if options.python:
+                policy = PolicySettings(PolicyKind.PYTHON, entry=f"{__spec__.name}:spin_per_path")
+            with provisioned_cluster(Path(directory) / "c", policy=policy) as cluster:
+                cluster.start_gate()
+                measure_all(cluster, "policy-medium", policy_floods, todo(1), options)
 
 
 if __name__ == "__main__":

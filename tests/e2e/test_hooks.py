@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -17,30 +18,31 @@ from replication.sidecar.hook_config import hook_command
 
 pytestmark = pytest.mark.cluster
 
-EXAMPLES = Path(__file__).resolve().parents[2] / "deploy/examples"
+ROOT = Path(__file__).resolve().parents[2]
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    policy = PolicySettings(PolicyKind.CEL, str(EXAMPLES / "policies/coding_agent.toml"))
+    policy = PolicySettings(PolicyKind.FILE, str(ROOT / "src/replication/policies/coding-agents.toml"))
     with provisioned_cluster(tmp_path_factory.mktemp("hooks") / "c", policy=policy) as running:
         running.start_gate()
         yield running
 
 
 def test_hook_example_allows_denies_and_waits_for_approval(cluster: Cluster, tmp_path: Path) -> None:
-    with running_sidecar(cluster, "--agent", "claude", address=f"unix:{cluster.directory}/s") as sidecar:
-        command = [sys.executable, str(EXAMPLES / "agents/hook_demo.py"), sidecar.address]
-        example = subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True)
+    with running_sidecar(cluster, "--agent", "claude-code", address=f"unix:{cluster.directory}/s") as sidecar:
+        command = [sys.executable, str(ROOT / "deploy/examples/agents/hook_demo.py")]
+        environment = os.environ | {"ACP_SIDECAR": sidecar.address}
+        example = subprocess.Popen(command, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, text=True)
         try:
-            approvers_decide(cluster, "claude")
+            approvers_decide(cluster, "claude-code")
             harmless, forbidden, pending, approved = example.communicate(timeout=60)[0].splitlines()
         finally:
             example.kill()
     assert harmless.endswith("permitted")
-    assert "off limits" in forbidden
+    assert "may not call Read" in forbidden
     assert "pending as prop-" in pending
-    assert approved == "git push: permitted"
+    assert approved == "git push --force: permitted"
 
 
 def test_hook_approved_large_write_runs_once_and_only_on_same_file(cluster: Cluster, tmp_path: Path) -> None:
@@ -56,10 +58,10 @@ def test_hook_approved_large_write_runs_once_and_only_on_same_file(cluster: Clus
         return "permitted" if hook.returncode == 0 else hook.stderr
 
     with running_sidecar(cluster) as sidecar:
-        (tmp_path / "token").write_text(sidecar.token("gemini"))
-        assert "needs a token" in run_hook("notes", None)
-        assert "pending as" in run_hook("notes")
-        approvers_decide(cluster, "gemini")
-        assert "pending as" in run_hook("Makefile")
-        assert run_hook("notes") == "permitted"
-        assert "pending as" in run_hook("notes")
+        (tmp_path / "token").write_text(sidecar.token("gemini-cli"))
+        assert "needs a token" in run_hook(".bashrc", None)
+        assert "pending as" in run_hook(".bashrc")
+        approvers_decide(cluster, "gemini-cli")
+        assert "pending as" in run_hook(".zshrc")
+        assert run_hook(".bashrc") == "permitted"
+        assert "pending as" in run_hook(".bashrc")

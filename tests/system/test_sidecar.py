@@ -199,7 +199,7 @@ def test_tool_server_with_permit_from_audit_log_runs_nothing_and_keeps_approval(
 ) -> None:
     agent = f"payer-{is_withdrawn}".lower()
     token = sidecar.token("bank", is_gateway=True)
-    call = pay(2000, agent=agent, context={"method": "POST", "path": "/pay"})
+    call = pay(2000, agent=agent, request={"method": "POST", "path": "/pay"})
     own_call = {**call, "idempotency_key": "chosen-by-the-agent"}
     proposal_id = until(lambda: ask(sidecar.address, "/v1/permit", own_call, token=token).json["proposal_id"])
     approvers_decide(cluster, agent)

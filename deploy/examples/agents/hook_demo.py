@@ -1,8 +1,8 @@
 """Send the tool calls of an imaginary Claude Code session to the real hook. No tool runs, and no API key is needed.
 
-Usage: python hook_demo.py SIDECAR_ADDRESS
+Usage: python hook_demo.py
 
-The cluster must use `policies/coding_agent.toml`. The last call waits until you approve it with `acp vote`.
+Start `acp dev` in the same directory first. The last call waits until you allow it in the console.
 """
 
 import json
@@ -26,20 +26,20 @@ def run_hook(command: str, tool: str, arguments: dict[str, str]) -> str:
     return "permitted" if hook.returncode == 0 else hook.stderr.splitlines()[0]
 
 
-def main(address: str) -> None:
+def main() -> None:
     acp = [sys.executable, "-m", "replication.cli"]
-    printed = subprocess.check_output([*acp, "sidecar", "hook", "claude-code", "--sidecar", address])  # noqa: S603
+    printed = subprocess.check_output([*acp, "sidecar", "hook", "claude-code"])  # noqa: S603
     command = json.loads(printed)["hooks"]["PreToolUse"][0]["hooks"][0]["command"]
 
     print("Read README.md:", run_hook(command, "Read", {"file_path": str(PROJECT / "README.md")}))
-    print("Read admin.key:", run_hook(command, "Read", {"file_path": str(PROJECT / "admin.key")}))
-    result = run_hook(command, "Bash", {"command": "git push"})
-    print("git push:", result, flush=True)
+    print("Read admin.key:", run_hook(command, "Read", {"file_path": str(PROJECT / ".acp/clients/admin.key")}))
+    result = run_hook(command, "Bash", {"command": "git push --force"})
+    print("git push --force:", result, flush=True)
     while "waiting for human approval" in result:
         time.sleep(0.5)
-        result = run_hook(command, "Bash", {"command": "git push"})
-    print("git push:", result)
+        result = run_hook(command, "Bash", {"command": "git push --force"})
+    print("git push --force:", result)
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main()

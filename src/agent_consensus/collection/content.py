@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
@@ -14,8 +13,6 @@ TRUSTED_KINDS: Final = frozenset({EntryKind.USER, EntryKind.SYSTEM})
 
 ROLES: Final = {"user": EntryKind.USER, "system": EntryKind.SYSTEM, "developer": EntryKind.SYSTEM}
 """The kind of entry for each role that the user or the operator writes."""
-
-_CLIENT_TEXT: Final = re.compile(r"\s*+(?:<(?!command-)|# AGENTS\.md instructions)")
 
 _TEXT_BLOCKS: Final = frozenset({"text", "input_text", "output_text"})
 _DATA_BLOCKS: Final = frozenset({"json", "resource_link", "search_result", "text-plain", "tool_reference", None})
@@ -48,11 +45,6 @@ def untrusted(text: object) -> TranscriptEntry:
 def demoted(entries: Iterable[TranscriptEntry]) -> list[TranscriptEntry]:
     """Return entries with each user or system message as untrusted content."""
     return [untrusted(entry.text) if entry.kind in TRUSTED_KINDS else entry for entry in entries]
-
-
-def is_added_by_client(text: str) -> bool:
-    """Return whether a part of a prompt begins like the files, selections and notifications that coding agents add."""
-    return _CLIENT_TEXT.match(text) is not None
 
 
 def call_entry(tool: str, arguments: object, call_id: str | None = "") -> TranscriptEntry:

@@ -160,11 +160,6 @@ class Recent(Generic[V]):
         self._max_weight = max_weight
         self._values = OrderedDict[Hashable, tuple[V, int]]()
 
-    @property
-    def oldest_key(self) -> Hashable:
-        """The key of the value that was stored first."""
-        return next(iter(self._values))
-
     def get(self, key: Hashable) -> V | None:
         """Return a value, or None if there is none or it has been dropped."""
         return self._values[key][0] if key in self._values else None
@@ -175,7 +170,7 @@ class Recent(Generic[V]):
         self._values[key] = value, weight
         self.weight += weight
         while self.weight > self._max_weight:
-            self.pop(self.oldest_key)
+            self.pop(next(iter(self._values)))
 
     def pop(self, key: Hashable) -> V | None:
         """Remove and return a value."""

@@ -47,7 +47,6 @@ from replication.schema.permits import VerdictValue, summarize_reasons
 from replication.schema.transcript_cache import TranscriptCache, TranscriptQuotaError
 from replication.sidecar.accounts import Account, metered
 from replication.sidecar.callers import Caller, NotAuthenticatedError
-from replication.sidecar.histories import Histories
 
 if TYPE_CHECKING:
     from replication.gate.gate import Gate, GateResult
@@ -167,7 +166,6 @@ class Backend:
     """None if the sidecar was started with --gate-only."""
     workers: Workers
     transcripts: TranscriptCache = field(default_factory=TranscriptCache)
-    histories: Histories = field(default_factory=Histories)
 
 
 @dataclass(slots=True)
@@ -198,11 +196,6 @@ class Request:
     def sidecar_dir(self) -> str:
         """The resolved path of the directory that contains the enforcer's key."""
         return str(self._enforcer().directory)
-
-    @property
-    def histories(self) -> Histories:
-        """The conversations that adapters follow. Use only those of the caller's account."""
-        return self._backend.histories
 
     def header(self, name: str) -> str | None:
         """Return the value of a header, or None if the header is absent.

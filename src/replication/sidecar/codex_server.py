@@ -13,7 +13,7 @@ import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import IO, Any, Final, Literal
 
 from replication._util.version import VERSION
 from replication.errors import OperatorError
@@ -55,9 +55,9 @@ class CodexServer:
         """Return the configuration that applies in `directory`, from all files together."""
         return self.call("config/read", {"cwd": str(directory)})["config"]
 
-    def write_config(self, key: str, value: Any) -> None:
-        """Merge `value` into a key of the user's `config.toml`."""
-        self.call("config/value/write", {"keyPath": key, "value": value, "mergeStrategy": "upsert"})
+    def write_config(self, key: str, value: Any, strategy: Literal["upsert", "replace"] = "upsert") -> None:
+        """Merge `value` into a key of the user's `config.toml`, or replace the key's value. None removes the key."""
+        self.call("config/value/write", {"keyPath": key, "value": value, "mergeStrategy": strategy})
 
     def pre_tool_hooks(self, directory: Path) -> list[dict[str, Any]]:
         """Return the pre-tool hooks that Codex finds in `directory`, including those that it does not trust."""

@@ -88,7 +88,7 @@ async def _read_call(request: Request, tool: str, appended_path: str | None, key
         agent=agent,
         tool=tool,
         arguments=await request.parse(_read_arguments),
-        context=encode_arguments(target),
+        request=encode_arguments(target),
         idempotency_key=key,
     )
 

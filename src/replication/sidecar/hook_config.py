@@ -6,7 +6,7 @@ import json
 import shlex
 import stat
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -43,9 +43,9 @@ _GEMINI_TIMEOUT_MS: Final = 2**31 - 1
 """The longest timer of Node.js, about 25 days. Gemini CLI runs the tool when a hook times out."""
 
 
-def hook_command(client: ClientName, address: str, token_file: Path | None, *, transcript: bool = True) -> str:
+def hook_command(client: ClientName, address: str, token_file: Path | None) -> str:
     """Return the shell command of the hook. It contains the path of the token file, never the token."""
-    program = [sys.executable, "-I", "-S", hook_client.__file__, *([] if transcript else [hook_client.NO_TRANSCRIPT])]
+    program = [sys.executable, "-I", "-S", hook_client.__file__]
     arguments = [client, address, *([str(token_file)] if token_file else [])]
     return shlex.join(["/bin/sh", "-c", WRAPPER, HOOK_NAME, *program, *arguments])
 
@@ -87,6 +87,27 @@ def is_own_hook(handler: dict[str, Any]) -> bool:
     return command.startswith("/bin/sh -c ") and f"' {HOOK_NAME} " in command
 
 
+def read_settings(path: Path) -> bytes | None:
+    """Return the content of a file, or None if the file does not exist."""
+    return read_file(path, MAX_SETTINGS_BYTES) if path.exists() else None
+
+
+def write_settings(path: Path, content: bytes | None) -> None:
+    """Replace a file, or delete it if `content` is None. Links and permissions are kept, and a new file is private."""
+    target = path.resolve()
+    try:
+        if content is None:
+            target.unlink(missing_ok=True)
+            return
+        target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        mode = stat.S_IMODE(target.stat().st_mode) if target.exists() else 0o600
+        with atomic_write(target, private=True) as file:
+            file.write(content)
+        target.chmod(mode)
+    except OSError as error:
+        raise OperatorError(f"{target} could not be written: {error.strerror}. Check its directory.") from error
+
+
 class SettingsFile:
     """A JSON settings file of a coding agent. A missing or empty file has no settings.
 
@@ -96,7 +117,7 @@ class SettingsFile:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        raw = read_file(path, MAX_SETTINGS_BYTES) if path.exists() else b""
+        raw = read_settings(path) or b""
         try:
             self.values: dict[str, Any] = json.loads(raw.strip() or b"{}", object_pairs_hook=_without_duplicates)
             self._original = self._encode()
@@ -126,20 +147,30 @@ class SettingsFile:
             groups.append(new_group)
         self.values.setdefault("hooks", {})[event] = groups
 
+    def remove(self, event: str) -> None:
+        """Remove the hook, and each group that contains nothing else."""
+        for group in self._groups(event):
+            others = [handler for handler in group["hooks"] if not is_own_hook(handler)]
+            if group["hooks"] and not others:
+                self.values["hooks"][event].remove(group)
+            group["hooks"] = others
+
+    def set(self, keys: Sequence[str], value: object) -> None:
+        """Replace an existing setting, or remove it if `value` is None."""
+        table = self.values
+        for key in keys[:-1]:
+            table = table[key]
+        if value is None:
+            del table[keys[-1]]
+        else:
+            table[keys[-1]] = value
+
     def save(self) -> bool:
-        """Write the file if its settings changed, and return whether they did. Links and permissions are kept."""
+        """Write the file if its settings changed, and return whether they did."""
         encoded = self._encode()
         if encoded == self._original:
             return False
-        target = self.path.resolve()
-        try:
-            target.parent.mkdir(parents=True, exist_ok=True)
-            mode = stat.S_IMODE(target.stat().st_mode) if target.exists() else 0o600
-            with atomic_write(target, private=True) as file:
-                file.write(encoded)
-            target.chmod(mode)
-        except OSError as error:
-            raise OperatorError(f"{target} could not be written: {error.strerror}. Check its directory.") from error
+        write_settings(self.path, encoded)
         return True
 
     def _groups(self, event: str) -> list[dict[str, Any]]:
@@ -155,8 +186,8 @@ class SettingsFile:
 
     def _malformed(self, problem: str) -> OperatorError:
         return OperatorError(
-            f"The hook was not installed, because {self.path} cannot be used: {problem}. "
-            "Correct the file, or omit --install and merge the printed configuration by hand."
+            f"{self.path} cannot be used: {problem}. "
+            "Correct the file, or edit the hook by hand. Without options, this command prints its configuration."
         )
 
 

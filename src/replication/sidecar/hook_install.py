@@ -1,4 +1,4 @@
-"""Installs the pre-tool hook in a coding agent's settings.
+"""Installs the pre-tool hook in a coding agent's settings, and removes it.
 
 Each client skips hooks silently under some conditions. An installation either removes those conditions or fails.
 """
@@ -26,6 +26,7 @@ from replication.sidecar.hook_config import (
     hook_group,
     is_own_hook,
 )
+from replication.sidecar.hook_journal import Journal
 
 Scope = Literal["user", "project"]
 
@@ -36,7 +37,7 @@ GEMINI_SYSTEM_DIR = Path("/Library/Application Support/GeminiCli" if _IS_MACOS e
 
 @dataclass
 class Installation:
-    """The outcome of `install_hook`.
+    """The outcome of `install_hook` or `uninstall_hook`.
 
     Attributes:
         file: The settings file that contains the hook.
@@ -56,13 +57,41 @@ def install_hook(client: ClientName, command: str, scope: Scope, project: Path) 
         OperatorError: A settings file is malformed, or the client would not run the hook.
     """
     installers = {"claude-code": _install_claude_code, "codex": _install_codex, "gemini-cli": _install_gemini_cli}
-    return installers[client](command, scope, project)
+    return installers[client](command, scope, project, Journal(client, _settings_path(client, scope, project)))
 
 
-def _install_claude_code(command: str, scope: Scope, project: Path) -> Installation:
-    user = SettingsFile(_path_from("CLAUDE_CONFIG_DIR", Path.home() / ".claude") / "settings.json")
+def uninstall_hook(client: ClientName, scope: Scope, project: Path) -> Installation:
+    """Revert what `install_hook` changed with the same arguments, and keep all later edits.
+
+    Raises:
+        OperatorError: A settings file is malformed or cannot be written.
+    """
+    path = _settings_path(client, scope, project)
+    restored = Journal(client, path).undo()
+    file = SettingsFile(path)
+    file.remove(EVENTS[client])  # The list of hooks may have been edited, or the hook added by hand.
+    notes = [f"Reverted the installation's changes in {other}." for other in restored if other != path.resolve()]
+    return Installation(path, file.save() or path.resolve() in restored, notes)
+
+
+def _settings_path(client: ClientName, scope: Scope, project: Path) -> Path:
+    """Return the file that receives the hook."""
+    if client == "claude-code":
+        user = _path_from("CLAUDE_CONFIG_DIR", Path.home() / ".claude") / "settings.json"
+        return user if scope == "user" else project / ".claude/settings.local.json"  # That file is not committed.
+    if client == "codex":
+        return (_codex_config().parent if scope == "user" else project / ".codex") / "hooks.json"
+    return (_path_from("GEMINI_CLI_HOME", Path.home()) if scope == "user" else project) / ".gemini/settings.json"
+
+
+def _codex_config() -> Path:
+    return _path_from("CODEX_HOME", Path.home() / ".codex") / "config.toml"
+
+
+def _install_claude_code(command: str, scope: Scope, project: Path, journal: Journal) -> Installation:
+    user = SettingsFile(_settings_path("claude-code", "user", project))
     shared = SettingsFile(project / ".claude/settings.json")
-    local = SettingsFile(project / ".claude/settings.local.json")  # not committed, like the paths in the command
+    local = SettingsFile(_settings_path("claude-code", "project", project))
     managed = [CLAUDE_MANAGED_DIR / "managed-settings.json", *CLAUDE_MANAGED_DIR.glob("managed-settings.d/*.json")]
     files = [user, shared, local, *map(SettingsFile, managed)]
     for file in files:
@@ -73,7 +102,7 @@ def _install_claude_code(command: str, scope: Scope, project: Path) -> Installat
     program = shutil.which("claude")
     if program is not None and target.path.exists():
         _require_valid_for_claude_code(program, target.path, project)
-    installation = _merge("claude-code", command, target, files)
+    installation = _merge("claude-code", command, target, files, journal)
     if program is None:
         installation.notes.append(
             "Warning: `claude` is not on PATH, so the file was not validated. Run `claude doctor`, because Claude Code "
@@ -96,10 +125,9 @@ def _require_valid_for_claude_code(program: str, path: Path, project: Path) -> N
         raise _inactive(f"`claude doctor` reports invalid settings: {problem[0]}", "Correct the file")
 
 
-def _install_gemini_cli(command: str, scope: Scope, project: Path) -> Installation:
-    home = _path_from("GEMINI_CLI_HOME", Path.home()) / ".gemini"
-    user = SettingsFile(home / "settings.json")
-    local = SettingsFile(project / ".gemini/settings.json")
+def _install_gemini_cli(command: str, scope: Scope, project: Path, journal: Journal) -> Installation:
+    user = SettingsFile(_settings_path("gemini-cli", "user", project))
+    local = SettingsFile(_settings_path("gemini-cli", "project", project))
     system = SettingsFile(_path_from("GEMINI_CLI_SYSTEM_SETTINGS_PATH", GEMINI_SYSTEM_DIR / "settings.json"))
     defaults = _path_from("GEMINI_CLI_SYSTEM_DEFAULTS_PATH", system.path.with_name("system-defaults.json"))
     files = [user, local, system, SettingsFile(defaults)]
@@ -109,11 +137,13 @@ def _install_gemini_cli(command: str, scope: Scope, project: Path) -> Installati
                 raise _inactive(f"{file.path} sets hooksConfig.enabled to false", "Remove that setting")
             case {"disabled": [*names]} if HOOK_NAME in names:
                 raise _inactive(f"{file.path} lists {HOOK_NAME} in hooksConfig.disabled", "Remove that entry")
-    trust = SettingsFile(_path_from("GEMINI_CLI_TRUSTED_FOLDERS_PATH", home / "trustedFolders.json"))
+    trust = SettingsFile(_path_from("GEMINI_CLI_TRUSTED_FOLDERS_PATH", user.path.with_name("trustedFolders.json")))
     if scope == "project" and trust.values.setdefault(str(project), "TRUST_FOLDER") == "DO_NOT_TRUST":
         raise _inactive(f"{trust.path} marks {project} as untrusted", "Run /permissions in Gemini CLI to trust it")
-    installation = _merge("gemini-cli", command, user if scope == "user" else local, files)
-    if trust.save():
+    installation = _merge("gemini-cli", command, user if scope == "user" else local, files, journal)
+    with journal.recording(trust.path):
+        is_newly_trusted = trust.save()
+    if is_newly_trusted:
         installation.notes.append(f"Marked {project} as trusted in {trust.path}, which Gemini CLI requires for hooks.")
     if scope == "user":
         installation.notes.append(
@@ -123,15 +153,18 @@ def _install_gemini_cli(command: str, scope: Scope, project: Path) -> Installati
     return installation
 
 
-def _install_codex(command: str, scope: Scope, project: Path) -> Installation:
-    directory = _path_from("CODEX_HOME", Path.home() / ".codex") if scope == "user" else project / ".codex"
-    file = SettingsFile(directory / "hooks.json")
+def _install_codex(command: str, scope: Scope, project: Path, journal: Journal) -> Installation:
+    file = SettingsFile(_settings_path("codex", scope, project))
     file.merge(EVENTS["codex"], hook_group("codex", command))
     with codex_server() as server:
-        notes = _trust_codex_project(server, project) if scope == "project" else []
-        notes += _set_codex_features(server, project)
+        with journal.recording(_codex_config()):
+            notes = _trust_codex_project(server, project) if scope == "project" else []
+        with journal.recording(_codex_config(), is_shared=True):
+            notes += _set_codex_features(server, project)
+    with journal.recording(file.path):
         installation = Installation(file.path, file.save(), notes)
-    with codex_server() as server:  # A server reads the feature flags only when it starts.
+    # A server reads the feature flags only when it starts.
+    with codex_server() as server, journal.recording(_codex_config()):
         _trust_codex_hook(server, installation, command, project)
     return installation
 
@@ -179,11 +212,14 @@ def _trust_codex_hook(server: CodexServer, installation: Installation, command: 
     installation.notes += _conflicts(installation.file, ((Path(hook["sourcePath"]), hook) for hook in hooks))
 
 
-def _merge(client: ClientName, command: str, target: SettingsFile, files: list[SettingsFile]) -> Installation:
+def _merge(
+    client: ClientName, command: str, target: SettingsFile, files: list[SettingsFile], journal: Journal
+) -> Installation:
     event = EVENTS[client]
     target.merge(event, hook_group(client, command))
     notes = _conflicts(target.path, ((file.path, handler) for file in files for handler in file.handlers(event)))
-    return Installation(target.path, target.save(), notes)
+    with journal.recording(target.path):
+        return Installation(target.path, target.save(), notes)
 
 
 def _conflicts(target: Path, handlers: Iterable[tuple[Path, dict[str, object]]]) -> list[str]:

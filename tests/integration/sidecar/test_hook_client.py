@@ -43,9 +43,7 @@ def test_hook_permitted_call_sends_token_event_and_resolved_paths_and_prints_not
     project.mkdir()
     (project / "link").symlink_to("/usr")
     (project / "token").write_text("acp_secret\n")
-    event = (
-        f'{{"cwd": {json.dumps(str(project))}, "tool_input": {{"file_path": "link/../a", "id": {10**30}, "n": 1.50}}}}'
-    )
+    event = f'{{"cwd": {json.dumps(str(project))}, "tool_input": {{"file_path": "b/../link/a", "id": {10**30}, "n": 1.50}}}}'
     with http_service(respond) as port:
         command = hook_command("claude-code", f"127.0.0.1:{port}", project / "token")
         hook = run_hook(command, project, event)
@@ -54,7 +52,7 @@ def test_hook_permitted_call_sends_token_event_and_resolved_paths_and_prints_not
     assert (path, authorization) == ("/v1/hooks/claude-code", "Bearer acp_secret")
     assert "acp_secret" not in command
     assert event in body
-    assert json.loads(body)["paths"] == [str(project), "/a"]
+    assert (json.loads(body)["cwd"], json.loads(body)["paths"]) == (str(project), {"file_path": "/usr/a"})
 
 
 @pytest.mark.parametrize(
@@ -95,7 +93,8 @@ def test_hook_unresolvable_path_blocks(tmp_path: Path, monkeypatch: pytest.Monke
         command = hook_command("codex", f"127.0.0.1:{port}", None)
         for path in ("dangling/a", "file/a.md", f"api?q={'a' * 300}/b"):
             assert run_hook(command, tmp_path, tool_input={"file_path": path}).returncode == 0, path
-        for path in (*paths, f"deep/{'a' * 300}", "file/a/../../process", f"{'a' * 300}/../process"):
+        ambiguous = ("deep/../a", "~/../a", " ../a")
+        for path in (*paths, *ambiguous, f"deep/{'a' * 300}", "file/a/../../process", f"{'a' * 300}/../process"):
             hook = run_hook(command, tmp_path, tool_input={"file_path": path})
             assert (is_blocked(hook), "cannot be resolved" in hook.stderr) == (True, True), path
 

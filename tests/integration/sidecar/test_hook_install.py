@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from agent_consensus._discovery import dev_directory
 from replication._util.addresses import unix_socket_path
 from replication.cli.common.main import ExitCode, main
 from replication.sidecar import hook_install
@@ -165,3 +166,51 @@ def test_unix_socket_path_with_tilde_is_in_home_directory(home: Path) -> None:
 
 def test_scope_without_install_is_refused() -> None:
     assert hook("codex", "--scope", "project") == ExitCode.USAGE
+
+
+def test_hook_without_address_uses_development_cluster_or_fails(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["sidecar", "hook", "codex"]) == ExitCode.USAGE
+    dev_directory(Path.cwd()).mkdir(parents=True)
+    assert main(["sidecar", "hook", "codex"]) == 0
+    assert f"unix:{dev_directory(Path.cwd())}/agent.sock" in capsys.readouterr().out
+
+
+def uninstall(client: str, scope: str) -> int:
+    return main(["sidecar", "hook", client, "--uninstall", "--scope", scope])
+
+
+def snapshot(directory: Path) -> dict[Path, tuple[int, bytes]]:
+    return {path: (path.lstat().st_mode, path.read_bytes() if path.is_file() else b"") for path in directory.rglob("*")}
+
+
+@pytest.mark.parametrize("content", [None, "", '{ "a":1.50,\t"hooks": {} }'])
+@pytest.mark.parametrize("scope", ["user", "project"])
+@pytest.mark.parametrize("client", ["claude-code", "gemini-cli"])
+def test_uninstall_restores_every_file_exactly(home: Path, client: str, scope: str, content: str | None) -> None:
+    if content is not None:
+        for name in (".claude/settings", "project/.claude/settings.local", ".gemini/trustedFolders", "dotfiles/gemini"):
+            write(home / f"{name}.json", content)
+        (home / ".gemini/settings.json").symlink_to(home / "dotfiles/gemini.json")
+    before = snapshot(home)
+    for address in ("unix:/old.sock", "unix:/new.sock"):
+        assert hook(client, "--install", "--scope", scope, address=address) == 0
+    for _ in range(2):
+        assert uninstall(client, scope) == 0
+        assert snapshot(home) == before
+
+
+@pytest.mark.parametrize("event", ["BeforeTool", "AfterTool"])
+def test_uninstall_keeps_later_edits_and_other_installations(home: Path, event: str) -> None:
+    for scope in ("project", "user"):
+        assert hook("gemini-cli", "--install", "--scope", scope) == 0
+    file = home / "project/.gemini/settings.json"
+    settings = json.loads(file.read_text())
+    settings["hooks"].setdefault(event, []).append(OTHER)
+    write(file, settings)
+    trust = home / ".gemini/trustedFolders.json"
+    write(trust, json.loads(trust.read_text()) | {"/other": "TRUST_FOLDER"})
+    assert uninstall("gemini-cli", "project") == 0
+    assert json.loads(file.read_text()) == {"hooks": {event: [OTHER]}}
+    assert json.loads(trust.read_text()) == {"/other": "TRUST_FOLDER"}
+    assert "acp-hook" in (home / ".gemini/settings.json").read_text()
+    assert stat.S_IMODE((home / ".local/state/acp/hooks.json").stat().st_mode) == 0o600

@@ -1,13 +1,15 @@
-"""The `acp sidecar hook` command, which prints or installs the pre-tool hook of a coding agent."""
+"""The `acp sidecar hook` command, which prints, installs or removes the pre-tool hook of a coding agent."""
 
 from __future__ import annotations
 
+import os
 import sys
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
 import typer
 
+from agent_consensus._discovery import SOCKET_FILE, find_dev_directory
 from replication._util.addresses import is_address, unix_socket_path
 from replication._util.shell import shell_quote
 from replication.cli.common.options import JsonOption
@@ -27,17 +29,21 @@ NO_BOUNDARY_WARNING: Final = (
 
 def hook(
     coding_agent: ClientArgument,
-    sidecar: Annotated[str, "Address of the sidecar: unix:PATH or HOST:PORT.", "ADDRESS"],
+    sidecar: Annotated[
+        str | None,
+        "Address of the sidecar: unix:PATH or HOST:PORT. Default: ACP_SIDECAR, or that of `acp dev`.",
+        "ADDRESS",
+    ] = None,
     token_file: Annotated[Path | None, "Private file with the agent's token. Default: no token."] = None,
     install: Annotated[bool, "Merge the hook into the settings of the coding agent instead of printing it."] = False,
+    uninstall: Annotated[bool, "Remove the hook, and revert the other changes of --install."] = False,
     scope: Annotated[
         Literal["user", "project"] | None,
-        "Settings that --install changes: the user's, or those of the project in this directory. Default: user.",
+        "Settings to change: the user's, or those of the project in this directory. Default: user.",
     ] = None,
-    no_transcript: Annotated[bool, "Do not send the session's conversation to the sidecar and the voters."] = False,
     as_json: JsonOption = False,
 ) -> CommandResult:
-    """Print or install the hook that requests a permit for each tool call of a coding agent.
+    """Print, install or remove the hook that requests a permit for each tool call of a coding agent.
 
     The hook blocks the call unless the sidecar permits it. The installation keeps all other settings, and replaces an
     earlier installation. It also sets the feature flags and trust entries without which the coding agent would skip
@@ -46,19 +52,26 @@ def hook(
     A hook alone is no security boundary, because an agent that runs as your user can switch the hook off.
 
     Examples:
-        acp sidecar hook claude-code --sidecar unix:cluster/claude.sock --install
-        acp sidecar hook gemini-cli --sidecar unix:cluster/gemini.sock --install --scope project
+        acp sidecar hook claude-code --install --scope project
+        acp sidecar hook claude-code --uninstall --scope project
         acp sidecar hook codex --sidecar 127.0.0.1:8090 --token-file codex.token
     """
     from replication._util.listener import is_listening
     from replication.sidecar.hook_config import configuration, configuration_lines, hook_command
     from replication.sidecar.hook_install import install_hook
 
+    if uninstall:
+        if install:
+            raise CallerError("--install and --uninstall exclude each other. Omit one of them.")
+        if sidecar or token_file:
+            raise CallerError("--uninstall removes the hook for any sidecar. Omit --sidecar and --token-file.")
+        return _uninstall(coding_agent, scope or "user")
     if scope is not None and not install:
         raise CallerError(f"--scope {scope} has no effect without --install. Add --install, or omit --scope.")
+    sidecar = sidecar if sidecar is not None else _default_address()
     address = _absolute_address(sidecar)
     token_file = token_file and _checked_token_file(token_file)
-    command = hook_command(coding_agent, address, token_file, transcript=not no_transcript)
+    command = hook_command(coding_agent, address, token_file)
     if not install:
         advice = "A coding agent can skip a hook that you add by hand. Use --install, or managed settings."
         if not as_json:
@@ -71,9 +84,27 @@ def hook(
     if not is_listening(address):
         messages.append(
             f"Warning: nothing listens on {address} yet, so the hook blocks every tool call. Check the address, or "
-            f"start the sidecar with: acp sidecar --listen {shell_quote(address)} --agent NAME"
+            f"start `acp dev` or `acp sidecar --listen {shell_quote(address)} --agent {coding_agent}`."
         )
     return CommandResult(installation, messages=messages)
+
+
+def _uninstall(coding_agent: ClientArgument, scope: Literal["user", "project"]) -> CommandResult:
+    from replication.sidecar.hook_install import uninstall_hook
+
+    removal = uninstall_hook(coding_agent, scope, Path.cwd())
+    summary = f"Removed the hook from {removal.file}. Restart the coding agent."
+    if not removal.changed:
+        summary = f"The hook is not installed in {removal.file}. Use the --scope and the directory of the installation."
+    return CommandResult(removal, messages=[summary, *removal.notes])
+
+
+def _default_address() -> str:
+    if address := os.environ.get("ACP_SIDECAR"):
+        return address.removeprefix("http://")
+    if directory := find_dev_directory(Path.cwd()):
+        return f"unix:{directory / SOCKET_FILE}"
+    raise CallerError("No sidecar was found. Run `acp dev` in this project, or pass --sidecar ADDRESS.")
 
 
 def _absolute_address(address: str) -> str:
