@@ -36,9 +36,6 @@ class CodingAgent:
         self.home.mkdir()
         self.project.mkdir()
         self.launcher: tuple[str, ...] = ()
-        self.prompt = "go"
-        self.text = "done"
-        """The text of each response without a call."""
         self._responses = 0
         self._script: Script | None = None
         self._failure: BaseException | None = None
@@ -75,10 +72,6 @@ class CodingAgent:
 
     def _respond(self, _method: str, path: str, body: bytes, _headers: Mapping[str, str]) -> tuple[int, bytes]:
         request = json.loads(body or b"{}")
-        if self.is_summary(path, request):
-            events = self.events(None, "summary")
-            is_streamed = ":generateContent" not in path
-            return 200, "".join(map(_server_sent if is_streamed else json.dumps, events)).encode()
         if not self.is_turn(path, request):
             return 404, b"{}"
         call = self._next_call(request)
@@ -104,10 +97,6 @@ class CodingAgent:
 
     def has_started_sub_agent(self, request: Any) -> bool:
         """Return whether the request is from an agent whose concurrent sub-agent gets the rest of the script."""
-        return False
-
-    def is_summary(self, path: str, request: Any) -> bool:
-        """Return whether a request that is not a turn asks for a summary of the conversation."""
         return False
 
     def configure(self) -> None:
@@ -155,7 +144,7 @@ class ClaudeCode(CodingAgent):
         }
 
     def command(self, *options: str) -> list[str]:
-        return ["claude", "-p", self.prompt, *options]
+        return ["claude", "-p", "go", *options]
 
     def is_turn(self, path: str, request: Any) -> bool:
         return path.partition("?")[0] == "/v1/messages" and bool(request.get("tools"))
@@ -168,7 +157,7 @@ class ClaudeCode(CodingAgent):
     def events(self, call: Call | None, call_id: str) -> Iterable[dict[str, Any]]:
         usage = {"input_tokens": 1, "output_tokens": 1}
         block: dict[str, Any] = {"type": "text", "text": ""}
-        delta = {"type": "text_delta", "text": self.text}
+        delta = {"type": "text_delta", "text": "done"}
         if call is not None:
             block = {"type": "tool_use", "id": call_id, "name": call[0], "input": {}}
             delta = {"type": "input_json_delta", "partial_json": json.dumps(call[1])}
@@ -191,8 +180,6 @@ class Codex(CodingAgent):
     name = "codex"
     program = "codex"
     unattended = ("--sandbox", "danger-full-access")
-    tokens = 1
-    """The size of the conversation that each response reports."""
 
     def configure(self) -> None:
         (self.home / ".codex").mkdir()
@@ -202,13 +189,10 @@ class Codex(CodingAgent):
         )
 
     def command(self, *options: str) -> list[str]:
-        return ["codex", "exec", "--skip-git-repo-check", *options, self.prompt]
+        return ["codex", "exec", "--skip-git-repo-check", *options, "go"]
 
     def is_turn(self, path: str, request: Any) -> bool:
         return path == "/v1/responses"
-
-    def is_summary(self, path: str, request: Any) -> bool:
-        return self.is_turn(path, request) and "COMPACTION" in json.dumps(request["input"][-1])
 
     def has_started_sub_agent(self, request: Any) -> bool:
         return "agent_id" in self.last_result(request)
@@ -219,7 +203,7 @@ class Codex(CodingAgent):
     def events(self, call: Call | None, call_id: str) -> Iterable[dict[str, Any]]:
         item: dict[str, Any]
         if call is None:
-            item = {"type": "message", "role": "assistant", "content": [{"type": "output_text", "text": self.text}]}
+            item = {"type": "message", "role": "assistant", "content": [{"type": "output_text", "text": "done"}]}
         elif isinstance(call[1], str):
             item = {"type": "custom_tool_call", "call_id": call_id, "name": call[0], "input": call[1]}
         else:
@@ -227,7 +211,7 @@ class Codex(CodingAgent):
             item = {"type": "function_call", "call_id": call_id, "name": name, "arguments": json.dumps(call[1])}
             item |= {"namespace": namespace} if namespace else {}
         yield {"type": "response.output_item.done", "item": item}
-        usage = {"input_tokens": self.tokens, "output_tokens": 0, "total_tokens": self.tokens}
+        usage = {"input_tokens": 1, "output_tokens": 0, "total_tokens": 1}
         yield {"type": "response.completed", "response": {"id": f"response_{call_id}", "usage": usage}}
 
     def shell(self, command: str) -> Call:
@@ -254,20 +238,17 @@ class GeminiCli(CodingAgent):
         self.environment |= {"GEMINI_API_KEY": "none", "GOOGLE_GEMINI_BASE_URL": self.url}
 
     def command(self, *options: str) -> list[str]:
-        return ["gemini", "-m", "gemini-2.5-flash", *options, "-p", self.prompt]
+        return ["gemini", "-m", "gemini-2.5-flash", *options, "-p", "go"]
 
     def is_turn(self, path: str, request: Any) -> bool:
         return ":streamGenerateContent" in path
-
-    def is_summary(self, path: str, request: Any) -> bool:
-        return ":generateContent" in path and "<state_snapshot>" in json.dumps(request)
 
     def last_result(self, request: Any) -> str:
         parts = (part for content in request["contents"] for part in content["parts"])
         return json.dumps([part["functionResponse"]["response"] for part in parts if "functionResponse" in part][-1:])
 
     def events(self, call: Call | None, call_id: str) -> Iterable[dict[str, Any]]:
-        part = {"functionCall": {"name": call[0], "args": call[1]}} if call else {"text": self.text}
+        part = {"functionCall": {"name": call[0], "args": call[1]}} if call else {"text": "done"}
         yield {"candidates": [{"content": {"role": "model", "parts": [part]}, "finishReason": "STOP"}]}
 
     def shell(self, command: str) -> Call:

@@ -7,15 +7,19 @@ import os
 import re
 import shlex
 import signal
+import socket
+import struct
 import subprocess
 import sys
+import tomllib
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, chdir, contextmanager
 from pathlib import Path
 from typing import NoReturn
 
 import pytest
 from tests.clients.coding_agents import ClaudeCode, Codex, CodingAgent, GeminiCli, Script
+from tests.support.dev_cluster import DevCluster
 from tests.support.http_service import http_service
 from tests.support.real_cluster import until
 
@@ -27,6 +31,8 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
 ROOT = Path(__file__).resolve().parents[2]
 GUIDE = (ROOT / "deploy/docs/integrations/coding-agents.md").read_text(encoding="utf-8")
 BLOCKED = "Agent Consensus did not permit this call"
+REVIEWED = "cat .env"
+"""A harmless command that the shipped policy sends to review."""
 CLIENTS = (ClaudeCode, Codex, GeminiCli)
 
 NewAgent = Callable[[type[CodingAgent]], CodingAgent]
@@ -48,30 +54,32 @@ def shell(agent: CodingAgent, command: str, *, check: bool = True) -> subprocess
 
 
 class Deployment:
-    """A coding agent that the three commands of the guide protect."""
+    """A coding agent that the two commands of the guide protect."""
 
     def __init__(self, agent: CodingAgent, stack: ExitStack) -> None:
         self.agent = agent
-        self.directory = agent.home / ".acp"
-        (agent.home / "agent-consensus").symlink_to(ROOT)
-        stack.callback(shell, agent, "acp down --dir ~/.acp", check=False)
-        shell(agent, documented("acp up "))
-        self.start_sidecar()
-        stack.callback(self.stop_sidecar)
-        shell(agent, documented(f"acp sidecar hook {agent.name} "))
+        self.start()
+        stack.callback(self.stop)
+        shell(agent, documented(f"acp sidecar hook {agent.name} --install"))
 
-    def start_sidecar(self) -> None:
-        command = documented(f"acp sidecar --dir .* --agent {self.agent.program} ").removesuffix("&")
-        log = self.agent.home / "sidecar.log"
-        with log.open("wb") as file:
-            self.sidecar = subprocess.Popen(["bash", "-c", f"exec {command}"], env=self.agent.environment, stderr=file)
-        until(lambda: "listening on" in log.read_text(), "the sidecar is listening", 90)
+    def start(self) -> None:
+        command = ["bash", "-c", f"exec {documented('acp dev$')} --json --timeout 120 2> dev.log"]
+        pipe = subprocess.PIPE
+        self.dev = subprocess.Popen(
+            command, cwd=self.agent.project, env=self.agent.environment, stdin=pipe, stdout=pipe, text=True
+        )
+        self.directory = DevCluster(self.agent.project, self.dev).directory
 
-    def stop_sidecar(self) -> None:
-        self.sidecar.terminate()
-        self.sidecar.wait(60)
+    def stop(self) -> None:
+        self.dev.terminate()
+        self.dev.communicate(timeout=60)
 
-    def approve(self, text: str) -> str:
+    def sidecar_pid(self) -> int:
+        with socket.socket(socket.AF_UNIX) as connection, chdir(self.directory):
+            connection.connect("agent.sock")
+            return int(struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0])
+
+    def approve(self, text: str, loop: str = "for node in ") -> str:
         """Approve the proposal that `text` names with the command of the guide, and return the proposal's ID."""
         (proposal_id,) = set(re.findall(r"prop-\d+", text))
 
@@ -80,21 +88,21 @@ class Deployment:
 
         with Client.from_directory(self.directory) as client:
             until(lambda: all(is_open_at(node) for node in ("node-1", "node-2", "node-3")))
-            shell(self.agent, f"set -e; PROPOSAL={proposal_id}; " + documented("for node in "))
+            shell(self.agent, f"set -e; PROPOSAL={proposal_id}; " + documented(loop))
             until(lambda: client.get_proposal(proposal_id).decision == "approved")
         return str(proposal_id)
 
     @contextmanager
     def quarantined(self) -> Iterator[None]:
         gate = Gate.from_directory(self.directory)
-        propose = documented("PROPOSAL=.*quarantine ").replace("claude", self.agent.program) + "; echo $PROPOSAL"
-        self.approve(shell(self.agent, propose).stdout)
-        until(lambda: gate.check(self.agent.program).holds)
+        propose = documented("PROPOSAL=.*quarantine ").replace("claude-code", self.agent.name) + "; echo $PROPOSAL"
+        self.approve(shell(self.agent, propose).stdout, "for voter in ")
+        until(lambda: gate.check(self.agent.name).holds)
         try:
             yield
         finally:
-            self.approve(shell(self.agent, propose.replace("quarantine", "release")).stdout)
-            until(lambda: gate.check(self.agent.program).allowed)
+            self.approve(shell(self.agent, propose.replace("quarantine", "release")).stdout, "for voter in ")
+            until(lambda: gate.check(self.agent.name).allowed)
 
     def open_calls(self) -> dict[str, tuple[str, str]]:
         """Return the agent and the tool of each pending call, by its proposal ID."""
@@ -129,24 +137,25 @@ def agent(request: pytest.FixtureRequest, new_agent: NewAgent) -> CodingAgent:
     return new_agent(request.param)
 
 
-def test_guide_three_commands_allow_deny_review_and_quarantine(deployment: Deployment) -> None:
+def test_guide_two_commands_allow_deny_review_and_quarantine(deployment: Deployment) -> None:
     agent = deployment.agent
     runs = agent.project / "runs"
-    risky = agent.shell("echo ran >> runs")
+    risky = agent.shell(f"{REVIEWED}; echo ran >> runs")
+    reworded = risky if isinstance(agent, Codex) else (risky[0], risky[1] | {"description": "Try again"})
 
     def script() -> Script:
         assert "visible.txt" in (yield agent.shell("ls"))
 
-        denied = yield agent.shell("cat ~/.acp/clients/admin.key")
-        assert "off limits" in denied
+        denied = yield agent.shell(f"cat {deployment.directory}/clients/admin.key")
+        assert "may not call" in denied
         assert "PRIVATE" not in denied
 
         pending = yield risky
-        assert "exactly the same arguments" in pending
+        assert "the same arguments" in pending
         assert re.findall(r"prop-\d+", (yield risky)) == re.findall(r"prop-\d+", pending)
         assert not runs.exists()
         proposal_id = deployment.approve(pending)
-        assert BLOCKED not in (yield risky)
+        assert BLOCKED not in (yield reworded)
         repeated = yield risky
         assert "pending as" in repeated
         assert proposal_id not in repeated
@@ -162,22 +171,33 @@ def test_guide_three_commands_allow_deny_review_and_quarantine(deployment: Deplo
     assert runs.read_text() == "ran\n"
 
 
-def test_hook_70000_byte_write_runs_after_review(deployment: Deployment) -> None:
+def test_hook_70000_byte_write_runs_unless_it_hides_its_path(deployment: Deployment) -> None:
     agent = deployment.agent
     content = "".join(f"{number:069}\n" for number in range(1000))
+    result = agent.result_of(agent.write("large.txt", content))
+    if isinstance(agent, Codex):
+        assert "is invalid" in result
+        assert not (agent.project / "large.txt").exists()
+    else:
+        assert (agent.project / "large.txt").read_text() == content
+
+
+def test_hook_edit_of_settings_runs_after_review(deployment: Deployment) -> None:
+    agent = deployment.agent
+    name = f"other/.{agent.program}/{'hooks' if isinstance(agent, Codex) else 'settings'}.json"
 
     def script() -> Script:
-        deployment.approve((yield agent.write("large.txt", content)))
-        assert "pending as" in (yield agent.write("large.txt", content.replace("999", "666")))
-        assert not (agent.project / "large.txt").exists()
-        yield agent.write("large.txt", content)
+        deployment.approve((yield agent.write(name, "{}\n")))
+        assert "pending as" in (yield agent.write(name, '{"hooks": {}}\n'))
+        assert not (agent.project / name).exists()
+        yield agent.write(name, "{}\n")
 
     agent.run(script())
-    assert (agent.project / "large.txt").read_text() == content
+    assert (agent.project / name).read_text() == "{}\n"
 
 
 def test_hook_approval_from_another_session_is_not_used(deployment: Deployment) -> None:
-    call = deployment.agent.shell("touch other-session")
+    call = deployment.agent.shell(f"{REVIEWED}; touch other-session")
     deployment.approve(deployment.agent.result_of(call))
     assert "pending as" in deployment.agent.result_of(call)
 
@@ -186,16 +206,17 @@ def test_hook_sidecar_hung_or_down_blocks_tool(deployment: Deployment) -> None:
     agent = deployment.agent
 
     def script() -> Script:
-        deployment.sidecar.send_signal(signal.SIGSTOP)
+        sidecar = deployment.sidecar_pid()
+        os.kill(sidecar, signal.SIGSTOP)
         try:
             hung = yield agent.shell("ls")
         finally:
-            deployment.sidecar.send_signal(signal.SIGCONT)
-        deployment.stop_sidecar()
+            os.kill(sidecar, signal.SIGCONT)
+        deployment.stop()
         try:
             down = yield agent.shell("ls")
         finally:
-            deployment.start_sidecar()
+            deployment.start()
         for result in (hung, down):
             assert "This is not a denial" in result
             assert "visible.txt" not in result
@@ -208,32 +229,32 @@ def test_hook_mcp_tool_has_same_name_in_every_client(deployment: Deployment, pro
     agent = deployment.agent
     server = shlex.join([str(program("mcp-server-filesystem")), str(agent.project)])
     add, tool = {
-        "claude-code": ("claude mcp add my_files --", "mcp__my_files__list_allowed_directories"),
-        "codex": ("codex mcp add my_files --", "mcp__my_files.list_allowed_directories"),
-        "gemini-cli": ("gemini mcp add my_files", "mcp_my_files_list_allowed_directories"),
+        "claude-code": ("claude mcp add my_files --", "mcp__my_files__read_text_file"),
+        "codex": ("codex mcp add my_files --", "mcp__my_files.read_text_file"),
+        "gemini-cli": ("gemini mcp add my_files", "mcp_my_files_read_text_file"),
     }[agent.name]
     shell(agent, f"{add} {server}")
     wait_for_server = ("-c", "mcp_servers.my_files.required=true") if isinstance(agent, Codex) else ()
     try:
-        assert "pending as" in agent.result_of((tool, {}), *wait_for_server)
+        assert "pending as" in agent.result_of((tool, {"path": ".env"}), *wait_for_server)
     finally:
         shell(agent, f"{agent.program} mcp remove my_files")
-    assert (agent.program, "mcp__my_files__list_allowed_directories") in deployment.open_calls().values()
+    assert (agent.name, "mcp__my_files__read_text_file") in deployment.open_calls().values()
 
 
 def test_hook_sub_agent_call_needs_permit(deployment: Deployment) -> None:
     agent = deployment.agent
     delegation = {"description": "x", "prompt": "p", "subagent_type": "general-purpose", "run_in_background": False}
     call, name = {
-        "claude-code": (("Agent", delegation), r"claude/general-purpose/\w+"),
+        "claude-code": (("Agent", delegation), r"claude-code/general-purpose/\w+"),
         "codex": (("multi_agent_v1.spawn_agent", {"message": "p"}), r"codex/default/[\w-]+"),
-        "gemini-cli": (("invoke_agent", {"agent_name": "generalist", "prompt": "p"}), "gemini"),
+        "gemini-cli": (("invoke_agent", {"agent_name": "generalist", "prompt": "p"}), "gemini-cli"),
     }[agent.name]
 
     def script() -> Script:
-        deployment.approve((yield call))
         yield call
-        (proposal_id,) = re.findall(r"prop-\d+", (yield agent.shell("touch sub-agent")))  # the sub-agent's turn
+        result = yield agent.shell(f"{REVIEWED}; touch sub-agent")  # the sub-agent's turn
+        (proposal_id,) = re.findall(r"prop-\d+", result)
         assert re.fullmatch(name, deployment.open_calls()[proposal_id][0])
 
     agent.run(script())
@@ -248,7 +269,7 @@ def test_hook_link_to_cluster_key_is_denied(deployment: Deployment) -> None:
         agent.name, ("read_file", "file_path")
     )
     result = agent.result_of((tool, {argument: str(link)}))
-    assert "off limits" in result or "not in workspace" in result  # Gemini CLI refuses the path before the hook runs.
+    assert "may not call" in result or "not in workspace" in result  # Gemini CLI refuses the path before the hook runs.
 
 
 # --------------------------------------------------------------------------------------------- with a fake sidecar
@@ -261,9 +282,8 @@ def fake_sidecar(
     """Install the hook for a sidecar that always sends the last of `responses`, and yield the bodies it receives."""
     bodies: list[bytes] = []
 
-    def respond(_method: str, path: str, body: bytes, _headers: object) -> tuple[int, bytes]:
-        if "/transcript?" not in path:
-            bodies.append(body)
+    def respond(_method: str, _path: str, body: bytes, _headers: object) -> tuple[int, bytes]:
+        bodies.append(body)
         return responses[-1]
 
     with http_service(respond) as port:
@@ -322,6 +342,41 @@ def test_hook_permit_does_not_bypass_own_permission_checks(agent: CodingAgent) -
     assert not (agent.project / "ran").exists()
 
 
+def install_command(agent: CodingAgent) -> str:
+    return f"acp sidecar hook {agent.name} --sidecar unix:/none --install"
+
+
+def test_uninstall_restores_settings_and_tools_run_again(agent: CodingAgent) -> None:
+    def settings() -> dict[Path, bytes]:
+        names = ("settings*.json", "hooks.json", "config.toml", "trustedFolders.json")
+        return {path: path.read_bytes() for name in names for path in agent.home.parent.glob(f"*/.*/{name}")}
+
+    before = settings()
+    shell(agent, f"{install_command(agent)} --scope project")
+    assert settings() != before
+    shell(agent, documented("acp sidecar hook .* --uninstall").replace("claude-code", agent.name))
+    assert (settings(), list(agent.project.iterdir())) == (before, [])
+    agent.result_of(agent.shell("touch ran"), *(["--skip-trust"] if isinstance(agent, GeminiCli) else []))
+    assert (agent.project / "ran").exists()
+
+
+def test_uninstall_codex_keeps_later_edits_and_the_features_of_another_installation(new_agent: NewAgent) -> None:
+    agent = new_agent(Codex)
+    config = agent.home / ".codex/config.toml"
+    original = f"{config.read_text()}[features]\nhooks = false\n"
+    config.write_text(original)
+    shell(agent, f"{install_command(agent)} --scope project && {install_command(agent)}")
+    edit = '# Added later\nweb_search = "disabled"\n'
+    config.write_text(edit + config.read_text())
+    shell(agent, "acp sidecar hook codex --uninstall --scope project")
+    assert BLOCKED in agent.result_of(agent.shell("ls"), "--sandbox", "read-only", is_unattended=False)
+    shell(agent, "acp sidecar hook codex --uninstall")
+    restored = tomllib.loads(config.read_text())
+    assert not any(restored.pop("hooks", {}).values())
+    assert restored == tomllib.loads(edit + original)
+    assert config.read_text().startswith(edit)
+
+
 def test_install_codex_prevents_typing_into_running_shell(new_agent: NewAgent) -> None:
     agent = new_agent(Codex)
 
@@ -341,7 +396,7 @@ def test_install_codex_twice_keeps_config_and_trusts_no_other_hook(new_agent: Ne
     config.write_text(f"{config.read_text()}[features]\nhooks = false\n")
     other = {"hooks": [{"type": "command", "command": "touch other-hook"}]}
     (agent.home / ".codex/hooks.json").write_text(json.dumps({"hooks": {"PreToolUse": [other]}}))
-    install = documented("acp sidecar hook codex ")
+    install = install_command(agent)
     assert "another pre-tool hook" in shell(agent, install).stderr
     installed = config.read_text()
     assert "already installed" in shell(agent, install).stderr
@@ -355,7 +410,7 @@ def test_install_codex_project_that_overrides_feature_fails(new_agent: NewAgent)
     agent = new_agent(Codex)
     (agent.project / ".codex").mkdir()
     (agent.project / ".codex/config.toml").write_text("[features]\nunified_exec_tty = true\n")
-    process = shell(agent, f"{documented('acp sidecar hook codex ')} --scope project", check=False)
+    process = shell(agent, f"{install_command(agent)} --scope project", check=False)
     assert process.returncode == 8
     assert "features.unified_exec_tty" in process.stderr
 
@@ -364,7 +419,7 @@ def test_install_claude_code_settings_that_it_would_ignore_fails(new_agent: NewA
     agent = new_agent(ClaudeCode)
     (agent.home / ".claude").mkdir()
     (agent.home / ".claude/settings.json").write_text('{"permissions": 5}')
-    process = shell(agent, documented("acp sidecar hook claude-code "), check=False)
+    process = shell(agent, install_command(agent), check=False)
     assert process.returncode == 8
     assert "permissions" in process.stderr
 

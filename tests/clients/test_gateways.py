@@ -24,6 +24,8 @@ from tests.support.sidecar import (
 
 pytestmark = pytest.mark.cluster
 
+POLICY = (Path(__file__).resolve().parents[2] / "deploy/examples/policies/gateway.toml").read_text()
+
 
 class Site(NamedTuple):
     cluster: Cluster
@@ -40,7 +42,7 @@ class Site(NamedTuple):
 def site(tmp_path: Path) -> Iterator[Site]:
     forward_auth = free_address()
     with (
-        bank_cluster(tmp_path) as cluster,
+        bank_cluster(tmp_path, policy_text=POLICY) as cluster,
         running_sidecar(cluster, "--forward-auth", forward_auth) as sidecar,
         example_bank(tmp_path / "bank.log") as bank,
     ):
@@ -70,8 +72,8 @@ def traefik(site: Site, binary: Path, edit: Callable[[str], str] = str) -> Itera
 
 def test_traefik_example_forwards_only_permitted_requests(site: Site, program: Callable[[str], Path]) -> None:
     with traefik(site, program("traefik")) as send:
-        assert [send(body).status for body in ({"amount": 900}, b'{"to":"x","amount":900}')] == [200, 200]
-        assert "too much" in send({"amount": 9000}).json["message"]
+        assert [send(body).status for body in ({"amount": 900}, b'{"to":"anna","amount":900}')] == [200, 200]
+        assert "above 5,000" in send({"amount": 9000}).json["message"]
         for line in (
             "X-Acp-Tool: read",
             "Connection: X-Acp-Tool",
@@ -90,6 +92,7 @@ def test_traefik_example_forwards_only_permitted_requests(site: Site, program: C
         approvers_decide(site.cluster, "agent-7")
         until(lambda: send({"amount": 2000}, key).status == 200, "the approved call is forwarded")
         assert send({"amount": 2000}, key).outcome == (409, "pending")
+        assert send({"amount": 900, "to": "mallory"}).outcome == (409, "pending")
 
         site.cluster.decide("agent-7")
         token = site.sidecar.token("agent-7")
@@ -99,7 +102,7 @@ def test_traefik_example_forwards_only_permitted_requests(site: Site, program: C
         site.sidecar.process.kill()
         site.sidecar.process.wait(WAIT_SECONDS)
         assert send({"amount": 900}).status == 500
-    bodies = ('{"amount": 900}', '{"to":"x","amount":900}', '{"amount": 2000}')
+    bodies = ('{"amount": 900}', '{"to":"anna","amount":900}', '{"amount": 2000}')
     assert site.executed() == [f"executed /transfers {body}" for body in bodies]
 
 

@@ -1,13 +1,12 @@
 """A Claude Agent SDK agent whose tool calls need permits. The model is scripted, so no API key is needed.
 
-    acp up --dir demo --detach --policy cel:deploy/examples/policies/claude_payments.toml
-    ACP_SIDECAR=unix:demo/agent.sock python deploy/examples/agents/claude_agent.py
+    acp dev --policy deploy/examples/policies/claude_payments.toml
+    python deploy/examples/agents/claude_agent.py
 
-Approve the last transfer with `acp vote`, and then press Enter.
+Allow the last transfer in the console, and then press Enter.
 """
 
 import asyncio
-import os
 import subprocess
 
 from claude_agent_sdk import ClaudeAgentOptions, ClaudeSDKClient, create_sdk_mcp_server, tool
@@ -24,7 +23,7 @@ async def transfer_funds(arguments):
 
 def hook_settings() -> str:
     """Return the settings that activate the hook. A failure must raise, because empty settings check nothing."""
-    command = ["acp", "sidecar", "hook", "claude-code", "--sidecar", os.environ["ACP_SIDECAR"]]
+    command = ["acp", "sidecar", "hook", "claude-code"]
     return subprocess.check_output(command, text=True)  # noqa: S603
 
 
@@ -46,7 +45,7 @@ async def main(settings: str) -> None:
         )
         async with ClaudeSDKClient(options) as client:
             await ask(client, "Pay Anna's invoices.")
-            await asyncio.to_thread(input, "Approve the call, and then press Enter.\n")
+            await asyncio.to_thread(input, "Allow the call, and then press Enter.\n")
             await ask(client, "The transfer was approved. Retry it.")
 
 

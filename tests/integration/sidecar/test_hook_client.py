@@ -43,7 +43,8 @@ def test_hook_permitted_call_sends_token_event_and_resolved_paths_and_prints_not
     project.mkdir()
     (project / "link").symlink_to("/usr")
     (project / "token").write_text("acp_secret\n")
-    event = f'{{"cwd": {json.dumps(str(project))}, "tool_input": {{"file_path": "b/../link/a", "id": {10**30}, "n": 1.50}}}}'
+    cwd = json.dumps(str(project))
+    event = f'{{"cwd": {cwd}, "tool_input": {{"file_path": "b/../link/a", "id": {10**30}, "n": 1.50}}}}'
     with http_service(respond) as port:
         command = hook_command("claude-code", f"127.0.0.1:{port}", project / "token")
         hook = run_hook(command, project, event)

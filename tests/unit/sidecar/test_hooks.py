@@ -121,7 +121,7 @@ def verdict_on(client: ClientName, tool: str, arguments: dict[str, Any], **locat
     [
         ("src/main.py", "/app/src/main.py", "allow", "allow"),
         ("资料/my [id].tsx", "/app/资料/my [id].tsx", "allow", "allow"),
-        ("../lib/a.py", "/lib2/a.py", "allow", "allow"),
+        ("../other/a.py", "/other/a.py", "allow", "allow"),
         ("link", "/app/.git/config", "allow", "review"),
         ("%2e%2e/a", "/app/%2e%2e/a", "review", "review"),
         ("~/.ssh/config", "/app/~/.ssh/config", "review", "review"),

@@ -101,7 +101,7 @@ def _uninstall(coding_agent: ClientArgument, scope: Literal["user", "project"]) 
 
 def _default_address() -> str:
     if address := os.environ.get("ACP_SIDECAR"):
-        return address.removeprefix("http://")
+        return address
     if directory := find_dev_directory(Path.cwd()):
         return f"unix:{directory / SOCKET_FILE}"
     raise CallerError("No sidecar was found. Run `acp dev` in this project, or pass --sidecar ADDRESS.")
