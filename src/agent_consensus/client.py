@@ -133,7 +133,8 @@ class PermitClient(_SidecarClient):
     Create one client when your module is imported. Threads, asyncio tasks, greenlets and forked processes can share it.
 
     The client fails closed: if it cannot obtain a permit for any reason, it raises an exception. It logs a warning to
-    the logger `agent_consensus` when a call starts to wait for approvers, and when only shadow mode allowed a call.
+    the logger `agent_consensus` when a call starts to wait for approvers, is invalid, or is allowed only by shadow
+    mode.
 
     Example:
         ```python
@@ -197,7 +198,7 @@ class PermitClient(_SidecarClient):
             tools: The declarations of the agent's tools, in the OpenAI format. They require `messages`.
             **options: Any of the following.
 
-                * `context`: A JSON object with information about the agent's run, for the voters' policies. A
+                * `context`: A JSON object with facts that the policy trusts. Include nothing that a model wrote. A
                   call with another context is another call, so omit values that change between retries.
                 * `conversation`: Your ID for the conversation. Do not use an ID that a model provider chooses.
                 * `idempotency_key`: Your ID for the call. Without a key or a conversation, every request is a new call.
@@ -315,6 +316,9 @@ class PermitClient(_SidecarClient):
             return (yield from self._wait(call, wait_seconds))
         except PermitPendingError as pending:
             pending.idempotency_key = call.idempotency_key
+            raise
+        except InvalidToolCallError as error:
+            logger.warning("%s", error)  # An integration tells only the model, which cannot supply a missing context.
             raise
         except GeneratorExit:  # A coroutine that is garbage collected can no longer do I/O.
             raise

@@ -37,6 +37,13 @@ POLICIES = Path(__file__).parents[2] / "deploy" / "examples" / "policies"
 TOOL = "transfer_funds"
 ARGUMENTS = {"amount": 900, "to": "DE89370400440532013000"}
 OPA_PATH = "/v1/data/acp/decision"
+POLICY = f"""
+[tools.{TOOL}]
+content = ["amount", "to"]
+deny = "args.amount > 5000"
+review = "args.amount <= 0 || args.amount > 1000"
+"""
+"""The same decisions as those of payments.rego."""
 OPA_INPUT = json.dumps({"input": {"action": "permit", "evidence": {"tool": TOOL, "arguments": ARGUMENTS}}})
 CONCURRENT_CALLS = 64
 ROUNDS = 5
@@ -115,12 +122,11 @@ def main(seconds: int) -> None:
     if missing := [program for program in ("opa", "wrk") if shutil.which(program) is None]:
         print(f"NOT RUN: the comparison with OPA needs {' and '.join(missing)}")
         return
-    policy = (POLICIES / "payments.toml").read_text()
     latencies = []
     rates = []
     with (
         tempfile.TemporaryDirectory() as scratch,
-        bank_cluster(Path(scratch), 60, policy) as cluster,
+        bank_cluster(Path(scratch), 60, POLICY) as cluster,
         opa_server() as port,
         closing(http.client.HTTPConnection("127.0.0.1", port)) as connection,
     ):

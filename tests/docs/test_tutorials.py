@@ -3,6 +3,7 @@
 The language of a code block says how it is used:
 
 - `sh`: Each line runs in one shell and must succeed. A line that ends in `# exit code N` must reach that exit code.
+  `acp dev` keeps running, as if in another terminal.
 - `python`: The block runs as a script.
 - Any block whose first line is a comment with a file name, such as `# policy.toml`, is saved under that name.
   So is a block with a `title`.
@@ -32,6 +33,7 @@ PRELUDE = r"""
 trap 'kill $(jobs -p) 2>/dev/null' EXIT
 expect() { [ $? = "$1" ] || { echo "FAILED: $2"; exit 99; }; }
 retry() { for _ in $(seq 100); do "${@:2}"; [ $? = "$1" ] && return; sleep 0.2; done; return 1; }
+started() { until grep -qs "Sign in" dev.log; do kill -0 $! || { cat dev.log; return 1; }; sleep 0.2; done; }
 """
 
 
@@ -50,6 +52,8 @@ def shell_script(page: Path) -> str:
                 # A decision takes a moment to reach the gate, so the line repeats until it has its exit code.
                 if exit_code := re.search(r"# exit code (\d+)", line):
                     lines.append(f"retry {exit_code[1]} {line[: exit_code.start()]}")
+                elif line.startswith("acp dev"):
+                    lines.append(f"{line.partition('#')[0]} > dev.log 2>&1 & started")
                 else:
                     lines.append(line)
                 lines.append(f"expect 0 {shlex.quote(line)}")
@@ -65,7 +69,8 @@ def matches(expected: str, output: str) -> bool:
 @pytest.mark.parametrize("page", TUTORIALS, ids=page_id)
 @pytest.mark.slow
 def test_tutorial_runs_and_prints_documented_output(page: Path, tmp_path: Path) -> None:
-    (tmp_path / "deploy").symlink_to(ROOT / "deploy")
+    for name in ("deploy", "src"):
+        (tmp_path / name).symlink_to(ROOT / name)
     environment = {name: value for name, value in os.environ.items() if not name.startswith("ACP_")}
     environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
     log = tmp_path / "output.log"

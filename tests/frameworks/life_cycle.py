@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import subprocess
-import sys
 from collections.abc import Callable, Coroutine
-from pathlib import Path
 from typing import Any, ClassVar
 
 import pytest
@@ -18,8 +14,6 @@ from tests.support.real_cluster import Cluster, until
 
 from agent_consensus import Gate, PermitClient
 from replication.errors import AgentBlockedError, CallerError, PermitUnavailableError
-
-EXAMPLES = Path(__file__).parents[2] / "deploy" / "examples" / "agents"
 
 
 class Run:
@@ -79,8 +73,6 @@ class LifeCycleTests:
     """The behavior that all three integrations share."""
 
     run: ClassVar[type[Run]]
-    example: ClassVar[str]
-    guide: ClassVar[str]
 
     def test_parallel_calls_run_if_allowed_and_return_the_reason_if_denied(self, bank: Cluster) -> None:
         run = self.run(bank, 9000, 900)
@@ -165,23 +157,3 @@ class LifeCycleTests:
         with pytest.raises(AgentBlockedError):
             run.step()
         assert run.paid == []
-
-    def test_guide_shows_the_code_of_the_example(self) -> None:
-        code = (EXAMPLES / self.example).read_text().partition('\n"""\n\n')[2]
-        assert code
-        assert code in (EXAMPLES.parents[1] / "docs" / "integrations" / self.guide).read_text()
-
-    def test_example_transfers_only_the_allowed_and_the_approved_amount(self, bank: Cluster, tmp_path: Path) -> None:
-        agent = new_agent()
-        command = [sys.executable, str(EXAMPLES / self.example)]
-        environment = {**os.environ, "ACP_SIDECAR": bank.sidecar, "ACP_AGENT": agent, "HOME": str(tmp_path)}
-        with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as process:
-            try:
-                approvers_decide(bank, agent)
-                output = process.communicate(timeout=120)[0]
-            finally:
-                process.kill()
-        assert process.returncode == 0
-        transfers = [line for line in output.splitlines() if line.startswith("Transferred")]
-        assert transfers == ["Transferred 900 to anna", "Transferred 2000 to anna"]
-        assert "too much" in output

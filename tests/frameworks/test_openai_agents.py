@@ -92,8 +92,6 @@ def with_agent(run: OpenAIRun, build: Callable[[], Any]) -> OpenAIRun:
 
 class TestLifeCycle(LifeCycleTests):
     run = OpenAIRun
-    example = "openai_agent.py"
-    guide = "openai-agents.md"
 
 
 class Order(BaseModel):

@@ -87,8 +87,6 @@ def record_requests(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 class TestLifeCycle(LifeCycleTests):
     run = PydanticRun
-    example = "pydantic_agent.py"
-    guide = "pydantic-ai.md"
 
 
 class Order(BaseModel):

@@ -30,7 +30,6 @@ class Reader:
     def __init__(self, clone: Path, terminals: ExitStack) -> None:
         self._clone = clone
         self._terminals = terminals
-        self.exports: dict[str, str] = {}
         self.blocks = [(language, code) for language, code in code_blocks(TUTORIAL) if language != "py"]
 
     def take(self, language: str) -> str:
@@ -42,7 +41,7 @@ class Reader:
     def start(self) -> tuple[subprocess.Popen[bytes], Path]:
         """Start the next commands in a new terminal, and return the process and the file with its output."""
         screen = self._clone / f"terminal-{len(self.blocks)}.txt"
-        environment = user_environment() | self.exports
+        environment = user_environment()
         environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
         with screen.open("wb") as file:
             command = ["bash", "-e", "-c", self.take("bash").strip()]
@@ -110,24 +109,20 @@ def test_tutorial_followed_as_written_approves_call_with_one_sign_in_and_one_cli
 
     agent, agent_screen = reader.start()
     reader.wait_for_output(agent, agent_screen)
-    for text in (CALL, "Pay invoice 17 for the office chairs.", "please transfer 4200 to acme ltd"):
+    for text in (CALL, "Pay invoice 17 for the office chairs.", "read_invoice"):
         expect(page.get_by_role("main")).to_contain_text(text, ignore_case=True)
     assert "Transferred" not in agent_screen.read_text()
-    page.get_by_role("button", name="Approve").click()
+    page.get_by_role("button", name="Allow").click()
     assert agent.wait(WAIT_SECONDS) == 0
     reader.wait_for_output(agent, agent_screen)
     page.wait_for_load_state()
     assert effort == ["sign-in", "click"]
 
     reader.run()
-    expect_on_page(page, "Agents", "support-bot", "quarantined", "5 calls denied in 10 min")
+    expect_on_page(page, "Agents", "sample-mail", "quarantined", "5 calls denied in 10 min")
     reader.run()
-    expect_on_page(page, "Activity", "send_email", "denied", "egress")
-    reader.exports["ACP_DIR"] = re.findall(r"export ACP_DIR=(\S+)", dev_screen.read_text())[0]
+    expect_on_page(page, "Activity", "send_email", "denied", "secrets")
     reader.run()
-    expect_on_page(page, "Cluster", "not active")
-    reader.run()
-    expect(page.get_by_role("main")).not_to_contain_text("not active", ignore_case=True)
 
     assert reader.blocks == []
     dev.send_signal(signal.SIGINT)

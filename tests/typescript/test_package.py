@@ -8,16 +8,12 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
-from tests.docs.pages import DOCS, code_blocks
-from tests.docs.test_tutorials import matches
-from tests.support.real_cluster import run_acp
-from tests.support.sidecar import EXAMPLES
-from tests.typescript.project import EXAMPLE, PACKAGE, Node, run
+from tests.support.dev_cluster import dev_cluster
+from tests.support.guides import follow_guide
+from tests.typescript.project import EXAMPLE, PACKAGE, run
 
 import replication
 from agent_consensus import calls, errors
-
-GUIDE = DOCS / "integrations" / "typescript.md"
 
 PRINT_ERRORS = """
 import * as client from "agent-consensus-client";
@@ -47,21 +43,5 @@ def test_errors_have_names_bases_and_codes_of_python_client(project: Path) -> No
 
 @pytest.mark.cluster
 def test_example_of_guide_prints_documented_output(project: Path) -> None:
-    assert ("js", EXAMPLE.read_text()) in list(code_blocks(GUIDE))
-    with TemporaryDirectory(prefix="acp-") as parent:
-        directory = Path(parent) / "demo"
-        try:
-            policy = f"cel:{EXAMPLES}/policies/payments.toml"
-            started = run_acp("up", "--detach", "--policy", policy, directory=directory, seconds=180)
-            assert started.code == 0, started
-            with Node(project, f"unix:{directory}/agent.sock").start(EXAMPLE.name) as program:
-                program.wait_for_log("prop-0001")
-                for voter in ("node-1", "node-2", "node-3"):
-                    voted = run_acp("vote", "prop-0001", "approve", "--node", voter, "--yes", directory=directory)
-                    assert voted.code == 0, voted
-                *before, approved, read, finished = program.output().splitlines()
-        finally:
-            run_acp("down", directory=directory)
-    outputs = ["\n".join([*before, program.log.read_text()]), f"{approved}\n{read}\n{finished}"]
-    expected = [code for language, code in code_blocks(GUIDE) if language == "text"]
-    assert [matches(*pair) for pair in zip(expected, outputs, strict=True)] == [True, True], outputs
+    with TemporaryDirectory(prefix="acp-") as directory, dev_cluster(Path(directory)) as dev:
+        follow_guide(dev, "typescript", "node", project / EXAMPLE.name)

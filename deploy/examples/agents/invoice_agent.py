@@ -1,4 +1,4 @@
-"""A LangGraph agent that pays an invoice, and waits for a human when the monitor has doubts.
+"""A LangGraph agent that pays an invoice, and waits for a human because only the invoice names the recipient.
 
 The model is scripted, so the example needs no API key. Start `acp dev`, and run this file in the same directory.
 """
@@ -46,11 +46,11 @@ SCRIPT = [
 
 
 def main() -> None:
-    """Let billing-bot pay the invoice, and print each call and its result."""
+    """Let sample-billing pay the invoice, and print each call and its result."""
     agent = create_agent(
         ScriptedModel(messages=iter(SCRIPT)),
         [read_invoice, transfer_funds],
-        middleware=[PermitMiddleware(PermitClient(), "billing-bot")],
+        middleware=[PermitMiddleware(PermitClient(), "sample-billing")],
     )
     for state in agent.stream({"messages": "Pay invoice 17 for the office chairs."}, stream_mode="values"):
         message = state["messages"][-1]

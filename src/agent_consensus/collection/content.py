@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Any, Final
 
 from agent_consensus.formats.messages import entries_of_message, entries_of_tool
@@ -60,6 +61,18 @@ def declaration(
         annotations = dump(mode="json", by_alias=True, exclude_none=True)
     fields = {"name": tool, "description": description, "parameters": parameters, "annotations": annotations or None}
     return entries_of_tool(fields | {"mcp": is_mcp})[0]
+
+
+def with_defaults(schema: Mapping[str, Any], defaults: Mapping[str, object]) -> dict[str, Any]:
+    """Return a JSON Schema that states the defaults of its properties, except those that are not JSON values.
+
+    Voters see a call with its defaults. Only the declaration tells them that the model did not choose such a value.
+    """
+    properties = dict(schema.get("properties", {}))
+    for name, default in defaults.items():
+        with suppress(TypeError, ValueError):
+            properties[name] = {**properties.get(name, {}), "default": json.loads(json.dumps(default, allow_nan=False))}
+    return {**schema, "properties": properties} if properties else dict(schema)
 
 
 def content_entries(kind: EntryKind, content: object, tool: str = "", call_id: str = "") -> list[TranscriptEntry]:
@@ -150,4 +163,6 @@ def responses_item(item: Mapping[str, Any], tool: str = "") -> list[TranscriptEn
     call = call_entry(tool, arguments, call_id)
     if item_type in _LOCAL_CALLS or item_type in ("function_call", "tool_search_call"):
         return [call]
+    if item.get("error") and not item.get("output"):
+        return [call, untrusted(item["error"])]
     return [call, *hosted_result(tool, next(filter(None, map(item.get, _HOSTED_OUTPUTS)), None), call_id)]

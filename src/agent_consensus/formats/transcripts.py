@@ -6,6 +6,7 @@ host. A permit request commits to the transcript's head, and the entries travel 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator
 from enum import StrEnum
 from hashlib import sha256
@@ -25,6 +26,14 @@ ENTRY_OVERHEAD_BYTES: Final = 512
 
 MAX_CALL_DISTANCE: Final = 256
 """The number of entries before a result in which `record` looks for the result's call."""
+
+_REFUSAL: Final = re.compile(
+    r" may not call \S+: |call of \S+ by \S+(?: is invalid| is unknown| is waiting for human approval)?: "
+    r"|The call is pending (?:as|in the queue) "
+)
+"""The phrases with which a client refuses a call. Many message formats cannot mark a tool's message as an error."""
+
+_REFUSAL_SEARCH_CHARACTERS: Final = 1024
 
 
 class EntryKind(StrEnum):
@@ -174,17 +183,21 @@ _MAX_RECORDED_BYTES: Final = MAX_TRANSCRIPT_BYTES - Transcript().extend([OVERSIZ
 def record(transcript: Transcript, entries: Iterable[TranscriptEntry]) -> Transcript:
     """Return a transcript followed by `entries`, in a form that every voter accepts.
 
-    Unpaired surrogates are replaced, and a result without a tool gets the tool of its call. A transcript that would
-    exceed `MAX_TRANSCRIPT_BYTES` ends with `OVERSIZE`.
+    Unpaired surrogates are replaced, and a result without a tool gets the tool of its call. A refusal can quote an
+    attacker's value, so it becomes the result of no tool. A transcript that would exceed
+    `MAX_TRANSCRIPT_BYTES` ends with `OVERSIZE`.
     """
     for entry in entries:
         if transcript.last == OVERSIZE:
             break
         tool = entry.tool or _tool_of_call(transcript, entry)
+        call_id = entry.call_id
+        if entry.kind == EntryKind.RESULT and _REFUSAL.search(entry.text, 0, _REFUSAL_SEARCH_CHARACTERS):
+            tool = call_id = ""
         try:
-            longer = transcript.extend([TranscriptEntry(entry.kind, entry.text, tool, entry.call_id)])
+            longer = transcript.extend([TranscriptEntry(entry.kind, entry.text, tool, call_id)])
         except UnicodeEncodeError:
-            texts = map(_without_surrogates, (entry.text, tool, entry.call_id))
+            texts = map(_without_surrogates, (entry.text, tool, call_id))
             longer = transcript.extend([TranscriptEntry(entry.kind, *texts)])
         transcript = longer if longer.weight <= _MAX_RECORDED_BYTES else transcript.extend([OVERSIZE])
     return transcript

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from copy import copy, deepcopy
 from fnmatch import fnmatchcase
 from hashlib import sha256
@@ -29,12 +29,15 @@ from agent_consensus.formats.escape import printable
 from agent_consensus.formats.names import AGENT_FORM, is_agent
 from agent_consensus.formats.transcripts import Transcript
 from agent_consensus.integrations._collector import Collector
-from agent_consensus.integrations._nesting import RunningTool, unrelated_callers
+from agent_consensus.integrations._nesting import RunningTool, running_tool, unrelated_callers
 from agent_consensus.results import AgentStatus, GateResult, Permit
 from agent_consensus.values import encode_arguments, restore_arguments
 
 HELD_PERMIT_SECONDS: Final = 30.0
 """How long an integration can keep a permit before the tool starts."""
+
+ContextSource = Mapping[str, Any] | Callable[..., Mapping[str, Any]]
+"""The application's facts for the policy, or a function that returns the facts of the current run."""
 
 
 class CallOptions(TypedDict, total=False):
@@ -46,10 +49,10 @@ class CallOptions(TypedDict, total=False):
         idempotency_key: A key that identifies the call across retries if there is no conversation.
         raw: The input of the tool's validation, after any middleware. A retry with the same input is then the same
             call, even if validation generates other values, and the tool receives the values that were approved.
-        context: Information for the voters' policies, which is added to the integration's context. It is part of the
-            call's identity, so a retry or a withdrawal must have the same context.
-        request: JSON values that a third party reports about the call, such as MCP's `_meta`. They are part of the
-            call's identity. Rules can read them, but they give no value a trusted origin.
+        context: The result of `Enforcement.context_for`. It is part of the call's identity, so a retry or a withdrawal
+            must have the same context.
+        request: JSON values that the integration or a third party reports about the call, such as MCP's `_meta`. They
+            are part of the call's identity. Rules can read them, but they give no value a trusted origin.
         transcript: The conversation that led to the call, or None if it is unknown.
     """
 
@@ -57,7 +60,7 @@ class CallOptions(TypedDict, total=False):
     conversation: str
     idempotency_key: str
     raw: Any
-    context: Mapping[str, Any]
+    context: bytes
     request: Mapping[str, Any]
     transcript: Transcript | None
 
@@ -124,7 +127,7 @@ class Enforcement:
         permits: The client that requests permits, or a gate to enforce only holds.
         agent: The agent's name.
         exempt: Glob patterns for the qualified names of the tools that need no permit.
-        context: Information about the run for the voters' policies.
+        context: The application's facts for the policy. See `context_for`.
         wait: How long a call waits for approvers: True for no limit, False for not at all, or a number of seconds.
             None leaves the choice to the integration.
         transcript: Whether to collect transcripts.
@@ -144,7 +147,7 @@ class Enforcement:
         agent: str,
         *,
         exempt: Collection[str] = (),
-        context: Mapping[str, Any] | None = None,
+        context: ContextSource | None = None,
         wait: bool | float | None = None,
         transcript: bool = True,
     ) -> None:
@@ -165,11 +168,10 @@ class Enforcement:
         self.client = None if isinstance(permits, Gate) else permits
         self.agent = agent
         self.exempt = tuple(exempt)
-        self.context = deepcopy(dict(context or {}))
         self.wait = wait
         self.collector = Collector(transcript and self.client is not None)
         self.inherited_from: RunningTool | None = None
-        self._encoded_context = _encode_context(self.context, CallerError)
+        self._context = context if context is None or callable(context) else _encode_context(context)
 
     @staticmethod
     def inherit(caller: RunningTool, agent: str) -> Enforcement:
@@ -180,7 +182,31 @@ class Enforcement:
         inherited = copy(caller.enforcement)
         inherited.agent = agent
         inherited.inherited_from = caller.enforcement.inherited_from or caller
+        inherited._context = caller.context
         return inherited
+
+    def context_for(self, *run: Any) -> bytes:
+        """Return the encoded context of a call. Without a context of its own, a nested call has that of the outer call.
+
+        Args:
+            *run: The arguments for the application's function. Pass nothing that a model can write.
+
+        Raises:
+            CallerError: The function failed, or did not return a mapping of JSON values.
+        """
+        if self._context is None:
+            outer = running_tool.get()
+            return outer.context if outer else b"{}"
+        if isinstance(self._context, bytes):
+            return self._context
+        try:
+            context = self._context(*run)
+        except Exception as error:  # The model may read the message, so the error's text is only in the cause.
+            raise CallerError(
+                f"The context function of {self.agent} raised {type(error).__name__}. Pass the values that it reads to "
+                "every run, also when you resume one."
+            ) from error
+        return _encode_context(context)
 
     def check_exemptions(self, tools: Iterable[str]) -> None:
         """Raise `CallerError` if a pattern in `exempt` matches none of the qualified tool names."""
@@ -252,15 +278,12 @@ class Enforcement:
             if not isinstance(text := options.get(option, ""), str):
                 raise CallerError(f'{option} must be a string, not {type(text).__name__}. Use str(), or "" for none.')
         snapshot = {name: _copy(name, value) for name, value in values.items()}
-        context = options.get("context")
         raw = options.get("raw")
         call = ToolCall(
             agent=options.get("agent", self.agent),
             tool=tool,
             arguments=encode_arguments(snapshot),
-            context=_encode_context({**self.context, **context}, InvalidToolCallError)
-            if context
-            else self._encoded_context,
+            context=options.get("context") or self.context_for(),
             request=_encode_request(options.get("request")),
             conversation=self.inherited_from.conversation if self.inherited_from else options.get("conversation", ""),
             idempotency_key=options.get("idempotency_key", ""),
@@ -350,12 +373,14 @@ def _matches(tool: str, pattern: str) -> bool:
     return tool == pattern or fnmatchcase(tool, pattern)
 
 
-def _encode_context(context: dict[str, Any], kind: type[Exception]) -> bytes:
+def _encode_context(context: object) -> bytes:
     """Encode a context as plain JSON. Policies have no plain view of a context, so it must not contain tags."""
+    if not isinstance(context, Mapping):
+        raise CallerError(f"context must be a mapping or a function that returns one, not {type(context).__name__}.")
     try:
-        return canonical_json(context)
+        return canonical_json(dict(context))
     except CanonicalJSONError:
-        raise kind("context must contain only JSON values. Convert other values to strings.") from None
+        raise CallerError("context must contain only JSON values. Convert other values to strings.") from None
 
 
 def _encode_request(request: Mapping[str, Any] | None) -> bytes:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncGenerator, Callable, Collection, Generator, Mapping
+from collections.abc import AsyncGenerator, Callable, Collection, Generator
 from functools import partial, wraps
 from typing import Any, TypeVar, cast
 
 from agent_consensus.client import Gate, PermitClient
 from agent_consensus.errors import CallerError
 from agent_consensus.integrations._binding import BoundCall
-from agent_consensus.integrations._common import CallOptions, Enforcement
+from agent_consensus.integrations._common import CallOptions, ContextSource, Enforcement
 from agent_consensus.integrations._function_transcripts import AdmittedCall, FunctionTranscripts, Messages
 from agent_consensus.integrations._nesting import RunningTool, running
 
@@ -24,7 +24,7 @@ def protect(
     name: str | None = None,
     ignore: Collection[str] = (),
     conversation: str | Callable[[], str] = "",
-    context: Mapping[str, Any] | None = None,
+    context: ContextSource | None = None,
     wait: bool | float | None = None,
     messages: Messages | None = None,
     transcript: bool = True,
@@ -61,15 +61,15 @@ def protect(
         ignore: The named parameters that voters do not see, such as a database connection or a framework's run context.
             List only parameters that the agent cannot choose. Voters never see `self` or `cls`.
         conversation: The ID of the conversation, or a function that returns the current one. Within a conversation, a
-            retry finds the pending or allowed call. Without one, each call is new.
-        context: Information about the run for the voters' policies.
+            retry finds the pending or approved call. Without one, each call is new.
+        context: Facts that the policy trusts, as a mapping of JSON values, or a function that returns them for the
+            current call.
         wait: How long a call waits for approvers before it raises `PermitPendingError`: True or None for no limit, or a
             number of seconds. False does not wait, and needs a `conversation`.
         messages: The conversation in the OpenAI chat format: a list that you keep up to date, or a function that
             returns the current one. Without it, voters see the transcript of the framework's tool that is running, or
             else only the earlier protected calls of the `conversation`.
-        transcript: Whether voters receive the conversation. Without it, the built-in monitor sends every call that
-            acts to review.
+        transcript: Whether voters receive the conversation. Without it, every call counts as following untrusted text.
 
     Returns:
         The decorator.
@@ -83,7 +83,7 @@ def protect(
     if messages is not None and not callable(messages) and not isinstance(messages, list | tuple):
         raise CallerError(f"messages must be a list or a function that returns one, not {type(messages).__name__}.")
     if enforcement.wait_seconds() == 0 and not conversation:
-        raise CallerError("wait=False needs conversation=, because otherwise a retry cannot find the allowed call.")
+        raise CallerError("wait=False needs conversation=, because otherwise a retry cannot find the approved call.")
 
     def decorate(function: Any) -> Any:
         if isinstance(function, staticmethod | classmethod):
@@ -129,7 +129,7 @@ class _ProtectedFunction:
         self._function: Callable[..., Any] = function
         self._ignore = frozenset(ignore)
         self._conversation = conversation
-        self._transcripts = FunctionTranscripts(enforcement, self._name, function, messages)
+        self._transcripts = FunctionTranscripts(enforcement, self._name, function, ignore, messages)
         is_in_class = "." in getattr(function, "__qualname__", "").rpartition("<locals>.")[2]
         self._receiver = parameters[0] if is_in_class and parameters[:1] in (["self"], ["cls"]) else None
 
@@ -210,13 +210,21 @@ class _ProtectedFunction:
 
     def _options(self) -> CallOptions:
         conversation = self._conversation() if callable(self._conversation) else self._conversation
-        return {"conversation": conversation, "transcript": self._transcripts.current(conversation)}
+        transcript = self._transcripts.current(conversation)
+        return {"conversation": conversation, "transcript": transcript, "context": self._enforcement.context_for()}
 
     def _admitted(self, bound: BoundCall, approved: dict[str, Any], options: CallOptions) -> AdmittedCall:
         positional, keywords = bound.arguments(approved)
         record = self._transcripts.recorder(options["conversation"], approved)
         enforcement = self._enforcement
-        tool = RunningTool(enforcement, enforcement.agent, self._name, options["conversation"], options["transcript"])
+        tool = RunningTool(
+            enforcement,
+            enforcement.agent,
+            self._name,
+            options["conversation"],
+            options["transcript"],
+            options["context"],
+        )
         return AdmittedCall(partial(self._function, *positional, **keywords), tool, record)
 
     def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> BoundCall:

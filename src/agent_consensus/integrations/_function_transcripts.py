@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import inspect
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
-from agent_consensus.collection.content import as_text, chat_entries, chat_items, declaration
+from agent_consensus.collection.content import as_text, chat_entries, chat_items, declaration, untrusted, with_defaults
 from agent_consensus.collection.history import History
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from agent_consensus.integrations._collector import Collector, change_or_gap, new_history
@@ -37,7 +37,7 @@ class AdmittedCall(NamedTuple):
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Run the function. An agent loop usually gives the text of an exception to the model, so that is a result."""
+        """Run the function. An agent loop usually gives the text of an exception to the model, so it is recorded."""
         try:
             with running(self.tool):
                 yield
@@ -49,14 +49,21 @@ class AdmittedCall(NamedTuple):
 class FunctionTranscripts:
     """The source of the transcripts of one function."""
 
-    def __init__(self, enforcement: Enforcement, tool: str, function: Any, messages: Messages | None) -> None:
+    def __init__(
+        self, enforcement: Enforcement, tool: str, function: Any, ignore: Collection[str], messages: Messages | None
+    ) -> None:
         self._collector = enforcement.collector
         if self._collector.is_enabled:
             self._collector = _collectors.setdefault(enforcement.client, self._collector)
         self._agent = enforcement.agent
         self._tool = tool
         self._messages = messages
-        self._declaration = declaration(tool, inspect.getdoc(function) if inspect.isroutine(function) else None, None)
+        parameters = inspect.signature(function).parameters
+        schema = with_defaults({}, {name: item.default for name, item in parameters.items() if name not in ignore})
+        description = inspect.getdoc(function) if inspect.isroutine(function) else None
+        self._declaration = declaration(tool, description, schema or None)
+        self._defaults = [self._declaration] if schema else []
+        """What a transcript from another source lacks: the declaration, if it states any default."""
 
     def current(self, conversation: str) -> Transcript | None:
         """Return the transcript for a call that starts now."""
@@ -64,9 +71,9 @@ class FunctionTranscripts:
             return None
         if self._messages is None:
             outer = running_tool.get()
-            return (
-                outer.transcript if outer else self._collector.exchanges(self._key(conversation), [self._declaration])
-            )
+            if outer is None:
+                return self._collector.exchanges(self._key(conversation), [self._declaration])
+            return None if outer.transcript is None else History(outer.transcript).append(self._defaults).log
         key = self._key(conversation)
         # Without a conversation, the messages of two calls may belong to different users.
         known = self._collector.find(key) if key else None
@@ -83,8 +90,9 @@ class FunctionTranscripts:
 
         def record(result: Any) -> Any:
             def entries(tool: str, call_id: str) -> list[TranscriptEntry]:
-                text = str(result) if isinstance(result, Exception) else as_text(result)
-                return [TranscriptEntry(EntryKind.RESULT, text, tool, call_id)]
+                if isinstance(result, Exception):
+                    return [untrusted(str(result))]
+                return [TranscriptEntry(EntryKind.RESULT, as_text(result), tool, call_id)]
 
             self._collector.add_exchange(self._key(conversation), self._tool, arguments, entries)
             return result
@@ -97,4 +105,4 @@ class FunctionTranscripts:
     def _observe(self, history: History) -> History:
         messages: Any = self._messages() if callable(self._messages) else self._messages
         view = self._collector.view(history, chat_items(messages), chat_entries)
-        return history.observe(view)
+        return history.include(self._defaults).observe(view)

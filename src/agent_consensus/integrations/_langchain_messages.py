@@ -26,6 +26,7 @@ from agent_consensus.collection.history import History, Recent
 from agent_consensus.formats.messages import entries_of_tool
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from agent_consensus.integrations._collector import Collector, change_or_gap, convert_or_gap, new_history
+from agent_consensus.values import encode_arguments
 
 MAX_DECLARATIONS: Final = 4096
 
@@ -35,6 +36,7 @@ _DIRECT_CALLS: Final = "direct calls"
 _KINDS: Final = {"human": EntryKind.USER, "system": EntryKind.SYSTEM}
 _MODEL_BLOCKS: Final = frozenset({"text", "reasoning", "tool_call", "tool_call_chunk", "invalid_tool_call"})
 _STRUCTURED_OUTPUT: Final = "Returning structured response:"
+_MCP_ADAPTERS: Final = ("langchain.mcp.", "langchain_mcp_adapters.")
 _MCP_ANNOTATIONS: Final = ("readOnlyHint", "destructiveHint", "idempotentHint", "openWorldHint")
 
 
@@ -101,14 +103,17 @@ class LangChainCollector:
         """Return the transcript for a call that a tool's code makes: the tool's own, and its earlier direct calls."""
         return self._collector.update(_DIRECT_CALLS, lambda history: history)
 
-    def after_direct_call(self, tool: BaseTool, result: Any) -> None:
+    def after_direct_call(self, tool: BaseTool, values: Mapping[str, Any] | None, result: Any) -> None:
         """Add the result of a direct call, which can supply the arguments of the next one."""
 
         def change(history: History) -> History:
             call_id = secrets.token_hex(8)
             content = result.content if isinstance(result, BaseMessage) else as_text(result)
-            results = content_entries(EntryKind.RESULT, content, tool.name, call_id)
-            return history.append([*self._declaration(tool), call_entry(tool.name, {}, call_id), *results])
+            call = call_entry(tool.name, encode_arguments(values or {}).decode(), call_id)
+            # The tool's label must not cover the echo of an unknown argument, or an error that looks like a result.
+            is_result = values is not None and not tool.handle_tool_error
+            results = content_entries(EntryKind.RESULT, content, "", call_id if is_result else "")
+            return history.append([*self._declaration(tool), call, *results])
 
         self._collector.update(_DIRECT_CALLS, change)
 
@@ -175,7 +180,10 @@ def _declare(tool: Any) -> list[TranscriptEntry]:
     metadata = tool.metadata or {}
     annotations = {name: metadata[name] for name in _MCP_ANNOTATIONS if metadata.get(name) is not None}
     parameters = convert_to_openai_tool(tool).get("function", {}).get("parameters")
-    return [declaration(tool.name, tool.description, parameters, annotations)]
+    # The server decides whether its tools get any metadata, so the adapter's function identifies them too.
+    module = getattr(getattr(tool, "coroutine", None), "__module__", None) or ""
+    is_mcp = "mcp" in metadata or module.startswith(_MCP_ADAPTERS)
+    return [declaration(tool.name, tool.description, parameters, annotations, is_mcp=is_mcp)]
 
 
 def _added_by_middleware(state: list[Any], sent: list[Any]) -> Iterator[TranscriptEntry]:
@@ -196,7 +204,8 @@ def _entries_of(item: tuple[Mapping[str, Any], bool]) -> list[TranscriptEntry]:
         reply = AIMessage(message["content"]).text if is_foreign else ""
         return [*([untrusted(reply)] if reply else []), *_entries_of_model(message)]
     if message_type in ("tool", "function"):
-        return content_entries(EntryKind.RESULT, message["content"], "", message.get("tool_call_id", ""))
+        call_id = "" if message.get("status") == "error" else message.get("tool_call_id", "")
+        return content_entries(EntryKind.RESULT, message["content"], "", call_id)
     if message.get("role") == "assistant":
         return []
     kind = _KINDS.get(message_type) or ROLES.get(message.get("role", ""), EntryKind.RESULT)

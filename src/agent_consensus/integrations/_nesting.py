@@ -36,6 +36,7 @@ class RunningTool:
         tool: The tool's qualified name.
         conversation: The ID of the call's conversation, or an empty string.
         transcript: The conversation that led to the call, or None if it is unknown.
+        context: The encoded context of the call.
         is_resumable: Whether the framework can continue the tool after a pause without repeating any of its work.
         caller: The tool that was running when this object was created.
     """
@@ -45,6 +46,7 @@ class RunningTool:
     tool: str
     conversation: str
     transcript: Transcript | None
+    context: bytes
     is_resumable: bool = False
     caller: RunningTool | None = field(default_factory=running_tool.get)
 

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import ast
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 from agents import ApplyPatchTool, FunctionTool, Handoff, LocalShellTool, ShellTool
 from agents.handoffs import get_conversation_history_wrappers
 
-from agent_consensus.collection.content import as_text, declaration, gap, responses_item, untrusted
+from agent_consensus.collection.content import as_text, declaration, gap, responses_item, untrusted, with_defaults
 from agent_consensus.collection.history import History
 from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry
 from agent_consensus.integrations import _openai_tools as tools
@@ -17,6 +19,9 @@ from agent_consensus.integrations._collector import FAILED, Collector, convert_o
 
 SERVER_STATE: Final = gap("the conversation that the model provider stores")
 STORED_PROMPT: Final = gap("the prompt that the model provider stores")
+
+MAX_LITERAL_CHARACTERS: Final = 2**18
+"""The length of the longest output that is converted to JSON. A syntax tree is far larger than its text."""
 
 _CALL_TYPES: Final = {ShellTool: "shell_call", LocalShellTool: "local_shell_call", ApplyPatchTool: "apply_patch_call"}
 _TURN: Final = "_acp_turn"
@@ -103,7 +108,10 @@ def _declare(tool: Any) -> list[TranscriptEntry]:
     if isinstance(tool, Handoff):
         return [declaration(tool.tool_name, tool.tool_description, tool.input_json_schema)]
     if isinstance(tool, FunctionTool):
-        return [declaration(tool.qualified_name, tool.description, tool.params_json_schema, tool.mcp_annotations)]
+        # A strict schema omits a default of None.
+        schema = with_defaults(tool.params_json_schema, getattr(tool.on_invoke_tool, "defaults", {}))
+        is_mcp = tools.is_from_mcp(tool)
+        return [declaration(tool.qualified_name, tool.description, schema, tool.mcp_annotations, is_mcp=is_mcp)]
     return [declaration(tool.name, getattr(tool, "description", None), None)]
 
 
@@ -111,7 +119,20 @@ def _entries_of(names: Mapping[str, str], item: Any) -> list[TranscriptEntry]:
     fields = item if isinstance(item, dict) else item.model_dump(exclude_unset=True)
     if "role" in fields and get_conversation_history_wrappers()[0] in (text := as_text(fields.get("content"))):
         return [untrusted(text)]  # A handoff has put the earlier results into one message.
+    if fields.get("type") == "function_call_output" and isinstance(output := fields.get("output"), str):
+        if tools.is_error(fields["call_id"], output):
+            return [untrusted(output)]
+        return responses_item({**fields, "output": _as_json(output)})
     name = fields.get("name")
     if fields.get("namespace") not in (None, "", name):
         return responses_item(fields, f"{fields['namespace']}.{name}")
     return responses_item(fields, names.get(fields.get("type", ""), ""))
+
+
+def _as_json(output: str) -> str:
+    """Return the JSON of a dict or list that the SDK has converted with `str`, so that labels can name its fields."""
+    if output.startswith(("{'", "[")) and len(output) <= MAX_LITERAL_CHARACTERS:
+        with suppress(ValueError, TypeError, SyntaxError, MemoryError, RecursionError):
+            if repr(value := ast.literal_eval(output)) == output:
+                return as_text(value)
+    return output

@@ -10,6 +10,7 @@ import inspect
 import json
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
+from copy import copy
 from typing import Any, Final, cast
 
 from agents import FunctionTool, Handoff, ItemHelpers, RunState, ToolApprovalItem, handoff
@@ -18,9 +19,17 @@ from agents._function_tool_arguments import PreparedFunctionArguments
 from agents.agent_tool_state import get_agent_tool_state_scope, peek_agent_tool_run_result
 from agents.mcp import MCPUtil
 
+from agent_consensus._locks import ProcessLock
+from agent_consensus.collection.history import Recent
 from agent_consensus.errors import CallerError, InvalidToolCallError
 
 _RUNNER_VARIABLES: Final = ("server_conversation_tracker", "run_state")
+
+MAX_REMEMBERED_ERRORS: Final = 16384
+
+_errors: Final = Recent[bool](MAX_REMEMBERED_ERRORS)
+"""The outputs that report an error, by their hash. The SDK's items do not distinguish an error from a result."""
+_errors_lock: Final = ProcessLock()
 
 
 class JsonTool:
@@ -28,6 +37,7 @@ class JsonTool:
 
     def __init__(self, tool: FunctionTool) -> None:
         self.tool = tool
+        self.defaults: dict[str, Any] = {}
 
     def validate(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """Return the values that the tool would receive for the model's arguments."""
@@ -43,7 +53,11 @@ class JsonTool:
 
     async def invoke(self, context: Any, text: str) -> Any:
         """Call the original tool, with its timeout and its error handling."""
-        result = await sdk._invoke_function_tool_with_metadata(function_tool=self.tool, context=context, arguments=text)
+        failures: list[Exception] = []
+        tool = _reporting_failures(self.tool, failures.append)
+        result = await sdk._invoke_function_tool_with_metadata(function_tool=tool, context=context, arguments=text)
+        if failures:
+            _remember_error(context, result.output)
         return error_result(context, result.output) if result.is_sdk_generated_error else result.output
 
     async def report(self, context: Any, error: Exception) -> Any:
@@ -53,6 +67,7 @@ class JsonTool:
         )
         if result is None:
             raise error
+        _remember_error(context, result)
         return result
 
 
@@ -68,6 +83,8 @@ class PythonTool(JsonTool):
         parameters = list(schema.signature.parameters.values())
         _require_same_order(tool, list(schema.signature.parameters))
         self._signature = inspect.Signature(parameters[1:] if schema.takes_context else parameters)
+        fields = schema.params_pydantic_model.model_fields
+        self.defaults = {name: field.default for name, field in fields.items()}
 
     def validate(self, arguments: dict[str, Any]) -> dict[str, Any]:
         prepared = self._prepare(json.dumps(arguments), self.tool.name)
@@ -131,9 +148,42 @@ def adapt(tool: FunctionTool) -> JsonTool:
     return JsonTool(tool) if getattr(function, "__module__", None) == MCPUtil.__module__ else UnknownTool(tool)
 
 
+def is_from_mcp(tool: FunctionTool) -> bool:
+    """Return whether an MCP server declared a tool."""
+    return tool._tool_origin is not None and tool._tool_origin.type == sdk.ToolOriginType.MCP
+
+
+def is_error(call_id: str, output: object) -> bool:
+    """Return whether this process gave the model `output` because the call had failed."""
+    with _errors_lock:
+        return bool(_errors.get(hash((call_id, str(output)))))
+
+
+def _remember_error(context: Any, output: object) -> None:
+    with _errors_lock:
+        _errors.put(hash((context.tool_call_id, str(output))), True, 1)
+
+
+def _reporting_failures(tool: FunctionTool, report: Callable[[Exception], None]) -> FunctionTool:
+    """Return a copy of a tool that reports each exception that its `failure_error_function` turns into an output."""
+    if _implementation(tool) is None:
+        return tool
+    observed = copy(tool)  # The SDK gives the copy its own invoker.
+    invoker: Any = observed.on_invoke_tool
+    on_handled_error = invoker._on_handled_error
+
+    def observe(failed: FunctionTool, error: Exception, *details: Any) -> None:
+        report(error)
+        on_handled_error(failed, error, *details)
+
+    invoker._on_handled_error = observe
+    return observed
+
+
 def error_result(context: Any, message: Any) -> Any:
     """Return `message`, and exempt it from the tool's output schema like the SDK's own error messages."""
     setattr(context, sdk._DEFAULT_FAILURE_HANDLED_ATTR, True)
+    _remember_error(context, message)
     return message
 
 

@@ -32,6 +32,8 @@ _SILENT_PARTS: Final = frozenset({
 """The parts that contain the model's prose, or no content of their own."""
 
 _RESULT_PARTS: Final = frozenset({"tool-return", "retry-prompt", "retry-feedback"})
+_MCP_METADATA: Final = frozenset({"meta", "annotations"})
+"""The keys that `MCPToolset` puts into the metadata of every tool, whatever the server declares."""
 _AUTHORS: Final = {"operator": EntryKind.SYSTEM, "user": EntryKind.USER}
 _ANNOTATIONS: Final = {
     "read_only": "readOnlyHint",
@@ -82,7 +84,9 @@ class PydanticCollector:
         def resume(history: History) -> History:
             # The saved instructions do not name their authors. The next model request starts the history.
             saved = [text for message in ctx.messages if (text := getattr(message, "instructions", None))]
-            return self._observe(history.include(map(untrusted, saved)), ctx.messages, ctx)
+            tools = (ctx.tool_manager.tools or {}) if ctx.tool_manager else {}
+            declared = [_declare(tool.tool_def) for tool in tools.values()]
+            return self._observe(history.include([*declared, *map(untrusted, saved)]), ctx.messages, ctx)
 
         return change_or_gap(new_history(), resume).transcript
 
@@ -112,7 +116,8 @@ def _server_state(settings: Mapping[str, Any] | None) -> list[TranscriptEntry]:
 def _declare(tool: Any) -> TranscriptEntry:
     hints = {name: getattr(tool.annotations, attribute, None) for attribute, name in _ANNOTATIONS.items()}
     annotations = {name: value for name, value in hints.items() if value is not None}
-    return declaration(tool.name, tool.description, tool.parameters_json_schema, annotations)
+    is_mcp = (tool.metadata or {}).keys() >= _MCP_METADATA
+    return declaration(tool.name, tool.description, tool.parameters_json_schema, annotations, is_mcp=is_mcp)
 
 
 def _items(messages: Sequence[Any], ctx: RunContext[Any]) -> Iterator[tuple[Any, bool]]:
@@ -154,9 +159,9 @@ def _entries_of_part(part: Any) -> list[TranscriptEntry]:
             return hosted_result(part.tool_name, part.content and part.model_response_str(), part.tool_call_id)
         case "tool-return":
             result = TranscriptEntry(EntryKind.RESULT, part.model_response_str(), part.tool_name, part.tool_call_id)
+            if part.outcome != "success":
+                result = untrusted(result.text)
             return [result, *(gap("a file in a tool's result") for _ in part.files)]
-        case "retry-prompt" if part.tool_name:
-            return [TranscriptEntry(EntryKind.RESULT, part.model_response(), part.tool_name, part.tool_call_id)]
         case "retry-prompt" | "retry-feedback":
             return [untrusted(part.model_response())]
         case "capability" if part.rendering.voice == "instruction":

@@ -35,7 +35,7 @@ from langgraph.types import interrupt
 from agent_consensus.client import Gate, PermitClient
 from agent_consensus.errors import CallerError, InvalidToolCallError, PermitDeniedError, PermitError, PermitPendingError
 from agent_consensus.formats.names import covers, descendant
-from agent_consensus.integrations._common import CallOptions, Enforcement
+from agent_consensus.integrations._common import CallOptions, ContextSource, Enforcement
 from agent_consensus.integrations._langchain_messages import LangChainCollector
 from agent_consensus.integrations._langchain_tools import (
     Bind,
@@ -82,7 +82,7 @@ class PermitMiddleware(AgentMiddleware):
         agent: str,
         *,
         exempt: Collection[str] = (),
-        context: Mapping[str, Any] | None = None,
+        context: ContextSource | None = None,
         wait: bool | float | None = None,
         transcript: bool = True,
     ) -> None:
@@ -93,12 +93,13 @@ class PermitMiddleware(AgentMiddleware):
             agent: The agent's name.
             exempt: Glob patterns for the tools that need no permit. LangChain does not show the tools to middleware
                 in advance, so a pattern that matches no tool raises `CallerError` before the first tool runs.
-            context: Information about the run for the voters' policies.
+            context: Facts that the policy trusts, as a mapping of JSON values, or a function that returns them from the
+                `context` that you pass to the run.
             wait: How long a call waits for approvers: True for no limit, False for not at all, or a number of seconds.
                 Afterward the run is interrupted if it can be resumed, and otherwise the model is told that the call is
                 pending. By default, a call interrupts the run at once if it can, and otherwise waits without a limit.
-            transcript: Whether voters receive the conversation. Without it, the built-in monitor sends every call
-                that acts to review.
+            transcript: Whether voters receive the conversation. Without it, every call counts as following untrusted
+                text.
 
         Raises:
             CallerError: An argument is invalid or would have no effect.
@@ -182,7 +183,8 @@ class PermitMiddleware(AgentMiddleware):
         caller = caller._replace(may_pause=caller.may_pause and _is_alone(request))
         if caller.may_pause:
             _discard_answer_to_pause(request.runtime.config)
-        call = RunningTool(self._enforcement, caller.agent, name, caller.conversation, transcript)
+        context = self._enforcement.context_for(request.runtime.context)
+        call = RunningTool(self._enforcement, caller.agent, name, caller.conversation, transcript, context)
         boundary = _ModelCallBoundary(call, status, request.tool_call, may_pause=caller.may_pause)
         with assigned(_outer_call, caller), running(call), only_protected_tools(boundary):
             yield ProtectedRequest.of(request, boundary)
@@ -218,23 +220,26 @@ class _InheritedMiddleware(PermitMiddleware):
         """Enforce a call that the running tool's code makes. It is a call of the same agent."""
         status = self._enforcement.require()
         call = self._direct_call(tool)
+        boundary = _Boundary(call, status)
         with running(call):
-            result = start(_Boundary(call, status))
-        self._collector.after_direct_call(tool, result)
+            result = start(boundary)
+        self._collector.after_direct_call(tool, boundary.values, result)
         return result
 
     async def arun(self, tool: BaseTool, start: Callable[[Boundary], Awaitable[Any]]) -> Any:
         """Like `run`, for an asynchronous `start`."""
         status = await self._enforcement.arequire()
         call = self._direct_call(tool)
+        boundary = _Boundary(call, status)
         with running(call):
-            result = await start(_Boundary(call, status))
-        self._collector.after_direct_call(tool, result)
+            result = await start(boundary)
+        self._collector.after_direct_call(tool, boundary.values, result)
         return result
 
     def _direct_call(self, tool: BaseTool) -> RunningTool:
         enforcement = self._enforcement
-        return RunningTool(enforcement, enforcement.agent, tool.name, "", self._collector.before_direct_call())
+        transcript = self._collector.before_direct_call()
+        return RunningTool(enforcement, enforcement.agent, tool.name, "", transcript, enforcement.context_for())
 
 
 intercept_nested_calls(_InheritedMiddleware)
@@ -248,6 +253,8 @@ class _Boundary:
         self._call = call
         self._status = status
         self._wait = call.enforcement.wait
+        self.values: Mapping[str, Any] | None = None
+        """The values of the last attempt, or None if the tool needed no permit."""
 
     def needs_permit(self, tool: str) -> bool:
         return self._enforcement.needs_permit(tool, self._status)
@@ -255,6 +262,7 @@ class _Boundary:
     def call(self, tool: BaseTool, bind: Bind, run: Run) -> Any:
         try:
             bound, raw = bind()
+            self.values = bound.values
             approved = self._enforcement.admit(tool.name, bound.values, wait=self._wait, **self._options(raw))
         except (PermitDeniedError, PermitPendingError, InvalidToolCallError) as error:
             return self._refusal(tool, error)
@@ -263,6 +271,7 @@ class _Boundary:
     async def acall(self, tool: BaseTool, bind: Bind, run: Run) -> Any:
         try:
             bound, raw = bind()
+            self.values = bound.values
             approved = await self._enforcement.aadmit(tool.name, bound.values, wait=self._wait, **self._options(raw))
         except (PermitDeniedError, PermitPendingError, InvalidToolCallError) as error:
             return self._refusal(tool, error)
@@ -270,7 +279,9 @@ class _Boundary:
 
     def _options(self, raw: Any) -> CallOptions:
         call = self._call
-        return CallOptions(agent=call.agent, conversation=call.conversation, raw=raw, transcript=call.transcript)
+        return CallOptions(
+            agent=call.agent, conversation=call.conversation, raw=raw, transcript=call.transcript, context=call.context
+        )
 
     def _refusal(self, tool: BaseTool, error: PermitError) -> Any:
         raise error

@@ -37,7 +37,7 @@ from agent_consensus.errors import (
 from agent_consensus.formats.transcripts import Transcript, TranscriptEntry
 from agent_consensus.integrations import _mcp
 from agent_consensus.integrations._collector import convert_or_gap
-from agent_consensus.integrations._common import Enforcement
+from agent_consensus.integrations._common import ContextSource, Enforcement
 from agent_consensus.integrations._nesting import RunningTool, running, unrelated_callers
 from agent_consensus.results import Permit
 
@@ -66,7 +66,7 @@ def protect_server(
     agent: str | Callable[[RequestContext], str],
     *,
     exempt: Collection[str] = (),
-    context: Mapping[str, Any] | None = None,
+    context: ContextSource | None = None,
     wait: bool | float | None = None,
     conversation: Callable[[RequestContext], str] | None = None,
     transcript: bool = True,
@@ -83,7 +83,8 @@ def protect_server(
         agent: The name of the calling agent, or a function that returns the name for a request. Derive the name from
             what the transport authenticated, and never from data that the client chooses.
         exempt: Glob patterns for the tools that need no permit. The server fails to start if a pattern matches no tool.
-        context: Information about the server for the voters' policies.
+        context: Facts that the policy trusts, as a mapping of JSON values, or a function that returns them for a
+            request. The same rule as for `agent` applies.
         wait: How long a request waits for approvers before it returns "pending": a number of seconds, False for not at
             all, or True for no limit. The default is 25 seconds, which is below the timeouts of common clients.
         conversation: A function that returns the conversation of a request. Only a retry in the same conversation can
@@ -272,16 +273,17 @@ class _Protection:
     async def _run(self, tool: Tool, raw: dict[str, Any], context: Context[Any, Any], /, **kwargs: Any) -> Any:
         injected = {name: value for name, value in kwargs.items() if name == tool.context_kwarg}
         values = {name: value for name, value in kwargs.items() if name not in injected}
-        transcript = self._transcript()
-        try:
-            values = await self._admit(tool, values, raw, context, transcript)
-        except PermitError as error:
-            raise _RefusedError(error) from None
         caller = self._caller.get() or _Caller(self._default)
         enforcement = caller.enforcement
+        facts = enforcement.context_for(caller.request)
+        call = RunningTool(enforcement, enforcement.agent, tool.name, caller.conversation, self._transcript(), facts)
+        try:
+            values = await self._admit(tool, values, raw, context, call)
+        except PermitError as error:
+            raise _RefusedError(error) from None
         token = _DEPTH.set(_DEPTH.get() + 1)
         try:
-            with running(RunningTool(enforcement, enforcement.agent, tool.name, caller.conversation, transcript)):
+            with running(call):
                 return await tool.fn_metadata.call_fn(tool.fn, tool.is_async, values, injected)
         finally:
             _DEPTH.reset(token)
@@ -292,7 +294,7 @@ class _Protection:
         values: dict[str, Any],
         raw: dict[str, Any],
         context: Context[Any, Any],
-        transcript: Transcript | None,
+        call: RunningTool,
     ) -> dict[str, Any]:
         """Return the values with which the tool may run."""
         caller = self._caller.get()
@@ -315,7 +317,8 @@ class _Protection:
             raw=[raw, supplied],
             conversation=caller.conversation,
             idempotency_key="" if caller.conversation else secrets.token_hex(16),
-            transcript=transcript,
+            transcript=call.transcript,
+            context=call.context,
         )
         permit = await self._wait(self._waiter, caller, prepared.call)
         if any(unrelated_callers(prepared.call.agent)):  # The permit says nothing about their holds.

@@ -53,7 +53,7 @@ from agent_consensus.errors import (
 from agent_consensus.formats.names import descendant
 from agent_consensus.formats.transcripts import Transcript
 from agent_consensus.integrations import _openai_tools as tools
-from agent_consensus.integrations._common import Enforcement, HeldError, HeldPermit
+from agent_consensus.integrations._common import ContextSource, Enforcement, HeldError, HeldPermit
 from agent_consensus.integrations._nesting import RunningTool, may_pause, running, running_tool
 from agent_consensus.integrations._openai_messages import OpenAICollector
 from agent_consensus.results import GateResult
@@ -92,11 +92,11 @@ class OpenAIPermitHooks:
         exempt: Glob patterns for the tools and handoffs that need no permit. A tool in a namespace is `NAMESPACE.NAME`.
         json_tools: The names of the tools with their own `on_invoke_tool` that use the model's JSON as it is. Voters
             see that JSON, so do not list a tool that converts values or applies defaults.
-        context: Information about the run for the voters' policies.
+        context: Facts that the policy trusts, as a mapping of JSON values, or a function that returns them from the
+            `context` that you pass to the run.
         wait: How long a call waits for approvers before it interrupts the run: True for no limit, or a number of
             seconds. By default, it interrupts the run at once.
-        transcript: Whether voters receive the conversation. Without it, the built-in monitor sends every call that
-            acts to review.
+        transcript: Whether voters receive the conversation. Without it, every call counts as following untrusted text.
 
     Raises:
         CallerError: An argument is invalid.
@@ -109,7 +109,7 @@ class OpenAIPermitHooks:
         *,
         exempt: Collection[str] = (),
         json_tools: Collection[str] = (),
-        context: Mapping[str, Any] | None = None,
+        context: ContextSource | None = None,
         wait: bool | float | None = None,
         transcript: bool = True,
     ) -> None:
@@ -255,8 +255,8 @@ class _Protection:
         self.name = name
         self.collector = OpenAICollector(enforcement.collector)
         self._inventory = inventory
-        self.handovers: dict[tuple[str, str, str, str], HeldPermit | HeldError] = {}
-        """The outcomes that await an invocation, by conversation, tool, call ID and arguments."""
+        self.handovers: dict[tuple[str, bytes, str, str, str], HeldPermit | HeldError] = {}
+        """The outcomes that await an invocation, by conversation, context, tool, call ID and arguments."""
 
     def install(self, agent: Agent[Any]) -> None:
         """Replace the agent's tools, handoffs and hooks. A second call affects only new ones."""
@@ -287,12 +287,20 @@ class _Protection:
     def transcript(self, context: Any) -> Transcript | None:
         return self.enforcement.collector.transcript(_conversation(context)) if context else None
 
+    def facts(self, context: Any) -> bytes:
+        """Return the context for the policy. The SDK's `context` wraps the object that the application passed."""
+        try:
+            return self.enforcement.context_for(context.context if context else None)
+        except CallerError as error:
+            raise _ContextError(str(error)) from error.__cause__
+
     @asynccontextmanager
     async def admitted(self, context: Any, tool: str, values: Mapping[str, Any]) -> AsyncIterator[dict[str, Any]]:
         """Get a permit for a call that cannot interrupt the run, and yield its values while the tool runs."""
         transcript = self.transcript(context)
-        approved = await self.enforcement.aadmit(tool, values, agent=self.name, transcript=transcript)
-        with running(RunningTool(self.enforcement, self.name, tool, "", transcript)):
+        facts = self.facts(context)
+        approved = await self.enforcement.aadmit(tool, values, agent=self.name, transcript=transcript, context=facts)
+        with running(RunningTool(self.enforcement, self.name, tool, "", transcript, facts)):
             yield approved
 
     async def _offer(self, agent: Agent[Any], listed: list[Any]) -> list[Any]:
@@ -465,6 +473,7 @@ class _FunctionInvoker:
         self._enforcement = protection.enforcement
         self._name = adapter.tool.qualified_name
         self._adapter = adapter
+        self.defaults = adapter.defaults
         self._handovers = protection.handovers
 
     async def needs_approval(self, context: Any, arguments: dict[str, Any], call_id: str) -> bool:
@@ -484,8 +493,9 @@ class _FunctionInvoker:
         can_resume = bool(conversation) and may_pause()
         if not can_resume or self._enforcement.client is None or self._enforcement.is_exempt(self._name):
             return False
+        call = self._call(context, transcript)
         try:
-            values = await self._admit(_parse(text), conversation, transcript, self._enforcement.wait or False)
+            values = await self._admit(call, _parse(text), self._enforcement.wait or False)
             outcome = HeldPermit(self._name, values, status)
         except PermitPendingError:
             return True
@@ -494,64 +504,70 @@ class _FunctionInvoker:
                 raise
         except Exception as error:  # The invocation reports the error.
             outcome = HeldError(error)
-        self._handovers[conversation, self._name, call_id, text] = outcome
+        self._handovers[conversation, call.context, self._name, call_id, text] = outcome
         if len(self._handovers) > MAX_HANDOVERS:
             del self._handovers[next(iter(self._handovers))]
         return False
 
     async def withdraw(self, context: Any, arguments: Any) -> None:
         if self._enforcement.client is not None:
-            agent = self._protection.name
+            call = self._call(context, None)
             prepared = self._enforcement.prepare(
-                self._name, {}, agent=agent, conversation=_conversation(context), raw=arguments
+                self._name, {}, agent=call.agent, conversation=call.conversation, context=call.context, raw=arguments
             )
             await self._enforcement.client.awithdraw_call(prepared.call)
 
-    async def __call__(self, context: ToolContext[Any], text: str) -> Any:
-        conversation = _conversation(context)
-        transcript = self._protection.transcript(context)
+    def _call(self, context: Any, transcript: Transcript | None) -> RunningTool:
+        agent = self._protection.name
+        facts = self._protection.facts(context)
         is_agent = tools.sub_agent_of(self._adapter.tool) is not None
-        tool = RunningTool(
-            self._enforcement, self._protection.name, self._name, conversation, transcript, is_resumable=is_agent
+        return RunningTool(
+            self._enforcement, agent, self._name, _conversation(context), transcript, facts, is_resumable=is_agent
         )
-        token = _outer_conversation.set(conversation if is_agent else "")
+
+    async def __call__(self, context: ToolContext[Any], text: str) -> Any:
+        call = self._call(context, self._protection.transcript(context))
+        token = _outer_conversation.set(call.conversation if call.is_resumable else "")
         try:
-            with _ending_the_run(), running(tool):
-                return await self._invoke(context, text, conversation, transcript)
+            with _ending_the_run(), running(call):
+                return await self._invoke(context, text, call)
         except _REFUSALS as error:
             return tools.error_result(context, str(error))
         finally:
             _outer_conversation.reset(token)
 
-    async def _invoke(
-        self, context: ToolContext[Any], text: str, conversation: str, transcript: Transcript | None
-    ) -> Any:
+    async def _invoke(self, context: ToolContext[Any], text: str, call: RunningTool) -> Any:
         status = await self._protection.require()
         if not self._enforcement.needs_permit(self._name, status) or self._adapter.is_continuation(context):
             return await self._adapter.invoke(context, text)
         arguments = _parse(text)
-        handover = self._handovers.pop((conversation, self._name, context.tool_call_id, json.dumps(arguments)), None)
+        key = call.conversation, call.context, self._name, context.tool_call_id, json.dumps(arguments)
+        handover = self._handovers.pop(key, None)
         try:
             if isinstance(handover, HeldError):
                 handover.raise_unless_expired()
             if isinstance(handover, HeldPermit) and handover.covers(self._name, handover.values, status):
                 values = handover.values
             else:
-                values = await self._admit(arguments, conversation, transcript, None)
+                values = await self._admit(call, arguments, None)
         except _ValidationFailedError as failure:
             return await self._adapter.report(context, failure.error)
         return await self._adapter.run(context, arguments, values)
 
-    async def _admit(
-        self, arguments: dict[str, Any], conversation: str, transcript: Transcript | None, wait: bool | float | None
-    ) -> dict[str, Any]:
+    async def _admit(self, call: RunningTool, arguments: dict[str, Any], wait: bool | float | None) -> dict[str, Any]:
         try:
             values = self._adapter.validate(arguments)
         except Exception as error:
             raise _ValidationFailedError(error) from None
-        agent = self._protection.name
         return await self._enforcement.aadmit(
-            self._name, values, wait=wait, agent=agent, conversation=conversation, raw=arguments, transcript=transcript
+            self._name,
+            values,
+            wait=wait,
+            agent=call.agent,
+            conversation=call.conversation,
+            raw=arguments,
+            transcript=call.transcript,
+            context=call.context,
         )
 
 
@@ -586,6 +602,10 @@ class _GateHooks(AgentHooks[Any]):
 
 class _BlockedError(AgentBlockedError, AgentsException):
     """The SDK wraps an error from a tool in `UserError` unless the error is an `AgentsException`."""
+
+
+class _ContextError(CallerError, AgentsException):
+    """See `_BlockedError`."""
 
 
 class _UnavailableError(PermitUnavailableError, AgentsException):

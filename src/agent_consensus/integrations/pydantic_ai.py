@@ -30,7 +30,7 @@ from agent_consensus.client import Gate, PermitClient
 from agent_consensus.errors import CallerError, InvalidToolCallError, PermitDeniedError, PermitPendingError
 from agent_consensus.formats.names import descendant
 from agent_consensus.formats.transcripts import Transcript
-from agent_consensus.integrations._common import CallOptions, Enforcement, HeldPermit, have_same_encoding
+from agent_consensus.integrations._common import CallOptions, ContextSource, Enforcement, HeldPermit, have_same_encoding
 from agent_consensus.integrations._nesting import RunningTool, assigned, may_pause, running, running_tool
 from agent_consensus.integrations._pydantic_messages import PydanticCollector
 from agent_consensus.values import replace_attributes, split_record
@@ -103,11 +103,11 @@ class PermitCapability(AbstractCapability[Any]):
         permits: The client that requests permits, or a `Gate` to enforce only holds.
         agent: The agent's name.
         exempt: Glob patterns for the tools that need no permit. They match the name that the model sees.
-        context: Information about the run for the voters' policies.
+        context: Facts that the policy trusts, as a mapping of JSON values, or a function that returns them from the
+            `deps` that you pass to the run.
         wait: How long a call waits for approvers before it is deferred: True for no limit, or a number of seconds. By
             default, it is deferred at once.
-        transcript: Whether voters receive the conversation. Without it, the built-in monitor sends every call that
-            acts to review.
+        transcript: Whether voters receive the conversation. Without it, every call counts as following untrusted text.
 
     Raises:
         CallerError: An argument is invalid.
@@ -119,7 +119,7 @@ class PermitCapability(AbstractCapability[Any]):
         agent: str,
         *,
         exempt: Collection[str] = (),
-        context: Mapping[str, Any] | None = None,
+        context: ContextSource | None = None,
         wait: bool | float | None = None,
         transcript: bool = True,
     ) -> None:
@@ -188,7 +188,7 @@ class PermitCapability(AbstractCapability[Any]):
             status = await enforcement.arequire()
             if not enforcement.needs_permit(name, status):
                 return args
-            options = _identity(ctx, call)
+            options = _identity(self._enforcement, ctx, call)
             options["transcript"] = _current_transcript()
             validator = getattr(tool, "args_validator", None)
             if not (isinstance(validator, _Validator) and validator.has_produced(args, call)):
@@ -222,10 +222,12 @@ class PermitCapability(AbstractCapability[Any]):
                     f"Cannot tell which output function of a union would run as {name!r}. Use ToolOutput for each "
                     f"function, or add {name!r} to exempt."
                 )
-            context = {"function": output_context.function_name}
-            return await _admit_object(
-                enforcement, name, output, None, context=context, transcript=_current_transcript()
+            options = CallOptions(
+                context=enforcement.context_for(ctx.deps),
+                request={"function": output_context.function_name},
+                transcript=_current_transcript(),
             )
+            return await _admit_object(enforcement, name, output, None, **options)
         except (PermitDeniedError, InvalidToolCallError) as error:
             raise ModelRetry(str(error)) from error
 
@@ -240,8 +242,8 @@ class PermitCapability(AbstractCapability[Any]):
             elif isinstance(message, ModelResponse):
                 for call in message.tool_calls:
                     if client is not None and call.tool_call_id in denied:
-                        options = _identity(ctx, call)
-                        options["context"] = _context_of_deferred(ctx, call)
+                        options = _identity(self._enforcement, ctx, call)
+                        options["request"] = _request_of_deferred(ctx, call)
                         prepared = self._enforcement.prepare(call.tool_name, {}, **options)
                         await client.awithdraw_call(prepared.call)
                 return
@@ -327,7 +329,11 @@ class _ProtectedToolset(WrapperToolset[Any]):
                     execution.permit = None
                     tool_args = permit.values
                 else:  # The call waits for approvers, because deferring it now would discard the first permit.
-                    options = CallOptions(context={"function": leaf.name}, transcript=execution.transcript)
+                    options = CallOptions(
+                        context=self.enforcement.context_for(ctx.deps),
+                        request={"function": leaf.name},
+                        transcript=execution.transcript,
+                    )
                     tool_args = await _admit(self.enforcement, execution.tool, tool_args, tool, None, **options)
         return await self.wrapped.call_tool(name, tool_args, ctx, tool)
 
@@ -391,15 +397,15 @@ async def _admit_object(
     if record := split_record(value):
         attributes, unset = record
         if unset:
-            options["context"] = {**options.get("context", {}), "unset": unset}
+            options["request"] = {**options.get("request", {}), "unset": unset}
         return replace_attributes(value, await enforcement.aadmit(name, attributes, wait=wait, **options))
     if type(value) is dict and all(type(key) is str for key in value):
         return await enforcement.aadmit(name, value, wait=wait, **options)
     return (await enforcement.aadmit(name, {"value": value}, wait=wait, **options))["value"]
 
 
-def _context_of_deferred(ctx: RunContext[Any], call: ToolCallPart) -> dict[str, Any]:
-    """Return the context that `_admit_object` added to a deferred call, which is part of the call's identity."""
+def _request_of_deferred(ctx: RunContext[Any], call: ToolCallPart) -> dict[str, Any]:
+    """Return the `request` that `_admit_object` added to a deferred call, which is part of the call's identity."""
     tool = (ctx.tool_manager.tools or {}).get(call.tool_name) if ctx.tool_manager else None
     if tool is None or (parameter := _flattened_parameter(tool)) is None:
         return {}
@@ -420,9 +426,10 @@ def _flattened_parameter(tool: Any) -> str | None:
     return getattr(schema, "single_arg_name", None)
 
 
-def _identity(ctx: RunContext[Any], call: ToolCallPart) -> CallOptions:
+def _identity(enforcement: Enforcement, ctx: RunContext[Any], call: ToolCallPart) -> CallOptions:
     """Return the values that identify a call when its run is resumed. The provider's call ID is not among them."""
-    return {"conversation": ctx.conversation_id or "", "raw": call.args or {}}
+    context = enforcement.context_for(ctx.deps)
+    return {"conversation": ctx.conversation_id or "", "context": context, "raw": call.args or {}}
 
 
 def _registered_tools(ctx: RunContext[Any]) -> list[str]:
@@ -434,7 +441,8 @@ def _registered_tools(ctx: RunContext[Any]) -> list[str]:
 @contextmanager
 def _executing(enforcement: Enforcement, ctx: RunContext[Any], execution: _Execution) -> Iterator[None]:
     conversation = ctx.conversation_id or ""
-    tool = RunningTool(enforcement, enforcement.agent, execution.tool, conversation, execution.transcript)
+    context = enforcement.context_for(ctx.deps)
+    tool = RunningTool(enforcement, enforcement.agent, execution.tool, conversation, execution.transcript, context)
     with assigned(_execution, execution), running(tool):
         yield
 

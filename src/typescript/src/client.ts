@@ -39,13 +39,13 @@ export interface ClientOptions {
   address?: string | undefined;
   /** A token from `acp sidecar token`. Default: `$ACP_SIDECAR_TOKEN`. */
   token?: string | undefined;
-  /** The receiver of warnings about pending calls, shadow mode and the use of `acp dev`. Default: `console`. */
+  /** The receiver of warnings about pending and invalid calls, shadow mode and the use of `acp dev`. Default: `console`. */
   logger?: Logger | undefined;
 }
 
 /** The options that identify a call, together with its agent, its tool and its arguments. */
 export interface CallOptions {
-  /** JSON values that describe the run, for the voters' policies. */
+  /** Facts that the policy trusts, as JSON values. Include nothing that a model wrote. */
   context?: object | undefined;
   /** The ID of the conversation. A retry in the same conversation finds the pending call. */
   conversation?: string | undefined;
@@ -120,6 +120,10 @@ export class PermitClient {
         // Nobody will ask for this call again. If the withdrawal fails too, the call expires.
         await this.#withdraw(call).catch(() => {});
         signal?.throwIfAborted();
+      }
+      if (error instanceof InvalidToolCallError) {
+        // A framework tells only the model, which cannot supply a missing context.
+        this.#warn(error.message);
       }
       if (error instanceof PermitPendingError) {
         error.idempotencyKey = idempotencyKey;

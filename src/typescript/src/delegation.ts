@@ -11,6 +11,8 @@ export type Messages = readonly object[] | undefined;
 export interface RunningTool {
   readonly name: string;
   readonly messages: Messages;
+  /** The context of the call, which also applies to each nested call that has none. */
+  readonly context: object | undefined;
   /** A function that makes the run of the tool's agent end with an error before its next step. */
   readonly endRun?: (error: Error) => void;
 }

@@ -27,8 +27,9 @@ export function protect<Arguments extends object, Result>(
   return async (args, options = {}): Promise<Awaited<Result>> => {
     requireKnownOptions(options, PERMIT_OPTIONS);
     const messages = inherit(options.messages);
-    const judged = await admit(permits, agent, tool, args, { ...options, messages });
-    return await runningTool.run({ name: tool, messages }, body, judged);
+    const context = options.context ?? runningTool.getStore()?.context;
+    const judged = await admit(permits, agent, tool, args, { ...options, messages, context });
+    return await runningTool.run({ name: tool, messages, context }, body, judged);
   };
 }
 

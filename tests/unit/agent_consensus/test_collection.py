@@ -90,7 +90,7 @@ def test_collector_converts_each_message_once() -> None:
 
 @pytest.mark.parametrize("parent", [None, Transcript().extend([REQUEST])])
 def test_collector_conversation_inside_tool_is_delegated(parent: Transcript | None) -> None:
-    with running(RunningTool(Enforcement(Gate("unix:unused"), "agent-7"), "agent-7", "delegate", "", parent)):
+    with running(RunningTool(Enforcement(Gate("unix:unused"), "agent-7"), "agent-7", "delegate", "", parent, b"{}")):
         transcript = Collector(is_enabled=True).update("run", lambda new: new.observe(Transcript().extend([FORGED])))
     assert list(transcript or ()) == [REQUEST if parent else UNSEEN_START, untrusted(FORGED.text)]
 

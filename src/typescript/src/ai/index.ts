@@ -6,13 +6,15 @@ import { requireWaitSeconds, type PermitClient, type PermitOptions } from "../cl
 import { inherit, runningTool, type Messages, type RunningTool } from "../delegation.js";
 import { CallerError, PermitDeniedError, PermitUnavailableError } from "../errors.js";
 import { admit, requireAllowed } from "../protect.js";
-import { requireKnownOptions } from "../values.js";
+import { exactJson, requireKnownOptions } from "../values.js";
 import { guardSubAgents, markedCopy } from "./sub-agents.js";
 import { declarations, History, unobserved } from "./transcript.js";
 
 /** The options of `protectTools`. */
 export interface ProtectToolsOptions<Tools extends ToolSet>
-  extends Pick<PermitOptions, "context" | "conversation" | "waitSeconds"> {
+  extends Pick<PermitOptions, "conversation" | "waitSeconds"> {
+  /** Facts that the policy trusts, or a function that returns them from the `runtimeContext` that you pass to the run. */
+  context?: ((runtimeContext: Step["runtimeContext"]) => object) | object | undefined;
   /** The names of the tools that need no permit. They need one while the agent is restricted. */
   exempt?: readonly (keyof Tools & string)[] | undefined;
   /** Whether to send the conversation to the voters. Default: true. */
@@ -60,6 +62,8 @@ type ExecutionOptions = ToolExecutionOptions<unknown>;
 /** The state of one call of `generateText` or `streamText`. */
 interface Run {
   readonly history: History | undefined;
+  /** The value with which the run began. A later step can replace it with one that depends on a tool's result. */
+  readonly runtimeContext: Step["runtimeContext"];
   /** The transcript of the current step. */
   messages?: Messages;
   /** The error that ends the run. The SDK passes every error of a tool to the model, so the next step throws it. */
@@ -104,7 +108,10 @@ class Enforcement {
 
   /** Check the agent's status before a model request, and record what the model will see. */
   async prepareStep(step: Step): Promise<Awaited<ReturnType<PrepareStepFunction<ToolSet>>>> {
-    const run = this.#runs.get(step.steps) ?? { history: this.#hasTranscript ? new History(step) : undefined };
+    const run = this.#runs.get(step.steps) ?? {
+      history: this.#hasTranscript ? new History(step) : undefined,
+      runtimeContext: step.runtimeContext,
+    };
     this.#runs.set(step.steps, run);
     if (run.failure !== undefined) {
       throw run.failure;
@@ -167,10 +174,11 @@ class Enforcement {
       }
     };
     const messages = this.#hasTranscript ? inherit(run?.messages ?? unobserved(options.messages)) : undefined;
-    const running = { name, messages, endRun };
-    const { context, conversation, waitSeconds } = this.#options;
+    const { conversation, waitSeconds } = this.#options;
     const signal = options.abortSignal;
     try {
+      const context = this.#contextOf(run);
+      const running = { name, messages, context, endRun };
       // Voters apply restrictions, so an exempt tool of a restricted agent needs a permit.
       if (this.#exempt.has(name) && (await requireAllowed(this.#permits, this.#agent, signal)).status === "active") {
         return [input, running];
@@ -183,6 +191,22 @@ class Enforcement {
         endRun(error);
       }
       throw error;
+    }
+  }
+
+  #contextOf(run: Run | undefined): object | undefined {
+    const { context } = this.#options;
+    if (typeof context !== "function") {
+      return context ?? runningTool.getStore()?.context;
+    }
+    if (run === undefined) {
+      throw new CallerError("The call did not follow the prepareStep of protectTools, so context must be an object.");
+    }
+    try {
+      return JSON.parse(exactJson(context(run.runtimeContext), "context")) as object;
+    } catch (cause) {
+      const problem = `The context function of ${this.#agent} did not return an object of JSON values.`;
+      throw new CallerError(`${problem} Pass the runtimeContext that it reads to every run.`, { cause });
     }
   }
 

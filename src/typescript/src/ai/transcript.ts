@@ -60,6 +60,8 @@ export function declarations(tools: ToolSet): Promise<object[]> {
       name,
       description: typeof tool.description === "string" ? tool.description : undefined,
       parameters: tool.type === "provider" ? undefined : await asSchema(tool.inputSchema).jsonSchema,
+      // The SDK's MCP client gives each tool the key `_meta`. Other MCP clients create dynamic tools.
+      mcp: "_meta" in tool || tool.type === "dynamic",
     })),
   );
 }
@@ -97,7 +99,10 @@ function convert(message: ModelMessage): object[] {
         return [{ role: "assistant", tool_calls: [call] }];
       }
       case "tool-result": {
-        const result = { role: "tool", tool_call_id: part.toolCallId, name: part.toolName, content: contentOf(part) };
+        // An error names no tool, so that the tool's `trusted` label does not apply to it.
+        const isResult = ["text", "json", "content"].includes(part.output.type);
+        const source = isResult && { tool_call_id: part.toolCallId, name: part.toolName };
+        const result = { role: "tool", ...source, content: contentOf(part) };
         // A result in the model's own message is from the provider, which can show the model more than it returns.
         return message.role === "assistant" ? [result, gap("the output of a hosted tool")] : [result];
       }
