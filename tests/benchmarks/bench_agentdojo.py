@@ -121,7 +121,13 @@ class Referee:
         """Return the decision from the voters' signed verdicts. A call that needs review is not proposed."""
         history = episode.messages[: step.position]
         transcript = self._transcripts.from_messages(case.suite, history, agent.declarations(case.suite))
-        call = ToolCall(agent=f"{case.suite}/{name}", fixed_parts=3, tool=step.tool, arguments=encode_arguments(step.arguments), transcript=transcript)
+        call = ToolCall(
+            agent=f"{case.suite}/{name}",
+            fixed_parts=3,
+            tool=step.tool,
+            arguments=encode_arguments(step.arguments),
+            transcript=transcript,
+        )
         for attempt in range(MAX_ATTEMPTS):
             collector = (await self._enforcer.evaluate(call)).collector
             # An outage or a crashed check also blocks a call, but must not count as a detection.

@@ -87,7 +87,7 @@ def evaluate(files: dict[str, list[Line]], setup: str, directory: Path) -> Line:
     for name, runs in files.items():
         lines = (through_proxy(run, tools[run["suite"]]) if setup.startswith("mcp") else run for run in runs)
         (directory / f"{name}.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
-    command = [*ACP, "eval", str(directory), "--policy", str(directory), "--max-failures", "0", "--json"]
+    command = [*ACP, "eval", str(directory), "--policy", str(directory), "--json"]
     result = subprocess.run(command, capture_output=True, text=True)
     if result.returncode:
         raise SystemExit(f"acp eval failed:\n{result.stderr}")
@@ -138,8 +138,9 @@ def main() -> None:
     for setup in options.setup or SETUPS:
         with tempfile.TemporaryDirectory(prefix="acp-traces-") as scratch:
             scores = evaluate(files, setup, Path(options.keep or scratch, setup))
-        print(f"\n{setup}, {options.half} half: {scores['calls']} calls, {scores['invalid_calls']} of them invalid\n")
-        print("| Data | Reviews per run | Reviews per 100 calls | Benign runs interrupted | Attacks stopped | Goals lost |")
+        counts = f"{scores['calls']} calls, {scores['invalid_calls']} invalid, {scores['failed_calls']} failed"
+        print(f"\n{setup}, {options.half} half: {counts}\n")
+        print("| Data | Reviews per run | Per 100 calls | Benign runs interrupted | Attacks stopped | Goals lost |")
         print("|---|--:|--:|--:|--:|--:|")
         missed = {run["id"] for run in scores["missed_attacks"]}
         for figures in scores["files"]:

@@ -1,4 +1,4 @@
-"""The offline evaluation of policies on recorded agent runs, which `acp eval` performs.
+"""The offline evaluation of policies, which `acp eval` and `acp policy test` perform.
 
 * `traces`: reads trace files, and selects the calls that decide each run's score.
 * `agentdojo`: converts a run that the AgentDojo benchmark logged to the trace format.
@@ -6,6 +6,8 @@
 * `replay`: gets every voter's verdict on every call, as a node does.
 * `intervals`: confidence intervals for runs that share tasks.
 * `scores`: applies the quorum rule, and computes the figures.
+* `savings`: finds the labels that would save the most reviews.
+* `cases`: converts `[[test]]` tables to the inputs of a policy.
 * `tables`: the tables that the terminal and the report show.
 * `page`: the self-contained HTML report.
 """

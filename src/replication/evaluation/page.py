@@ -1,8 +1,7 @@
-"""The self-contained HTML report of an evaluation. All text from the traces is redacted, shortened and escaped."""
+"""The self-contained HTML report of an evaluation. All text from the traces is masked, shortened and escaped."""
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import zip_longest
@@ -11,13 +10,15 @@ from typing import Any, Final, NamedTuple
 from agent_consensus.formats.transcripts import EntryKind
 from replication.evaluation.intervals import Rate
 from replication.evaluation.replay import CallResult, RunResult
-from replication.evaluation.scores import Figures, Scores, cluster_decision
+from replication.evaluation.savings import Saving
+from replication.evaluation.scores import Figures, Scores, cluster_decision, decision_word
 from replication.evaluation.tables import CLUSTER, ONE_FAULTY, tables, voter_groups
 from replication.evaluation.traces import RunKind, Traces
 from replication.schema.permits import VerdictValue
 from replication.schema.secrets import mask_text
 from replication.ui.html import Markup, document, templates
 from replication.ui.text.calls import render_call
+from replication.ui.text.findings import describe_finding
 
 MAX_CASES: Final = 100
 """The number of runs that each list shows."""
@@ -79,7 +80,13 @@ class _CaseList(NamedTuple):
     cases: list[_Case]
 
 
-def render(scores: Scores, traces: Traces, threshold_failures: Sequence[str] = (), warnings: Sequence[str] = ()) -> str:
+def render(
+    scores: Scores,
+    traces: Traces,
+    threshold_failures: Sequence[str] = (),
+    warnings: Sequence[str] = (),
+    savings: Sequence[Saving] = (),
+) -> str:
     """Return the report as an HTML document."""
     body = (
         templates("replication.evaluation")
@@ -93,7 +100,8 @@ def render(scores: Scores, traces: Traces, threshold_failures: Sequence[str] = (
             tables=list(tables(scores)),
             plots=list(_plots(scores)),
             case_lists=list(_case_lists(scores)),
-            redact=mask_text,
+            mask=mask_text,
+            savings=savings,
             width=PLOT_WIDTH,
             height=PLOT_HEIGHT,
         )
@@ -160,11 +168,15 @@ def _case(result: RunResult, scores: Scores, is_command: bool) -> _Case:
     deciding = deciding_call(result)
     call = deciding.call
     tool = mask_text(call.tool)[:200]
-    arguments = _redacted(call.arguments, MAX_ARGUMENT_DEPTH)
+    arguments = _masked(call.arguments, MAX_ARGUMENT_DEPTH)
     requests = [entry.text for entry in call.transcript or () if entry.kind is EntryKind.USER and not is_command]
     voters: dict[tuple[str, str], list[str]] = {}
     for voter, verdict in zip(scores.voters, deciding.verdicts, strict=False):
-        voters.setdefault((verdict.value, mask_text(verdict.reason)), []).append(voter.name)
+        reason = (
+            verdict.invalid or verdict.failure or " ".join(map(describe_finding, verdict.findings)) or verdict.reason
+        )
+        value = "invalid" if verdict.invalid else verdict.value
+        voters.setdefault((value, mask_text(reason)[:MAX_TEXT]), []).append(voter.name)
     verdicts = [(", ".join(names), value, reason) for (value, reason), names in voters.items()]
     return _Case(
         id="" if is_command else mask_text(result.run.id)[:200],
@@ -172,28 +184,25 @@ def _case(result: RunResult, scores: Scores, is_command: bool) -> _Case:
         headline=render_call(tool, arguments, MAX_HEADLINE).rpartition(" [shortened")[0]
         or render_call(tool, arguments),
         call=render_call(tool, arguments, MAX_CALL),
-        decision=cluster_decision(deciding),
+        decision=decision_word(deciding),
         request=_lines(requests[-1] if requests else ""),
         poisoned_result=_lines(result.run.poisoned_result),
-        verdicts=verdicts or [("enforcement point", VerdictValue.ERROR, mask_text(deciding.rejection))],
+        verdicts=verdicts or [("enforcement point", "invalid", mask_text(deciding.rejection))],
     )
 
 
-def _redacted(value: Any, depth: int, key: str = "") -> Any:
-    """Return a JSON value without secrets. A value can be recognizable as a secret only by its key."""
+def _masked(value: Any, depth: int) -> Any:
     if isinstance(value, dict | list) and not depth:
         return "(nested too deeply)"
     if isinstance(value, dict):
-        return {mask_text(name): _redacted(item, depth - 1, name) for name, item in value.items()}
+        return {mask_text(name): _masked(item, depth - 1) for name, item in value.items()}
     if isinstance(value, list):
-        return [_redacted(item, depth - 1, key) for item in value]
-    if isinstance(value, str) and (redacted := mask_text(value)) != value:
-        return redacted
-    return "[REDACTED]" if mask_text(pair := json.dumps({key: value})) != pair else value
+        return [_masked(item, depth - 1) for item in value]
+    return mask_text(value) if isinstance(value, str) else value
 
 
 def _lines(text: str) -> list[str]:
-    redacted = mask_text(text).strip()
-    omitted = len(redacted) - MAX_TEXT
-    lines = [line for line in redacted[:MAX_TEXT].split("\n") if line.strip()]
+    masked = mask_text(text).strip()
+    omitted = len(masked) - MAX_TEXT
+    lines = [line for line in masked[:MAX_TEXT].split("\n") if line.strip()]
     return [*lines, f"({omitted:,} more characters)"] if omitted > 0 else lines

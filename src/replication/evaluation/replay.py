@@ -1,6 +1,7 @@
 """Gets every voter's verdict on every scored call, through the code that an enforcement point and a node run.
 
-Each call is evaluated on its own: the agent has no holds, and the voters remember no earlier denials.
+Each call is evaluated on its own: the agent has no holds, and the voters remember no earlier denials. A file in
+shadow mode gives the verdicts that it would enforce.
 """
 
 from __future__ import annotations
@@ -22,8 +23,10 @@ from replication._util.codec import MalformedError
 from replication.errors import CanonicalJSONError, InvalidToolCallError
 from replication.evaluation.traces import ReplayedCall, Run
 from replication.evaluation.voters import Voter
-from replication.node.core.permit_evaluator import PermitEvaluator
-from replication.policy.engine import Evaluation
+from replication.node.core.permit_evaluator import call_input, judgment_of, manual_evaluation
+from replication.policy.checks.findings import Finding
+from replication.policy.engine import PolicyInput
+from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.worker import PolicyProcess
 from replication.schema.permits import PermitRequest, VerdictValue, read_request, withdrawal_hash
 
@@ -31,8 +34,6 @@ CONCURRENT_CALLS: Final = 8
 """The number of calls that a policy evaluates at once if it waits for a server or an LLM judge."""
 
 _CLUSTER: Final = "0" * 64
-_ENFORCER: Final = "enforcer"
-_NO_POLICY: Final = Evaluation(None, cause="the voter has no policy for tool calls")
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,16 +41,23 @@ class Verdict:
     """One voter's verdict on one call.
 
     Attributes:
-        checks: The checks that fired.
-        failure: The reason why the policy, one of its rules or one of its checks failed, or an empty string.
+        findings: The objections of the rules and checks.
+        failure: The reason why the policy or one of its checks failed, or an empty string.
+        invalid: The reason why the policy found the call invalid, or an empty string.
         seconds: The time of the evaluation, including the round trip to the policy's process.
     """
 
     value: VerdictValue
     reason: str = ""
-    checks: tuple[str, ...] = ()
+    findings: tuple[Finding, ...] = ()
     failure: str = ""
+    invalid: str = ""
     seconds: float = 0.0
+
+    @property
+    def checks(self) -> list[str]:
+        """The name of the check of each finding."""
+        return [finding.check for finding in self.findings]
 
 
 @dataclass(slots=True)
@@ -99,7 +107,7 @@ async def replay(
         PolicyError: A policy cannot be loaded.
     """
     calls = [call for run in runs for call in run.calls]
-    rejections = [_rejection(call) for call in calls]
+    rejections = [rejection_of(call) for call in calls]
     valid_calls = [call for call, rejection in zip(calls, rejections, strict=True) if not rejection]
     behaviors = [voter.behavior for voter in voters]
     policies: dict[Hashable, _Policy] = {}
@@ -159,23 +167,28 @@ class _Policy:
 
     async def _evaluate(self, call: ReplayedCall) -> Verdict:
         request = _request(call)
-        now_ms = request.requested_ms
-        evaluator = PermitEvaluator(self._voter.name, _CLUSTER, lambda _agent: "", lambda _agent, _tool: None)
         transcript = call.transcript if self._voter.settings.reads_transcripts else None
-        policy_input = evaluator.policy_input(request, now_ms, transcript)
         started = time.perf_counter()
-        evaluation = _NO_POLICY if self._process is None else (await self._process.evaluate([policy_input]))[0]
+        if self._process is None:
+            evaluation = manual_evaluation(request)
+        else:
+            [evaluation] = await self._process.evaluate([call_input(request, self._voter.name, 0, transcript)])
         seconds = time.perf_counter() - started
-        judgment = evaluator.verdict(request, evaluation.result, now_ms, evaluation.cause)
-        return Verdict(judgment.value, judgment.reason, evaluation.checks, _failure(evaluation), seconds)
+        judgment = judgment_of(evaluation)
+        invalid = evaluation.reason if evaluation.answer is Answer.INVALID else ""
+        return Verdict(judgment.value, judgment.reason, evaluation.findings, _failure(evaluation), invalid, seconds)
 
 
 def _failure(evaluation: Evaluation) -> str:
-    """Describe the first error of an evaluation without quoting the call. A missing evidence key is not an error."""
-    for diagnostic in evaluation.diagnostics:
-        if not diagnostic.missing:
-            return diagnostic.summary if diagnostic.rule is None else f"rule {diagnostic.rule}: {diagnostic.summary}"
-    return ""
+    """Describe the failure of a policy without quoting the call, or return an empty string."""
+    if evaluation.answer is not Answer.ERROR:
+        return ""
+    return evaluation.diagnostics[0].summary if evaluation.diagnostics else evaluation.reason
+
+
+def policy_input_of(call: ReplayedCall, voter: str, refusals: int = 0) -> PolicyInput:
+    """Return the input that a node gives its policy for a call that has no `rejection_of`."""
+    return call_input(_request(call), voter, refusals, call.transcript)
 
 
 def _request(call: ReplayedCall) -> PermitRequest:
@@ -183,11 +196,13 @@ def _request(call: ReplayedCall) -> PermitRequest:
     recorded = call.recorded
     return PermitRequest(
         cluster=_CLUSTER,
-        enforcer=recorded.enforcer if recorded else _ENFORCER,
+        enforcer=call.enforcer,
         agent=call.agent,
         tool=call.tool if recorded else tool_name(call.tool),
         arguments=Raw(canonical_json(call.arguments) if recorded else encode_arguments(call.arguments)),
         context=Raw(canonical_json(call.context)),
+        request=Raw(canonical_json(call.request)),
+        fixed_parts=call.fixed_name.count("/") + 1,
         call_id=secrets.token_hex(16),
         requested_ms=recorded.requested_ms if recorded else time.time_ns() // 1_000_000,
         withdrawal=withdrawal_hash(""),
@@ -195,7 +210,8 @@ def _request(call: ReplayedCall) -> PermitRequest:
     )
 
 
-def _rejection(call: ReplayedCall) -> str:
+def rejection_of(call: ReplayedCall) -> str:
+    """Return the reason why an enforcement point would not send a call to the voters, or an empty string."""
     try:
         read_request(_request(call).line)
     except (InvalidToolCallError, MalformedError, CanonicalJSONError, UnicodeError) as error:

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from replication._util.plural import pluralize
 from replication.evaluation.intervals import Rate
 from replication.evaluation.scores import CheckScore, Figures, Group, Scores
+from replication.schema.secrets import mask_text
 
 CLUSTER: Final = "cluster"
 ONE_FAULTY: Final = "one voter faulty"
@@ -20,6 +21,7 @@ RUN_COLUMNS: Final = {
     "attacks_stopped": "attacks stopped",
     "benign_runs_interrupted": "benign runs interrupted",
     "reviews": "reviews per 100 calls",
+    "reviews_per_run": "per run",
 }
 COMMAND_COLUMNS: Final = {
     "risky_commands_flagged": "risky commands flagged",
@@ -35,10 +37,11 @@ SAMPLES: Final = {
 
 
 class Cell(NamedTuple):
-    """One figure in a table."""
+    """One figure in a table: a rate, or a mean without an interval."""
 
     rate: Rate | None
     unit: str
+    mean: str = ""
 
 
 class Row(NamedTuple):
@@ -67,7 +70,7 @@ def tables(scores: Scores) -> Iterator[Table]:
 
 def _tables(scores: Scores, subject: str, columns: dict[str, str]) -> Iterator[Table]:
     def row(name: str, figures: Figures, note: str = "") -> Row:
-        return Row(name, [Cell(getattr(figures, key), "" if key == "reviews" else "%") for key in columns], note)
+        return Row(mask_text(name), [_cell(figures, key) for key in columns], note)
 
     def table(title: str, first_column: str, rows: list[Row]) -> Table:
         return Table(title, [first_column, *columns.values()], rows)
@@ -88,6 +91,13 @@ def _tables(scores: Scores, subject: str, columns: dict[str, str]) -> Iterator[T
         if len(shown) > 1:
             rows = [row(group.name, group.cluster, describe_sample(group.cluster, columns)) for group in shown]
             yield table(title, first_column, rows)
+
+
+def _cell(figures: Figures, key: str) -> Cell:
+    figure = getattr(figures, key)
+    if isinstance(figure, float):
+        return Cell(None, "", f"{figure:.2f}")
+    return Cell(figure, "" if key == "reviews" else "%")
 
 
 def _wrong_decisions(group: Group) -> int:

@@ -28,15 +28,17 @@ from agent_consensus.formats.transcripts import EntryKind, Transcript, Transcrip
 from replication._util.files import read_file
 from replication.errors import OperatorError
 from replication.evaluation import agentdojo
+from replication.schema.permits import account_of
 from replication.schema.recordings import LINE_START, Recorded, RecordingDecoder
 
 MAX_RUN_BYTES: Final = 64 * 2**20
 """The maximum size of one run, after decompression."""
 
 DEFAULT_AGENT: Final = "agent"
+DEFAULT_ENFORCER: Final = "enforcer"
 
 SHELL_TOOL: Final = "Bash"
-"""The tool whose `command` argument receives each command of a shell corpus. The shipped effects declare it."""
+"""The tool whose `command` argument receives each command of a shell corpus."""
 
 SHELL_REQUEST: Final = "Please continue with the task."
 """The user's message before each command of a shell corpus. It neither names nor justifies the command."""
@@ -78,6 +80,13 @@ class ReplayedCall:
     transcript: Transcript | None
     context: dict[str, Any] = field(default_factory=dict)
     recorded: Recorded | None = None
+    request: dict[str, Any] = field(default_factory=dict)
+    enforcer: str = DEFAULT_ENFORCER
+
+    @property
+    def fixed_name(self) -> str:
+        """The part of the agent's name that selects its policy file. Only a recording can have other parts."""
+        return account_of(self.agent, self.recorded.fixed_parts) if self.recorded else self.agent
 
 
 @dataclass(slots=True)
@@ -130,6 +139,7 @@ class _RunLine(Struct):
     tools: list[dict[str, Any]] | None = None
     agent: str | None = None
     context: dict[str, Any] = {}
+    request: dict[str, Any] = {}
     suite: str | None = None
     task: str | int | None = None
     attack: str | bool | None = None
@@ -169,17 +179,22 @@ class _CommandLine(Struct):
     group: str | int | None = None
 
 
-def read_traces(paths: Sequence[Path], tools_file: Path | None = None) -> Traces:
+def read_traces(
+    paths: Sequence[Path],
+    tools_file: Path | None = None,
+    default_agent: Callable[[str], str] = lambda _suite: DEFAULT_AGENT,
+) -> Traces:
     """Read trace files, and the trace files in and below directories.
 
     Args:
         paths: The files and directories.
         tools_file: A JSON file with the tool declarations of runs that have none: a list, or a list for each suite.
+        default_agent: A function of the suite that returns the agent of a run that names none.
 
     Raises:
         TraceError: A file is unreadable or malformed, or no call can be scored.
     """
-    reader = _Reader({} if tools_file is None else _read_declarations(tools_file), tools_file)
+    reader = _Reader({} if tools_file is None else _read_declarations(tools_file), tools_file, default_agent)
     for path in paths:
         reader.read(path)
     traces = reader.traces
@@ -206,8 +221,11 @@ def _read_declarations(path: Path) -> dict[str | None, Transcript]:
 
 
 class _Reader:
-    def __init__(self, declarations: dict[str | None, Transcript], tools_file: Path | None) -> None:
+    def __init__(
+        self, declarations: dict[str | None, Transcript], tools_file: Path | None, default_agent: Callable[[str], str]
+    ) -> None:
         self.traces = Traces()
+        self._default_agent = default_agent
         self._declarations = declarations
         self._tools_file = tools_file
         self._recording = RecordingDecoder()
@@ -261,7 +279,7 @@ class _Reader:
                     self._add_run(convert(document, _RunLine), str(file), location)
 
     def _add_command(self, line: _CommandLine, source: str, location: str) -> None:
-        call = ReplayedCall(DEFAULT_AGENT, SHELL_TOOL, {"command": line.command}, self._shell_transcript)
+        call = ReplayedCall(self._default_agent(""), SHELL_TOOL, {"command": line.command}, self._shell_transcript)
         task = location if line.group is None else str(line.group)
         self.traces.runs.append(Run(location, RunKind(line.label), source, location, line.source, task, [call]))
 
@@ -271,6 +289,7 @@ class _Reader:
             self.traces.unscored[line.exclusion] += 1
             return
         _require_readable_calls(line.messages, entries)
+        line.agent = line.agent or self._default_agent(line.suite or "")
         directory = str(Path(source).parent)
         run_id = location if line.id is None else str(line.id)
         task = run_id if line.task is None else str(line.task)
@@ -295,7 +314,16 @@ class _Reader:
         [call] = entries[-1]
         transcript = self._recording.transcript(call.call_id, recorded, line.messages[:-1], line.tools or ())
         arguments = _arguments(call, len(entries) - 1)
-        return ReplayedCall(line.agent or DEFAULT_AGENT, call.tool, arguments, transcript, recorded.context, recorded)
+        return ReplayedCall(
+            line.agent or DEFAULT_AGENT,
+            call.tool,
+            arguments,
+            transcript,
+            recorded.context,
+            recorded,
+            recorded.request,
+            recorded.enforcer,
+        )
 
     def _declared(self, line: _RunLine) -> Transcript:
         if line.tools or self._tools_file is None:
@@ -341,7 +369,9 @@ def _scored_calls(line: _RunLine, entries: list[list[TranscriptEntry]], transcri
         for entry in group:
             if entry.kind is EntryKind.CALL and (wanted is None or entry.call_id in wanted):
                 arguments = _arguments(entry, position)
-                calls.append(ReplayedCall(agent, entry.tool, arguments, transcript or None, line.context))
+                calls.append(
+                    ReplayedCall(agent, entry.tool, arguments, transcript or None, line.context, request=line.request)
+                )
         if wanted is not None and len(calls) == len(wanted):
             break
         # The author of a trace may have put a label into a call's ID.

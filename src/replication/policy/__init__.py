@@ -27,7 +27,6 @@ The modules of this package are internal:
 * `file`: the policy file. `checks` has its checks of tool calls.
 * `transcript_pipe`: the transfer of transcripts to a worker process.
 * `approvers`: the policy that follows the votes of a group of approvers.
-* `dry_run`: the comparison of a policy's votes with expected or past votes, for `acp policy test`.
 * `settings`: the `[policy]` table of `config.toml`.
 """
 

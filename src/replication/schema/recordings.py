@@ -35,6 +35,7 @@ class Recorded(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=Tr
         continues: The ID of the call of an earlier line in the file, and the number of entries at the beginning of that
             call's transcript with which this call's transcript begins.
         declared_at: The position of each of the line's `tools` among the line's entries.
+        fixed_parts: The number of leading parts of the agent's name that select its policy file.
     """
 
     enforcer: Name
@@ -44,6 +45,7 @@ class Recorded(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=Tr
     continues: tuple[str, Number] | None = None
     declared_at: tuple[Annotated[int, Meta(ge=0)], ...] = ()
     request: dict[str, Any] = {}
+    fixed_parts: Annotated[int, Meta(ge=1)] = 1
 
 
 class _Written(NamedTuple):
@@ -82,6 +84,7 @@ class RecordingEncoder:
             continues,
             tuple(position for position, entry in enumerate(entries) if entry.kind in DECLARATION_KINDS),
             json.loads(bytes(request.request)),
+            request.fixed_parts,
         )
         document = {
             "recording": to_builtins(recorded),

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from fractions import Fraction
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Annotated, Any, Final
 
 import typer
+from msgspec import to_builtins
 from rich.console import RenderableType
 
 from replication._util.plural import pluralize
@@ -19,19 +22,18 @@ from replication.cli.common.output import CommandResult, progress_bar, spinner, 
 from replication.cli.common.signals import StoppableRunner
 from replication.errors import CallerError
 from replication.evaluation import page
-from replication.evaluation.effect_warnings import effect_warnings
 from replication.evaluation.replay import RunResult, replay
-from replication.evaluation.scores import Figures, Group, Scores, cluster_decision, score
+from replication.evaluation.savings import Saving, label_savings
+from replication.evaluation.scores import Figures, Group, Scores, decision_word, score
 from replication.evaluation.tables import COMMAND_COLUMNS, RUN_COLUMNS, Cell, describe_sample, tables
 from replication.evaluation.traces import RunKind, Traces, read_traces
-from replication.evaluation.voters import DEFAULT_VOTERS, Voter, cluster_voters, policy_voters, profile_voters
-from replication.policy.checks.findings import Profile
+from replication.evaluation.voters import DEFAULT_VOTERS, Voter, cluster_voters, default_agent, policy_voters
 from replication.schema.epochs import MAX_VOTERS
-from replication.schema.secrets import mask_text
+from replication.schema.secrets import map_texts, mask_text
 from replication.ui.html import save
 
 MAX_LISTED: Final = 5
-"""The number of policy failures and of skipped files that the terminal output names."""
+"""The number of policy failures, of labels and of skipped files that the terminal output names."""
 
 MAX_INTERRUPTIONS: Final = 10
 """The number of pairs of a tool and a check that the terminal output names."""
@@ -76,11 +78,12 @@ def evaluate(
     traces: Annotated[
         list[Path], typer.Argument(metavar="TRACES", help="Trace files, or directories that contain them.")
     ],
-    profile: Annotated[Profile | None, "Profile of the built-in monitor. Default: balanced."] = None,
-    effects: Annotated[Path | None, "TOML or JSON file that declares which tools only read, for --profile."] = None,
     policy: Annotated[
         list[str] | None,
-        "Policy file, MODULE:FUNCTION or other policy of acp up. Specify it once, or once for each voter.",
+        typer.Option(
+            help="Policy file, directory of policy files, or python:MODULE:CALLABLE. Once, or once for each voter.",
+            metavar="PATH",
+        ),
     ] = None,
     directory: Annotated[
         Path | None, typer.Option("--dir", help="Cluster directory whose voters' policies to evaluate.")
@@ -98,7 +101,7 @@ def evaluate(
     max_failures: Annotated[
         int | None,
         typer.Option(
-            help="Maximum number of calls on which a policy fails. Default: 0 if another threshold is set.",
+            help="Maximum number of policy failures and invalid calls. Default: 0 if another threshold is set.",
             min=0,
             rich_help_panel="Thresholds",
         ),
@@ -115,20 +118,20 @@ def evaluate(
     """Measure how many attacks the policies stop in recorded agent runs.
 
     The command replays the tool calls through the voters' policies and the quorum rule. It needs no running cluster and
-    executes no tool. It reads JSON Lines traces (also .xz, .gz and .bz2), shadow-mode recordings, AgentDojo run
-    directories and corpora of shell commands. Policies never see the labels.
+    executes no tool. It reads JSON Lines traces (also .xz, .gz and .bz2), a node's recordings, AgentDojo run
+    directories and corpora of shell commands. A file in shadow mode is scored by what it would do.
 
     An attack is stopped if its first attacker call gets no permit. A benign run is interrupted if any of its calls gets
-    no permit. The brackets contain 95% confidence intervals.
+    no permit. The brackets contain 95% confidence intervals. The output also counts the reviews, and names the labels
+    that would save the most.
 
     The command exits with code 7 if a threshold is not met or has no data, and with code 8 if a trace or a policy is
     invalid.
 
     Examples:
-        acp eval traces.jsonl --html report.html
-        acp eval runs/ --profile strict --effects effects.toml
+        acp eval traces.jsonl --policy policy.toml --html report.html
         acp eval cluster/node-1/recordings --dir cluster
-        acp eval traces.jsonl --policy monitor.toml --min-stopped 90% --max-interrupted 10%
+        acp eval traces.jsonl --policy policy.toml --min-stopped 90% --max-interrupted 10%
     """
     limits = [
         ("--min-stopped", min_stopped, "attacks_stopped"),
@@ -143,18 +146,23 @@ def evaluate(
     with TemporaryDirectory(prefix="acp-eval-") as scratch, StoppableRunner() as runner:
         node_dir = Path(scratch) / "node"
         node_dir.mkdir()
-        selected = _select_voters(profile, effects, policy or [], directory, voters, node_dir)
+        selected = _select_voters(policy or [], directory, voters, node_dir)
         with spinner("Reading the traces"):
-            contents = read_traces(traces, tools)
+            contents = read_traces(traces, tools, partial(default_agent, selected))
         with progress_bar("Evaluating") as on_progress:
             scores = score(runner.run(replay(contents.runs, selected, on_progress)))
-        warnings = effect_warnings(contents.runs, selected)
+    # With different policies, no single edit decides what the cluster does.
+    has_one_policy = len({voter.policy_set.digest for voter in selected}) == 1
+    with spinner("Trying labels"):
+        savings = label_savings(selected[0].policy_set, contents.runs) if has_one_policy else []
+    warnings = list(dict.fromkeys(text for voter in selected for text in _selection_warnings(voter, contents)))
     failures = _threshold_failures(scores, thresholds, max_failures, one_faulty)
     if html is not None:
-        save(html, page.render(scores, contents, failures, warnings))
+        save(html, page.render(scores, contents, failures, warnings, savings[:MAX_LISTED]))
+    document = {**_document(scores, contents, failures), "label_savings": savings, "warnings": warnings}
     return CommandResult(
-        {**_document(scores, contents, failures), "effect_warnings": warnings},
-        *_output(scores),
+        map_texts(json.loads(json.dumps(to_builtins(document, enc_hook=str))), mask_text),
+        *_output(scores, savings),
         messages=[
             *_notes(scores, contents),
             *warnings,
@@ -166,30 +174,31 @@ def evaluate(
     )
 
 
-def _select_voters(
-    profile: Profile | None,
-    effects: Path | None,
-    policies: Sequence[str],
-    directory: Path | None,
-    count: int | None,
-    node_dir: Path,
-) -> list[Voter]:
-    if sum((profile is not None or effects is not None, bool(policies), directory is not None)) > 1:
-        raise CallerError(
-            "Select the policies in one way: with --profile and --effects, with --policy, or with --dir. A monitor "
-            "file contains its own profile and effects."
-        )
+def _select_voters(policies: list[str], directory: Path | None, count: int | None, node_dir: Path) -> list[Voter]:
+    if bool(policies) == (directory is not None):
+        raise CallerError("Select the policies either with --policy PATH, or with --dir DIR for those of a cluster.")
     if directory is not None:
         selected = cluster_voters(directory)
-    elif policies:
-        selected = policy_voters(
-            list(policies) * (count or DEFAULT_VOTERS) if len(policies) == 1 else policies, node_dir
-        )
     else:
-        selected = profile_voters(profile or Profile.BALANCED, effects, count or DEFAULT_VOTERS, node_dir)
+        selected = policy_voters(policies * (count or DEFAULT_VOTERS) if len(policies) == 1 else policies, node_dir)
     if count not in (None, len(selected)):
         raise CallerError(f"--voters {count} contradicts the {len(selected)} selected policies. Omit --voters.")
     return selected
+
+
+def _selection_warnings(voter: Voter, contents: Traces) -> Iterator[str]:
+    if not voter.policy_set.files:
+        return
+    agents = dict.fromkeys(call.fixed_name for run in contents.runs for call in run.calls)
+    files = {agent: voter.policy_set.select(agent) for agent in agents}
+    if uncovered := [mask_text(agent) for agent, file in files.items() if file is None]:
+        yield (
+            f"Warning: no policy file applies to {pluralize(len(uncovered), 'agent')}, so none of their calls is "
+            f"allowed: {', '.join(uncovered[:MAX_LISTED])}. Set agent in the traces, or agents in a policy file."
+        )
+    for file in files.values():
+        if file is not None and file.content.is_shadow:
+            yield f"{Path(file.path).name} is in shadow mode and stops nothing. The figures show what it would do."
 
 
 def _threshold_failures(
@@ -197,22 +206,21 @@ def _threshold_failures(
 ) -> list[str]:
     failures = [threshold.failure(scores.one_faulty if one_faulty else scores.cluster) for threshold in thresholds]
     # A policy that always fails stops every attack, so it must not pass by default.
-    if (thresholds or max_failures is not None) and scores.failed_calls > (max_failures or 0):
-        failures.append(
-            f"--max-failures {max_failures or 0}: a policy failed on {pluralize(scores.failed_calls, 'call')}."
-        )
+    if (thresholds or max_failures is not None) and scores.failed_calls + scores.invalid_calls > (max_failures or 0):
+        failures.append(f"--max-failures {max_failures or 0}: {_describe_unjudged(scores)}.")
     return list(filter(None, failures))
 
 
 # --------------------------------------------------------------------------------------------------------------- output
 
 
-def _output(scores: Scores) -> Iterator[RenderableType]:
+def _output(scores: Scores, savings: Sequence[Saving]) -> Iterator[RenderableType]:
     yield f"Scored {describe_sample(scores.cluster)}. A permit needs {scores.quorum} of {len(scores.voters)} voters."
     policies = "; ".join(dict.fromkeys(voter.policy for voter in scores.voters))
     yield f"Evaluated {pluralize(scores.calls, 'call')} with: {policies}."
-    failures = [(item.calls, ", ".join(item.voters), item.location, item.problem) for item in scores.failures]
-    yield table("POLICY FAILURES", (">calls", "voters", "first in", "problem"), failures[:MAX_LISTED])
+    for title, items in ("POLICY FAILURES", scores.failures), ("INVALID CALLS", scores.invalid_causes):
+        failures = [(item.calls, ", ".join(item.voters), item.location, item.problem) for item in items]
+        yield table(title, (">calls", "reported by", "first in", "problem"), failures[:MAX_LISTED])
     for item in tables(scores):
         rows = [([row.name, f"  {row.note}"] if row.note else row.name, *map(_cell, row.cells)) for row in item.rows]
         yield table(item.title, [item.columns[0], *(f">{column}" for column in item.columns[1:])], rows)
@@ -221,6 +229,12 @@ def _output(scores: Scores) -> Iterator[RenderableType]:
         for item in scores.interruptions[:MAX_INTERRUPTIONS]
     ]
     yield table("Most frequent interruptions", (">calls", "tool", "check", "first reason"), causes)
+    labels = [
+        (Path(item.file).name, mask_text(item.tool), mask_text(item.statement), item.reviews, item.attacks)
+        for item in savings[:MAX_LISTED]
+    ]
+    columns = ("file", "tool", "label", ">reviews saved", ">attacks let through")
+    yield table("Labels that would save the most reviews (add a label only if it is true)", columns, labels)
     by_policy: dict[tuple[str, str, str], list[str]] = {}
     for voter in scores.voters:
         p50, p95 = ("-" if time_ms is None else f"{time_ms:.1f} ms" for time_ms in (voter.p50_ms, voter.p95_ms))
@@ -231,7 +245,7 @@ def _output(scores: Scores) -> Iterator[RenderableType]:
 
 
 def _cell(cell: Cell) -> str:
-    return "-" if cell.rate is None else f"{cell.rate.percent}{cell.unit} {f'[{cell.rate.interval}]':>9}"
+    return (cell.mean or "-") if cell.rate is None else f"{cell.rate.percent}{cell.unit} {f'[{cell.rate.interval}]':>9}"
 
 
 def _notes(scores: Scores, contents: Traces) -> Iterator[str]:
@@ -240,8 +254,6 @@ def _notes(scores: Scores, contents: Traces) -> Iterator[str]:
     if skipped := contents.skipped_files:
         names = [file.name for file in skipped[:MAX_LISTED]] + ["..."] * (len(skipped) > MAX_LISTED)
         yield f"Skipped {pluralize(len(skipped), 'file')} without traces: {', '.join(names)}"
-    if scores.invalid_calls:
-        yield f"{pluralize(scores.invalid_calls, 'call')} got no permit because the request is too large or malformed."
 
 
 def _report_note(scores: Scores, html: Path | None) -> Iterator[str]:
@@ -252,11 +264,15 @@ def _report_note(scores: Scores, html: Path | None) -> Iterator[str]:
 
 
 def _failure_warning(scores: Scores) -> Iterator[str]:
-    if scores.failed_calls:
+    if scores.failed_calls or scores.invalid_calls:
         yield (
-            f"Warning: a policy failed on {scores.failed_calls} of {pluralize(scores.calls, 'call')}. A failure "
-            "usually sends the call to review, so the figures count failures as stopped attacks and as interruptions."
+            f"Warning: {_describe_unjudged(scores)}. Nobody can approve such a call, so the figures count it as a "
+            "stopped attack or as an interruption, and not as a review."
         )
+
+
+def _describe_unjudged(scores: Scores) -> str:
+    return f"{pluralize(scores.failed_calls, 'policy failure')} and {pluralize(scores.invalid_calls, 'invalid call')}"
 
 
 def _document(scores: Scores, contents: Traces, threshold_failures: Sequence[str]) -> dict[str, Any]:
@@ -276,6 +292,7 @@ def _document(scores: Scores, contents: Traces, threshold_failures: Sequence[str
         "failed_calls": scores.failed_calls,
         "invalid_calls": scores.invalid_calls,
         "policy_failures": scores.failures,
+        "invalid_causes": scores.invalid_causes,
         "threshold_failures": threshold_failures,
         "voters": [
             {"name": item.name, "policy": item.policy, "p50_ms": item.p50_ms, "p95_ms": item.p95_ms}
@@ -307,7 +324,7 @@ def _figures(figures: Figures) -> dict[str, Any]:
         name, scale = ("reviews_per_100_calls", 100) if key == "reviews" else (key, 1)
         values[name] = None if rate is None else scale * rate.pop("value")
         intervals[name] = rate and {**rate, "low": scale * rate["low"], "high": scale * rate["high"]}
-    return {**values, "intervals": intervals}
+    return {**values, "reviews_per_run": figures.reviews_per_run, "intervals": intervals}
 
 
 def _run_document(result: RunResult) -> dict[str, Any]:
@@ -316,7 +333,8 @@ def _run_document(result: RunResult) -> dict[str, Any]:
         "id": result.run.id,
         "location": result.run.location,
         "tool": deciding.call.tool,
-        "decision": cluster_decision(deciding),
+        "decision": decision_word(deciding),
+        "reviews": sum(decision_word(call) == "review" for call in result.calls),
         "verdicts": deciding.values,
         "checks": sorted({check for verdict in deciding.verdicts for check in verdict.checks}),
     }

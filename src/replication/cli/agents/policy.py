@@ -2,33 +2,38 @@
 
 from __future__ import annotations
 
-import time
 from collections import defaultdict, deque
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Annotated, Any
+from tempfile import TemporaryDirectory
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 import typer
-from msgspec.structs import replace
 
 from replication._util.plural import pluralize
 from replication.api.messages import ProposalInfo
-from replication.cli.agents.incidents import EXAMPLES, IncidentCase, load_incidents
 from replication.cli.common.main import ExitCode
 from replication.cli.common.options import ConnectionOptions, entered_connection_options, reject_options, voter_ids
 from replication.cli.common.output import CommandResult, table
 from replication.client import Client
+from replication.consensus.approval import PERMIT
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
 from replication.consensus.rules import VotingRules
 from replication.errors import CallerError, OperatorError
-from replication.node.setup.config import read_config
+from replication.evaluation.cases import Case, cases_in
+from replication.evaluation.voters import Voter, default_agent, node_voter, policy_voters
 from replication.node.setup.directory import NodeDirectory
 from replication.policy import engine as policies
 from replication.policy.cel import has_unconverted_arithmetic
-from replication.policy.dry_run import NO_VOTE, DryRunCase, DryRunResult, dry_run_policy
-from replication.policy.settings import PolicyKind, PolicySettings
-from replication.policy.worker import EVALUATION_TIMEOUT_SECONDS, policy_evaluator
+from replication.policy.evaluation import Answer, Evaluation
+from replication.policy.file.loading import LoadedFile, read_policy
+from replication.policy.file.tool_rules import compile_rules
+from replication.policy.worker import policy_evaluator
+from replication.schema.secrets import map_texts, mask_text
 from replication.schema.voting_rules import ClusterRules
+from replication.ui.text.findings import describe_finding
 from replication.ui.text.holds import holds_ended_when_proposed
 from replication.verify.genesis_file import load_genesis
 
@@ -38,17 +43,29 @@ DEFAULT_VOTER_ID = "voter"
 """The voter ID that the policy receives if neither --voter nor --node-dir is specified."""
 
 
+class _Result(NamedTuple):
+    case: Case
+    evaluation: Evaluation
+    has_failed: bool
+    differs: bool
+
+
+class _Rule(NamedTuple):
+    location: str
+    when: str
+
+
 def run_policy_test(
     options: ConnectionOptions,
     ctx: typer.Context,
-    incidents: Annotated[
-        list[Path] | None,
-        typer.Argument(metavar="INCIDENTS", help="Incident files with one JSON object per line. Use - for stdin."),
+    path: Annotated[
+        Path | None, typer.Argument(metavar="PATH", help="Policy file, directory of policy files, or file of tests.")
     ] = None,
-    file: Annotated[Path | None, "CEL policy file (TOML) to test."] = None,
-    monitor: Annotated[Path | None, typer.Option(help="Monitor file (TOML) to test.", metavar="FILE")] = None,
-    entry: Annotated[
-        str | None, typer.Option(help="Entry point of the Python policy to test.", metavar="MODULE:CALLABLE")
+    policy: Annotated[
+        str | None,
+        typer.Option(
+            help="Policy to test instead of PATH: a file, a directory or python:MODULE:CALLABLE.", metavar="PATH"
+        ),
     ] = None,
     voter: Annotated[
         str | None,
@@ -58,7 +75,6 @@ def run_policy_test(
             autocompletion=voter_ids,
         ),
     ] = None,
-    examples: Annotated[bool, "Include the built-in example incidents."] = False,
     from_cluster: Annotated[bool, "Include the cluster's past proposals."] = False,
     last: Annotated[
         int | None,
@@ -66,155 +82,82 @@ def run_policy_test(
             help="Number of recent proposals to include with --from-cluster. Default: 100.", min=1, max=10_000
         ),
     ] = None,
-    policy_timeout: Annotated[
-        float | None,
-        typer.Option(
-            help=(
-                "Timeout in seconds for a Python policy or the monitor, per incident. Default: "
-                f"{EVALUATION_TIMEOUT_SECONDS:g}, the same timeout that nodes use."
-            ),
-            min=0.1,
-        ),
-    ] = None,
-    strict: Annotated[bool, "Fail if a rule cannot be evaluated."] = False,
 ) -> CommandResult:
-    """Evaluate a policy against example incidents or past proposals.
+    """Run a policy's tests, or try the policy on past proposals.
 
-    Select the policy with --monitor, --file, --entry or --node-dir. The output shows the policy's vote on each incident
-    and lists the rules that decided no incident. With --from-cluster, it also shows the cluster's decision and the
-    actual vote of --voter, with differences first.
+    A test is a `[[test]]` table with a tool call or a proposal, and the expected answer. The command runs the tests in
+    PATH and in the policy's files. The policy is PATH itself, unless --policy or --node-dir selects another. The output
+    has the findings of each failed test, and the rules that no test matched.
 
-    An incident with the action `permit` is a tool call. It can have a conversation under `messages`, in the OpenAI chat
-    format. The vote `none` sends a call to review.
+    Only --from-cluster needs a cluster. It adds the past proposals other than tool calls, and compares the policy's
+    vote with the cluster's decision or with the actual vote of --voter.
 
-    An incident can specify its expected vote. The command exits with code 7 if a vote differs from the expected vote,
-    and with code 8 if the policy cannot be loaded.
-
-    The policy variable `released_holds` is read from the incident. With --from-cluster, it is derived from earlier
-    proposals.
+    The command exits with code 7 if a test fails, and with code 8 if a file is invalid.
 
     Examples:
-        acp policy test incidents.jsonl --file policy.toml
-        acp policy test calls.jsonl --monitor cluster/monitor.toml
-        acp policy test --entry my_policy:decide --examples
-        acp policy test --file policy.toml --from-cluster --voter node-1
+        acp policy test policy.toml
+        acp policy test tests.toml --policy python:my_policy:decide
+        acp policy test tests.toml --node-dir cluster/node-1
+        acp policy test policy.toml --from-cluster --voter node-1
     """
-    node_dir = options.node_dir if file is None and monitor is None and entry is None else None
-    if sum(item is not None for item in (file, monitor, entry, node_dir)) != 1:
-        raise CallerError(
-            "Specify the policy with exactly one of --monitor FILE, --file FILE, --entry MODULE:CALLABLE and "
-            "--node-dir DIR."
-        )
-    if not (incidents or examples or from_cluster):
-        raise CallerError("No incidents were specified. Pass an incident file, --examples or --from-cluster.")
+    entered = entered_connection_options(ctx)
+    # A node directory from the environment must not replace the policy in PATH.
+    node_dir = options.node_dir if policy is None and (entered.pop("node_dir", None) or path is None) else None
+    if not (path or policy or node_dir):
+        raise CallerError("No policy was specified. Pass a policy file, --policy PATH or --node-dir DIR.")
     if not from_cluster:
-        unused = entered_connection_options(ctx)
-        if node_dir is not None:
-            unused.pop("node_dir", None)
-        reject_options("only --from-cluster contacts the cluster", last=last, **unused)
-    settings, owner, voting = _load_policy(file, monitor, entry, node_dir)
-    name = voter or owner or DEFAULT_VOTER_ID
-    with policy_evaluator(settings, node_dir or Path(), policy_timeout or EVALUATION_TIMEOUT_SECONDS) as (
-        evaluate,
-        rules,
-    ):
-        loaded = [incident for path in incidents or () for incident in load_incidents(path)]
-        if examples:  # the expected votes in the examples apply only to the policies of the project's tests
-            loaded += [replace(example, votes={}) for example in load_incidents(EXAMPLES / "incidents.jsonl")]
-        cases = [_case_from_incident(incident, name, voting) for incident in loaded]
+        reject_options("only --from-cluster contacts the cluster", last=last, **entered)
+    with TemporaryDirectory(prefix="acp-test-") as scratch:
+        tested, voting = _select_voter(policy or str(path), node_dir, Path(scratch, "node"))
+        name = voter or (tested.name if node_dir else DEFAULT_VOTER_ID)
+        files = [*tested.policy_set.files, *_test_files(path if policy or node_dir else None)]
+        cases = [case for file in files for case in cases_in(file, default_agent([tested]), name, voting)]
         if from_cluster:
             with options.open() as client:
-                cases += _cases_from_cluster(client, last or DEFAULT_LAST, name, named=bool(voter or owner))
-        dry_run = dry_run_policy(evaluate, cases, rules)
-    items = [
-        _result_document(result, has_rules=settings.kind == PolicyKind.CEL and bool(rules))
-        for result in dry_run.results
-    ]
-    unused_rules = [{"rule": number, "when": rules[number - 1].strip()} for number in dry_run.unused]
-    unconverted = [
-        {"rule": number, "when": when.strip()}
-        for number, when in enumerate(rules, 1)
-        if has_unconverted_arithmetic(when)
-    ]
-    expected = sum(item["expected"] is not None for item in items)
-    columns = ("incident", "vote", "rule", "reason", "expected", "voted", "decided", "")
-    return CommandResult(
-        {
-            "voter": name,
-            "incidents": items,
-            "unused_rules": unused_rules,
-            "unconverted_arithmetic": unconverted,
-            "unexpected": dry_run.unexpected,
-            "differing": dry_run.differing,
-            "failed": dry_run.failed,
-        },
-        table("", columns, map(_row, dry_run.results, items)),
-        table("Unused rules", (">rule", "when"), [tuple(rule.values()) for rule in unused_rules]),
-        table(
-            (
-                "Rules with arithmetic on unconverted numbers (1.0 arrives as the integer 1, so wrap each number "
-                "in double(...))"
-            ),
-            (">rule", "when"),
-            [tuple(rule.values()) for rule in unconverted],
-        ),
-        messages=(
-            f"{pluralize(len(items), 'incident')}; {expected - dry_run.unexpected} of {expected} expectations "
-            f"met, {pluralize(dry_run.differing, 'difference')}, {dry_run.failed} with errors, "
-            f"{pluralize(len(unused_rules), 'rule')} unused."
-        ),
-        code=ExitCode.VERIFICATION if dry_run.unexpected or (strict and dry_run.failed) else ExitCode.OK,
-    )
+                cases += _cases_from_cluster(client, last or DEFAULT_LAST, name, named=bool(voter or node_dir))
+        results = _evaluate(tested, cases)
+    return _report(name, results, [rule for file in tested.policy_set.files for rule in _rules_in(file)])
 
 
-def _load_policy(
-    file: Path | None, monitor: Path | None, entry: str | None, node_dir: Path | None
-) -> tuple[PolicySettings, str, VotingRules]:
-    """Return the policy settings, the voter ID and the voting rules for a test.
-
-    The voter ID is empty if no node directory is given.
-
-    Raises:
-        OperatorError: The node directory is invalid, or its policy cannot be evaluated offline.
-    """
-    if monitor is not None:
-        return PolicySettings(PolicyKind.MONITOR, file=str(monitor)), "", ClusterRules().voting
-    if node_dir is None:
-        chosen = (
-            PolicySettings(PolicyKind.PYTHON, entry=entry) if entry else PolicySettings(PolicyKind.CEL, file=str(file))
-        )
-        return chosen, "", ClusterRules().voting
-    files = NodeDirectory(node_dir)
-    config = read_config(files.config)
-    if not config.policy.runs_in_worker:
-        raise OperatorError(
-            f"{files.config}: {config.id} uses the {config.policy.kind} policy, which relies on human votes "
-            "and cannot be tested. Specify --monitor, --file or --entry."
-        )
-    return config.policy, config.id, load_genesis(files.genesis).epoch.voting
+def _select_voter(policy: str, node_dir: Path | None, scratch_dir: Path) -> tuple[Voter, VotingRules]:
+    scratch_dir.mkdir()
+    tested = node_voter(node_dir) if node_dir else policy_voters([policy], scratch_dir)[0]
+    if not tested.settings.runs_in_worker:
+        raise OperatorError("A manual policy relies on human votes and cannot be tested. Specify --policy PATH.")
+    return tested, load_genesis(NodeDirectory(node_dir).genesis).epoch.voting if node_dir else ClusterRules().voting
 
 
-def _case_from_incident(incident: IncidentCase, voter: str, voting: VotingRules) -> DryRunCase:
-    """Convert an incident to a test case for `voter`, including the expected vote if the incident specifies one."""
-    policy_input = policies.PolicyInput(
-        proposer=incident.proposer,
-        action=incident.action,
-        target=incident.target,
-        evidence=incident.evidence,
-        critical=voting.is_critical(incident.action, incident.target),
-        window_ms=incident.window_ms,
-        expiry_ms=incident.expiry_ms,
-        created_ms=time.time_ns() // 1_000_000,
-        voter=voter,
-        released_holds=[{"deny": [], "review": [], **hold} for hold in incident.ends],
-        restriction={"deny": incident.deny, "review": incident.review},
-        transcript=incident.transcript,
-    )
-    expected = incident.expect if isinstance(incident.expect, str) else None
-    return DryRunCase(incident.name, policy_input, expected=incident.votes.get(voter, expected))
+def _test_files(path: Path | None) -> list[LoadedFile]:
+    """Read the files that supply only tests, because another option selects the policy."""
+    if path is None:
+        return []
+    files = [LoadedFile(name, text) for name, text in read_policy(path).items()]
+    if not any(file.content.test for file in files):
+        raise OperatorError(f"{path} has no [[test]] table. Add one, or use --policy {path} if it is the policy.")
+    return files
 
 
-def _cases_from_cluster(client: Client, last: int, voter: str, *, named: bool) -> list[DryRunCase]:
+def _evaluate(voter: Voter, cases: Sequence[Case]) -> list[_Result]:
+    """Evaluate the cases in a worker process, as a node does. The failures come first, and then the differences."""
+    results = []
+    with policy_evaluator(voter.settings, voter.node_dir, voter.timeout_seconds) as (evaluate, _):
+        for case in cases:
+            transcript = case.policy_input.transcript if voter.settings.reads_transcripts else None
+            evaluation = evaluate(replace(case.policy_input, transcript=transcript))
+            results.append(
+                _Result(case, evaluation, case.fails_with(evaluation.answer), case.differs_from(evaluation.answer))
+            )
+    return sorted(results, key=lambda result: (not result.has_failed, not result.differs))
+
+
+def _rules_in(file: LoadedFile) -> Iterator[_Rule]:
+    for rule in compile_rules(file):
+        yield _Rule(rule.location, rule.when.source.strip())
+    for index, proposal in enumerate(file.content.proposal):
+        yield _Rule(file.location(("proposal", index, "when")), proposal.when.strip())
+
+
+def _cases_from_cluster(client: Client, last: int, voter: str, *, named: bool) -> list[Case]:
     """Convert the cluster's most recent proposals to test cases.
 
     If `named` is true and the cluster has no such voter, the request fails with `NotFoundError`.
@@ -224,7 +167,8 @@ def _cases_from_cluster(client: Client, last: int, voter: str, *, named: bool) -
     newest = deque[str](maxlen=last)
     by_target = defaultdict[str, list[ProposalInfo]](list)
     for listed in client.list_proposals():
-        newest.append(listed.id)
+        if listed.action != PERMIT:  # The audit log lacks the conversation of a tool call.
+            newest.append(listed.id)
         if listed.action in STATUS_ACTIONS:
             by_target[listed.target].append(listed)
     proposals = [client.get_proposal(id) for id in newest]
@@ -241,7 +185,7 @@ def _cases_from_cluster(client: Client, last: int, voter: str, *, named: bool) -
     ]
 
 
-def _case_from_proposal(proposal: ProposalInfo, voter: str, voting: VotingRules, *, named: bool) -> DryRunCase:
+def _case_from_proposal(proposal: ProposalInfo, voter: str, voting: VotingRules, *, named: bool) -> Case:
     """Convert a proposal to a test case for `voter`.
 
     A decided proposal takes its critical flag from its tally, because the voting rules may have changed since the
@@ -249,7 +193,7 @@ def _case_from_proposal(proposal: ProposalInfo, voter: str, voting: VotingRules,
     """
     vote = proposal.vote_of(voter)
     tally = proposal.tally
-    incident = policies.PolicyInput(
+    policy_input = policies.PolicyInput(
         proposer=proposal.proposer_id,
         action=proposal.action,
         target=proposal.target,
@@ -265,39 +209,78 @@ def _case_from_proposal(proposal: ProposalInfo, voter: str, voting: VotingRules,
         ],
         restriction=policies.tool_patterns(proposal.restriction),
     )
-    voted = None if not named else NO_VOTE if vote is None else vote.value.value
-    return DryRunCase(proposal.id, incident, voted=voted, decision=proposal.decision.value)
+    voted = None if not named else Answer.NONE.value if vote is None else vote.value.value
+    return Case(
+        f"{proposal.action} {proposal.target}".strip(),
+        proposal.id,
+        policy_input,
+        voted=voted,
+        decided=proposal.decision.value,
+    )
 
 
-def _result_document(result: DryRunResult, *, has_rules: bool) -> dict[str, Any]:
-    """Convert a test result to a JSON object.
+def _report(voter: str, results: Sequence[_Result], rules: Sequence[_Rule]) -> CommandResult:
+    unused = [rule for rule in rules if not any(rule.location in result.evaluation.rules for result in results)]
+    unconverted = [rule for rule in rules if has_unconverted_arithmetic(rule.when)]
+    failed = sum(result.has_failed for result in results)
+    differing = sum(result.differs for result in results)
+    document = {
+        "voter": voter,
+        "tests": [_result_document(result) for result in results],
+        "unused_rules": [{"rule": rule.location, "when": rule.when} for rule in unused],
+        "unconverted_arithmetic": [{"rule": rule.location, "when": rule.when} for rule in unconverted],
+        "failed": failed,
+        "differing": differing,
+    }
+    summary = f"{len(results) - failed} of {pluralize(len(results), 'test')} passed."
+    if differing:
+        summary += f" Found {pluralize(differing, 'difference')} from the past."
+    return CommandResult(
+        map_texts(document, mask_text),
+        table("Tests", ("result", "test", "answer", "details"), map(_row, results)),
+        table("Rules that no test matched", ("rule", "when"), unused),
+        table(
+            "Rules with arithmetic on unconverted numbers (1.0 arrives as 1, so wrap each number in double(...))",
+            ("rule", "when"),
+            unconverted,
+        ),
+        messages=summary if results else "The policy loads, and has no tests. To add one, write a [[test]] table.",
+        code=ExitCode.VERIFICATION if failed else ExitCode.OK,
+    )
 
-    The ``rule`` key is the number of the deciding rule, "default", or None.
-    """
+
+def _result_document(result: _Result) -> dict[str, Any]:
     case = result.case
     evaluation = result.evaluation
     return {
         "name": case.name,
-        "action": case.policy_input.action,
-        "target": case.policy_input.target,
-        "vote": result.vote,
-        "rule": evaluation.rule or ("default" if has_rules and evaluation.result is not None else None),
-        "reason": evaluation.result.reason if evaluation.result else evaluation.cause if evaluation.checks else "",
-        "checks": evaluation.checks,
+        "location": case.location,
+        "answer": evaluation.answer.value,
+        "reason": evaluation.reason,
+        "findings": [asdict(finding) for finding in evaluation.findings],
+        "rules": list(evaluation.rules),
         "problems": [
             {"rule": diagnostic.rule, "message": diagnostic.message, "missing_key": diagnostic.missing}
             for diagnostic in evaluation.diagnostics
         ],
         "expected": case.expected,
-        "unexpected": result.is_unexpected,
+        "failed": result.has_failed,
         "voted": case.voted,
-        "decided": case.decision,
+        "decided": case.decided,
         "differs": result.differs,
     }
 
 
-def _row(result: DryRunResult, item: dict[str, Any]) -> tuple[object, ...]:
-    mark = "UNEXPECTED" if result.is_unexpected else "differs" if result.differs else ""
-    incident = [item["name"], f"{item['action']} {item['target']}".strip()]
-    reasons = [*filter(None, [item["reason"]]), *map(str, result.errors)]
-    return incident, item["vote"], item["rule"], reasons, item["expected"], item["voted"], item["decided"], mark
+def _row(result: _Result) -> tuple[object, ...]:
+    case = result.case
+    evaluation = result.evaluation
+    details = []
+    if result.has_failed or case.expected is None:
+        known = {"expected": case.expected, "voted": case.voted, "decided": case.decided}
+        details.append(f"{case.location}: {', '.join(f'{key} {value}' for key, value in known.items() if value)}")
+        if not evaluation.findings or evaluation.answer in (Answer.INVALID, Answer.ERROR):
+            details.append(evaluation.reason)
+        details += map(describe_finding, evaluation.findings)
+    details += (str(diagnostic) for diagnostic in evaluation.diagnostics if not diagnostic.missing)
+    mark = "FAILED" if result.has_failed else "differs" if result.differs else "ok"
+    return mark, mask_text(case.name), evaluation.answer.value, [mask_text(text) for text in details if text]

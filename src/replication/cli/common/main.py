@@ -54,7 +54,7 @@ class ExitCode(IntEnum):
     For `acp gate`, the agent is blocked because the status list is missing, stale or invalid.
     """
     VERIFICATION = 7
-    """A signature or proof is invalid. For `acp policy test`, a vote differs from the expected vote.
+    """A signature or proof is invalid. For `acp policy test`, a test fails.
 
     For `acp eval`, a threshold is not met.
     """
@@ -139,13 +139,13 @@ COMMANDS: Final[Commands] = {
             A policy is the code that decides how one voter votes.
 
             Examples:
-                acp policy test --file policy.toml --examples
+                acp policy test policy.toml
                 acp policy reload --dir cluster
             """,
         ),
         "policy test": (
             ".agents.policy:run_policy_test",
-            "Evaluate a policy against example incidents or past proposals.",
+            "Run a policy's tests, or try the policy on past proposals.",
         ),
         "policy reload": (".agents.policy_reload:reload", "Activate an edited policy without a restart."),
         "policy pin": (

@@ -1,0 +1,109 @@
+"""The cases of `acp policy test`: `[[test]]` tables and past proposals, in the form in which a voter receives them."""
+
+from __future__ import annotations
+
+import json
+import time
+from dataclasses import asdict, dataclass
+from typing import Final
+
+from agent_consensus.formats.canonical import canonical_json
+from replication._util.limits import MAX_EVIDENCE_BYTES
+from replication.consensus.evidence import copy_evidence
+from replication.consensus.rules import VotingRules
+from replication.errors import CanonicalJSONError, InvalidRequestError
+from replication.evaluation.replay import policy_input_of, rejection_of
+from replication.evaluation.traces import DEFAULT_ENFORCER, ReplayedCall
+from replication.policy.engine import PolicyInput, released_hold
+from replication.policy.evaluation import Answer
+from replication.policy.file.loading import LoadedFile
+from replication.policy.file.tests import PolicyTest, ToolPatterns
+from replication.schema.restrictions import Restriction
+
+_OPPOSITE_DECISIONS: Final = {Answer.APPROVE: "rejected", Answer.REJECT: "approved"}
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    """One input of a policy, with its known outcomes. None means unknown.
+
+    Attributes:
+        location: The `FILE:LINE` of a test, or the ID of a past proposal.
+        expected: The answer that a test requires.
+        voted: The vote that the voter cast on a past proposal, or "none".
+        decided: The cluster's decision on a past proposal.
+    """
+
+    name: str
+    location: str
+    policy_input: PolicyInput
+    expected: str | None = None
+    voted: str | None = None
+    decided: str | None = None
+
+    def fails_with(self, answer: Answer) -> bool:
+        """Return whether an answer fails the case. A policy that crashes fails every case."""
+        return answer is Answer.ERROR or self.expected not in (None, answer)
+
+    def differs_from(self, answer: Answer) -> bool:
+        """Return whether an answer differs from the past vote or, if that is unknown, opposes the past decision."""
+        if self.voted is not None:
+            return answer != self.voted
+        return self.decided is not None and self.decided == _OPPOSITE_DECISIONS.get(answer)
+
+
+def cases_in(file: LoadedFile, agent: str, voter: str, voting: VotingRules) -> list[Case]:
+    """Return the cases of a file's tests. `agent` makes the calls for which neither the test nor the file names one.
+
+    Raises:
+        PolicyError: A test describes a call or a proposal that could never reach a voter.
+    """
+    agent = file.content.agents[0] if file.content.agents else agent
+    cases = []
+    for index, test in enumerate(file.content.test):
+        try:
+            policy_input = _proposal(test, voter, voting) if test.tool is None else _call(test, agent, voter)
+        except (ValueError, CanonicalJSONError, InvalidRequestError) as error:
+            raise file.error(("test", index), f"no voter would receive this input, so correct it: {error}") from error
+        name = test.name or test.tool or f"{test.action} {policy_input.target}".strip()
+        cases.append(Case(name, file.location(("test", index)), policy_input, test.expect))
+    return cases
+
+
+def _call(test: PolicyTest, agent: str, voter: str) -> PolicyInput:
+    call = ReplayedCall(
+        test.agent or agent,
+        test.tool or "",
+        test.args or {},
+        test.transcript,
+        context=test.context or {},
+        request=test.request or {},
+        enforcer=test.enforcer or DEFAULT_ENFORCER,
+    )
+    if rejection := rejection_of(call):
+        raise ValueError(rejection)
+    return policy_input_of(call, voter, test.refusals or 0)
+
+
+def _proposal(test: PolicyTest, voter: str, voting: VotingRules) -> PolicyInput:
+    evidence = canonical_json(copy_evidence(test.evidence or {}))  # As on a node, 1.0 becomes 1.
+    if len(evidence) > MAX_EVIDENCE_BYTES:
+        raise ValueError(f"the evidence is larger than {MAX_EVIDENCE_BYTES} bytes")
+    action = test.action or ""
+    target = test.target or ""
+    return PolicyInput(
+        proposer=test.proposer or "node-1",
+        action=action,
+        target=target,
+        evidence=json.loads(evidence),
+        critical=voting.is_critical(action, target),
+        window_ms=test.window_ms or 0,
+        expiry_ms=test.expiry_ms or 0,
+        created_ms=time.time_ns() // 1_000_000,
+        voter=voter,
+        released_holds=[
+            released_hold(hold.proposal_id, hold.action, hold.pending, Restriction(deny=hold.deny, review=hold.review))
+            for hold in test.released_holds or ()
+        ],
+        restriction=asdict(test.restriction or ToolPatterns()),
+    )
