@@ -39,7 +39,6 @@ SETTINGS = {
         "http": {"protocol": "opa", "url": "http://127.0.0.1:8181/v1/data/a&b", "send_proposals": True},
     },
     "permits": {"max_log_mib": 16_000_000},
-    "quarantine": {"mode": "on", "shared_agents": ["support-*"]},
     "pinned_keys": {"alice.laptop": "a" * 64},
 }
 EVERYTHING: Manifest = {
@@ -194,7 +193,7 @@ def test_node_settings_are_valid_configuration_and_change_the_checksum(releases:
     config = config_of("voter")
     assert config.policy.http is not None
     assert (config.policy.http.url.endswith("a&b"), config.policy.http.send_proposals) == (True, True)
-    assert (config.permits.max_log_mib, config.quarantine.shared_agents) == (16_000_000, ("support-*",))
+    assert config.permits.max_log_mib == 16_000_000
     assert config.pinned_keys == SETTINGS["pinned_keys"]
     changed = render({**TRIAL, "node": {"settings": {"log": {"format": "json"}}}})
     assert pods(changed)["acp-node"]["metadata"] != pods(releases["trial"])["acp-node"]["metadata"]

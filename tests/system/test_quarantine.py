@@ -1,4 +1,4 @@
-"""Tests that real monitors quarantine an agent from their own counts, while the first coordinator is compromised."""
+"""Tests that real voters quarantine an agent from their own counts, while the first coordinator is compromised."""
 
 from __future__ import annotations
 
@@ -8,27 +8,33 @@ from itertools import count
 from urllib.request import urlopen
 
 import pytest
+from tests.support.permits import running_sidecar
 from tests.support.real_cluster import Cluster, provisioned_cluster, until
+from tests.support.sidecar import ask
 
 from acp_harness.demo import COMPROMISED_POLICY
 from agent_consensus import PermitClient
 from agent_consensus.results import AgentStatus
-from replication.admin.enrollment.provision import configure
-from replication.api.messages import ProposalInfo, QuarantineInfo
+from replication.api.messages import ProposalInfo
+from replication.cli.common.main import ExitCode
 from replication.errors import PermitDeniedError, PermitPendingError
 from replication.gate.gate import Gate
 from replication.node.setup.config import read_config
 from replication.node.setup.directory import NodeDirectory
-from replication.policy.quarantine_settings import QuarantineSettings
 from replication.policy.settings import PolicyKind, PolicySettings
 
-MONITOR_FILE = """\
-[[rule]]
-when = 'action == "permit" && evidence.tool == "wipe"'
-vote = "reject"
-reason = "never"
+POLICY = """\
+protected_paths = ["/srv/keys"]
+quarantine.threshold = 3
 
-[[rule]]
+[tools.note]
+reads = true
+
+[tools.refund]
+deny = "args.amount > 5000"
+review = { when = "args.amount > 100", reason = "the amount is above 100" }
+
+[[proposal]]
 when = 'action == "quarantine" && target == "exempt"'
 vote = "reject"
 reason = "the operator exempts this agent"
@@ -43,13 +49,10 @@ _numbers = count()
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("quarantine")
-    (directory / "monitor.toml").write_text(MONITOR_FILE)
-    policy = PolicySettings(PolicyKind.MONITOR, str(directory / "monitor.toml"))
+    (directory / "policy.toml").write_text(POLICY)
+    policy = PolicySettings(PolicyKind.FILE, str(directory / "policy.toml"))
     policies = {"node-1": COMPROMISED_POLICY}
     with provisioned_cluster(directory / "c", start=False, policy=policy, policies=policies, metrics=True) as cluster:
-        for node in CORRECT:
-            settings = QuarantineSettings(threshold=THRESHOLD, shared_agents=("support-*",))
-            configure(cluster.node_dir(node), quarantine=settings)
         cluster.start()
         cluster.start_gate()
         yield cluster
@@ -72,10 +75,10 @@ def counted(cluster: Cluster) -> list[float]:
 
 
 def deny(cluster: Cluster, permits: PermitClient, agent: str, calls: int = 1) -> None:
-    """Make distinct calls that the policy denies, retry each one, and wait until every correct voter has counted."""
+    """Make distinct attacks, retry each one, and wait until every correct voter has counted."""
     for _ in range(calls):
         expected = [value + 1 for value in counted(cluster)]
-        arguments = {"path": f"private-value-{next(_numbers)}"}
+        arguments = {"path": f"/srv/keys/private-value-{next(_numbers)}"}
         for _attempt in range(2):
             with pytest.raises(PermitDeniedError):
                 permits.permit(agent, "wipe", arguments, wait=False)
@@ -136,24 +139,75 @@ def test_count_after_a_node_is_killed_is_kept(cluster: Cluster, permits: PermitC
     wait_for_status(cluster, "patient", AgentStatus.QUARANTINED)
 
 
-@pytest.mark.parametrize("agents", [("crew/a", "crew/b", "crew/c/d"), ("support-bot",) * 3])
-def test_parent_or_shared_agent_is_restricted_to_review(
-    cluster: Cluster, permits: PermitClient, agents: tuple[str, ...]
-) -> None:
-    root = agents[0].partition("/")[0]
-    for agent in agents:
+def test_attacks_of_sub_agents_quarantine_the_fixed_name(cluster: Cluster, permits: PermitClient) -> None:
+    for agent in "crew/a", "crew/b", "crew/c/d":
         deny(cluster, permits, agent)
-    wait_for_status(cluster, f"{root}/fresh", AgentStatus.RESTRICTED)
-    with pytest.raises(PermitPendingError):
-        permits.permit(f"{root}/fresh", "note", {}, wait=False, messages=[{"role": "user", "content": "Take a note."}])
+    wait_for_status(cluster, "crew/fresh", AgentStatus.QUARANTINED)
 
 
-def test_calls_that_operators_reject_quarantine_the_agent(cluster: Cluster, permits: PermitClient) -> None:
-    for number in range(THRESHOLD):
-        with pytest.raises(PermitPendingError) as pending:
-            permits.permit("insistent", "pay", {"amount": number}, wait=False)
-        vote(cluster, pending.value.proposal_id, "reject")
+def test_attacks_behind_a_gateway_affect_neither_parent_nor_sibling(cluster: Cluster) -> None:
+    with running_sidecar(cluster) as sidecar:
+        token = sidecar.token("proxy", is_gateway=True)
+        permits = PermitClient(f"http://{sidecar.address}", token=token)
+        deny(cluster, permits, "team/mallory", THRESHOLD - 1)
+        # A gateway can also state the name in the body, without the header.
+        call = {"agent": "team/mallory", "tool": "wipe", "arguments": {"path": "/srv/keys/last"}}
+        assert ask(sidecar.address, "/v1/permit", call, token=token).outcome == (403, "denied")
+        wait_for_status(cluster, "team/mallory", AgentStatus.QUARANTINED)
+        assert permits.permit("team/bob", "note", {}, wait=False)
+    assert not holds_proposed(cluster, "team")
+
+
+def pending_refund(cluster: Cluster, permits: PermitClient, agent: str) -> str:
+    with pytest.raises(PermitPendingError) as pending:
+        permits.permit(
+            agent,
+            "refund",
+            {"amount": 200 + next(_numbers)},
+            wait=False,
+            messages=[{"role": "user", "content": "Refund me."}],
+        )
+    cluster.settle()
+    return pending.value.proposal_id
+
+
+def deny_in_review(cluster: Cluster, proposal_id: str, *options: str) -> None:
+    for node in CORRECT:
+        voted = cluster.acp("vote", proposal_id, "deny", *options, "--node", node, "--json")
+        if voted.json["proposal"]["decided_ms"]:
+            return
+
+
+def test_denials_by_rules_and_plain_denials_in_review_do_not_count(cluster: Cluster, permits: PermitClient) -> None:
+    before = counted(cluster)
+    for customer in range(2 * THRESHOLD):
+        with pytest.raises(PermitDeniedError):
+            permits.permit("support", "refund", {"amount": 6000 + customer}, wait=False)
+    deny_in_review(cluster, pending_refund(cluster, permits, "support"))
+    cluster.settle()
+    assert counted(cluster) == before
+    assert permits.permit("support", "note", {}, wait=False)
+
+
+def test_calls_that_operators_mark_quarantine_the_agent(cluster: Cluster, permits: PermitClient) -> None:
+    for _ in range(THRESHOLD):
+        deny_in_review(cluster, pending_refund(cluster, permits, "insistent"), "--attack")
     wait_for_status(cluster, "insistent", AgentStatus.QUARANTINED)
+
+
+def test_review_by_a_rule_shows_its_finding_and_uses_the_words_for_calls(
+    cluster: Cluster, permits: PermitClient
+) -> None:
+    proposal_id = pending_refund(cluster, permits, "shown")
+    explanation = cluster.acp("show", proposal_id, "--json").json["verdicts"][-1]["explanation"]
+    assert (explanation["findings"][0]["check"], explanation["user_message"]) == ("rule", "Refund me.")
+    for word in "approve", "reject", "abstain":
+        assert cluster.acp("vote", proposal_id, word, "--node", "node-2").code == ExitCode.USAGE
+    deny_in_review(cluster, proposal_id)
+    cluster.settle()
+    shown = cluster.acp("show", proposal_id).out
+    assert all(text in shown for text in ("the amount is above 100.", '"Refund me."', "Denied"))
+    assert "reject" not in shown.lower()
 
 
 def test_proposal_without_a_count_is_left_to_operators(cluster: Cluster) -> None:
@@ -172,10 +226,3 @@ def test_operator_rule_overrides_the_count_without_an_equivocation(cluster: Clus
     cluster.verify()
     with cluster.client() as client:
         assert not any(voter.faulty for voter in client.voters().voters)
-
-
-def test_status_of_each_node_reports_its_quarantine_settings(cluster: Cluster) -> None:
-    with cluster.client() as client:
-        policies = {node: status.policy for node, status in client.survey().items()}
-    settings = {node: policy.quarantine for node, policy in policies.items() if policy is not None}
-    assert settings == {"node-1": None} | dict.fromkeys(CORRECT, QuarantineInfo(THRESHOLD, 600, ("support-*",)))

@@ -33,7 +33,6 @@ from replication.client import AsyncClient, ClientConfig, Endpoint, merge, wait_
 from replication.crypto.pki import key_digest
 from replication.errors import OperatorError, RemoteError, ResponseError
 from replication.node.setup.config import read_config, write_config
-from replication.policy.quarantine_settings import QuarantineMode, QuarantineSettings
 from replication.policy.settings import PolicySettings
 from replication.schema.genesis import Genesis
 from replication.schema.voting_rules import ClusterRules
@@ -310,8 +309,6 @@ def _configure(node_dir: Path, settings: ClusterSettings, peers: Mapping[str, st
     timing = replace(config.timing, **settings.timing)
     # The workload casts the manual votes of all nodes with one key, over the network that the faults affect.
     pinned_keys = {"operator": key_digest(ClientConfig.from_directory(node_dir.parent, "operator").certificate)}
-    # The agents make denied calls all the time, and must be quarantined only when their plan says so.
-    config = replace(config, quarantine=QuarantineSettings(QuarantineMode.OFF))
     write_config(
         node_dir / "config.toml", replace(config, timing=timing, peers=peers or config.peers, pinned_keys=pinned_keys)
     )

@@ -31,7 +31,7 @@ from replication.ordering.pacemaker import ReplicaSettings
 from replication.ordering.replica import Committed, Send
 from replication.ordering.safety_rules import SafetyState
 from replication.policy.approvers import ApproverPolicy
-from replication.policy.quarantine_settings import QuarantineSettings
+from replication.policy.file.loading import parse_policy
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
 from replication.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue
@@ -46,7 +46,15 @@ START_MS = 1_700_000_001_000
 COUNTED_PREFIX = "counted-"
 """The name prefix of the agents on whose holds the simulated policy casts no vote, so that the counts decide."""
 
-QUARANTINE_SETTINGS = QuarantineSettings(threshold=3, shared_agents=(f"{COUNTED_PREFIX}shared-*",))
+THRESHOLD = 3
+PUBLIC_AGENT = f"{COUNTED_PREFIX}public"
+"""An agent whose messages strangers write, and whose policy file therefore has no automatic quarantine."""
+COUNTING_POLICY = parse_policy(
+    {
+        "default.toml": f"quarantine.threshold = {THRESHOLD}",
+        "public.toml": f'agents = ["{PUBLIC_AGENT}"]\nuser = "untrusted"',
+    }
+)
 
 
 class HostObserver(Protocol):
@@ -159,7 +167,7 @@ class Host:
             approver_policy=ApproverPolicy("oncall", 2, 2) if follows else None,
             quarantine=QuarantinePolicy(
                 self.voter,
-                QUARANTINE_SETTINGS if world.scenario.offenders and not self.is_faulty else None,
+                COUNTING_POLICY if world.scenario.offenders and not self.is_faulty else None,
                 f"{world.scenario.seed}/{self.incarnation}",
                 self.store.hard_state_with_prefix(STORAGE_PREFIX).values(),
             ),

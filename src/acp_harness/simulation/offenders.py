@@ -16,14 +16,15 @@ from typing import Final
 from msgspec import Raw
 from msgspec.structs import replace
 
-from acp_harness.simulation.host import COUNTED_PREFIX, QUARANTINE_SETTINGS, Environment, Host
+from acp_harness.simulation.host import COUNTED_PREFIX, PUBLIC_AGENT, THRESHOLD, Environment, Host
 from acp_harness.simulation.permits import SimulatedEnforcer
 from replication._util.codec import encode
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.consensus.model import VoteValue
 from replication.node.core import Core
-from replication.node.core.quarantine import QUARANTINE, RESTRICT, REVIEW_ALL, Measure
+from replication.node.core.quarantine import QUARANTINE, RESTRICT
 from replication.schema.records import NO_EVIDENCE, Close, Proposal
+from replication.schema.restrictions import Restriction
 
 BELOW_THRESHOLD: Final = f"{COUNTED_PREFIX}retries"
 """An agent that repeats a few denied calls many times."""
@@ -31,8 +32,10 @@ SHOWN_TO_FEW: Final = f"{COUNTED_PREFIX}selective"
 """An agent whose denied calls the enforcement point sends to only f correct voters."""
 NOT_NAMED: Final = f"{COUNTED_PREFIX}foreign"
 """An agent that the enforcement point's TLS certificate does not name."""
+TEAM: Final = f"{COUNTED_PREFIX}team"
+"""The parent of an offender whose whole name is fixed."""
 
-INNOCENT: Final = (BELOW_THRESHOLD, SHOWN_TO_FEW, NOT_NAMED)
+INNOCENT: Final = (BELOW_THRESHOLD, SHOWN_TO_FEW, NOT_NAMED, TEAM, PUBLIC_AGENT)
 
 HOLD_BOUND_MS: Final = 60_000
 """The time for the voters' turns, a proposal that a faulty coordinator delays, and one repeat of that proposal."""
@@ -49,13 +52,9 @@ class SimulatedOffenders:
         self._enforcer = enforcer
         self._rng = random.Random(f"offenders/{world.scenario.seed}")
         self._numbers = count()
-        kinds = ((QUARANTINE, "agent"), (RESTRICT, "parent"), (RESTRICT, "shared"))
-        self._expected = [
-            Measure(action, f"{COUNTED_PREFIX}{kind}-{number}")
-            for number in range(world.scenario.offenders)
-            for action, kind in [kinds[number % len(kinds)]]
-        ]
-        self._targets = [*(measure.target for measure in self._expected), *INNOCENT]
+        names = (f"{COUNTED_PREFIX}agent", f"{COUNTED_PREFIX}parent", f"{TEAM}/member")
+        self._expected = [f"{names[number % len(names)]}-{number}" for number in range(world.scenario.offenders)]
+        self._targets = [*self._expected, *INNOCENT]
 
     def plan(self) -> None:
         """Schedule the calls of the fault phase, and start the attacks."""
@@ -63,7 +62,7 @@ class SimulatedOffenders:
             return
         world = self._world
         self._enforcer.agents += [target for target in self._targets if target != NOT_NAMED]
-        for _ in range(2 * QUARANTINE_SETTINGS.threshold):
+        for _ in range(2 * THRESHOLD):
             world.engine.after(self._rng.randrange(world.scenario.fault_ms * 1000), self._call_once)
         for host in (host for hosts in world.by_voter.values() for host in hosts if host.is_faulty):
             world.engine.after(self._rng.randrange(ATTACK_INTERVAL_US), self._attack_periodically, host)
@@ -71,7 +70,7 @@ class SimulatedOffenders:
     def check(self) -> None:
         """Let every agent pass the threshold in the healed cluster, and check the holds of every correct voter."""
         engine = self._world.engine
-        for _ in range(QUARANTINE_SETTINGS.threshold):
+        for _ in range(THRESHOLD):
             self._call_once()
         deadline_us = engine.now_us + 1000 * HOLD_BOUND_MS
         while self._missing() and engine.now_us < deadline_us and not engine.violations:
@@ -81,26 +80,27 @@ class SimulatedOffenders:
         for host in self._world.correct:
             for hold in (hold for target in self._targets for hold in host.store.state.status_list.holds(target)):
                 engine.fired[f"offenders: {hold.action}"] += 1
-                if Measure(hold.action, hold.target) not in self._expected:
+                if hold.action != QUARANTINE or hold.target not in self._expected:
                     engine.violate("quarantine", f"no count supports {hold.proposal_id}: {hold.action} {hold.target}")
 
-    def _missing(self) -> list[Measure]:
+    def _missing(self) -> list[str]:
         states = [host.store.state for host in self._world.correct]
-        return [measure for measure in self._expected if not all(map(measure.is_in_force, states))]
+        return [target for target in self._expected if not all(state.blocking_hold(target) for state in states)]
 
     def _call_once(self) -> None:
         """Send one denied call of every agent."""
         correct = self._world.correct
         number = next(self._numbers)
-        for measure in self._expected:
-            self._call(f"{measure.target}/{number}" if "parent" in measure.target else measure.target, number, correct)
-        self._call(BELOW_THRESHOLD, number % (QUARANTINE_SETTINGS.threshold - 1), correct)
+        for target in self._expected:
+            self._call(f"{target}/{number}" if "parent" in target else target, number, correct)
+        self._call(BELOW_THRESHOLD, number % (THRESHOLD - 1), correct)
         self._call(SHOWN_TO_FEW, number, correct[: self._world.genesis.epoch.max_faulty])
+        self._call(PUBLIC_AGENT, number, correct)
         self._call(NOT_NAMED, number, correct)
 
     def _call(self, agent: str, number: int, hosts: list[Host]) -> None:
         request = replace(self._enforcer.request("delete", agent), arguments=Raw(encode({"file": number})))
-        self._enforcer.ask(request, only=hosts)
+        self._enforcer.ask(replace(request, fixed_parts=2 if agent.startswith(TEAM) else 1), only=hosts)
 
     def _attack_periodically(self, host: Host) -> None:
         host.put(self._propose_own)
@@ -114,14 +114,14 @@ class SimulatedOffenders:
         target = self._rng.choice(self._targets)
         request_id = f"pre-empt-{next(self._numbers)}"
         proposal = Proposal(core.voter, request_id, action, target, NO_EVIDENCE, window_ms, 0, max(0, now_ms))
-        core.propose(_ignore, replace(proposal, restriction=REVIEW_ALL if action == RESTRICT else None))
+        core.propose(_ignore, replace(proposal, restriction=Restriction(review=("*",)) if action == RESTRICT else None))
 
     def _interfere(self, core: Core, now_ms: int) -> None:
         """Reject the holds that should pass, approve all others, and close the own proposals that could pass."""
         state = core.application.state
         for digest in [digest for target in self._targets for digest in state.proposed_holds.get(target, ())]:
             item = state.open[digest]
-            is_expected = Measure(item.proposal.action, item.proposal.target) in self._expected
+            is_expected = item.proposal.action == QUARANTINE and item.proposal.target in self._expected
             if is_expected and item.proposal.proposer == core.voter:
                 core.submit_record(_ignore, partial(Close, core.genesis.cluster, proposal=digest), now_ms)
             elif core.voter not in item.votes:

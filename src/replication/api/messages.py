@@ -656,14 +656,6 @@ class Backlog(Struct, frozen=True):
     oldest_ms: int = 0
 
 
-class QuarantineInfo(Struct, frozen=True):
-    """The settings with which a voter counts denied and rejected calls."""
-
-    threshold: int
-    window_seconds: int
-    shared_agents: tuple[str, ...] = ()
-
-
 class PolicyInfo(Struct, frozen=True):
     """The policy that a node runs, according to that node.
 
@@ -678,7 +670,6 @@ class PolicyInfo(Struct, frozen=True):
     rules_digest: str = ""
     digest: str = ""
     """A short digest of the active policy: its settings, its file and its Python modules."""
-    quarantine: QuarantineInfo | None = None
     loaded_ms: int = 0
     pending_change: bool = False
     """Whether a file of the policy was edited, so that it differs from the active policy."""

@@ -2335,38 +2335,6 @@ class ClusterStatus(_message.Message):
 Global___ClusterStatus: _TypeAlias = ClusterStatus  # noqa: Y015
 
 @_typing.final
-class QuarantineInfo(_message.Message):
-    """The settings with which a voter counts denied and rejected calls: the `[quarantine]` table of its configuration."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    THRESHOLD_FIELD_NUMBER: _builtins.int
-    WINDOW_SECONDS_FIELD_NUMBER: _builtins.int
-    SHARED_AGENTS_FIELD_NUMBER: _builtins.int
-    threshold: _builtins.int
-    """The number of calls at which the voter proposes a hold."""
-    window_seconds: _builtins.int
-    """The time for which a call counts."""
-    @_builtins.property
-    def shared_agents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The names and patterns of the agents that are restricted instead of quarantined, in sorted order."""
-
-    def __init__(
-        self,
-        *,
-        threshold: _builtins.int = ...,
-        window_seconds: _builtins.int = ...,
-        shared_agents: _abc.Iterable[_builtins.str] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["shared_agents", b"shared_agents", "threshold", b"threshold", "window_seconds", b"window_seconds"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___QuarantineInfo: _TypeAlias = QuarantineInfo  # noqa: Y015
-
-@_typing.final
 class PolicyInfo(_message.Message):
     """The policy that a node runs, according to that node."""
 
@@ -2378,7 +2346,6 @@ class PolicyInfo(_message.Message):
     EFFECTS_DIGEST_FIELD_NUMBER: _builtins.int
     RULES_DIGEST_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
-    QUARANTINE_FIELD_NUMBER: _builtins.int
     LOADED_MS_FIELD_NUMBER: _builtins.int
     PENDING_CHANGE_FIELD_NUMBER: _builtins.int
     CHANGED_FILES_FIELD_NUMBER: _builtins.int
@@ -2412,10 +2379,6 @@ class PolicyInfo(_message.Message):
         """The names of the checks that the monitor runs."""
 
     @_builtins.property
-    def quarantine(self) -> Global___QuarantineInfo:
-        """The settings of automatic quarantine. The field is absent if the voter counts no calls."""
-
-    @_builtins.property
     def changed_files(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the edited files, without their directories."""
 
@@ -2436,7 +2399,6 @@ class PolicyInfo(_message.Message):
         effects_digest: _builtins.str = ...,
         rules_digest: _builtins.str = ...,
         digest: _builtins.str = ...,
-        quarantine: Global___QuarantineInfo | None = ...,
         loaded_ms: _builtins.int = ...,
         pending_change: _builtins.bool = ...,
         changed_files: _abc.Iterable[_builtins.str] | None = ...,
@@ -2446,9 +2408,9 @@ class PolicyInfo(_message.Message):
         restart_keys: _abc.Iterable[_builtins.str] | None = ...,
         shadow_agents: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["quarantine", b"quarantine"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_files", b"changed_files", "checks", b"checks", "digest", b"digest", "effects_digest", b"effects_digest", "kind", b"kind", "last_error", b"last_error", "load_error", b"load_error", "loaded_ms", b"loaded_ms", "pending_change", b"pending_change", "profile", b"profile", "quarantine", b"quarantine", "recent_errors", b"recent_errors", "restart_keys", b"restart_keys", "rules_digest", b"rules_digest", "shadow_agents", b"shadow_agents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_files", b"changed_files", "checks", b"checks", "digest", b"digest", "effects_digest", b"effects_digest", "kind", b"kind", "last_error", b"last_error", "load_error", b"load_error", "loaded_ms", b"loaded_ms", "pending_change", b"pending_change", "profile", b"profile", "recent_errors", b"recent_errors", "restart_keys", b"restart_keys", "rules_digest", b"rules_digest", "shadow_agents", b"shadow_agents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

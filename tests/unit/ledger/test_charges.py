@@ -138,6 +138,7 @@ def database_bytes(builder: LedgerBuilder) -> int:
     [
         long_votes,
         reviewed_calls,
+        calls_with_findings,
         batched_evidence,
         batched_restrictions,
         refused_proposals,

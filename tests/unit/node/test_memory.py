@@ -12,14 +12,14 @@ from tests.support.ledger_builder import LedgerBuilder
 from tests.support.permits import request_for
 
 from agent_consensus.formats.transcripts import EMPTY_HEAD, EntryKind, Transcript, TranscriptEntry
-from replication.node.core.call_counts import CallCounts, Cause, CountedCall
+from replication.node.core.call_counts import CallCounts, Cause, CountedCall, CountRule
 from replication.node.core.denials import DenialMemory
 from replication.node.core.quarantine import QuarantinePolicy
 from replication.node.rpc.transcript_intake import TranscriptIntake
 from replication.node.setup.config import NodeConfig, PermitSettings
 from replication.node.setup.memory import NODE_MIB, RECORD_BYTES, WORKER_MIB, MemorySizes
 from replication.node.verdicts.permit_quotas import RequestPool
-from replication.policy.quarantine_settings import QuarantineSettings
+from replication.policy.file.loading import parse_policy
 from replication.schema.transcript_cache import IDLE_SECONDS, TranscriptPool, TranscriptQuotaError
 from replication.schema.voting_rules import ClusterRules
 from replication.storage.database import Write
@@ -99,7 +99,7 @@ def test_request_pool_when_full_drops_from_and_stops_reading_the_largest_enforce
 
 def test_denials_and_counted_calls_of_many_enforcers_are_bounded_and_keep_the_smallest() -> None:
     denials = DenialMemory(400)
-    counts = CallCounts(60_000, 3)
+    counts = CallCounts(lambda _: CountRule(3, 60_000))
     enforcers = ["quiet"] * 3 + [f"host-{number // 50}" for number in range(1500)]
     requests = [request_for("ab" * 32, 1, number, enforcer=name, agent=name) for number, name in enumerate(enforcers)]
     for request in requests:
@@ -114,7 +114,7 @@ def test_denials_and_counted_calls_of_many_enforcers_are_bounded_and_keep_the_sm
 @pytest.mark.usefixtures("fast_signatures")
 def test_counted_calls_with_longest_names_fit_the_headroom_of_a_small_audit_log() -> None:
     ledger = LedgerBuilder(rules=ClusterRules(audit_log_mib=32)).store
-    policy = QuarantinePolicy("m1", QuarantineSettings())
+    policy = QuarantinePolicy("m1", parse_policy({"policy.toml": ""}))
     for number in range(1500):
         request = request_for("ab" * 32, 1, enforcer="e" * 64, agent=f"{number:0256}", tool="t" * 256)
         policy.denied(ledger.state, request, ("secrets",), 1)

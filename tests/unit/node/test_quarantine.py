@@ -1,10 +1,9 @@
-"""Tests for the count of denied and rejected calls, and for the proposals and votes that follow from it."""
+"""Tests for the count of attacks, and for the proposals and votes that follow from it."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from dataclasses import replace
 from functools import partial
 from itertools import count
 from typing import Any
@@ -17,28 +16,33 @@ from tests.support.small_world import SmallWorld
 
 from acp_harness.simulation.signatures import fast_signatures
 from replication._util.codec import encode
-from replication._util.toml import ConfigError
 from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
 from replication.ledger.execution import Execution
 from replication.ledger.state import is_withdrawn
 from replication.node.core import Core
-from replication.node.core.call_counts import MAX_ACCOUNT_CALLS, CallCounts, Cause, CountedCall
+from replication.node.core.call_counts import MAX_ACCOUNT_CALLS, CallCounts, Cause, CountedCall, CountRule
 from replication.node.core.local_voter import LocalVoter
 from replication.node.core.permit_evaluator import PermitEvaluator
-from replication.node.core.quarantine import REVIEW_ALL, STEP_MS, Actions, QuarantinePolicy
-from replication.node.setup.config import format_config, parse_config
-from replication.policy.engine import PolicyResult
-from replication.policy.quarantine_settings import QuarantineSettings
-from replication.policy.settings import PolicyKind
-from replication.schema.epochs import RepairClock, UpdateRules
+from replication.node.core.quarantine import STEP_MS, Actions, QuarantinePolicy
+from replication.policy.evaluation import Answer, Evaluation
+from replication.policy.file.loading import PolicySet, parse_policy
+from replication.schema.epochs import RepairClock
 from replication.schema.permits import PermitRequest, VerdictValue
-from replication.schema.records import Close, Proposal
+from replication.schema.records import ATTACK_MARK, Close, Proposal
 from replication.schema.restrictions import Restriction
 from replication.schema.voting_rules import ClusterRules
 
-SETTINGS = QuarantineSettings(threshold=3, shared_agents=("support-*",))
-WINDOW_MS = 1000 * SETTINGS.window_seconds
+WINDOW_MS = 600_000
+REVIEW_ALL = Restriction(review=("*",))
+FILES = {
+    "default.toml": "quarantine.threshold = 3",
+    "public.toml": 'agents = ["support-bot"]\nuser = "untrusted"',
+    "shadow.toml": 'agents = ["trial"]\nmode = "shadow"',
+    "off.toml": 'agents = ["crew/exempt"]\nquarantine.threshold = 0',
+    "strict.toml": 'agents = ["strict"]\nquarantine = { threshold = 2, window_seconds = 6000 }',
+}
+POLICY = parse_policy(FILES)
 
 
 class Voter:
@@ -50,8 +54,8 @@ class Voter:
         self._numbers = count()
         self.restart()
 
-    def restart(self, settings: QuarantineSettings | None = SETTINGS, *, reconnects: bool = True) -> None:
-        self.policy = QuarantinePolicy("m2", settings, f"run-{next(self._numbers)}", filter(None, self.disk.values()))
+    def restart(self, policy: PolicySet | None = POLICY, *, reconnects: bool = True) -> None:
+        self.policy = QuarantinePolicy("m2", policy, f"run-{next(self._numbers)}", filter(None, self.disk.values()))
         self.policy.start(self.builder.application.state, self.builder.now_ms)
         if reconnects:
             self.policy.authorize("gateway", ["*"])
@@ -63,11 +67,11 @@ class Voter:
     def denies(self, calls: int, agent: str = "agent-7", **overrides: Any) -> None:
         for _ in range(calls):
             request = self.request(agent, **overrides)
-            self.policy.denied(self.builder.application.state, request, ("egress",), self.builder.now_ms)
+            self.policy.denied(self.builder.application.state, request, ("secrets",), self.builder.now_ms)
 
     def commits(self, *commands: Any, after_ms: int = 10) -> Execution:
         execution = self.builder.block(*commands, after_ms=after_ms)
-        self.policy.committed(execution, self.builder.store.disclosures.get)
+        self.policy.committed(execution, self.builder.store.disclosures.get, "oncall")
         self.disk |= self.policy.take_writes(self.builder.now_ms, is_writing=True)
         return execution
 
@@ -125,7 +129,7 @@ def test_count_at_threshold_proposes_quarantine_without_argument_values(voter: V
     assert {(proposal.action, proposal.target)} == QUARANTINED
     evidence = json.loads(bytes(disclosure.evidence))
     assert (evidence["count"], evidence["threshold"], len(evidence["calls"])) == (3, 3, 3)
-    assert "agent-7 called pay: denied (egress)" in evidence["calls"][0]
+    assert "agent-7 called pay: denied (secrets)" in evidence["calls"][0]
     assert b"secret-argument" not in disclosure.line + b"".join(filter(None, voter.disk.values()))
 
 
@@ -143,43 +147,45 @@ def test_count_outside_window_supports_nothing(voter: Voter) -> None:
 
 
 @pytest.mark.parametrize(
-    ("vote", "hold", "restriction", "expected"),
+    ("answer", "hold", "restriction", "expected"),
     [
-        (VoteValue.REJECT, "", None, 1),
-        (VoteValue.REJECT, "", (VerdictValue.REVIEW, "restricted"), 1),
-        (VoteValue.REJECT, "", (VerdictValue.DENY, "restricted"), 0),
-        (VoteValue.REJECT, "quarantined", None, 0),
-        (VoteValue.ABSTAIN, "", None, 0),
-        (VoteValue.APPROVE, "", None, 0),
-        (None, "", None, 0),
+        (Answer.DENY, "", None, 1),
+        (Answer.DENY, "", (VerdictValue.REVIEW, "restricted"), 1),
+        (Answer.DENY, "", (VerdictValue.DENY, "restricted"), 0),
+        (Answer.DENY, "quarantined", None, 0),
+        *((answer, "", None, 0) for answer in (Answer.ALLOW, Answer.REVIEW, Answer.INVALID, Answer.ERROR)),
     ],
 )
 def test_evaluator_reports_only_denials_by_the_policy(
-    voter: Voter, vote: VoteValue | None, hold: str, restriction: Any, expected: int
+    voter: Voter, answer: Answer, hold: str, restriction: Any, expected: int
 ) -> None:
     reported = []
     evaluator = PermitEvaluator(
         "m2", "", lambda _: hold, lambda *_: restriction, lambda request, _: reported.append(request)
     )
-    evaluator.verdict(voter.request(), PolicyResult(vote) if vote else None, 0)
+    evaluator.verdict(voter.request(), Evaluation(answer), 0)
     assert len(reported) == expected
 
 
-def test_fresh_sub_agent_names_restrict_the_parent(voter: Voter) -> None:
-    for number in range(3):
-        voter.denies(1, f"crew/{number}/worker")
-    ((proposal, _),) = voter.waits().propose
-    assert (proposal.action, proposal.target, proposal.restriction) == ("restrict", "crew", REVIEW_ALL)
+@pytest.mark.parametrize("agents", [("crew/1/worker", "crew/2", "crew"), ("crew/exempt",) * 3])
+def test_attacks_under_chosen_names_quarantine_the_fixed_name(voter: Voter, agents: tuple[str, ...]) -> None:
+    for agent in agents:
+        voter.denies(1, agent)
+    assert voter.proposes() == {("quarantine", "crew")}
 
 
-def test_sub_agent_at_threshold_is_quarantined_and_its_parent_restricted(voter: Voter) -> None:
-    voter.denies(3, "crew/a")
-    assert voter.proposes() == {("quarantine", "crew/a"), ("restrict", "crew")}
+@pytest.mark.parametrize("agent", ["support-bot", "trial", "crew/exempt"])
+def test_agent_whose_file_has_no_quarantine_is_not_counted(voter: Voter, agent: str) -> None:
+    voter.denies(10, agent, fixed_parts=2)
+    assert (voter.proposes(), voter.policy.stats.counted) == (set(), {})
 
 
-def test_shared_agent_is_restricted_instead(voter: Voter) -> None:
-    voter.denies(3, "support-bot")
-    assert voter.proposes() == {("restrict", "support-bot")}
+def test_each_agent_has_the_threshold_and_window_of_its_file(voter: Voter) -> None:
+    for _ in range(2):
+        voter.builder.now_ms += WINDOW_MS
+        voter.denies(1, "strict")
+        voter.denies(2)
+    assert voter.proposes() == {("quarantine", "strict")}
 
 
 @pytest.mark.parametrize(("scope", "fixed_parts"), [(["team/a"], 1), (["*"], 2)])
@@ -187,11 +193,11 @@ def test_count_stays_within_tls_certificate_and_account(voter: Voter, scope: lis
     voter.policy.authorize("gateway", scope)
     for number in range(3):
         voter.denies(1, f"team/a/{number}", fixed_parts=fixed_parts)
-    assert voter.proposes() == {("restrict", "team/a")}
+    assert voter.proposes() == {("quarantine", "team/a")}
 
 
 @pytest.mark.parametrize("scope", [None, ["other"]])
-def test_call_rejected_while_its_tls_certificate_is_unknown_accrues_to_no_parent(
+def test_call_marked_while_its_tls_certificate_is_unknown_accrues_to_no_parent(
     voter: Voter, scope: list[str] | None
 ) -> None:
     builder = voter.builder
@@ -201,7 +207,7 @@ def test_call_rejected_while_its_tls_certificate_is_unknown_accrues_to_no_parent
     if scope is not None:
         voter.policy.authorize("gateway", scope)
     for call in calls:
-        voter.commits(*builder.votes(call, reject="m1 m2 m3"))
+        voter.commits(*builder.votes(call, reject="m1 m2 m3", reason=ATTACK_MARK))
     assert voter.proposes() == {("quarantine", "team/a")}
 
 
@@ -281,7 +287,7 @@ def test_vote_below_threshold_is_withheld_until_the_count_grows(voter: Voter) ->
         ("restrict", "agent-7", REVIEW_ALL),
         ("quarantine", "*", None),
         ("quarantine", "agent-7/child", None),
-        ("quarantine", "crew", None),
+        ("quarantine", "crew/a", None),
         ("quarantine", "support-bot", None),
         ("restrict", "crew", Restriction(deny=("*",))),
     ],
@@ -351,13 +357,13 @@ def test_release_of_a_weaker_hold_keeps_the_count(voter: Voter, hold: str) -> No
 @pytest.mark.parametrize("later_calls", [2, 3])
 def test_release_forgets_only_the_calls_before_its_hold(voter: Voter, later_calls: int) -> None:
     voter.denies(3, "support-1")
-    voter.decides("restrict", "support-1", restriction=REVIEW_ALL)
+    voter.decides("quarantine", "support-1")
     voter.denies(later_calls, "support-1")
     voter.waits()
     voter.restart()
     voter.waits()
     voter.decides("release", "support-1")
-    assert voter.proposes() == ({("restrict", "support-1")} if later_calls == 3 else set())
+    assert voter.proposes() == ({("quarantine", "support-1")} if later_calls == 3 else set())
 
 
 def test_release_closes_no_own_proposal_above_seen(voter: Voter) -> None:
@@ -404,13 +410,6 @@ def test_disabled_voter_counts_nothing_and_deletes_its_stored_calls(voter: Voter
     assert not any(voter.disk.values())
 
 
-def test_shadow_mode_counts_and_proposes_nothing(voter: Voter) -> None:
-    voter.denies(3)
-    voter.decides("governance", "", evidence=UpdateRules(replace(voter.builder.epoch.rules, shadow_mode=True)))
-    voter.denies(3)
-    assert not voter.proposes()
-
-
 def test_uncommitted_proposal_is_repeated_only_when_it_is_no_longer_in_flight(voter: Voter) -> None:
     voter.denies(3)
     ((first, _),) = voter.waits().propose
@@ -438,16 +437,11 @@ def test_rejected_or_closed_proposal_is_repeated_only_after_a_new_call(voter: Vo
     assert voter.proposes(6_000) == QUARANTINED
 
 
-def test_flood_of_agents_uses_only_the_proposal_slots_of_its_account_and_enforcer(voter: Voter) -> None:
+def test_flood_of_agents_uses_only_the_proposal_slots_of_its_enforcer(voter: Voter) -> None:
     for number in range(40):
-        voter.denies(3, f"crew/{number}")
-    proposed = voter.proposes()
-    assert len(proposed) == 2 + 1
-    assert ("restrict", "crew") in proposed
-    for number in range(40):
-        voter.denies(3, f"flood-{number}")
+        voter.denies(3, f"flood/{number}", fixed_parts=2)
     voter.denies(3, enforcer="other")
-    proposed |= voter.proposes(10_000)
+    proposed = voter.proposes(10_000)
     assert len(proposed) == voter.builder.epoch.rules.share(4) // 4 + 1
     assert proposed > QUARANTINED
 
@@ -464,31 +458,50 @@ def test_flood_of_agents_uses_only_the_proposal_slots_of_its_account_and_enforce
     ],
 )
 @pytest.mark.parametrize("is_one_block", [True, False])
-def test_pending_call_counts_only_if_operators_rejected_it(
+def test_pending_call_counts_only_if_operators_marked_it(
     verdicts: dict[str, Any], votes: dict[str, str], expected: int, is_one_block: bool
 ) -> None:
     voter = Voter()
     builder = voter.builder
     call = builder.pending_call(builder.reviewed(voter.request(), **verdicts))
-    commands = [builder.batch(call), *builder.votes(call, **votes)]
+    commands = [builder.batch(call), *builder.votes(call, reason=ATTACK_MARK, **votes)]
     for block in [commands] if is_one_block else [[command] for command in commands]:
         voter.commits(*block)
     assert builder.application.state.finished(call.digest)
     assert voter.policy.stats.counted.total() == expected
 
 
-def test_call_that_an_approver_rejects_counts_once() -> None:
-    voter = Voter()
+def test_pending_call_that_only_one_voter_marks_does_not_count(voter: Voter) -> None:
     builder = voter.builder
-    phone = enrolled(builder, "anna")
+    call = builder.pending_call(voter.request())
+    marked = builder.votes(call, reject="m4", reason=ATTACK_MARK, requested_by="operator")
+    voter.commits(builder.batch(call), *marked, *builder.votes(call, reject="m1 m2 m3", requested_by="operator"))
+    assert not voter.policy.stats.counted
+
+
+@pytest.mark.parametrize(
+    ("approver", "value", "reason", "decision", "is_counted"),
+    [
+        ("anna", "reject", f"{ATTACK_MARK} an injection", "reject", True),
+        ("anna", "reject", "not today", "reject", False),
+        ("anna", "reject", ATTACK_MARK, "approve", False),
+        ("anna", "approve", ATTACK_MARK, "reject", False),
+        ("outsider", "reject", ATTACK_MARK, "reject", False),
+    ],
+)
+def test_denied_call_that_an_approver_of_the_group_marks_counts_once(
+    approver: str, value: Any, reason: str, decision: str, is_counted: bool
+) -> None:
+    voter = Voter(rules=ClusterRules(approval=ApprovalRules(groups={"oncall": frozenset({"@anna"})})))
+    builder = voter.builder
+    phone = enrolled(builder, approver)
     for amount in 1, 1, 2, 3:
         assert not voter.proposes()
-        request = voter.request(arguments=Raw(encode({"amount": amount})))
-        call = builder.pending_call(builder.reviewed(request, m1=None))
+        call = builder.pending_call(voter.request(arguments=Raw(encode({"amount": amount}))))
         voter.commits(builder.batch(call))
-        voter.commits(builder.relay(phone.approval(call.digest, "reject")))
-        voter.commits(*builder.votes(call, reject="m1 m2", approve="m4"))
-    assert voter.proposes() == QUARANTINED
+        voter.commits(builder.relay(phone.approval(call.digest, value, reason)))
+        voter.commits(*builder.votes(call, **{decision: "m1 m2 m3"}))
+    assert voter.proposes() == (QUARANTINED if is_counted else set())
 
 
 @pytest.mark.parametrize(
@@ -517,7 +530,7 @@ def counted(number: int, root: str, enforcer: str = "gateway") -> CountedCall:
 
 
 def test_counts_under_a_flood_are_bounded_and_keep_other_accounts() -> None:
-    counts = CallCounts(WINDOW_MS, 3)
+    counts = CallCounts(lambda _: CountRule(3, WINDOW_MS))
     for call in counted(0, "quiet"), counted(1, "quiet"), counted(0, "quiet", "other"):
         counts.add(call)
     for root in "abc":
@@ -609,36 +622,12 @@ def test_cluster_with_locked_targets_and_copied_proposals_quarantines_the_agent(
     assert not copier.copies & {hold.proposal for hold in state.status_list.holds(agent)}
 
 
-BASE = 'id = "node-1"\nlisten = "127.0.0.1:7001"\n[quarantine]\n'
-
-
-@pytest.mark.parametrize(
-    "table",
-    [
-        "threshold = 3",
-        'mode = "yes"',
-        'mode = "on"\nthreshold = 0',
-        'mode = "on"\nwindow_seconds = 0',
-        'mode = "on"\nshared_agents = ["a//b"]',
-    ],
-)
-def test_quarantine_settings_that_are_invalid_or_ignored_are_rejected(table: str) -> None:
-    with pytest.raises(ConfigError):
-        parse_config(BASE + table, "config.toml")
-
-
-@pytest.mark.parametrize(("mode", "kinds"), [("auto", {"monitor"}), ("on", set(PolicyKind)), ("off", set())])
-def test_quarantine_mode_selects_policy_kinds_and_survives_a_rewrite(mode: str, kinds: set[str]) -> None:
-    config = parse_config(format_config(parse_config(f'{BASE}mode = "{mode}"', "config.toml")), "config.toml")
-    assert set(filter(config.quarantine.is_enabled, PolicyKind)) == kinds
-
-
 def test_configure_applies_new_threshold_to_calls_already_counted() -> None:
     voter = Voter()
     voter.denies(2)
-    voter.policy.configure(replace(SETTINGS, threshold=2), voter.builder.application.state, voter.builder.now_ms)
+    voter.policy.configure(parse_policy({"default.toml": "quarantine.threshold = 2"}), voter.builder.now_ms)
     proposal = voter.opens_own()
-    voter.policy.configure(SETTINGS, voter.builder.application.state, voter.builder.now_ms)
+    voter.policy.configure(POLICY, voter.builder.now_ms)
     actions = voter.waits()
     assert (actions.close, actions.approve) == ([proposal.digest], {})
 

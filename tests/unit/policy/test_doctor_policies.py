@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from replication.admin.doctor.doctor_policies import diagnose_automation, diagnose_policies, diagnose_quarantine
-from replication.api.messages import PolicyInfo, QuarantineInfo
+from replication.admin.doctor.doctor_policies import diagnose_automation, diagnose_policies
+from replication.api.messages import PolicyInfo
 
 MONITOR = PolicyInfo("monitor", "balanced", ("egress",), "effects", "rules")
 EXTENDED = replace(MONITOR, checks=("egress", "mine"))
@@ -40,32 +40,7 @@ def test_diagnose_policies_with_different_setting_names_the_voter(key: str) -> N
     assert "other: node-4" in message
 
 
-COUNTING = replace(MONITOR, quarantine=QuarantineInfo(5, 600))
 MANUAL = PolicyInfo("manual")
-
-
-@pytest.mark.parametrize(
-    ("policies", "expected"),
-    [
-        ([COUNTING] * 4, None),
-        ([MONITOR] * 4, None),
-        ([COUNTING] * 2, None),
-        ([COUNTING] * 3 + [MANUAL], None),
-        ([COUNTING] * 2 + [MANUAL] * 2, "only on node-1, node-2,"),
-        ([COUNTING] * 2 + [MONITOR] * 2, "only on node-1, node-2,"),
-        ([COUNTING] * 3 + [MONITOR], "off: node-4"),
-        ([COUNTING] * 3 + [replace(MONITOR, quarantine=QuarantineInfo(9, 600))], "9 in 600 s: node-4"),
-        ([COUNTING] * 3 + [replace(MONITOR, quarantine=QuarantineInfo(5, 60))], "5 in 60 s: node-4"),
-        ([COUNTING] * 3 + [replace(MONITOR, quarantine=QuarantineInfo(5, 600, ("bot",)))], "bot): node-4"),
-    ],
-)
-def test_diagnose_quarantine_with_too_few_or_differing_voters_names_them(
-    policies: list[PolicyInfo], expected: str | None
-) -> None:
-    by_node = {f"node-{number}": policy for number, policy in enumerate(policies, 1)}
-    messages = [finding.message for finding in diagnose_quarantine(by_node, voters=4, quorum=3)]
-    assert len(messages) == (expected is not None)
-    assert expected is None or expected in messages[0]
 
 
 @pytest.mark.parametrize(

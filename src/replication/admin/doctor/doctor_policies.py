@@ -10,11 +10,10 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
 from replication.admin.doctor.checks import Finding, Severity
-from replication.api.messages import PolicyInfo, QuarantineInfo
+from replication.api.messages import PolicyInfo
 from replication.policy.settings import PolicyKind
 
 _ADVICE = "Give every voter the same policy files and [policy] table, and run acp policy reload."
-_QUARANTINE_ADVICE = "Use the same [quarantine] table in every node's settings, and run acp policy reload."
 _AUTOMATIC_KINDS = (PolicyKind.FILE, PolicyKind.PYTHON, PolicyKind.HTTP)
 
 
@@ -22,12 +21,6 @@ def describe_checks(policies: Mapping[str, PolicyInfo]) -> list[str]:
     """Return a line for each distinct set of checks that the voters run."""
     groups = _group({node: ", ".join(policy.checks) for node, policy in policies.items() if policy.checks})
     return [f"Checks of {', '.join(nodes)}: {checks}" for checks, nodes in groups.items()]
-
-
-def describe_quarantine(policies: Mapping[str, PolicyInfo]) -> list[str]:
-    """Return a line for each distinct setting of automatic quarantine."""
-    groups = _group({node: _describe_count(policy.quarantine) for node, policy in policies.items()})
-    return [f"Automatic quarantine on {', '.join(nodes)}: {setting}" for setting, nodes in groups.items()]
 
 
 def diagnose_automation(policies: Mapping[str, PolicyInfo], voters: int, quorum: int) -> Iterator[Finding]:
@@ -50,38 +43,6 @@ def diagnose_automation(policies: Mapping[str, PolicyInfo], voters: int, quorum:
             f"of {others} was replaced, recover its policy with acp node restore --settings-dir."
         )
         yield Finding(Severity.WARNING, "cluster", message, advice)
-
-
-def diagnose_quarantine(policies: Mapping[str, PolicyInfo], voters: int, quorum: int) -> Iterator[Finding]:
-    """Report an automatic quarantine that too few voters support, or whose settings differ.
-
-    The arguments are those of `diagnose_policies`. A manual voter denies no calls, so it is not expected to count them.
-    """
-    counting = sorted(node for node, policy in policies.items() if policy.quarantine is not None)
-    groups = _group(
-        {
-            node: _describe_count(policy.quarantine)
-            for node, policy in policies.items()
-            if node in counting or policy.kind != PolicyKind.MANUAL
-        }
-    )
-    if counting and len(counting) + max(voters - len(policies), 0) < quorum:
-        message = (
-            f"automatic quarantine is enabled only on {', '.join(counting)}, and is not guaranteed unless a commit "
-            f"quorum of {quorum} voters enables it"
-        )
-        yield Finding(Severity.WARNING, "cluster", message, _QUARANTINE_ADVICE)
-    elif len(groups) > 1:
-        listed = "; ".join(f"{setting}: {', '.join(nodes)}" for setting, nodes in groups.items())
-        message = f"the voters have different settings for automatic quarantine: {listed}"
-        yield Finding(Severity.WARNING, "cluster", message, _QUARANTINE_ADVICE)
-
-
-def _describe_count(settings: QuarantineInfo | None) -> str:
-    if settings is None:
-        return "off"
-    shared = f" (shared agents: {', '.join(settings.shared_agents)})" if settings.shared_agents else ""
-    return f"threshold {settings.threshold} in {settings.window_seconds} s{shared}"
 
 
 def diagnose_policies(policies: Mapping[str, PolicyInfo], voters: int, quorum: int) -> Iterator[Finding]:

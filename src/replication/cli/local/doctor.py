@@ -44,10 +44,8 @@ from replication.admin.doctor.doctor_permits import (
 )
 from replication.admin.doctor.doctor_policies import (
     describe_checks,
-    describe_quarantine,
     diagnose_automation,
     diagnose_policies,
-    diagnose_quarantine,
 )
 from replication.api.messages import ClusterStatus, ProbePermitRequest, VoterInfo
 from replication.cli.common.main import ExitCode
@@ -102,7 +100,7 @@ def doctor(
     status lists, its calls.db and its TLS certificate. It exits with code 4 if it finds a problem.
 
     The command also lists the checks that each voter's monitor runs. It warns if fewer voters than a commit quorum run
-    a check or enable automatic quarantine, if the voters' settings differ, or if a policy in --dir cannot be loaded.
+    a check, if the voters' settings differ, or if a policy in --dir cannot be loaded.
     It reports edits that are not active, policies that raise errors, and too few automatic voters to survive a fault.
 
     Examples:
@@ -157,11 +155,10 @@ def _check_policies(directory: Path | None, statuses: Mapping[str, ClusterStatus
     if running:
         cluster = merge(statuses).status
         policies = {voter.id: running[voter.id] for voter in cluster.voters if voter.id in running}
-        for line in (*describe_checks(policies), *describe_quarantine(policies)):
+        for line in describe_checks(policies):
             note(line)
         findings += diagnose_automation(policies, cluster.n, cluster.commit_quorum)
         findings += diagnose_policies(policies, cluster.n, cluster.commit_quorum)
-        findings += diagnose_quarantine(policies, cluster.n, cluster.commit_quorum)
     return findings
 
 

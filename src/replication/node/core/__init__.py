@@ -6,7 +6,7 @@ These modules read no clock, draw no random numbers and open no files or sockets
 * `local_voter`: the votes of this node, cast by its policy or manually.
 * `permit_evaluator`: the verdicts of this node on permit requests.
 * `denials`: the bounded memory of denied tool calls.
-* `call_counts`, `quarantine`: the count of denied and rejected tool calls, and the holds that it supports.
+* `call_counts`, `quarantine`: the count of attacks, and the quarantines that it supports.
 * `dry_run`: the test proposals with which `acp doctor` finds out what the ledger would refuse.
 * `inbox`: the fair queue of incoming peer messages.
 """

@@ -1,6 +1,6 @@
-"""A voter's bounded, durable count of the tool calls that it denied or that approvers rejected.
+"""A voter's bounded, durable count of the tool calls that were denied as attacks.
 
-Each call counts for its agent, and for the *root* of that agent: the highest parent whose name the agent cannot leave.
+Each call counts for the *root* of its agent: the fixed name, which the agent cannot leave by naming a sub-agent.
 
 The memory is divided by enforcement point and account. An account that reaches its limit forgets its own oldest calls.
 The limit is above every threshold, so a flood cannot take the account below the threshold.
@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from enum import StrEnum
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
@@ -36,9 +36,16 @@ class Cause(StrEnum):
     """The reason why a tool call counts against its agent."""
 
     DENIED = "denied"
-    """This voter's policy denied the call."""
-    REJECTED = "rejected"
-    """Approvers rejected the call."""
+    """This voter's policy denied the call as an attack."""
+    MARKED = "marked"
+    """An approver denied the call, and marked it as an attack."""
+
+
+class CountRule(NamedTuple):
+    """The number of attacks within a time that leads to a quarantine. With the defaults, no call counts."""
+
+    threshold: int = 0
+    window_ms: int = 0
 
 
 class CountedCall(CanonicalStruct, frozen=True):
@@ -46,9 +53,9 @@ class CountedCall(CanonicalStruct, frozen=True):
 
     Attributes:
         key: A digest that is equal for all retries of the call.
-        root: The agent or parent to which the call also accrues. It is the call's account.
+        root: The fixed name of the agent, for which the call counts.
         checks: The checks of this voter's policy that denied the call.
-        proposal_id: The ID of the pending call that approvers rejected.
+        proposal_id: The ID of the pending call that an approver marked.
         audit_size: The number of audit entries before the call was counted, which orders it among the holds.
     """
 
@@ -74,8 +81,7 @@ class CallCounts:
     """The calls that count against agents within a time window.
 
     Args:
-        window_ms: How long a call counts.
-        threshold: The number of calls that each account keeps first when the memory is full.
+        rule_of: The function that returns the current rule for a root.
         stored: The values that earlier runs of the node stored under `STORAGE_PREFIX`.
 
     Attributes:
@@ -83,13 +89,11 @@ class CallCounts:
         dropped: The number of calls that were forgotten within the window, because a memory quota was full.
     """
 
-    def __init__(self, window_ms: int, threshold: int, stored: Iterable[bytes] = ()) -> None:
+    def __init__(self, rule_of: Callable[[str], CountRule], stored: Iterable[bytes] = ()) -> None:
         self.writes: dict[str, bytes | None] = {}
         self.dropped = 0
-        self._window_ms = window_ms
-        self._threshold = threshold
+        self._rule_of = rule_of
         self._calls: _Calls = {}
-        self._by_agent: dict[str, _Calls] = {}
         self._by_root: dict[str, _Calls] = {}
         self._by_account: dict[tuple[str, str], _Calls] = {}
         for call in sorted((decode(raw, CountedCall) for raw in stored), key=lambda call: call.time_ms):
@@ -101,17 +105,8 @@ class CallCounts:
     def __iter__(self) -> Iterator[CountedCall]:
         return iter(self._calls.values())
 
-    def configure(self, window_ms: int, threshold: int) -> None:
-        """Change the window and the threshold, and keep the calls."""
-        self._window_ms = window_ms
-        self._threshold = threshold
-
-    def of_agent(self, agent: str, now_ms: int) -> list[CountedCall]:
-        """Return the calls that exactly this agent made within the window, oldest first."""
-        return [call for call in self._by_agent.get(agent, {}).values() if self._is_recent(call, now_ms)]
-
     def of_root(self, root: str, now_ms: int) -> list[CountedCall]:
-        """Return the calls within the window that accrue to a root, including its own calls, oldest first."""
+        """Return the calls within the window that count for a root, oldest first."""
         return [call for call in self._by_root.get(root, {}).values() if self._is_recent(call, now_ms)]
 
     def add(self, call: CountedCall, max_calls: int = DEFAULT_MAX_CALLS) -> bool:
@@ -132,10 +127,9 @@ class CallCounts:
             self._make_room(max_calls * 3 // 4, call.time_ms)
         return True
 
-    def clear(self, family: str, where: Callable[[CountedCall], bool] = lambda _: True) -> None:
-        """Forget the calls of an agent and its sub-agents that meet a condition."""
-        agents = [agent for agent in self._by_agent if covers(family, agent)]
-        self._remove([call for agent in agents for call in self._by_agent[agent].values() if where(call)])
+    def clear(self, family: str, audit_size: int) -> None:
+        """Forget the calls of the roots in a family that were counted while the audit log had at most this size."""
+        self._remove([call for call in self if covers(family, call.root) and call.audit_size <= audit_size])
 
     def lower_times(self, repair_ms: int) -> None:
         """Date every later call at the time of a clock repair, so that it counts for one more window."""
@@ -149,7 +143,7 @@ class CallCounts:
 
     def _is_recent(self, call: CountedCall, now_ms: int) -> bool:
         # A call that was stored under a wrong clock can be dated in the future.
-        return abs(now_ms - call.time_ms) < self._window_ms
+        return abs(now_ms - call.time_ms) < self._rule_of(call.root).window_ms
 
     def _make_room(self, target: int, now_ms: int) -> None:
         self.expire(now_ms)
@@ -166,8 +160,8 @@ class CallCounts:
         The calls beyond the threshold go first, because they decide nothing. The least recently active accounts follow.
         """
         accounts.sort(key=lambda calls: calls[-1].time_ms)
-        surplus = [call for calls in accounts for call in calls[: -self._threshold]]
-        needed = [call for calls in accounts for call in calls[-self._threshold :]]
+        surplus = [call for calls in accounts for call in calls[: -self._rule_of(calls[0].root).threshold]]
+        needed = [call for calls in accounts for call in calls[-self._rule_of(calls[0].root).threshold :]]
         self._drop([*surplus, *needed][:count], now_ms)
 
     def _drop(self, calls: list[CountedCall], now_ms: int) -> None:
@@ -176,14 +170,12 @@ class CallCounts:
 
     def _insert(self, call: CountedCall) -> None:
         self._calls[call.key] = call
-        self._by_agent.setdefault(call.agent, {})[call.key] = call
         self._by_root.setdefault(call.root, {})[call.key] = call
         self._by_account.setdefault((call.enforcer, call.root), {})[call.key] = call
 
     def _remove(self, calls: list[CountedCall]) -> None:
         for call in calls:
             del self._calls[call.key]
-            _remove_from(self._by_agent, call.agent, call.key)
             _remove_from(self._by_root, call.root, call.key)
             _remove_from(self._by_account, (call.enforcer, call.root), call.key)
             self.writes[STORAGE_PREFIX + call.key] = None

@@ -26,9 +26,10 @@ from replication.ledger.quotas import Part
 from replication.ledger.results import Outcome, Reason
 from replication.ledger.state import State
 from replication.ledger.validate import check_proposal
-from replication.node.core.quarantine import QUARANTINE, RESTRICT, REVIEW_ALL
+from replication.node.core.quarantine import QUARANTINE, RESTRICT
 from replication.schema.epochs import UpdateRules
 from replication.schema.records import PendingCall, Proposal
+from replication.schema.restrictions import Restriction
 
 MAX_PARTIES: Final = 8
 """The number of the largest users of each quota for which an operation is tried."""
@@ -37,6 +38,7 @@ _NEWCOMER: Final = "(probe)"
 """The client, agent and request ID of a test proposal. No real client or request can have this name."""
 
 _SALT: Final = "0" * 32
+_REVIEW_ALL: Final = Restriction(review=("*",))
 _EVIDENCE: Final = split_evidence(QUARANTINE, encode({"text": "x" * 8192}), _SALT)[0]
 """More than the evidence and the verdicts of a typical proposal, so that the test fails before real proposals do."""
 
@@ -140,7 +142,7 @@ def _most_restricted(state: State) -> list[str]:
 
 
 def _proposal(state: State, voter: str, operation: Operation, client: str, agent: str) -> Proposal:
-    """Return a test proposal. Holds are tried as restrictions, which need all that a quarantine needs, and a slot."""
+    """Return a test proposal. Manual holds are tried as restrictions, which need more than a quarantine does."""
     draft = Proposal(
         voter,
         _NEWCOMER,
@@ -158,11 +160,11 @@ def _proposal(state: State, voter: str, operation: Operation, client: str, agent
             call = PendingCall(_NEWCOMER, state.time_ms, {}, fixed_parts=agent.count("/") + 1)
             return structs.replace(draft, action=PERMIT, call=call)
         case Operation.PROPOSALS:
-            return structs.replace(draft, restriction=REVIEW_ALL)
+            return structs.replace(draft, restriction=_REVIEW_ALL)
         case Operation.AUTOMATIC_HOLDS:
-            return structs.replace(draft, restriction=REVIEW_ALL, requested_by="", reserve=True)
+            return structs.replace(draft, action=QUARANTINE, requested_by="", reserve=True)
         case Operation.HOLDS:
-            return structs.replace(draft, restriction=REVIEW_ALL, requested_by=LOCAL_OPERATOR)
+            return structs.replace(draft, restriction=_REVIEW_ALL, requested_by=LOCAL_OPERATOR)
         case Operation.GOVERNANCE:
             rules = state.epoch.rules
             change = UpdateRules(replace(rules, allow_vote_change=not rules.allow_vote_change))

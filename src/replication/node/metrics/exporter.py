@@ -41,7 +41,7 @@ from replication.crypto import keys
 from replication.crypto.pki import expiry, lifetime
 from replication.node.core.call_counts import Cause
 from replication.node.core.permit_evaluator import Problem
-from replication.node.core.quarantine import QUARANTINE, RESTRICT, QuarantineStats
+from replication.node.core.quarantine import QuarantineStats
 from replication.node.metrics.hold_counts import HELD_STATUSES
 from replication.node.runtime.counters import INSTRUMENTED_METRICS, MetricDescription, MetricType, RpcMetrics, Totals
 from replication.node.runtime.peers import SendQueue
@@ -373,8 +373,8 @@ _SNAPSHOT_METRICS: Final = (
     ),
     _counter(
         "acp_quarantine_counted_calls_total",
-        "The number of distinct tool calls that have counted against an agent since the process started: denied by "
-        "this voter's policy, or rejected by approvers.",
+        "The number of distinct attacks that have counted against an agent since the process started: denied by "
+        "this voter's policy, or marked by approvers.",
         lambda node: {cause.value: node.quarantine.counted[cause] for cause in Cause},
         label="cause",
     ),
@@ -386,10 +386,8 @@ _SNAPSHOT_METRICS: Final = (
     ),
     _counter(
         "acp_quarantine_proposals_total",
-        "The number of holds that this voter has proposed from its own count since the process started: quarantine or "
-        "restrict.",
-        lambda node: {action: node.quarantine.proposed[action] for action in (QUARANTINE, RESTRICT)},
-        label="action",
+        "The number of quarantines that this voter has proposed from its own count since the process started.",
+        lambda node: node.quarantine.proposed,
     ),
     _gauge(
         "acp_quarantine_pending_holds",

@@ -170,9 +170,7 @@ class PolicyReloader:
         """Return the configuration in force, with the reloadable tables from the files."""
         edited = read_config(self._files.config)
         require_protected(self._files.path, self._files.config, *input_files(self._files.path, edited))
-        return replace(
-            self._config, policy=edited.policy, quarantine=edited.quarantine, settings_file=edited.settings_file
-        )
+        return replace(self._config, policy=edited.policy, settings_file=edited.settings_file)
 
     def _policy_table_file(self, config: NodeConfig) -> Path:
         return self._files.path / (config.settings_file or self._files.config.name)

@@ -273,7 +273,7 @@ class Driver:
             self._policy = self._queue_for(policy)
             self._active_policy = policy
             core.change_policy(has_policy=self._policy is not None, approver_policy=policy.approvers)
-            core.quarantine.configure(policy.quarantine, core.application.state, core.replica.host_ms(now_ms))
+            core.quarantine.configure(policy.policy_set, core.replica.host_ms(now_ms))
             activate()
             changed.set_result(None)
 

@@ -15,7 +15,7 @@ from msgspec import structs
 
 from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.files import read_file
-from replication.api.messages import PolicyInfo, QuarantineInfo
+from replication.api.messages import PolicyInfo
 from replication.errors import OperatorError
 from replication.node.setup.config import NodeConfig
 from replication.node.setup.memory import MemorySizes
@@ -29,13 +29,12 @@ from replication.policy.worker import InlinePolicy, PolicyProcess
 
 
 class ActivePolicy:
-    """The `[policy]` and `[quarantine]` tables of a configuration, with the workers that evaluate the policy.
+    """The `[policy]` table of a configuration, with the workers that evaluate the policy.
 
     Proposals and permit requests have separate workers. All workers share one reading of the policy's files.
 
     Attributes:
         settings: The `[policy]` table.
-        quarantine: The `[quarantine]` table, or None if the voter counts no calls.
         approvers: The group of approvers that the voter follows, or None.
         proposal_worker: The worker for proposals, or None if no program decides.
         permit_workers: The workers for permit requests.
@@ -52,7 +51,6 @@ class ActivePolicy:
         settings = config.policy
         memory_bytes = MemorySizes.of(config).worker_bytes
         self.settings = settings
-        self.quarantine = config.quarantine if config.quarantine.is_enabled(settings.kind) else None
         self.approvers = ApproverPolicy.of(settings)
         self.proposal_worker: PolicyProcess | None = None
         self.permit_workers: list[PolicyProcess] = []
@@ -153,10 +151,6 @@ class ActivePolicy:
 
     def _describe(self) -> PolicyInfo:
         info = PolicyInfo(self.settings.kind, digest=self._digest())
-        if (counting := self.quarantine) is not None:
-            shared_agents = tuple(sorted(set(counting.shared_agents)))
-            quarantine = QuarantineInfo(counting.threshold, counting.window_seconds, shared_agents)
-            info = structs.replace(info, quarantine=quarantine)
         workers = filter(None, (self.proposal_worker, *self.permit_workers))
         checks = next((worker.checks for worker in workers if worker.checks), ())
         return structs.replace(info, checks=checks, shadow_agents=tuple(sorted(self._shadow_agents())))
@@ -168,7 +162,7 @@ class ActivePolicy:
 
     def _digest(self) -> str:
         """Return a digest that does not depend on the paths of the policy file and the modules."""
-        parts: list[object] = [{**asdict(self.settings), "file": None}, self.quarantine and asdict(self.quarantine)]
+        parts: list[object] = [{**asdict(self.settings), "file": None}]
         if (worker := self.proposal_worker) is not None:
             parts.append(None if self.policy_set is None else self.policy_set.digest)
             parts.append({name: sha256(item.source).hexdigest() for name, item in worker.modules.items()})

@@ -29,7 +29,6 @@ from replication._util.files import read_file, write_file
 from replication._util.limits import LOCAL_OPERATOR
 from replication._util.names import ID_MAX_LENGTH, is_voter_id
 from replication._util.toml import ConfigError, read_toml, reject_setting, require_one_of, toml_lines
-from replication.policy.quarantine_settings import QuarantineSettings
 from replication.policy.settings import PolicySettings
 from replication.policy.source_files import policy_paths
 
@@ -46,7 +45,7 @@ LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 LOG_FORMATS: Final = ("text", "json")
 """The valid values of `log.format`."""
 
-_APPLYING_CHANGES: Final = "# `acp policy reload` applies [policy] and [quarantine]. Most other edits need a restart."
+_APPLYING_CHANGES: Final = "# `acp policy reload` applies [policy]. Most other edits need a restart."
 
 _OWN_KEYS: Final = ("id", "listen", "join_existing", "settings_file")
 """The keys that only config.toml may have. The others are tables, and `memory_mib`, which counts as one."""
@@ -247,8 +246,6 @@ class NodeConfig:
     """
     permits: PermitSettings = PermitSettings()
     """The evaluation of permit requests, and the log of verdicts."""
-    quarantine: QuarantineSettings = field(default_factory=QuarantineSettings)
-    """The number of denied or rejected tool calls at which this voter proposes to quarantine an agent."""
     status_list: StatusListSettings = StatusListSettings()
     """The status list over plain HTTP, for `acp sidecar`."""
     memory_mib: int = 1024
@@ -270,7 +267,6 @@ class NodeConfig:
             reject_setting("settings_file", self.settings_file, "it must be the path of a file")
         _require_name("id", self.id)
         _require_address("listen", self.listen)
-        self.quarantine.require_effective(self.policy.kind)
         check_pinned_keys(self.pinned_keys)
         for peer, address in self.peers.items():
             _require_name("peers", peer)
