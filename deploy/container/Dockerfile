@@ -12,7 +12,7 @@ RUN python -m venv /opt/build \
 
 # The dependencies and the project are separate layers, so a change to the source rebuilds only the small one.
 FROM tools AS dependencies
-# The package set in requirements.lock. `monitor` adds the packages of the `models` profile and of the LLM judge.
+# The package set in requirements.lock. `judge` adds the packages of the LLM judge.
 ARG LOCK=runtime
 RUN python /source/deploy/packages.py list ${LOCK} >/source/${LOCK}.lock \
     && /opt/build/bin/pip --python /opt/acp/bin/python install --require-hashes --only-binary :all: -r /source/${LOCK}.lock

@@ -15,12 +15,12 @@ RECOVERY_SECONDS=180
 
 usage() {
     cat <<END
-Usage: $0 [--lock runtime|monitor] [--no-restart]
+Usage: $0 [--lock runtime|judge] [--no-restart]
 
 Install or upgrade Agent Consensus, and restart the services that run an older release.
 
-  --lock NAME    Package set in requirements.lock. "monitor" adds the packages of the monitor's models and of
-                 its LLM judge. Default: the package set of the installed release, or "runtime".
+  --lock NAME    Package set in requirements.lock. "judge" adds the packages of the LLM judge.
+                 Default: the package set of the installed release, or "runtime".
   --no-restart   Leave the running services on their current release.
 
 The packages in $EXTRA_REQUIREMENTS, such as a Python policy, are also installed if that file exists.
@@ -34,7 +34,7 @@ fail() { say "error: $*"; exit 1; }
 check_host() {
     [ "$(id -u)" = 0 ] || fail "The installation needs root. Run the script with sudo."
     [ -d /run/systemd/system ] || fail "This host does not run systemd. See deploy/docs/operate/compose.md for containers."
-    case $LOCK in runtime | monitor) ;; *) fail "Unknown package set $LOCK. Specify --lock runtime or --lock monitor." ;; esac
+    case $LOCK in runtime | judge) ;; *) fail "Unknown package set $LOCK. Specify --lock runtime or --lock judge." ;; esac
     "$PYTHON" -I -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null ||
         fail "$PYTHON is not Python 3.11 or newer with venv. On Debian and Ubuntu, run: apt install python3-venv"
     # The services cannot read home directories, where tools such as uv and pyenv keep their interpreters.
