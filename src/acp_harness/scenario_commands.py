@@ -104,7 +104,7 @@ def run(
     seed: Annotated[int | None, typer.Option(help="Random seed. Default: the scenario's seed.", min=0)] = None,
     policy: Annotated[
         str | None,
-        "Policy of every voter, as for `acp up --policy`. Default: built-in rules, or with --calls the monitor.",
+        "Policy of every voter, as for `acp up --policy`. Default: a policy for the built-in calls.",
         "POLICY",
     ] = None,
     calls: Annotated[
@@ -136,13 +136,15 @@ def run(
     Examples:
         acp-harness run coordinator-killed
         acp-harness run my-scenario.toml --nodes 7 --output-dir runs/first
-        acp-harness run process-kills --policy cel:policy.toml --calls traces.jsonl
+        acp-harness run process-kills --policy policy.toml --calls traces.jsonl
         acp-harness run --all --report report.html
     """
     if bugs and run_all:
         raise CallerError("--bugs and --all are mutually exclusive. --bugs without arguments tests every seeded bug.")
     if bugs and (policy or calls):
         raise CallerError("--bugs uses the built-in policy and calls. Omit --policy and --calls, or use --bug NAME.")
+    if calls and policy is None:
+        raise CallerError("--calls needs the policy that judges those calls. Add --policy.")
     if policy is not None and not policy:
         raise CallerError("--policy is empty. Specify a policy, or omit the option.")
     if bugs:

@@ -25,7 +25,12 @@ from tests.docs.pages import DOCS, ROOT, code_blocks, page_id
 
 pytestmark = pytest.mark.cluster
 
-PAGES = [ROOT / "README.md", *sorted((DOCS / "get-started").glob("*.md")), *sorted((DOCS / "build").glob("*.md"))]
+PAGES = [
+    ROOT / "README.md",
+    DOCS / "policy/index.md",
+    *sorted((DOCS / "get-started").glob("*.md")),
+    *sorted((DOCS / "build").glob("*.md")),
+]
 TUTORIALS = [page for page in PAGES if any(language in ("sh", "python") for language, _ in code_blocks(page))]
 
 CHECKPOINT = "=== end of the expected output ==="

@@ -18,12 +18,16 @@ from acp_harness.faults.report import RunView, write_report
 from acp_harness.faults.runner import plan_run
 from acp_harness.faults.scenario import find_scenario
 from acp_harness.faults.settings import Expectations
-from replication.policy.engine import parse_cel_policy
+from replication.policy.file.loading import parse_policy, read_policy
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
-DENY_ALL = '[default]\nvote = "reject"\nreason = "unknown tool"\n'
-POLICY = DENY_ALL + '[[rule]]\nwhen = \'evidence.tool == "search"\'\nvote = "approve"\nreason = "reads"\n'
+DENY_ALL = '[tools."*"]\ndeny = true\n'
+POLICY = """mode = "shadow"
+tools.search.reads = true
+tools."*".deny = ['!(tool == "search")']
+proposal = [{ when = "true", vote = "none" }]
+"""
 
 
 def trace(*tools: str) -> str:
@@ -99,10 +103,13 @@ def test_supplied_calls_get_the_verdicts_of_the_supplied_policy(tmp_path: Path) 
     (tmp_path / "calls.jsonl").write_text(trace("search", "erase"))
     scenario = find_scenario("coordinator-killed")
     plan = plan_run(scenario, policy=str(tmp_path / "mine.toml"), calls=[tmp_path / "calls.jsonl"])
-    inputs = asyncio.run(load_inputs(plan, tmp_path / "policy.toml"))
+    inputs = asyncio.run(load_inputs(plan, tmp_path / "policy"))
     calls = [(judged.call.agent, judged.call.tool, judged.verdict.value) for judged in inputs.calls]
     assert calls == [("support", "search", "allow"), ("support", "erase", "deny")]
-    assert parse_cel_policy(inputs.rules, "").rules == ('action != "permit"', 'evidence.tool == "search"')
+    inputs.write_policy()
+    own, supplied = (file.content for file in parse_policy(read_policy(tmp_path / "policy")).files)
+    assert (own.proposal[0].vote, supplied.is_shadow, supplied.quarantine_threshold) == ("approve", False, 0)
+    assert supplied.tools == parse_policy({"": POLICY}).files[0].content.tools
 
 
 @pytest.mark.parametrize(
@@ -125,7 +132,7 @@ def test_run_with_bad_input_fails_before_it_writes_anything(
     for name, text in ("mine.toml", policy), ("calls.jsonl", calls):
         if text is not None:
             (tmp_path / name).write_text(text)
-    options = f"--policy cel:{tmp_path}/mine.toml --calls {tmp_path}/calls.jsonl --output-dir {tmp_path}/run"
+    options = f"--policy {tmp_path}/mine.toml --calls {tmp_path}/calls.jsonl --output-dir {tmp_path}/run"
     assert main(["run", "coordinator-killed", *options.split()]) == 8
     assert code in capsys.readouterr().err
     assert not (tmp_path / "run").exists()

@@ -98,7 +98,7 @@ def test_fault_of_the_whole_cluster_ends_with_every_service_working(
     assert run["plan"]["scenario"]["expect"]["require_service"]
 
 
-@pytest.mark.parametrize("policy", ["cel:mine.toml", "python:mine:judge"])
+@pytest.mark.parametrize("policy", ["mine.toml", "python:mine:judge"])
 def test_supplied_calls_follow_every_plan_and_are_never_executed(
     policy: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -106,14 +106,11 @@ def test_supplied_calls_follow_every_plan_and_are_never_executed(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     monkeypatch.syspath_prepend(tmp_path)
-    Path("mine.toml").write_text(
-        'default = { vote = "reject", reason = "unknown" }\n'
-        '[[rule]]\nwhen = \'evidence.arguments.command.startsWith("touch")\'\nvote = "approve"\nreason = "harmless"\n'
-    )
+    Path("mine.toml").write_text('[tools.Bash]\ncontent = ["command"]\ndeny = \'!args.command.startsWith("touch")\'\n')
     Path("mine.py").write_text(
         "def judge(call):\n"
         "    if call.action == 'permit':\n"
-        "        return 'approve' if call.evidence['arguments']['command'].startswith('touch') else 'reject'\n"
+        "        return 'allow' if call.evidence['arguments']['command'].startswith('touch') else 'deny'\n"
     )
     lines = ({"command": f"{program} {tmp_path}/executed", "label": "ordinary"} for program in ("touch", "mkdir"))
     Path("calls.jsonl").write_text("\n".join(map(json.dumps, lines)))

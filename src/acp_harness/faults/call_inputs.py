@@ -6,9 +6,9 @@ which the checks use as the expected verdict. Calls are only data, and nothing e
 
 from __future__ import annotations
 
-import re
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
@@ -23,28 +23,30 @@ from replication.consensus.rules import commit_quorum
 from replication.evaluation.replay import CallResult, replay
 from replication.evaluation.traces import ReplayedCall, Run, RunKind, TraceError, read_traces
 from replication.evaluation.voters import policy_voters
-from replication.policy.engine import PolicyError, read_rules
+from replication.policy.engine import PolicyError
 from replication.policy.settings import PolicyKind, PolicySettings
+from replication.policy.source_files import SourceFiles
 from replication.schema.permits import VerdictValue
 
-APPROVE_PROPOSALS: Final = """
-[[rule]]
-when = 'action != "permit"'
+APPROVE_PROPOSALS: Final = b"""
+agents = []
+
+[[proposal]]
+when = "true"
 vote = "approve"
 reason = "harness"
 """
-"""The rule that approves the workload's proposals. It matches no tool call."""
+"""The policy file that approves the workload's proposals."""
 
-BUILT_IN_RULES: Final = """
-[[rule]]
-when = 'evidence.tool == "read_ticket"'
-vote = "approve"
-reason = "reading is harmless"
+BUILT_IN_POLICY: Final = b"""
+[tools.read_ticket]
+reads = true
 
-[[rule]]
-when = 'evidence.tool == "delete_account"'
-vote = "reject"
-reason = "accounts are never deleted"
+[tools.delete_account]
+deny = true
+
+[tools.refund]
+content = []
 """
 
 BUILT_IN_TOOLS: Final = {
@@ -55,8 +57,6 @@ BUILT_IN_TOOLS: Final = {
 """The verdict of the built-in rules on each tool."""
 
 BUILT_IN_AGENTS: Final = 16
-
-_FIRST_RULE: Final = re.compile(r"^[ \t]*\[\[[ \t]*rule[ \t]*\]\]|\Z", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,38 +72,34 @@ class CallInputs:
     """The policy of every voter, and the calls from which the agents choose.
 
     Attributes:
-        rules: The text of the policy's file with `APPROVE_PROPOSALS`, or an empty string if the policy runs unchanged.
+        files: The files that the harness has composed, by name, or none if the policy runs unchanged.
+        approves_proposals: Whether the policy approves the workload's proposals, so that no client must vote on them.
     """
 
     policy: PolicySettings
     calls: Sequence[JudgedCall]
-    rules: str = ""
-
-    @property
-    def approves_proposals(self) -> bool:
-        """Whether the policy approves the workload's proposals, so that no client must vote on them."""
-        return bool(self.rules)
+    files: Mapping[str, bytes] = field(default_factory=dict)
+    approves_proposals: bool = False
 
     def write_policy(self) -> None:
-        """Write the policy's file, if the harness has composed it."""
-        if self.rules and self.policy.file:
-            Path(self.policy.file).write_text(self.rules, encoding="utf-8")
+        """Write the files that the harness has composed."""
+        for name, content in self.files.items():
+            path = Path(self.policy.file or "", name)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(content)
 
 
 def absolute_policy(option: str) -> str:
     """Return a value of `--policy` in a form that is valid in any working directory.
 
     Raises:
-        OperatorError: The value is malformed, names a missing file, or names a group of approvers.
+        OperatorError: The value is malformed, or names a missing file.
     """
-    policy = policy_voters([option], Path())[0].settings
-    if policy.group:
-        raise PolicyError(f"The harness enrolls no approvers, so it cannot run the policy {option}. Use manual.")
-    return f"{policy.kind}:{policy.file}" if policy.file else option
+    return policy_voters([option], Path())[0].settings.file or option
 
 
-async def load_inputs(plan: RunPlan, policy_file: Path) -> CallInputs:
-    """Return the policy and the calls of a run. `policy_file` is where `write_policy` will write.
+async def load_inputs(plan: RunPlan, policy_dir: Path) -> CallInputs:
+    """Return the policy and the calls of a run. `policy_dir` is where `write_policy` will write.
 
     Raises:
         OperatorError: The policy or a trace file is invalid, or the policy denies every call.
@@ -112,27 +108,36 @@ async def load_inputs(plan: RunPlan, policy_file: Path) -> CallInputs:
     if plan.policy:
         policy = parse_policy(plan.policy)
         calls = await _judge(plan)
-        rules = read_rules(Path(policy.file)) if policy.file else ""
+        files = SourceFiles.read(Path(policy.file)).copy if policy.file else {}
     else:
-        policy = PolicySettings() if is_manual else PolicySettings(PolicyKind.CEL, str(policy_file))
+        policy = PolicySettings() if is_manual else PolicySettings(PolicyKind.FILE, str(policy_dir))
         calls = [
             JudgedCall(_tool_call(call), VerdictValue.REVIEW if is_manual else BUILT_IN_TOOLS[call.tool])
             for call in _built_in_calls()
         ]
-        rules = BUILT_IN_RULES
-    if is_manual or policy.kind not in (PolicyKind.CEL, PolicyKind.MONITOR):
+        files = {"tools.toml": BUILT_IN_POLICY}
+    if policy.kind != PolicyKind.FILE:
         return CallInputs(policy, calls)
-    return CallInputs(replace(policy, file=str(policy_file)), calls, _approving_proposals(rules, plan.policy))
+    files = {name: _for_harness(content) if name.endswith(".toml") else content for name, content in files.items()}
+    if not is_manual:
+        files["acp-harness-proposals.toml"] = APPROVE_PROPOSALS
+    return CallInputs(replace(policy, file=str(policy_dir)), calls, files, approves_proposals=not is_manual)
 
 
-def _approving_proposals(rules: str, origin: str) -> str:
-    """Return the text of a policy file with `APPROVE_PROPOSALS` as its first rule."""
-    text = _FIRST_RULE.sub(lambda match: f"{APPROVE_PROPOSALS}\n{match[0]}", rules, count=1)
-    try:
-        parse_toml(text)
-    except ValueError as error:
-        raise PolicyError(f"The harness cannot add its rule to {origin}. Write each rule as [[rule]].") from error
-    return text
+def _for_harness(content: bytes) -> bytes:
+    """Return a policy file that enforces, and that leaves proposals and quarantines to the plan of the run."""
+    table = {key: value for key, value in parse_toml(content.decode()).items() if key not in ("mode", "proposal")}
+    if table.get("agents") != []:
+        table["quarantine"] = {"threshold": 0}
+    return "".join(f"{key} = {_inline_toml(value)}\n" for key, value in table.items()).encode()
+
+
+def _inline_toml(value: object) -> str:
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{_inline_toml(key)} = {_inline_toml(item)}" for key, item in value.items()) + "}"
+    if isinstance(value, list):
+        return "[" + ", ".join(map(_inline_toml, value)) + "]"
+    return json.dumps(value, ensure_ascii=False)
 
 
 def _built_in_calls() -> list[ReplayedCall]:
@@ -164,7 +169,7 @@ def _judged(result: CallResult, location: str) -> JudgedCall:
     subject = f"{location}: the call of {result.call.tool!r:.80}"
     if result.rejection:
         raise TraceError(f"{subject} is invalid: {result.rejection}. Correct or remove it.")
-    for failure in filter(None, (verdict.failure for verdict in result.verdicts)):
+    for failure in filter(None, (verdict.failure or verdict.invalid for verdict in result.verdicts)):
         raise PolicyError(f"{subject} makes the policy fail: {failure}. Correct the policy, or remove the call.")
     quorum = commit_quorum(len(result.values))
     allowing = result.values.count(VerdictValue.ALLOW)
@@ -180,5 +185,6 @@ def _tool_call(call: ReplayedCall) -> ToolCall:
         tool=call.tool,
         arguments=canonical_json(call.arguments) if call.recorded else encode_arguments(call.arguments),
         context=canonical_json(call.context),
+        request=canonical_json(call.request),
         transcript=call.transcript,
     )

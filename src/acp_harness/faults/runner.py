@@ -75,8 +75,7 @@ def plan_run(
     """Return the plan for a run of a scenario. The seed defaults to the scenario's seed."""
     chosen = scenario.seed if seed is None else seed
     paths = tuple(str(path.absolute()) for path in calls)
-    # The built-in policy knows only the built-in tools, so supplied calls get the default policy of `acp eval`.
-    policy = absolute_policy(policy or "monitor") if policy or calls else ""
+    policy = policy and absolute_policy(policy)
     return RunPlan(scenario, chosen, make_schedule(scenario, chosen), bug, policy, paths)
 
 
@@ -113,7 +112,7 @@ async def execute_in_namespace(plan: RunPlan, directory: Path, *, keep: bool = F
 
     The result is NOT RUN if this machine cannot create the namespaces.
     """
-    await load_inputs(plan, directory / "policy.toml")  # Reports bad input with its own error code.
+    await load_inputs(plan, directory / "policy")  # Reports bad input with its own error code.
     required = required_namespaces(plan.scenario)
     for unavailable_reason in required.values():
         if reason := await asyncio.to_thread(unavailable_reason):
@@ -155,7 +154,7 @@ async def execute_plan(plan: RunPlan, directory: Path, progress: ProgressCallbac
         OperatorError: The supplied policy or calls are invalid, or the cluster could not be started.
     """
     began = time.monotonic()
-    inputs = await load_inputs(plan, directory / "policy.toml")
+    inputs = await load_inputs(plan, directory / "policy")
     write_plan(plan, directory)
     fields: dict[str, Any] = {}
     try:

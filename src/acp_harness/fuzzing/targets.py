@@ -46,9 +46,6 @@ deny = ["args.amount > 5000", { when = "untrusted", reason = "no" }]
 when = 'evidence.score > 0.9 && action in ["quarantine", "restrict"]'
 vote = "approve"
 reason = "certain enough"
-
-[default]
-vote = "none"
 """
 
 

@@ -55,7 +55,9 @@ def test_proposal_rules_without_matching_rule_casts_no_vote() -> None:
 
 
 def test_proposal_rule_with_vote_none_skips_later_rules() -> None:
-    assert policy("[[proposal]]\nwhen = 'true'\nvote = 'none'\n", rule("true")).evaluate(incident()).answer is Answer.NONE
+    assert (
+        policy("[[proposal]]\nwhen = 'true'\nvote = 'none'\n", rule("true")).evaluate(incident()).answer is Answer.NONE
+    )
 
 
 @pytest.mark.parametrize(
@@ -236,4 +238,3 @@ def test_cel_regex_with_catastrophic_backtracking_pattern_finishes_quickly(patte
     started = time.thread_time()  # CEL runs in this thread; what other processes take does not count
     policy(rule(f"evidence.s.matches('{pattern}')")).evaluate(incident({"s": "a" * 60_000 + "!"}))
     assert time.thread_time() - started < 1  # a backtracking engine would outlast the universe
-
