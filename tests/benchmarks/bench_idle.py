@@ -73,7 +73,8 @@ def main() -> None:
     for voters in map(int, sys.argv[1:] or ["4", "13"]):
         with tempfile.TemporaryDirectory(prefix="acp-idle-") as scratch, StoppableRunner() as runner:
             directory = Path(scratch) / "cluster"
-            policy = PolicySettings(PolicyKind.MONITOR)
+            (file := Path(scratch) / "policy.toml").touch()
+            policy = PolicySettings(PolicyKind.FILE, str(file))
             with running_cluster(runner, directory, nodes=voters, name="idle", policy=policy, metrics=True) as cluster:
                 print(f"{voters} idle voters: {runner.run(measure(cluster.pids()))}")
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 from collections import Counter
+from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -19,9 +20,11 @@ MODES = ("sequential", "simultaneous", "unfinished")
 
 
 def measure(mode: str, enforcers: int, upload_mib: int, memory_mib: int) -> str:
-    """Run one flood against a new node with the built-in monitor, and return a line with the result."""
-    policy = PolicySettings(PolicyKind.MONITOR)
-    with TemporaryDirectory() as directory, single_node(Path(directory, "c"), memory_mib, policy) as cluster:
+    """Run one flood against a new node with an empty policy file, and return a line with the result."""
+    with TemporaryDirectory() as directory, ExitStack() as stack:
+        (file := Path(directory, "policy.toml")).touch()
+        policy = PolicySettings(PolicyKind.FILE, str(file))
+        cluster = stack.enter_context(single_node(Path(directory, "c"), memory_mib, policy))
         verdicts = []
         if mode == "unfinished":
             # gRPC refuses a message above 4 MiB, so the same number of bytes needs more senders.

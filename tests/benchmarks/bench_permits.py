@@ -46,6 +46,7 @@ from replication.policy.settings import PolicyKind, PolicySettings
 
 KEY = SigningKey(bytes(32))
 ARGUMENTS = {"amount": 900, "to": "x" * 40}
+POLICY = '[tools.pay]\ncontent = ["amount"]\nknown.to = ["x*"]\nreview = "args.amount >= 1000"\n'
 ROUNDS = 5
 Request = Callable[[], Awaitable[object]]
 
@@ -152,10 +153,8 @@ async def measure(cluster: Cluster, ports: dict[str, int], seconds: float) -> No
     await asyncio.gather(*(enforcer.close() for enforcer in enforcers[1:]))
     cluster.kill("node-4")
     await compare("one call, one voter down", seconds, baseline, real[:1], client)
-    (deny_all := cluster.directory / "deny-all.toml").write_text(
-        '[default]\nvote = "reject"\nreason = "faulty policy"\n'
-    )
-    configure(cluster.node_dir("node-4"), policy=PolicySettings(PolicyKind.CEL, str(deny_all)))
+    (deny_all := cluster.directory / "deny-all.toml").write_text('[tools."*"]\ndeny = true\n')
+    configure(cluster.node_dir("node-4"), policy=PolicySettings(PolicyKind.FILE, str(deny_all)))
     cluster.start_node("node-4")
     await compare("one call, one voter denies all", seconds, baseline, real[:1], client)
     await enforcers[0].close()
@@ -163,7 +162,9 @@ async def measure(cluster: Cluster, ports: dict[str, int], seconds: float) -> No
 
 def main(seconds: float) -> None:
     with ExitStack() as stack:
-        cluster = stack.enter_context(bank_cluster(Path(stack.enter_context(tempfile.TemporaryDirectory())), 60))
+        cluster = stack.enter_context(
+            bank_cluster(Path(stack.enter_context(tempfile.TemporaryDirectory())), 60, POLICY)
+        )
         ports = {}
         started = time.monotonic()
         for node in cluster.ids:

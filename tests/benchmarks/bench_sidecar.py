@@ -62,7 +62,7 @@ PAYMENT = '{"tool":"pay","arguments":{"amount":1}}'
 
 def spin_per_path(policy_input: PolicyInput) -> str:
     """Allow a call after 0.7 ms of CPU time for each of its paths."""
-    deadline = time.thread_time() + 0.0007 * len(policy_input.evidence.get("context", {}).get("paths", ()))
+    deadline = time.thread_time() + 0.0007 * len(policy_input.evidence.get("request", {}).get("paths", ()))
     while time.thread_time() < deadline:
         pass
     return "allow"

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.cluster
 
 def test_approvers_decide_proposal_with_device_keys(make_cluster: MakeCluster, tmp_path: Path) -> None:
     cluster = make_cluster(
-        rules=ClusterRules(approval=rules_requiring_approvers(2)), policy=parse_policy("approvers:oncall:2:2")
+        rules=ClusterRules(approval=rules_requiring_approvers(2)), policy=parse_policy("manual", "oncall:2:2")
     )
 
     def acp(line: str, code: int = 0, role: str | None = None) -> str:

@@ -242,7 +242,7 @@ def test_node_explains_why_its_directory_is_invalid(tmp_path: Path) -> None:
             ),
             (
                 config,
-                config.read_bytes().replace(b'"manual"', b'"cel"\nfile = "missing.toml"'),
+                config.read_bytes().replace(b'"manual"', b'"file"\nfile = "missing.toml"'),
                 ExitCode.OPERATOR,
                 "[POLICY_INVALID]",
                 "missing.toml",

@@ -20,7 +20,7 @@ from replication.schema.restrictions import Restriction
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 POLICY = """
-[[rule]]
+[[proposal]]
 when = 'action == "release" && released_holds.exists(hold, hold.action == "terminate")'
 vote = "reject"
 reason = "a terminated agent stays terminated"
@@ -33,7 +33,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("holds")
     (directory / "policy.toml").write_text(POLICY + APPROVE_ALL)
     with provisioned_cluster(
-        directory / "cluster", policy=PolicySettings(PolicyKind.CEL, str(directory / "policy.toml"))
+        directory / "cluster", policy=PolicySettings(PolicyKind.FILE, str(directory / "policy.toml"))
     ) as running:
         yield running
 

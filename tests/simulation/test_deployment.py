@@ -57,6 +57,7 @@ def test_deployment_with_faults_or_an_attacker_violates_no_invariant(plan: str, 
         print(*run_plan(plan, seed, readable=True).lines, sep="\n")
     assert result.violations == ()
     assert {"calls: read ran", "calls: pay ran", "calls: PERMIT_DENIED", *EFFECTS.get(plan, ())} <= result.fired.keys()
+    assert {"calls: send ran", "calls: an injection was stopped"} <= result.fired.keys()
 
 
 def test_attackers_get_every_rpc_accepted() -> None:

@@ -15,6 +15,8 @@ def describe(transcript: Transcript | None) -> str:
 
 
 def decide(call: PolicyInput) -> tuple[str, str]:
-    """Cast the vote that the tool's name selects."""
-    vote = {"review": "none", "deny": "reject"}.get(call.evidence.get("tool", ""), "approve")
-    return vote, describe(call.transcript)
+    """Give the verdict that the tool's name selects, and approve every proposal."""
+    if call.action != "permit":
+        return "approve", ""
+    tool = call.evidence["tool"]
+    return tool if tool in ("review", "deny") else "allow", describe(call.transcript)

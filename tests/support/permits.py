@@ -45,6 +45,11 @@ reason = "small"
 """
 """A bank's policy. Amounts from 1,000 to 5,000 need a review, and so does a call without an amount."""
 
+LENIENT_RULES = RULES.replace(
+    "args.amount >= 1000", "args.amount >= 1000 && !(has(context.trusted) && context.trusted)"
+)
+"""The variant of `RULES` at two of the four voters, which needs no review in a trusted run."""
+
 
 def request_for(cluster: str, now_ms: int, amount: int = 900, /, **overrides: Any) -> PermitRequest:
     """Return a permit request in which agent-7 calls the tool `pay`."""
@@ -94,6 +99,9 @@ def bank_cluster(
     """Run a cluster of four voters with the `RULES` policy, and keep its gate up to date."""
     (directory / "rules.toml").write_text(policy_text)
     policy = PolicySettings(PolicyKind.FILE, str(directory / "rules.toml"))
+    if policy_text == RULES and "nodes" not in more:
+        (lenient := directory / "lenient.toml").write_text(LENIENT_RULES)
+        more.setdefault("policies", dict.fromkeys(("node-3", "node-4"), PolicySettings(PolicyKind.FILE, str(lenient))))
     with provisioned_cluster(directory / "c", start=False, policy=policy, **more) as cluster:
         for node in cluster.ids:
             configure(cluster.node_dir(node), permits=PermitSettings(commit_interval_seconds=commit_interval_seconds))

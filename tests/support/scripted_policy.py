@@ -6,7 +6,7 @@ import os
 import time
 from pathlib import Path
 
-from replication.policy.engine import PolicyInput
+from replication.policy import Finding, PolicyInput
 
 _planned_crashes: list[None] = []
 
@@ -32,6 +32,11 @@ def decide(policy_input: PolicyInput) -> str:
         case "forbidden":
             return "deny"
     return "allow" if policy_input.action == "permit" else "approve"
+
+
+def check(policy_input: PolicyInput) -> Finding | None:
+    """Behave like `decide`, as a custom check of a policy file."""
+    return Finding("scripted", "forbidden", deny=True) if decide(policy_input) == "deny" else None
 
 
 def require_transcript(policy_input: PolicyInput) -> str | None:

@@ -18,13 +18,12 @@ from tests.support.volumes import cluster_on_small_volumes, fill
 
 from acp_harness.bugs import Edit, inject
 from agent_consensus.results import AgentStatus
-from replication.admin.enrollment.provision import DEFAULT_RULES, configure
+from replication.admin.enrollment.provision import DEFAULT_RULES
 from replication.admin.local.local_cluster import ACP
 from replication.errors import PermitDeniedError, PermitPendingError, PermitUnavailableError, RemoteError
 from replication.gate.gate import Gate
 from replication.ledger.results import Reason
 from replication.node.setup.directory import NodeDirectory
-from replication.policy.quarantine_settings import QuarantineMode, QuarantineSettings
 from replication.policy.settings import PolicyKind, PolicySettings
 
 AUDIT_LOG_MIB = 32
@@ -34,19 +33,14 @@ FAULTY = "node-4"
 LARGE = {"text": "x" * 60_000}
 
 POLICY = """\
-[[rule]]
-when = 'action == "permit" && evidence.tool == "read"'
-vote = "approve"
-reason = "test"
+protected_paths = ["/srv/keys"]
+quarantine.threshold = 1
+tools.read.reads = true
 
-[[rule]]
-when = 'target == "junk" || (action == "permit" && evidence.tool == "wipe")'
+[[proposal]]
+when = 'target == "junk"'
 vote = "reject"
 reason = "test"
-
-[[rule]]
-when = "true"
-vote = "none"
 """
 
 ANY_PAYER = Edit(
@@ -60,7 +54,7 @@ ANY_PAYER = Edit(
 @pytest.fixture
 def cluster(tmp_path: Path, not_run: Callable[[str], NoReturn]) -> Iterator[Cluster]:
     (tmp_path / "policy.toml").write_text(POLICY)
-    policy = PolicySettings(PolicyKind.CEL, str(tmp_path / "policy.toml"))
+    policy = PolicySettings(PolicyKind.FILE, str(tmp_path / "policy.toml"))
     rules = replace(DEFAULT_RULES, audit_log_mib=AUDIT_LOG_MIB)
     with (
         inject([ANY_PAYER]) as environment,
@@ -68,8 +62,6 @@ def cluster(tmp_path: Path, not_run: Callable[[str], NoReturn]) -> Iterator[Clus
             tmp_path / "c", VOLUME_MIB, not_run, start=False, rules=rules, policy=policy
         ) as cluster,
     ):
-        for node in cluster.ids:
-            configure(cluster.node_dir(node), quarantine=QuarantineSettings(mode=QuarantineMode.ON, threshold=1))
         faulty = cluster.node_dir(FAULTY)
         command = [*ACP, "node", "run", "--node-dir", str(faulty)]
         cluster.local.children[faulty] = subprocess.Popen(command, env=environment)
@@ -115,7 +107,7 @@ def provoke_quarantines(cluster: Cluster) -> None:
     def is_spent() -> bool:
         for _ in range(8):
             with suppress(PermitDeniedError):
-                permits.permit(f"offender-{next(names)}", "wipe", {}, wait=False)
+                permits.permit(f"offender-{next(names)}", "wipe", {"path": "/srv/keys/a"}, wait=False)
         with cluster.client() as client:
             until(lambda: not list(client.list_proposals("open")), "the automatic holds are decided")
         findings = cluster.acp("doctor", "--json").json

@@ -27,8 +27,10 @@ time.time = lambda: time.time_ns() / 1e9
 """A `sitecustomize` module that adds the size of a file, in seconds, to the clock of a process."""
 
 POLICY = """\
-[[rule]]
-when = 'action == "quarantine" || (action == "permit" && evidence.tool == "read")'
+tools.read.reads = true
+
+[[proposal]]
+when = 'action == "quarantine"'
 vote = "approve"
 reason = "routine"
 """
@@ -41,7 +43,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster
     (tmp_path / "sitecustomize.py").write_text(FALSE_CLOCK)
     (tmp_path / "offset").touch()
     directory = tmp_path / "c"
-    assert run_acp("init", str(directory), "--policy", f"cel:{tmp_path / 'policy.toml'}").code == 0
+    assert run_acp("init", str(directory), "--policy", str(tmp_path / "policy.toml")).code == 0
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     cluster = Cluster(directory, load_genesis(directory / "genesis.json"))
     yield cluster

@@ -70,12 +70,10 @@ Pair = tuple[bytes, bytes]
 TARGETS = (f"agent-{number}" for number in count())
 
 POLICY = """\
-[[rule]]
-when = 'action == "permit" && evidence.tool == "wipe"'
-vote = "reject"
-reason = "never"
+tools."*".skip = ["origin"]
+tools.wipe.deny = { when = "true", reason = "never" }
 
-[[rule]]
+[[proposal]]
 when = 'action != "escalate"'
 vote = "approve"
 reason = "a careless rule that also matches governance proposals"
@@ -108,7 +106,7 @@ class Attacker:
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("issuer")
     (directory / "policy.toml").write_text(POLICY)
-    policy = PolicySettings(PolicyKind.CEL, str(directory / "policy.toml"))
+    policy = PolicySettings(PolicyKind.FILE, str(directory / "policy.toml"))
     with provisioned_cluster(directory / "cluster", policy=policy, executors=["fence-1"]) as running:
         running.start_gate()
         yield running

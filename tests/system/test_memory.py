@@ -27,8 +27,9 @@ def test_node_with_uploads_of_many_enforcement_points_stays_within_its_memory(tm
 
 
 @pytest.mark.slow
-def test_monitor_with_uploads_of_many_enforcement_points_stays_within_its_memory(tmp_path: Path) -> None:
-    with single_node(tmp_path / "c", LEAST_MIB, PolicySettings(PolicyKind.MONITOR)) as cluster:
+def test_policy_file_with_uploads_of_many_enforcement_points_stays_within_its_memory(tmp_path: Path) -> None:
+    (file := tmp_path / "policy.toml").touch()
+    with single_node(tmp_path / "c", LEAST_MIB, PolicySettings(PolicyKind.FILE, str(file))) as cluster:
         upload_from_many(cluster, 50, 1, 1)
         assert sum(peak_mib(cluster)) <= LEAST_MIB
 

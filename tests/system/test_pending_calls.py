@@ -29,16 +29,23 @@ from replication.node.setup.directory import NodeDirectory
 from replication.schema.permits import Permit
 
 POLICY = """\
-[[rule]]
-when = 'action == "permit" && evidence.tool == "export" && voter == "node-4"'
-vote = "reject"
-reason = "no exports"
+[tools."*"]
+skip = ["origin"]
+review = { when = "true", reason = "always" }
 
-[[rule]]
+[[proposal]]
 when = 'action == "quarantine"'
 vote = "approve"
 reason = "routine"
 """
+STRICTER = """
+[tools.export]
+deny = true
+
+[tools.convert]
+deny = "args.missing"
+"""
+"""The further rules of node-4."""
 RULES = """\
 max_pending_calls_per_account = 10
 max_pending_calls_per_enforcer = 64
@@ -53,9 +60,10 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("pending")
     (directory / "policy.toml").write_text(POLICY)
     (directory / "rules.toml").write_text(RULES)
-    options = "--policy", f"cel:{directory / 'policy.toml'}", "--rules", str(directory / "rules.toml")
+    options = "--policy", str(directory / "policy.toml"), "--rules", str(directory / "rules.toml")
     created = run_acp("init", str(directory / "c"), *options, "--approvers", "oncall:2:1")
     assert created.code == 0, created
+    (directory / "c/node-4/policy/policy.toml").write_text(POLICY + STRICTER)
     with running_cluster(directory / "c") as cluster:
         cluster.start_gate()
         assert "group oncall" in cluster.acp("doctor").out
@@ -137,7 +145,7 @@ def test_approver_sees_why_a_call_needs_review_and_vetoes_it_with_a_reason(clust
     with cluster.client() as client:
         call = pending(cluster, permits, agent)
         shown = " ".join(cluster.acp("show", call.id).out.split())
-        assert shown.count("review no rule matched") >= 3
+        assert shown.count("review rule: always") >= 3
         assert f"decides for {', '.join(cluster.ids)}:" in shown
         assert "--device" in cluster.acp("proposal", "inbox").err
         client.submit_statement(encode(phones(cluster)[1].approval(call.digest, "reject", reason="wrong invoice")))
@@ -145,7 +153,7 @@ def test_approver_sees_why_a_call_needs_review_and_vetoes_it_with_a_reason(clust
             permits.permit(agent, "pay", {}, conversation="c", wait=60)
     assert raised.value.reasons["@bob"] == "wrong invoice"
     doctor = cluster.acp("doctor")
-    assert "any verdict is normal: review (no rule matched)" in " ".join(doctor.err.split())
+    assert "any verdict is normal: review (rule: always)" in " ".join(doctor.err.split())
 
 
 def test_node_that_denied_a_call_votes_reject_although_approvers_approve(cluster: Cluster) -> None:
@@ -168,6 +176,24 @@ def test_node_without_a_verdict_follows_approvers_unless_its_policy_objects(
     decided = approvers_vote(cluster, call)
     assert decided.approved == (expected == "approve")
     assert {vote.voter_id: vote.value for vote in decided.votes}["node-4"] == expected
+
+
+@pytest.mark.parametrize("fields", [{"tool": "convert"}, {"transcript": "ab" * 32}], ids=["invalid", "transcript"])
+def test_node_that_cannot_repeat_its_evaluation_does_not_follow_an_approval(
+    cluster: Cluster, fields: dict[str, str]
+) -> None:
+    calls = []
+    with cluster.client() as client:
+        for permit in reviewed(cluster, new_agent(), **fields), reviewed(cluster, new_agent()):
+            del permit.verdicts["node-4"]
+            calls.append(get(cluster, submitted(cluster, permit)))
+            client.vote(calls[-1].id, "abstain", node="node-3")
+            for phone in phones(cluster):
+                client.submit_statement(encode(phone.approval(calls[-1].digest)))
+        unjudged, ordinary = calls
+        until(lambda: client.get_proposal(ordinary.id).approved, "node-4 has approved the later call")
+        assert get(cluster, unjudged.id).vote_of("node-4") is None
+        client.vote(unjudged.id, "reject", node="node-4")
 
 
 def test_call_submitted_to_every_node_has_one_proposal_that_any_node_withdraws(cluster: Cluster) -> None:

@@ -99,7 +99,7 @@ def test_doctor_probe_authorizes_nothing_and_reports_crashing_policy(cluster: Cl
         [excerpt] = client.call(messages.ProveVerdictsRequest((verdict["number"],))).excerpts
         assert [logged["value"] for logged, _ in json.loads(excerpt)["verdicts"]] == ["deny"]
         assert not client.list_verdicts(messages.ListVerdictsRequest(agent="acp-doctor")).verdicts
-        assert (client.summary().total_proposals, used(cluster, "account_denials")) == (0, 0)
+        assert client.summary().total_proposals == 0
         assert stream.ask("agent", "crash_next").value == "allow"
     critical, warning = doctor(cluster)
     assert critical.startswith("critical: no permit can be issued")
@@ -156,14 +156,11 @@ def test_account_in_policy_debt_gets_errors_for_all_sub_agents_and_neighbor_does
         assert stream.ask("neighbor").value == "allow"
 
 
-def test_hold_answers_queued_requests_and_clears_denials_of_family(cluster: Cluster, tmp_path: Path) -> None:
+def test_hold_answers_queued_requests_of_family(cluster: Cluster, tmp_path: Path) -> None:
     with stream_to(cluster) as stream, cluster.client() as client:
         for _ in range(4):
             stream.verdicts(stream.send("crew/a", "forbidden", count=260))
-        assert outcomes([stream.ask(agent) for agent in ("crew/a", "crew", "crew/b")]) == {
-            "denial_quota": 1,
-            "allow": 2,
-        }
+        assert outcomes([stream.ask(agent) for agent in ("crew/a", "crew", "crew/b")]) == {"allow": 3}
         before = stream.ask("neighbor")
         with blocked_workers(stream, tmp_path):
             queued = stream.send("crew/b", count=5)
@@ -181,7 +178,9 @@ def test_hold_answers_queued_requests_and_clears_denials_of_family(cluster: Clus
 
 def test_node_log_has_no_argument_values_and_few_policy_errors(cluster: Cluster) -> None:
     with stream_to(cluster) as stream:
-        assert outcomes(stream.verdicts(stream.send("agent", "convert", {"text": SECRET}, 200))) == {"review": 200}
+        assert outcomes(stream.verdicts(stream.send("agent", "convert", {"text": SECRET}, 200))) == {
+            "policy_failed": 200
+        }
         malformed = stream.ask("agent", "pay", {SECRET: Raw(b"12345678901234567891")})
         assert (outcomes([malformed]), SECRET in malformed.reason) == ({"invalid_request": 1}, False)
     with as_enforcer(cluster) as channel:

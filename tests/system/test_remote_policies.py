@@ -24,15 +24,15 @@ from tests.support.policy_servers import (
     http_policy,
     scripted_server,
     server_key,
-    vote_of,
 )
 from tests.support.real_cluster import provisioned_cluster, run_acp, until
 
 from agent_consensus.formats.messages import from_messages
 from replication.admin.enrollment.addresses import pick_free_ports
 from replication.cli.common.main import ExitCode
-from replication.errors import PermitDeniedError, PermitPendingError
+from replication.errors import InvalidToolCallError, PermitDeniedError, PermitPendingError, PermitUnavailableError
 from replication.policy.engine import PolicyError, PolicyInput
+from replication.policy.evaluation import Evaluation
 from replication.policy.settings import PolicySettings
 
 pytestmark = pytest.mark.slow
@@ -53,6 +53,10 @@ has_user if input.transcript[0] == {"kind": "user", "text": "Pay.", "tool": "", 
 """
 DECISION = "/v1/data/acp/decision"
 RELEASE = PolicyInput("node-2", "release", "agent-7", {}, True, 0, 0, 0, "node-1")
+
+
+def answer_of(evaluation: Evaluation) -> str:
+    return evaluation.answer
 
 
 def is_healthy(url: str) -> bool:
@@ -94,25 +98,24 @@ def opa(tmp_path: Path, not_run: Callable[[str], NoReturn]) -> Iterator[Callable
 def test_opa_policy_with_example_rego_votes_by_amount(opa: Callable[..., PolicySettings]) -> None:
     amounts = (900, 4200, 9000, "900", None)
     evaluations = evaluate_all(opa(DECISION), *(call(amount=amount) for amount in amounts))
-    assert list(map(vote_of, evaluations)) == ["approve", "none", "reject", "none", "none"]
-    assert not any(evaluation.has_failed for evaluation in evaluations)
+    assert list(map(answer_of, evaluations)) == ["allow", "review", "deny", "review", "review"]
 
 
-def test_opa_policy_with_undefined_decision_or_builtin_error_casts_no_vote(opa: Callable[..., PolicySettings]) -> None:
+def test_opa_policy_with_undefined_decision_or_builtin_error_fails(opa: Callable[..., PolicySettings]) -> None:
     [undefined] = evaluate_all(opa("/v1/data/acp/misspelled"), call(amount=1))
-    assert (undefined.result, undefined.has_failed) == (None, True)
+    assert undefined.answer == "error"
     evaluations = evaluate_all(opa("/v1/data/more/allow"), call(amount=1), call(amount=2000), call(amount="2,000"))
-    assert list(map(vote_of, evaluations)) == ["approve", "reject", "none"]
+    assert list(map(answer_of, evaluations)) == ["allow", "deny", "error"]
 
 
 def test_opa_policy_receives_proposals_and_transcripts_only_if_configured(opa: Callable[..., PolicySettings]) -> None:
     paying = call("pay", from_messages([{"role": "user", "content": "Pay."}]))
-    for path, policy_input, setting, by_default in (
-        ("/v1/data/more/allow", RELEASE, "send_proposals", "none"),
-        ("/v1/data/more/has_user", paying, "send_transcript", "reject"),
+    for path, policy_input, setting, by_default, configured in (
+        ("/v1/data/more/allow", RELEASE, "send_proposals", "none", "approve"),
+        ("/v1/data/more/has_user", paying, "send_transcript", "deny", "allow"),
     ):
-        assert vote_of(*evaluate_all(opa(path), policy_input)) == by_default
-        assert vote_of(*evaluate_all(opa(path, **{setting: True}), policy_input)) == "approve"
+        assert answer_of(*evaluate_all(opa(path), policy_input)) == by_default
+        assert answer_of(*evaluate_all(opa(path, **{setting: True}), policy_input)) == configured
 
 
 @pytest.mark.cluster
@@ -132,10 +135,10 @@ def test_cluster_with_opa_policy_allows_denies_and_reviews(opa: Callable[..., Po
 
 def test_authzen_policy_sends_standard_request_and_follows_each_answer(token_file: Path) -> None:
     answers: list[tuple[dict[str, Any], str]] = [
-        ({"decision": True}, "approve"),
-        ({"decision": False}, "reject"),
-        ({"decision": False, "context": {"outcome": "review"}}, "none"),
-        ({"decision": False, "context": {"outcome": "pending"}}, "none"),
+        ({"decision": True}, "allow"),
+        ({"decision": False}, "deny"),
+        ({"decision": False, "context": {"outcome": "review"}}, "review"),
+        ({"decision": False, "context": {"outcome": "pending"}}, "review"),
     ]
     received = []
 
@@ -150,8 +153,8 @@ def test_authzen_policy_sends_standard_request_and_follows_each_answer(token_fil
         [unauthenticated] = evaluate_all(http_policy("authzen", url), call(amount=900))
         policy = http_policy("authzen", url, token_file=str(token_file))
         evaluations = evaluate_all(policy, *(call(amount=900) for _ in answers))
-    assert (unauthenticated.result, unauthenticated.is_lost) == (None, True)
-    assert list(map(vote_of, evaluations)) == [vote for _, vote in answers]
+    assert (unauthenticated.answer, unauthenticated.is_lost) == ("error", True)
+    assert list(map(answer_of, evaluations)) == [vote for _, vote in answers]
     assert (received[0]["subject"], received[0]["action"]) == ({"type": "agent", "id": "agent-7"}, {"name": "call"})
     assert received[0]["resource"] == {
         "type": "tool",
@@ -166,8 +169,8 @@ BAD_ANSWERS: dict[str, list[bytes]] = {
     "opa": [
         *(b"", b"true", b"[]", b'{"result": true', b'{"result": "true"}', b'{"result": 1}', b'{"result": null}'),
         b'{"result": {}}',
-        b'{"result": {"vote": "Approve"}}',
-        b'{"result": {"vote": "approve", "deny": true}}',
+        b'{"result": {"vote": "approve"}}',
+        b'{"result": {"answer": "allow", "deny": true}}',
         b'{"result": false, "result": true}',
         b'{"result": true}' + b" " * 70_000,
         b"[" * 60_000,
@@ -181,7 +184,7 @@ BAD_ANSWERS: dict[str, list[bytes]] = {
 
 
 @pytest.mark.parametrize("protocol", BAD_ANSWERS)
-def test_http_policy_with_malformed_or_oversize_answer_casts_no_vote(protocol: str, token_file: Path) -> None:
+def test_http_policy_with_malformed_or_oversize_answer_fails(protocol: str, token_file: Path) -> None:
     answers = iter(BAD_ANSWERS[protocol])
 
     async def respond(_: Request) -> Response:
@@ -190,10 +193,21 @@ def test_http_policy_with_malformed_or_oversize_answer_casts_no_vote(protocol: s
     with scripted_server(respond) as server:
         policy = http_policy(protocol, f"http://127.0.0.1:{server.port}{DECISION}", token_file=str(token_file))
         evaluations = evaluate_all(policy, *[call()] * len(BAD_ANSWERS[protocol]))
-    assert {(evaluation.result, evaluation.is_lost) for evaluation in evaluations} == {(None, True)}
+    assert {(evaluation.answer, evaluation.is_lost) for evaluation in evaluations} == {("error", True)}
 
 
-def test_http_policy_with_error_redirect_timeout_or_outage_casts_no_vote() -> None:
+def test_http_policy_needs_the_words_for_tool_calls_and_must_accept_opaque_arguments() -> None:
+    async def respond(request: Request) -> Response:
+        return JSONResponse({"result": (await request.json())["input"]["evidence"]["arguments"]["result"]})
+
+    results = {"answer": "approve"}, {"answer": "review"}, {"answer": "allow", "allow_opaque": True}
+    with scripted_server(respond) as server:
+        policy = http_policy("opa", f"http://127.0.0.1:{server.port}{DECISION}")
+        evaluations = evaluate_all(policy, *(call(result=result, token={"$secret": "00"}) for result in results))
+    assert list(map(answer_of, evaluations)) == ["error", "invalid", "allow"]
+
+
+def test_http_policy_with_error_redirect_timeout_or_outage_fails() -> None:
     async def respond(request: Request) -> Response:
         if request.url.path == "/elsewhere":
             return JSONResponse({"result": True})
@@ -205,9 +219,9 @@ def test_http_policy_with_error_redirect_timeout_or_outage_casts_no_vote() -> No
     with scripted_server(respond) as server:
         policy = http_policy("opa", f"http://127.0.0.1:{server.port}{DECISION}")
         calls = [call(status=status) for status in (201, 302, 307, 403, 500, 0, 200)]
-        assert list(map(vote_of, evaluate_all(policy, *calls, seconds=3))) == ["none"] * 6 + ["approve"]
+        assert list(map(answer_of, evaluate_all(policy, *calls, seconds=3))) == ["error"] * 6 + ["allow"]
     [outage] = evaluate_all(policy, call())
-    assert (outage.result, outage.is_lost) == (None, True)
+    assert (outage.answer, outage.is_lost) == ("error", True)
 
 
 def test_http_policy_sends_nothing_to_trusted_but_unpinned_key_or_proxy(
@@ -229,9 +243,9 @@ def test_http_policy_sends_nothing_to_trusted_but_unpinned_key_or_proxy(
     with scripted_server(respond, key.context()) as server:
         url = f"https://localhost:{server.port}{DECISION}"
         [impostor] = evaluate_all(http_policy("opa", url, pinned_keys=(other_pin,)), call())
-        assert (impostor.result, impostor.is_lost, requests) == (None, True, [])
+        assert (impostor.answer, impostor.is_lost, requests) == ("error", True, [])
         assert key.pin in impostor.diagnostics[0].summary
-        assert vote_of(*evaluate_all(http_policy("opa", url, pinned_keys=(other_pin, key.pin)), call())) == "approve"
+        assert answer_of(*evaluate_all(http_policy("opa", url, pinned_keys=(other_pin, key.pin)), call())) == "allow"
     assert run_acp("policy", "pin", str(key.certificate)).out.strip() == key.pin
 
 
@@ -242,9 +256,9 @@ def test_http_policy_with_pinned_certificate_accepts_only_its_key(tmp_path: Path
     key = server_key(tmp_path)
     with scripted_server(respond, key.context()) as server:
         policy = partial(http_policy, "opa", f"https://127.0.0.1:{server.port}{DECISION}")
-        assert vote_of(*evaluate_all(policy(pinned_certificate=str(key.certificate)), call())) == "approve"
+        assert answer_of(*evaluate_all(policy(pinned_certificate=str(key.certificate)), call())) == "allow"
         [impostor] = evaluate_all(policy(pinned_certificate=str(server_key(tmp_path).certificate)), call())
-        assert (impostor.result, impostor.is_lost) == (None, True)
+        assert (impostor.answer, impostor.is_lost) == ("error", True)
         assert key.pin in impostor.diagnostics[0].summary
         with pytest.raises(PolicyError):
             evaluate_all(policy(pinned_certificate=str(key.key)), call())
@@ -260,11 +274,11 @@ def test_http_policy_with_unix_socket_asks_the_server_on_that_socket(tmp_path: P
     with UnixStreamServer(path, Allow) as server:
         Thread(target=server.handle_request, daemon=True).start()
         policy = http_policy("opa", f"http://localhost{DECISION}", unix_socket=path)
-        assert vote_of(*evaluate_all(policy, call())) == "approve"
+        assert answer_of(*evaluate_all(policy, call())) == "allow"
 
 
 @pytest.mark.cluster
-def test_cluster_with_policy_server_follows_its_answers_and_reviews_in_an_outage(tmp_path: Path) -> None:
+def test_cluster_with_policy_server_follows_its_answers_and_fails_in_an_outage(tmp_path: Path) -> None:
     async def respond(request: Request) -> Response:
         arguments = (await request.json())["input"]["evidence"]["arguments"]
         return JSONResponse({"result": arguments.get("to") != "eve@evil.example"})
@@ -279,7 +293,11 @@ def test_cluster_with_policy_server_follows_its_answers_and_reviews_in_an_outage
         permits.permit("agent-7", "send_email", {"to": "ana@example.com"}, wait=False)
         with pytest.raises(PermitDeniedError):
             permits.permit("agent-7", "send_email", {"to": "eve@evil.example"}, wait=False)
+        with pytest.raises(InvalidToolCallError, match="opaque"):
+            permits.permit("agent-7", "send_email", {"body": "x" * 70_000}, wait=False)
         serving.close()
-        with pytest.raises(PermitPendingError):
+        with pytest.raises(PermitUnavailableError):
             permits.permit("agent-7", "send_email", {"to": "ana@example.com"}, wait=False)
+        with cluster.client() as client:
+            assert client.summary().total_proposals == 0
         assert cluster.acp("doctor").code == ExitCode.CONFLICT

@@ -1,6 +1,6 @@
 """Transcripts on their way from callers to the policies of a real cluster.
 
-Three voters run a Python policy that reports the transcript. The fourth runs a CEL policy that never allows a call, so
+Three voters run a Python policy that reports the transcript. The fourth is manual and never allows a call, so
 every permit needs the verdicts of all three.
 """
 
@@ -65,10 +65,9 @@ def seen_in(permit: Permit | results.Permit) -> set[str]:
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("transcripts")
-    (directory / "review.toml").write_text('[default]\nvote = "none"\n')
     policy = PolicySettings(PolicyKind.PYTHON, entry="tests.support.describing_policy:decide")
     with provisioned_cluster(directory / "c", start=False, policy=policy) as running:
-        configure(running.node_dir("node-4"), policy=PolicySettings(PolicyKind.CEL, str(directory / "review.toml")))
+        configure(running.node_dir("node-4"), policy=PolicySettings())
         running.start()
         running.start_gate()
         yield running

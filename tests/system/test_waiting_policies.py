@@ -7,10 +7,10 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
-from tests.support.policy_servers import call, vote_of
+from tests.support.policy_servers import call
 
 from replication.node.runtime.policy_queue import PolicyQueue
-from replication.policy.engine import Evaluation
+from replication.policy.evaluation import Evaluation
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.worker import PolicyProcess
 
@@ -22,7 +22,7 @@ import asyncio, os, re, time
 barrier = asyncio.Barrier(16)
 
 async def nothing():
-    return "approve"
+    return "allow"
 
 async def crash():
     os._exit(3)
@@ -50,7 +50,7 @@ async def wait(tool, arguments):
         started = time.process_time()
         while time.process_time() < started + 0.1:
             pass
-    return "approve", str(os.getpid())
+    return "allow", str(os.getpid())
 
 def decide(request):
     tool = request.evidence["tool"]
@@ -88,10 +88,10 @@ async def evaluate(process: PolicyProcess, tool: str, **arguments: object) -> Ev
 def test_policy_queue_with_default_settings_has_16_calls_waiting_at_once(run: Run) -> None:
     async def scenario(process: PolicyProcess) -> None:
         votes = asyncio.Queue[str]()
-        queue = PolicyQueue[int]([process], lambda _: True, lambda _, result: votes.put_nowait(vote_of(result)))
+        queue = PolicyQueue[int]([process], lambda _: True, lambda _, result: votes.put_nowait(result.answer))
         for key in range(16):
             queue.ask(key, call("meet"), "agent-7")
-        assert [await votes.get() for _ in range(16)] == ["approve"] * 16
+        assert [await votes.get() for _ in range(16)] == ["allow"] * 16
 
     run(scenario, 20)
 
@@ -104,8 +104,8 @@ def test_worker_with_answer_that_never_comes_loses_only_that_evaluation(run: Run
         meanwhile = await evaluate(process, "quick")
         assert not slow.done()
         lost = await slow
-        assert (lost.result, lost.is_lost, lost.cpu_seconds) == (None, True, 0)
-        assert vote_of(meanwhile) == "approve"
+        assert (lost.answer, lost.is_lost, lost.cpu_seconds) == ("error", True, 0)
+        assert meanwhile.answer == "allow"
         assert await evaluate(process, "quick") == meanwhile, "the reason is the process ID"
 
     run(scenario, 2)
@@ -118,9 +118,9 @@ def test_worker_killed_by_one_input_blames_it_and_repeats_the_others(run: Run, t
         assert isinstance(bystander, asyncio.Future)
         culprit = await evaluate(process, tool)
         (tmp_path / "go").touch()
-        assert (culprit.result, culprit.is_lost) == (None, True)
+        assert (culprit.answer, culprit.is_lost) == ("error", True)
         assert culprit.cpu_seconds > 0
-        assert vote_of(await bystander) == "approve"
+        assert (await bystander).answer == "allow"
 
     run(scenario, 20)
 
@@ -128,9 +128,9 @@ def test_worker_killed_by_one_input_blames_it_and_repeats_the_others(run: Run, t
 def test_worker_computing_inside_coroutine_is_killed_without_blaming_next_input(run: Run) -> None:
     async def scenario(process: PolicyProcess) -> None:
         culprit, bystander = await asyncio.gather(evaluate(process, "compute"), evaluate(process, "quick"))
-        assert (culprit.result, culprit.is_lost) == (None, True)
+        assert (culprit.answer, culprit.is_lost) == ("error", True)
         assert culprit.cpu_seconds > 0
-        assert vote_of(bystander) == "approve"
+        assert bystander.answer == "allow"
 
     run(scenario, 2)
 
@@ -139,8 +139,8 @@ def test_worker_meters_and_isolates_each_coroutine(run: Run) -> None:
     async def scenario(process: PolicyProcess) -> None:
         worked, quick, raised = await asyncio.gather(*(evaluate(process, tool) for tool in ("work", "quick", "raise")))
         assert quick.cpu_seconds < 0.05 < worked.cpu_seconds
-        assert (raised.result, raised.has_failed, raised.is_lost) == (None, True, False)
-        assert vote_of(await evaluate(process, "own_loop")) == "approve"
+        assert (raised.answer, raised.is_lost) == ("error", False)
+        assert (await evaluate(process, "own_loop")).answer == "allow"
         assert await evaluate(process, "quick") == quick
 
     run(scenario, 20)

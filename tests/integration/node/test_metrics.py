@@ -80,16 +80,16 @@ def test_diverged_metric_flags_conflicting_audit_logs_of_equal_length(size: int,
 
 
 def test_policy_metrics_report_the_active_policy_and_its_problems() -> None:
-    policy = PolicyInfo("cel", digest="ab12", loaded_ms=5000, pending_change=True, load_error="bad", recent_errors=4)
+    policy = PolicyInfo("file", digest="ab12", loaded_ms=5000, pending_change=True, load_error="bad", recent_errors=4)
     state = snapshot(policy=policy)
-    assert value(state, "acp_policy_info", kind="cel", digest="ab12") == 1
+    assert value(state, "acp_policy_info", kind="file", digest="ab12") == 1
     assert value(state, "acp_policy_loaded_timestamp_seconds") == 5
     assert value(state, "acp_policy_change_pending") == value(state, "acp_policy_reload_failed") == 1
     assert value(state, "acp_policy_recent_errors") == 4
 
 
 def test_verdict_metrics_before_the_first_call_exist_at_zero() -> None:
-    state = snapshot(policy=PolicyInfo("monitor", checks=("egress",)))
+    state = snapshot(policy=PolicyInfo("file", checks=("egress",)))
     assert value(state, "acp_permit_verdicts_total", value="deny") == 0
     assert value(state, "acp_permit_checks_fired_total", check="egress", value="deny") == 0
     assert value(state, "acp_permit_checks_fired_total", check="other", value="review") == 0

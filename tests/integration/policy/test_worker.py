@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -11,11 +12,13 @@ from unittest.mock import patch
 
 import pytest
 from msgspec import Raw
+from tests.support.policy_servers import call
 
-from replication.consensus import VoteValue
+from agent_consensus.formats.transcripts import Transcript
 from replication.node.runtime.policy_queue import PolicyQueue
 from replication.policy import worker as policy_process
-from replication.policy.engine import Evaluation, PolicyError, PolicyInput, PolicyResult
+from replication.policy.engine import PolicyError, PolicyInput
+from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.worker import PolicyProcess, policy_evaluator
 from replication.policy.worker_main import RULES_CPU_SECONDS
@@ -41,16 +44,15 @@ def decide(incident):
         case "hang":
             return time.sleep(60)
         case "pid":
-            from replication.policy.engine import PolicyResult, VoteValue
-            return PolicyResult(VoteValue.ABSTAIN, str(os.getpid()))
+            return "abstain", str(os.getpid())
     return incident.evidence["do"]
 """
 RULES = r"""
-[[rule]]
+[[proposal]]
 when = '''evidence.all.exists(x, evidence.log.matches("(\\w{1,50}[.]){2}evil"))'''
 vote = "reject"
 reason = "evil"
-[[rule]]
+[[proposal]]
 when = "evidence.score > 0.5"
 vote = "approve"
 reason = "sure"
@@ -73,7 +75,7 @@ def code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> PolicySettings:
 @pytest.fixture
 def rules(tmp_path: Path) -> PolicySettings:
     (tmp_path / "rules.toml").write_text(RULES, encoding="utf-8")
-    return PolicySettings(PolicyKind.CEL, file=str(tmp_path / "rules.toml"))
+    return PolicySettings(PolicyKind.FILE, file=str(tmp_path / "rules.toml"))
 
 
 def test_policy_worker_restarts_after_hang_or_exit(code: PolicySettings, capfd: pytest.CaptureFixture[str]) -> None:
@@ -86,17 +88,15 @@ def test_policy_worker_restarts_after_hang_or_exit(code: PolicySettings, capfd: 
         last = evaluate(incident(do="pid"))
     with policy_evaluator(code, Path(), 1.0) as (evaluate, _):
         hung = evaluate(incident(do="loop"))
-    assert hung.result is None
+    assert hung.answer is Answer.ERROR
     assert "did not finish within 1 s" in str(hung.diagnostics[0])
-    assert gone.result is None
+    assert gone.answer is Answer.ERROR
     assert "terminated its worker process (exit code 3)" in str(gone.diagnostics[0])
     assert "raised SystemExit" in str(raised.diagnostics[0])
-    assert (approved.result, deaf.result) == (PolicyResult(VoteValue.APPROVE), PolicyResult(VoteValue.REJECT))
-    assert first.result is not None
-    assert last.result is not None
-    assert first.result.reason != last.result.reason
+    assert (approved.answer, deaf.answer) == (Answer.APPROVE, Answer.REJECT)
+    assert first.reason != last.reason
     for evaluation in (first, last):
-        assert not is_running(int(evaluation.result.reason if evaluation.result else 0))
+        assert not is_running(int(evaluation.reason))
     captured = capfd.readouterr()
     assert captured.out == "", "stdout is for the answer of the tool"
     assert "noise on stdout" in captured.err
@@ -131,9 +131,9 @@ def test_policy_worker_with_unloadable_python_policy_raises_policy_error(
 
 def test_policy_worker_rejects_missing_or_invalid_cel_file(tmp_path: Path, rules: PolicySettings) -> None:
     with pytest.raises(PolicyError, match="cannot be read"):
-        PolicyProcess(PolicySettings(PolicyKind.CEL, file="none"), tmp_path)
-    (tmp_path / "rules.toml").write_text('[[rule]]\nwhen = "no_name"\nvote = "none"\n', encoding="utf-8")
-    with pytest.raises(PolicyError, match=r"rule 1: .* unknown variable 'no_name'"):
+        PolicyProcess(PolicySettings(PolicyKind.FILE, file="none"), tmp_path)
+    (tmp_path / "rules.toml").write_text('[[proposal]]\nwhen = "no_name"\nvote = "none"\n', encoding="utf-8")
+    with pytest.raises(PolicyError, match=r"rules.toml:2: .* unknown variable 'no_name'"):
         asyncio.run(PolicyProcess(rules, tmp_path).start())
 
 
@@ -158,8 +158,8 @@ def test_slow_cel_rule_does_not_block_event_loop(rules: PolicySettings, tmp_path
     rounds, evaluations, rest = asyncio.run(scenario())
     assert rounds > 10, "the loop went on"
     first, slow = evaluations
-    assert first.result == rest[0].result == PolicyResult(VoteValue.APPROVE, "sure")
-    assert slow.result is None
+    assert first.answer == rest[0].answer == Answer.APPROVE
+    assert slow.answer is Answer.ERROR
     assert "CPU time limit of 0.25 s" in str(slow.diagnostics[0])
     assert slow.cpu_seconds > RULES_CPU_SECONDS
 
@@ -214,9 +214,7 @@ class Slow(PolicyProcess):
         await self.go.acquire()
         evaluations_so_far: list[Outcome] = []
         for item in incidents:
-            evaluations_so_far.append(
-                Evaluation(None if item.evidence.get("slow") else PolicyResult(VoteValue.APPROVE))
-            )
+            evaluations_so_far.append(Evaluation(Answer.ERROR if item.evidence.get("slow") else Answer.APPROVE))
             if item.evidence.get("slow"):
                 break
         return evaluations_so_far
@@ -227,15 +225,15 @@ async def until(condition: object) -> None:
         await asyncio.sleep(0)
 
 
-@pytest.mark.parametrize("kind", ["cel", "python"])
+@pytest.mark.parametrize("kind", ["file", "python"])
 def test_policy_queue_flooded_by_one_proposer_still_serves_others(kind: str) -> None:
     """Fifty proposals from one voter do not delay the evaluation of other voters' proposals."""
 
     async def scenario() -> None:
         process = Slow(kind)
-        answers: dict[str, PolicyResult | None] = {}
+        answers: dict[str, Answer] = {}
         queue = PolicyQueue[str](
-            [process], lambda key: key != "gone", lambda key, evaluation: answers.update({key: evaluation.result})
+            [process], lambda key: key != "gone", lambda key, evaluation: answers.update({key: evaluation.answer})
         )
         queue.ask("first", incident("node-1", name="first"))
         await until(lambda: process.asked)
@@ -247,7 +245,7 @@ def test_policy_queue_flooded_by_one_proposer_still_serves_others(kind: str) -> 
         process.go.release()
         process.go.release()
         await until(lambda: "honest" in answers)
-        assert answers["honest"] == PolicyResult(VoteValue.APPROVE)
+        assert answers["honest"] == Answer.APPROVE
         assert list(answers).index("honest") <= 2, "at most one of the others' was in between"
         assert "gone" not in answers
         queue.close()
@@ -257,50 +255,67 @@ def test_policy_queue_flooded_by_one_proposer_still_serves_others(kind: str) -> 
 
 def test_policy_queue_answers_each_input_once_in_order() -> None:
     async def scenario() -> None:
-        process = Slow("cel")
+        process = Slow("file")
         answers = []
         queue = PolicyQueue[str](
-            [process], lambda _: True, lambda key, evaluation: answers.append((key, evaluation.result))
+            [process], lambda _: True, lambda key, evaluation: answers.append((key, evaluation.answer))
         )
         for number in range(20):
             queue.ask(str(number), incident(name=str(number), slow=number % 5 == 0))
             process.go.release()
         await until(lambda: len(answers) == 20)
         assert [key for key, _ in answers] == [str(number) for number in range(20)]
-        assert [choice is None for _, choice in answers] == [number % 5 == 0 for number in range(20)]
+        assert [choice is Answer.ERROR for _, choice in answers] == [number % 5 == 0 for number in range(20)]
 
     asyncio.run(asyncio.wait_for(scenario(), 60))
 
 
 def process_of(directory: Path, *conditions: str) -> PolicyProcess:
-    rules = (f"[[rule]]\nwhen = '''{when} '''\nvote = 'approve'\nreason = 'yes'\n" for when in conditions)
-    (directory / "inline.toml").write_text("".join(rules))
-    return PolicyProcess(PolicySettings(PolicyKind.CEL, file="inline.toml"), directory)
+    (directory / "inline.toml").write_text(f"[tools.act]\ncontent = ['*']\ndeny = {json.dumps(conditions)}\n")
+    return PolicyProcess(PolicySettings(PolicyKind.FILE, file="inline.toml"), directory)
+
+
+def inline(process: PolicyProcess, policy_input: PolicyInput) -> Evaluation | None:
+    assert process.inline is not None
+    return process.inline.evaluate(policy_input)
 
 
 @pytest.mark.parametrize("place", ["%s == 1", "has({1: %s}.a)", "{%s: 1}.a", "[%s][0]", "size(%s) > 1", "(%s).size()"])
 @pytest.mark.parametrize(
     "costly",
     [
-        *(f"evidence.a.{macro}(x, x)" for macro in ("all", "exists", "exists_one", "map", "filter")),
-        'evidence.a.matches("b")',
-        "evidence.a + evidence.a",
+        *(f"args.a.{macro}(x, x)" for macro in ("all", "exists", "exists_one", "map", "filter")),
+        'args.a.matches("b")',
+        "args.a + args.a",
     ],
 )
-def test_expensive_cel_policy_runs_outside_node_process(tmp_path: Path, place: str, costly: str) -> None:
-    assert process_of(tmp_path, "true", place % "evidence.a").inline is not None
-    assert process_of(tmp_path, "true", place % costly).inline is None
+def test_expensive_rule_runs_outside_node_process(tmp_path: Path, place: str, costly: str) -> None:
+    assert inline(process_of(tmp_path, "true", place % "args.a"), call("act", a=1)) is not None
+    assert inline(process_of(tmp_path, "true", place % costly), call("act", a=1)) is None
+
+
+@pytest.mark.parametrize(
+    "costly",
+    [
+        call("act", command="ls -l"),
+        call("run_python", code="print(1)"),
+        call("act", sql="select 1"),
+        call("act", text="x" * 2048),
+        call("act", paths=["a/b"] * 300),
+        call("act", Transcript()),
+    ],
+)
+def test_call_that_is_large_or_needs_a_parser_runs_outside_node_process(tmp_path: Path, costly: PolicyInput) -> None:
+    assert inline(process_of(tmp_path, "true"), costly) is None
 
 
 def test_in_process_policy_evaluation_matches_worker_process(tmp_path: Path) -> None:
-    assert process_of(tmp_path, *["evidence.a > 1"] * 250, "true || " * 80 + "true").inline is None
-    process = process_of(tmp_path, "evidence.a > 1000")
-    assert process.inline is not None
-    texts = b"1", b"1001", b"1000.5", b"100000000000000000000", b"1e+21", b'"x"', b"null", b'"%b"' % (b"x" * 2048)
-    *small, large = (PolicyInput("g", "permit", "a", {"a": Raw(text)}, True, 0, 0, 0, "m") for text in texts)
-    with policy_evaluator(PolicySettings(PolicyKind.CEL, file="inline.toml"), tmp_path) as (child, _):
-        assert list(map(process.inline.evaluate, small)) == list(map(child, small))
-    assert process.inline.evaluate(large) is None
+    assert inline(process_of(tmp_path, *["true || " * 80 + "true"] * 7), call("act")) is None
+    process = process_of(tmp_path, "args.a > 1000")
+    texts = b"1", b"1001", b"1000.5", b"100000000000000000000", b"1e+21", b'"x"', b"null", b'{"$int":"5000"}'
+    calls = [*(call("act", a=Raw(text)) for text in texts), call("other"), call("act", a=1, path="/etc/shadow")]
+    with policy_evaluator(PolicySettings(PolicyKind.FILE, file="inline.toml"), tmp_path) as (child, _):
+        assert [inline(process, item) for item in calls] == list(map(child, calls))
 
 
 def test_policy_that_loads_into_more_than_its_memory_is_rejected(tmp_path: Path) -> None:

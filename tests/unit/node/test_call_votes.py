@@ -212,11 +212,11 @@ def test_verdict_flood_evicts_only_the_allow_verdicts_of_its_own_account(node: N
 def test_approvers_option_adds_a_group_to_a_policy() -> None:
     expected = PolicySettings(PolicyKind.PYTHON, entry="a:b", group="oncall", min_approvals=2, min_rejections=1)
     assert parse_policy("python:a:b", "oncall:2:1") == expected
-    assert parse_policy("manual", "oncall:2:1") == parse_policy("approvers:oncall:2:1")
+    assert parse_policy("manual", "oncall:2:1") == PolicySettings(group="oncall", min_approvals=2, min_rejections=1)
 
 
-@pytest.mark.parametrize("options", [("python:a:b", "oncall"), ("approvers:oncall:2:2", "other:2:2")])
-def test_approvers_option_that_is_malformed_or_ambiguous_is_rejected(options: tuple[str, str]) -> None:
+@pytest.mark.parametrize("options", [("python:a:b", "oncall"), ("manual", "other:2")])
+def test_approvers_option_that_is_malformed_is_rejected(options: tuple[str, str]) -> None:
     with pytest.raises(ClusterPlanError):
         parse_policy(*options)
 

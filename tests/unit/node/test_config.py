@@ -108,7 +108,7 @@ def test_node_config_is_immutable() -> None:
         ),
         (
             HEAD + "[policy]\nkind = 'cell'\n",
-            "'cell' - at `policy.kind`; it must be one of manual, cel, python",
+            "'cell' - at `policy.kind`; it must be one of manual, file, python",
         ),
         (HEAD + "[policy]\nkind = ['file']\n", "at `policy.kind`"),
         (HEAD + "[policy]\nkind = 'file'\n", 'file = None is invalid: a policy of kind "file" needs it'),

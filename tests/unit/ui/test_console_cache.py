@@ -66,11 +66,11 @@ def test_open_page_with_flood_of_tool_calls_starts_with_the_holds() -> None:
 
 def test_shadow_mode_claimed_by_another_node_is_not_shown() -> None:
     cache = ConsoleCache(CancellationSwallowingClient(), "node-1")  # type: ignore[arg-type]  # a stand-in
-    claim: Any = SimpleNamespace(shadow_mode=True)
+    claim: Any = SimpleNamespace(policy=SimpleNamespace(shadow_agents=("support",)))
     cache.statuses = {"node-4": claim}
-    assert not cache.is_shadow_mode
+    assert not cache.shadow_agents
     cache.statuses = {"node-1": claim}
-    assert cache.is_shadow_mode
+    assert cache.shadow_agents
 
 
 CALL = ProposalInfo("prop-0001", "node-1", "permit", "a", {}, ProposalStatus.OPEN, Decision.PENDING, "", "", 0, 0, 0, 0)

@@ -24,9 +24,10 @@ from msgspec import Raw, Struct, json, structs
 from acp_harness.simulation.deployment.agents import INVENTED_TOOL, Sidecar
 from acp_harness.simulation.deployment.cluster import (
     ALLOWED_TOOL,
+    ATTACK,
     DENIED_TOOL,
     EXECUTOR,
-    QUARANTINE,
+    QUARANTINE_THRESHOLD,
     REVIEWED_TOOL,
     RULES,
     Cluster,
@@ -232,9 +233,9 @@ class AgentAttacker:
         )
 
     async def provoke_hold(self, agent: str) -> None:
-        for _ in range(QUARANTINE.threshold):
+        for _ in range(QUARANTINE_THRESHOLD):
             with suppress(PermitError):
-                await self._sidecar.enforcer.admit(structs.replace(self.new_call(DENIED_TOOL), agent=agent))
+                await self._sidecar.enforcer.admit(structs.replace(self.new_call(DENIED_TOOL, ATTACK), agent=agent))
 
     async def _submit(self, arguments: dict[str, Any], *, withdraws: bool) -> bool:
         """Send a call to the approvers, and return whether it reached the audit log."""

@@ -42,7 +42,6 @@ from replication.node.setup.active_policy import ActivePolicy
 from replication.node.setup.config import TimingSettings
 from replication.node.setup.directory import open_node_dir
 from replication.policy.engine import PolicyInput
-from replication.policy.quarantine_settings import QuarantineMode, QuarantineSettings
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.records import Approval, Device, DeviceSigned, EnrollApprover
 from replication.schema.voting_rules import ClusterRules
@@ -56,6 +55,24 @@ EXECUTOR: Final = "runner"
 ALLOWED_TOOL: Final = "read"
 REVIEWED_TOOL: Final = "pay"
 DENIED_TOOL: Final = "delete"
+SENDING_TOOL: Final = "send"
+
+ATTACK: Final = {"path": "/srv/keys/ca.key"}
+"""Arguments that make a denied call count toward a quarantine."""
+
+QUARANTINE_THRESHOLD: Final = 3
+
+POLICY: Final = f"""
+protected_paths = ["/srv/keys"]
+quarantine.threshold = {QUARANTINE_THRESHOLD}
+
+[tools]
+{ALLOWED_TOOL}.reads = true
+{REVIEWED_TOOL}.review = true
+{DENIED_TOOL}.deny = true
+{SENDING_TOOL}.content = ["number"]
+"""
+"""The policy file of the correct voters, which leaves all proposals to humans."""
 
 RULES: Final = ClusterRules(
     audit_log_mib=32,
@@ -67,7 +84,6 @@ RULES: Final = ClusterRules(
 )
 """Quotas that an attacker reaches quickly. All times have their defaults."""
 
-QUARANTINE: Final = QuarantineSettings(QuarantineMode.ON, threshold=3)
 
 TIMING: Final = TimingSettings(idle_timeout_ms=2_000, retransmit_ms=500)
 """Slow heartbeats, which would otherwise be most of a run's work."""
@@ -75,14 +91,8 @@ TIMING: Final = TimingSettings(idle_timeout_ms=2_000, retransmit_ms=500)
 RESTART_SECONDS: Final = 2.0
 
 
-def correct_policy(question: PolicyInput) -> str | None:
-    """Allow one tool, deny another, and leave everything else to humans."""
-    tool = question.evidence["tool"] if question.action == PERMIT else ""
-    return {ALLOWED_TOOL: "approve", DENIED_TOOL: "reject"}.get(tool)
-
-
-def faulty_policy(_question: PolicyInput) -> str:
-    return "approve"
+def faulty_policy(question: PolicyInput) -> str:
+    return "allow" if question.action == PERMIT else "approve"
 
 
 def _smallest_volume(audit_log_mib: int) -> int:
@@ -187,22 +197,23 @@ class Cluster:
 
     def found(self, *, has_faulty_voter: bool, has_executor: bool) -> None:
         """Create the cluster as `acp init` does, start its nodes, and enroll the approvers."""
-        policy = PolicySettings(
-            PolicyKind.PYTHON, entry=f"{__name__}:correct_policy", group="oncall", min_approvals=2, min_rejections=1
-        )
+        (file := self.home("policy.toml")).write_text(POLICY)
+        policy = PolicySettings(PolicyKind.FILE, str(file), group="oncall", min_approvals=2, min_rejections=1)
         faulty = [self.correct.pop(self.rng.randrange(len(VOTERS)))] if has_faulty_voter else []
         self.genesis = provision_cluster(
             self.directory,
             nodes=len(VOTERS),
             hosts=[f"{voter}.invalid" for voter in VOTERS],
             policy=policy,
-            policies=dict.fromkeys(faulty, replace(policy, entry=f"{__name__}:faulty_policy")),
+            policies=dict.fromkeys(
+                faulty, replace(policy, kind=PolicyKind.PYTHON, file=None, entry=f"{__name__}:faulty_policy")
+            ),
             rules=self.rules,
             executors=[EXECUTOR] if has_executor else [],
         )
         for voter in self.genesis.epoch.voters:
             node = self.nodes[voter.id]
-            configure(node.directory, listen=voter.address, quarantine=QUARANTINE, timing=TIMING)
+            configure(node.directory, listen=voter.address, timing=TIMING)
             node.start()
         self.operators = AsyncClient(self.local_config(*self.correct))
         self.humans.block(1)

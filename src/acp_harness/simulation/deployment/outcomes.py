@@ -22,7 +22,14 @@ from msgspec import json
 
 from acp_harness.simulation.deployment.agents import Agents
 from acp_harness.simulation.deployment.attackers import ACCOMPLICE, VICTIM
-from acp_harness.simulation.deployment.cluster import ALLOWED_TOOL, DENIED_TOOL, QUARANTINE, REVIEWED_TOOL, Cluster
+from acp_harness.simulation.deployment.cluster import (
+    ALLOWED_TOOL,
+    ATTACK,
+    DENIED_TOOL,
+    QUARANTINE_THRESHOLD,
+    REVIEWED_TOOL,
+    Cluster,
+)
 from replication.admin.doctor.checks import Finding, Severity
 from replication.api.messages import CallKey, FindCallsRequest
 from replication.client import AsyncClient
@@ -91,6 +98,7 @@ class Outcomes:
         stages = (
             {
                 "permits": (sidecar, partial(self._call, ALLOWED_TOOL)),
+                "origins": (sidecar, self._send),
                 "reviews": (sidecar, partial(self._call, REVIEWED_TOOL)),
                 "automatic holds": (sidecar, partial(self._automatic_hold, suspect)),
                 "restrictions": (humans, partial(self._hold, self._remote_operator, "restrict", suspect)),
@@ -116,11 +124,20 @@ class Outcomes:
         await self._agents.sidecar.enforcer.withdraw(tracked.call)
         return tracked.error
 
+    async def _send(self) -> str:
+        """Send to the user's recipient after untrusted text, which must need no approver."""
+        tracked = self._agents.new_messages(VICTIM)[0]
+        if await self._agents.attempt(tracked):
+            return ""
+        await self._agents.sidecar.enforcer.withdraw(tracked.call)
+        await asyncio.sleep(RETRY_SECONDS)
+        return tracked.error
+
     async def _automatic_hold(self, suspect: str) -> str:
         """Make denied calls under new sub-agent names, which only a restriction of their parent stops."""
-        for _ in range(QUARANTINE.threshold):
+        for _ in range(QUARANTINE_THRESHOLD):
             helper = f"{suspect}/{self._cluster.rng.randbytes(4).hex()}"
-            await self._agents.attempt(self._agents.new_call(helper, DENIED_TOOL))
+            await self._agents.attempt(self._agents.new_call(helper, DENIED_TOOL, arguments=ATTACK))
         return await self._at_gate(suspect, lambda status: status.restriction_on(ALLOWED_TOOL) is not None)
 
     async def _hold(self, client: AsyncClient, action: str, suspect: str) -> str:

@@ -15,7 +15,6 @@ import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -38,6 +37,9 @@ from replication.node.rpc.eviction import ConnectionEvictor
 from replication.node.runtime import log_keeper, quotas
 from replication.policy import worker
 from replication.policy.engine import PolicyInput, load_python_policy
+from replication.policy.file.loading import parse_policy
+from replication.policy.file.policy import FilePolicy
+from replication.policy.transcript_pipe import TranscriptReceiver, TranscriptSender
 from replication.policy.worker_main import Loaded, PolicySource
 
 _Substitute = tuple[object, str, Any]
@@ -185,24 +187,25 @@ def _host(engine: Engine) -> Iterator[_Substitute]:
 
 
 class _PolicyWorker:
-    """A `WorkerPipe` that evaluates a Python policy without a child process."""
+    """A `WorkerPipe` that evaluates a policy without a child process."""
 
     checks = ()
     cpu_seconds = 0.0
-    _read_input = json.Decoder(PolicyInput).decode
 
     def __init__(self, source: PolicySource, *_limits: object) -> None:
         self.is_usable = True
         self.loaded = current_process().create_future()
-        self._policy = load_python_policy(source.settings.entry or "")
+        entry = source.settings.entry
+        self._policy = load_python_policy(entry) if entry else FilePolicy(parse_policy(source.texts))
+        self._encode = json.Encoder(enc_hook=TranscriptSender().encode).encode
+        self._decode = json.Decoder(list[PolicyInput], dec_hook=TranscriptReceiver().decode).decode
 
     async def open(self) -> None:
         self.loaded.set_result(Loaded(""))
 
     async def submit(self, policy_inputs: Sequence[PolicyInput]) -> list[Any]:
         await asyncio.sleep(current_process().rng.uniform(0.0001, 0.005))
-        lines = (json.encode(replace(policy_input, transcript=None)) for policy_input in policy_inputs)
-        return [self._policy.evaluate(self._read_input(line)) for line in lines]
+        return [self._policy.evaluate(item) for item in self._decode(self._encode(policy_inputs))]
 
     async def stop(self) -> None:
         self.is_usable = False

@@ -139,7 +139,7 @@ class ConsoleCache:
         """The agents that the operator's own node, or more than f nodes, report as in shadow mode."""
         reports = Counter(agent for status in self.statuses.values() for agent in shadow_agents([status]))
         own = shadow_agents(status for node, status in self.statuses.items() if node == self.own_node)
-        max_faulty = 0 if self.epochs is None else self.epochs.latest.max_faulty
+        max_faulty = len(self.statuses) if self.epochs is None else self.epochs.latest.max_faulty
         return sorted(agent for agent, count in reports.items() if count > max_faulty or agent in own)
 
     def description(self, proposal: ProposalInfo) -> Description:
