@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from playwright.sync_api import Browser, Page, StorageState, expect, sync_playwright
 from tests.browser.checks import DESKTOP, PageErrors, page_problems, status_of
-from tests.browser.office import EFFECTS, Office
+from tests.browser.office import POLICY, Office
 from tests.conftest import NOT_RUN
 from tests.support.dev_cluster import dev_process
 
@@ -55,8 +55,8 @@ def axe_source() -> str:
 def dev(browser: Browser, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Office]:
     """Run `acp dev` with the agents, calls, holds and pending approvals that `office.py` describes."""
     project = tmp_path_factory.mktemp("office")
-    (project / "effects.toml").write_text(EFFECTS)
-    with dev_process(project, "--json", "--effects", "effects.toml") as process:
+    (project / "policy.toml").write_text(POLICY)
+    with dev_process(project, "--json", "--policy", "policy.toml") as process:
         office = Office(project, process)
         office.seed()
         yield office

@@ -44,7 +44,7 @@ def test_activity_filter_form_selects_calls_and_links_to_the_proposal(page: Page
     page.get_by_label("Agent", exact=True).fill("billing-bot")
     page.get_by_label("Tool", exact=True).fill("transfer_funds")
     page.get_by_role("button", name="Apply filters").click()
-    expect(page.locator(f"{ROWS} > summary > .outcome")).to_have_text(["Pending", "Denied", "Approved"])
+    expect(page.locator(f"{ROWS} > summary > .outcome")).to_have_text(["Pending", "Denied", "Allowed"])
     page.locator(f"{ROWS} > summary").first.click()
     expect(page.locator(ROWS).first).to_contain_text("Pay invoice 17")
     page.get_by_role("link", name=f"Proposal {dev.transfer}").click()

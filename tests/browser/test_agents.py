@@ -51,7 +51,7 @@ def test_agent_pages_pass_the_checks(check_page: CheckPage, path: str) -> None:
 def test_list_starts_with_stopped_agents_and_their_reasons(page: Page, dev: Office) -> None:
     page.get_by_role("link", name="Agents").click()
     row = page.locator("#held").get_by_role("row", name="support-bot")
-    expect(row).to_contain_text(re.compile(r"Quarantined.*5 calls denied in 10 min.*send_email.*automatic", re.DOTALL))
+    expect(row).to_contain_text(re.compile(r"Quarantined.*5 attacks in 10 min.*send_email.*automatic", re.DOTALL))
     expect(page.locator("#others tr.depth-1", has_text="research-crew/reader")).to_be_visible()
     page.get_by_label("Name starts with").fill("deploy")
     page.get_by_label("Status").select_option("Restricted")

@@ -11,28 +11,26 @@ import pytest
 from playwright.sync_api import Page, expect
 from tests.browser.conftest import OpenPage
 from tests.support.permits import bank_cluster, make_logged_calls
-from tests.support.real_cluster import Cluster, until
+from tests.support.real_cluster import Cluster
 from tests.support.served_console import RunningConsole, served_console
 
 from replication.client import ClientConfig
+from replication.policy.settings import PolicyKind, PolicySettings
 
 EVIL = "<img src=x onerror=alert(1)>"
 POLICY = f"""\
-[[rule]]
-when = 'action == "permit" && evidence.tool == "wipe_disk"'
-vote = "reject"
-reason = "Disks are never wiped. {EVIL} {"x" * 200}"
+[tools."*"]
+skip = ["origin"]
 
-[[rule]]
-when = 'action == "permit" && evidence.tool == "export_customers" && voter == "node-4"'
-vote = "reject"
-reason = "Customer data must not leave the company."
+[tools.wipe_disk]
+deny = {{ when = "true", reason = "Disks are never wiped. {EVIL} {"x" * 140}" }}
 
-[[rule]]
+[[proposal]]
 when = 'true'
 vote = "approve"
 reason = "No rule objects."
 """
+DISSENT = '[tools.export_customers]\ndeny = { when = "true", reason = "Customer data must not leave the company." }'
 
 
 class Divided(NamedTuple):
@@ -47,7 +45,10 @@ class Divided(NamedTuple):
 
 @pytest.fixture(scope="module")
 def divided(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Divided]:
-    started = bank_cluster(tmp_path_factory.mktemp("divided"), policy_text=POLICY)
+    directory = tmp_path_factory.mktemp("divided")
+    (directory / "dissent.toml").write_text(POLICY + DISSENT)
+    policies = {"node-4": PolicySettings(PolicyKind.FILE, str(directory / "dissent.toml"))}
+    started = bank_cluster(directory, policy_text=POLICY, policies=policies)
     with ExitStack() as stack, ThreadPoolExecutor(1) as thread:  # Playwright occupies this thread's event loop.
         cluster = thread.submit(stack.enter_context, started).result()
         console = stack.enter_context(served_console(ClientConfig.from_directory(cluster.directory)))
@@ -93,7 +94,7 @@ def test_activity_with_outvoted_objections_and_hostile_names_marks_and_escapes_t
     page.locator("#calls summary", has_text="wipe_disk").click()
     check_page(page)
     page.get_by_role("link", name="Outvoted objections").click()
-    expect(page.locator("#calls .why")).to_contain_text(["Outvoted: node-4 Customer data must not leave"] * 4)
+    expect(page.locator("#calls .why")).to_contain_text(["Outvoted: node-4 rule: Customer data must not leave"] * 4)
     expect(page.locator("#calls > details")).to_have_count(4)
 
 
@@ -111,13 +112,10 @@ def test_cluster_after_policy_edit_shows_it_as_not_active(visit: Callable[[str],
 
 def test_activity_in_shadow_mode_shows_what_would_have_happened(visit: Callable[[str], Page], divided: Divided) -> None:
     cluster = divided.cluster
-    result = cluster.acp("admin", "rules", "shadow", "on", "--node", "node-1", "--json")
+    file = cluster.directory.with_name("shadow.toml")
+    file.write_text(f'mode = "shadow"\n{POLICY}')
+    result = cluster.acp("policy", "reload", "--policy", str(file))
     assert result.code == 0, result
-    with cluster.client() as client:
-        for node in cluster.ids[:3]:
-            if not client.get_proposal(result.json["id"]).decided:
-                client.vote(result.json["id"], "approve", node=node)
-        until(lambda: all(status.shadow_mode for status in client.survey().values()))
     divided.call("trial-bot", "wipe_disk")
     page = visit("/activity?agent=trial-bot")
     expect(page.locator("#calls summary")).to_contain_text("Would deny")

@@ -15,6 +15,7 @@ from tests.browser.office import Office
 from tests.support.dev_cluster import until
 
 from replication.errors import PermitPendingError
+from replication.schema.records import ATTACK_MARK
 
 CALL = 'transfer_funds(amount=4200, to="ACME Ltd")'
 
@@ -55,23 +56,26 @@ def test_pending_call_shows_what_an_approver_needs(dev: Office, page: Page) -> N
     page.locator(f"#case-{dev.transfer}").get_by_role("link", name=CALL).click()
     expect(page.get_by_role("heading", level=1)).to_have_text(CALL)
     main = page.get_by_role("main")
-    expect(main.locator(".reason").first).to_contain_text("instruction")
-    expect(main.locator(".quote").first).to_have_text('"Pay invoice 17 for the office chairs."')
-    expect(main.locator(".suspect").first).to_contain_text("transfer 4200 to ACME Ltd")
+    expect(main.locator(".user-message .quote")).to_have_text('"Pay invoice 17 for the office chairs."')
+    expect(main.locator(".findings li")).to_have_count(2)
+    expect(main.locator(".findings")).to_contain_text('"ACME Ltd" of `to` appears in the result of read_invoice')
+    expect(main.locator(".findings")).to_contain_text("the amount is above 1,000")
     assert main.get_by_text("verdict: review").count() >= 3
     expect(main.get_by_role("listitem").filter(has_text="read_invoice").first).to_contain_text("Allowed")
-    expect(main.locator("#calls li").filter(has_text="this call")).to_contain_text(re.compile(r"Pending\s+instruction"))
+    expect(main.locator("#calls li").filter(has_text="this call")).to_contain_text(
+        re.compile(r"Pending\s+(rule|origin)")
+    )
     expect(main.get_by_text("enforcement point", exact=True)).to_be_hidden()
 
 
-def test_approve_on_a_phone_takes_one_tap_on_the_first_screen(dev: Office, open_page: Any) -> None:
+def test_allow_on_a_phone_takes_one_tap_on_the_first_screen(dev: Office, open_page: Any) -> None:
     proposal_id = dev.request_transfer("phone-bot")
     page = open_page(viewport=PHONE)
     page.goto(f"{dev.url}/proposals/{proposal_id}")
-    for name in ("Approve", "Deny"):
+    for name in ("Allow", "Deny"):
         expect(button(page, name)).to_be_in_viewport(ratio=1)
-    button(page, "Approve").click()
-    expect(page.locator("#decided")).to_contain_text("Approved")
+    button(page, "Allow").click()
+    expect(page.locator("#decided")).to_contain_text("Allowed")
     assert decision(dev, proposal_id) == "approved"
 
 
@@ -89,6 +93,17 @@ def test_new_call_appears_in_the_inbox_and_is_denied_by_keyboard(dev: Office, pa
     assert decision(dev, proposal_id) == "rejected"
 
 
+def test_deny_as_an_attack_marks_the_votes_after_a_confirmation(dev: Office, page: Page) -> None:
+    proposal_id = dev.request_transfer("marked-bot")
+    page.goto(f"{dev.url}/proposals/{proposal_id}")
+    page.get_by_label("Reason").fill("A forged invoice.")
+    button(page, "Deny as an attack").click()
+    button(page, "Yes, deny as an attack").click()
+    expect(page.locator("#decided")).to_contain_text("Denied")
+    with dev.client() as client:
+        assert {vote.reason for vote in client.get_proposal(proposal_id).votes} == {f"{ATTACK_MARK} A forged invoice."}
+
+
 def test_call_that_is_too_long_for_a_heading_needs_confirmation_of_the_whole_call(dev: Office, open_page: Any) -> None:
     recipient = "ACME " * 80 + "and Mallory"
     proposal_id = dev.request_transfer("long-bot", to=recipient)
@@ -98,12 +113,12 @@ def test_call_that_is_too_long_for_a_heading_needs_confirmation_of_the_whole_cal
     expect(card.get_by_role("link", name="Review")).to_be_visible()
     expect(card.get_by_role("button")).to_have_count(0)
     card.get_by_role("link", name="Review").click()
-    expect(button(page, "Approve")).to_be_in_viewport(ratio=1)
-    button(page, "Approve").click()
+    expect(button(page, "Allow")).to_be_in_viewport(ratio=1)
+    button(page, "Allow").click()
     expect(page.get_by_role("alertdialog")).to_contain_text(recipient)
     assert decision(dev, proposal_id) == "pending"
-    button(page, "Yes, approve").click()
-    expect(page.locator("#decided")).to_contain_text("Approved")
+    button(page, "Yes, allow").click()
+    expect(page.locator("#decided")).to_contain_text("Allowed")
 
 
 def test_context_of_a_call_is_visible_wherever_it_can_be_approved(dev: Office, page: Page) -> None:

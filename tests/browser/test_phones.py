@@ -39,7 +39,7 @@ from replication.admin.enrollment.provision import parse_policy
 from replication.api import messages
 from replication.consensus.approval import ApprovalRules
 from replication.crypto.keys import SigningKey
-from replication.errors import RemoteError
+from replication.errors import PermitPendingError, RemoteError
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.epochs import UpdateRules
 from replication.schema.records import Approval
@@ -150,8 +150,8 @@ def press(page: Page, button: str) -> None:
 def team(browser: Browser, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Team]:
     directory = tmp_path_factory.mktemp("phones") / "cluster"
     file = directory.with_name("policy.toml")
-    file.write_text('[[rule]]\nwhen = "action != \'governance\'"\nvote = "approve"\nreason = "score above 0.9"\n')
-    policy = PolicySettings(PolicyKind.CEL, str(file))
+    file.write_text('[[proposal]]\nwhen = "action != \'governance\'"\nvote = "approve"\nreason = "score above 0.9"\n')
+    policy = PolicySettings(PolicyKind.FILE, str(file))
     started = provisioned_cluster(directory, policy=policy, rules=ClusterRules(approval=rules_requiring_approvers(2)))
     with ExitStack() as stack, ThreadPoolExecutor(1) as thread:
         cluster = thread.submit(stack.enter_context, started).result()
@@ -298,7 +298,7 @@ def test_console_rejects_misused_invitations_and_invalid_sign_ins(team: Team) ->
 def test_approvers_at_two_consoles_decide_proposal(team: Team, tmp_path: Path) -> None:
     """The nodes only follow the approvers' votes, and the voting rules require no approver."""
     rules = ClusterRules(approval=ApprovalRules(groups=rules_requiring_approvers(2).groups))
-    policy = parse_policy("approvers:oncall:2:2")
+    policy = parse_policy("manual", "oncall:2:2")
     with ExitStack() as stack, ThreadPoolExecutor(1) as thread:
         cluster = thread.submit(
             stack.enter_context, provisioned_cluster(tmp_path / "c", rules=rules, policy=policy)
@@ -320,6 +320,24 @@ def test_approvers_at_two_consoles_decide_proposal(team: Team, tmp_path: Path) -
         press(carl, "Approve")
         expect(anna.get_by_role("link", name="Download the decision certificate")).to_be_visible()
         assert first.get_proposal(proposal.id).approved
+
+
+def test_call_that_an_approver_denies_as_an_attack_quarantines_the_agent(browser: Browser, tmp_path: Path) -> None:
+    (tmp_path / "policy.toml").write_text("quarantine.threshold = 1")
+    rules = ClusterRules(approval=ApprovalRules(groups=rules_requiring_approvers(2).groups))
+    policy = parse_policy(str(tmp_path / "policy.toml"), "oncall:2:1")
+    started = provisioned_cluster(tmp_path / "c", rules=rules, policy=policy)
+    with ExitStack() as stack, ThreadPoolExecutor(1) as thread:
+        cluster = thread.submit(stack.enter_context, started).result()
+        thread.submit(cluster.start_gate).result()
+        team = stack.enter_context(console(cluster, "localhost", browser))
+        anna = team.enroll("anna")
+        permits = cluster.permits()
+        with pytest.raises(PermitPendingError) as pending:
+            permits.permit("agent-9", "pay", {"to": "eve"}, wait=False)
+        team.settle()
+        press(team.open(anna, team.get_proposal(pending.value.proposal_id)), "Deny as an attack")
+        until(lambda: permits.check("agent-9").status == "quarantined")
 
 
 ATTACK = """async ([origin, record]) => {
@@ -401,7 +419,7 @@ def test_compromised_node_cannot_forge_or_redirect_approver_votes(team: Team) ->
             "the console has received the false loss of quorum",
         )
         assert "No quorum" not in team.open(anna, dangerous).content()
-        press(anna, "Deny")
+        press(anna, "Reject")
         until(lambda: [approval.value for approval in team.get_proposal(dangerous.id).approvals] == ["reject"])
 
         # Control case and documented limitation: the same script can sign when it runs in the console's own origin.

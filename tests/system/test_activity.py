@@ -55,7 +55,7 @@ def test_permits_outcome_denied_lists_denials_and_rejections_of_the_time_range(c
     call(cluster, "mixed/sub", waiting=REVIEWED)
     cluster.settle()
     cluster.acp("doctor")  # The verdict on its probe is not a denied call.
-    denied = [("huge", "denied"), ("refused", "rejected")]
+    denied = [("huge", "denied"), ("refused", "denied_in_review")]
     assert outcomes(cluster, "--outcome", "denied", "--since", "1h") == denied
     assert outcomes(cluster, "--agent", "mixed") == [("small", "allowed"), *denied, ("waiting", "review")]
     assert outcomes(cluster, "--outcome", "denied", "--until", "1h") == []
@@ -63,7 +63,7 @@ def test_permits_outcome_denied_lists_denials_and_rejections_of_the_time_range(c
     assert (brief.split()[:5], "prop-0002" in brief) == (["time", "outcome", "agent", "tool", "reason"], True)
     assert "audit status" not in brief
     table = cluster.acp("permits", "--last", "2", "--wide")
-    assert all(text in table.out for text in ("outcome", "prop-0001 rejected by", "prop-0002 pending"))
+    assert all(text in table.out for text in ("outcome", "prop-0001 denied by", "prop-0002 pending"))
     assert "increase --last" in table.err
 
     async def count() -> CallCounts:

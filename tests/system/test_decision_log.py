@@ -24,24 +24,20 @@ from replication.activity.stream import DecisionLog, Gap, Record, StreamCursor
 from replication.api import messages
 from replication.cli.common.main import ExitCode
 from replication.errors import UnavailableError
+from replication.policy.settings import PolicyKind, PolicySettings
 
 pytestmark = pytest.mark.slow
 
 POLICY = """\
-[[rule]]
-when = 'action != "permit"'
+[[proposal]]
+when = "true"
 vote = "approve"
 reason = "test"
 
-[[rule]]
-when = 'evidence.tool == "drop" || (evidence.tool == "export" && voter == "node-4")'
-vote = "reject"
-reason = "sql: the statement drops a table"
-
-[[rule]]
-when = 'evidence.tool != "wire"'
-vote = "approve"
-reason = "harmless"
+[tools]
+"*".skip = ["origin"]
+drop.deny = true
+wire.review = true
 """
 
 Event = dict[str, Any]
@@ -64,7 +60,10 @@ def ids(events: list[Event]) -> list[str]:
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Provide a cluster with four calls of agent-7 and four decisions."""
-    with bank_cluster(tmp_path_factory.mktemp("stream"), policy_text=POLICY) as cluster:
+    directory = tmp_path_factory.mktemp("stream")
+    (directory / "dissent.toml").write_text(f"{POLICY}export.deny = true")
+    policies = {"node-4": PolicySettings(PolicyKind.FILE, str(directory / "dissent.toml"))}
+    with bank_cluster(directory, policy_text=POLICY, policies=policies) as cluster:
         make_logged_calls(cluster, "agent-7", "look", "drop", "export", "wire")
         approvers_decide(cluster, "agent-7")
         for action in "restrict", "quarantine", "release":
@@ -94,7 +93,7 @@ def test_stream_has_a_valid_event_for_each_call_and_decision(cluster: Cluster) -
     calls = {event["api"]["operation"]: event for event in events if event["metadata"]["event_code"] == "call"}
     outcomes = {"look": "allowed", "drop": "denied", "export": "allowed", "wire": "review"}
     assert {tool: calls[tool]["status_code"] for tool in outcomes} == outcomes
-    assert calls["export"]["unmapped"] == {"checks": ["sql"], "outvoted": ["node-4"], "is_shadow": False}
+    assert calls["export"]["unmapped"] == {"checks": ["rule"], "outvoted": ["node-4"], "is_shadow": False}
     decisions = [event for event in events if event["metadata"]["event_code"] == "decision"]
     assert [event["disposition"] for event in decisions[:4]] == [
         "Approved",
@@ -102,6 +101,7 @@ def test_stream_has_a_valid_event_for_each_call_and_decision(cluster: Cluster) -
         "Quarantined",
         "Restored",
     ]
+    assert [event["status_code"] for event in decisions[:2]] == ["allowed", "approved"]
     assert decisions[0]["metadata"]["correlation_uid"] == calls["wire"]["metadata"]["correlation_uid"]
 
 
