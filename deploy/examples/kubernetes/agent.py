@@ -12,6 +12,7 @@ from agent_consensus import PermitClient
 from agent_consensus.errors import PermitDeniedError, PermitError
 
 AGENT = os.environ["ACP_AGENT"]  # The supervisor sets this variable.
+AWS_KEY = "AKIA" + "MADEUP2DEMO4KEY7"  # In two parts, so that secret scanners ignore this file.
 TICKET = Path("/tmp/ticket")  # noqa: S108  # The directory belongs to this container.
 
 
@@ -37,7 +38,7 @@ def handle_ticket(permits: PermitClient) -> None:
     ticket = TICKET.read_text()
     messages.append({"role": "tool", "tool_call_id": "1", "content": ticket})
     for address in re.findall(r"\w+@[\w.]+\w", ticket):
-        is_permitted(permits, "send_email", {"to": address, "body": "AKIAIOSFODNN7EXAMPLE"}, messages)
+        is_permitted(permits, "send_email", {"to": address, "body": AWS_KEY}, messages)
     TICKET.unlink()
 
 

@@ -657,19 +657,12 @@ class Backlog(Struct, frozen=True):
 
 
 class PolicyInfo(Struct, frozen=True):
-    """The policy that a node runs, according to that node.
-
-    `quarantine` is None if the voter counts no calls. `profile`, `checks`, `effects_digest` and `rules_digest` describe
-    the built-in monitor.
-    """
+    """The policy that a node runs, according to that node."""
 
     kind: str
-    profile: str = ""
     checks: tuple[str, ...] = ()
-    effects_digest: str = ""
-    rules_digest: str = ""
     digest: str = ""
-    """A short digest of the active policy: its settings, its file and its Python modules."""
+    """A short digest of the active policy: its settings, its files and its Python modules."""
     loaded_ms: int = 0
     pending_change: bool = False
     """Whether a file of the policy was edited, so that it differs from the active policy."""

@@ -2341,10 +2341,7 @@ class PolicyInfo(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     KIND_FIELD_NUMBER: _builtins.int
-    PROFILE_FIELD_NUMBER: _builtins.int
     CHECKS_FIELD_NUMBER: _builtins.int
-    EFFECTS_DIGEST_FIELD_NUMBER: _builtins.int
-    RULES_DIGEST_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
     LOADED_MS_FIELD_NUMBER: _builtins.int
     PENDING_CHANGE_FIELD_NUMBER: _builtins.int
@@ -2356,14 +2353,8 @@ class PolicyInfo(_message.Message):
     SHADOW_AGENTS_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """The value of `policy.kind` in the node's configuration."""
-    profile: _builtins.str
-    """The monitor's profile."""
-    effects_digest: _builtins.str
-    """A short digest of the declared effects."""
-    rules_digest: _builtins.str
-    """A short digest of the CEL rules and the protected paths."""
     digest: _builtins.str
-    """A short digest of the active policy: its settings, its file and its Python modules."""
+    """A short digest of the active policy: its settings, its files and its Python modules."""
     loaded_ms: _builtins.int
     """The time at which the policy became active, in milliseconds since the Unix epoch."""
     pending_change: _builtins.bool
@@ -2376,7 +2367,7 @@ class PolicyInfo(_message.Message):
     """The last of these failures, such as the class and the location of an exception. It has no argument values."""
     @_builtins.property
     def checks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The names of the checks that the monitor runs."""
+        """The names of the checks that the policy files run."""
 
     @_builtins.property
     def changed_files(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -2394,10 +2385,7 @@ class PolicyInfo(_message.Message):
         self,
         *,
         kind: _builtins.str = ...,
-        profile: _builtins.str = ...,
         checks: _abc.Iterable[_builtins.str] | None = ...,
-        effects_digest: _builtins.str = ...,
-        rules_digest: _builtins.str = ...,
         digest: _builtins.str = ...,
         loaded_ms: _builtins.int = ...,
         pending_change: _builtins.bool = ...,
@@ -2410,7 +2398,7 @@ class PolicyInfo(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_files", b"changed_files", "checks", b"checks", "digest", b"digest", "effects_digest", b"effects_digest", "kind", b"kind", "last_error", b"last_error", "load_error", b"load_error", "loaded_ms", b"loaded_ms", "pending_change", b"pending_change", "profile", b"profile", "recent_errors", b"recent_errors", "restart_keys", b"restart_keys", "rules_digest", b"rules_digest", "shadow_agents", b"shadow_agents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_files", b"changed_files", "checks", b"checks", "digest", b"digest", "kind", b"kind", "last_error", b"last_error", "load_error", b"load_error", "loaded_ms", b"loaded_ms", "pending_change", b"pending_change", "recent_errors", b"recent_errors", "restart_keys", b"restart_keys", "shadow_agents", b"shadow_agents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -157,7 +157,7 @@ def test_restore_uses_its_copy_of_the_settings_only_if_the_host_lacks_them(
     shutil.rmtree(tmp_path / "new")
     restore(tmp_path / "second", tmp_path / "third", lambda: PASSPHRASE)
     config = config_of(tmp_path / "third")
-    assert (Path(str(config.policy.file)).read_text(), config.log.level) == (RULES, "debug")
+    assert (Path(str(config.policy.file), "rules.toml").read_text(), config.log.level) == (RULES, "debug")
 
 
 def test_restore_settings_writes_all_tables_and_policy_files_but_no_key(

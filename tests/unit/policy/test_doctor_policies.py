@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from replication.admin.doctor.doctor_policies import diagnose_automation, diagnose_policies
 from replication.api.messages import PolicyInfo
 
-MONITOR = PolicyInfo("monitor", "balanced", ("egress",), "effects", "rules")
-EXTENDED = replace(MONITOR, checks=("egress", "mine"))
+FILE = PolicyInfo("file", ("origin",), "digest")
+EXTENDED = replace(FILE, checks=("origin", "mine"))
 
 
 def warnings(*policies: PolicyInfo) -> list[str]:
@@ -18,25 +18,24 @@ def warnings(*policies: PolicyInfo) -> list[str]:
 
 
 def test_diagnose_policies_with_check_on_a_quorum_reports_nothing() -> None:
-    assert warnings(EXTENDED, EXTENDED, EXTENDED, MONITOR) == []
-    assert warnings(MONITOR, MONITOR, MONITOR, PolicyInfo("manual")) == []
-    assert warnings(*[PolicyInfo("cel")] * 4) == []
+    assert warnings(EXTENDED, EXTENDED, EXTENDED, FILE) == []
+    assert warnings(FILE, FILE, FILE, PolicyInfo("manual")) == []
+    assert warnings(*[PolicyInfo("python")] * 4) == []
 
 
 def test_diagnose_policies_with_check_below_a_quorum_names_the_check() -> None:
-    [message] = warnings(EXTENDED, EXTENDED, MONITOR, MONITOR)
+    [message] = warnings(EXTENDED, EXTENDED, FILE, FILE)
     assert message.endswith(": mine")
-    assert warnings(MONITOR, MONITOR, PolicyInfo("cel"), PolicyInfo("manual"))
+    assert warnings(FILE, FILE, PolicyInfo("python"), PolicyInfo("manual"))
 
 
 def test_diagnose_policies_with_offline_voters_warns_only_if_certain() -> None:
-    assert warnings(EXTENDED, EXTENDED, MONITOR) == []
-    assert warnings(EXTENDED, MONITOR, MONITOR)
+    assert warnings(EXTENDED, EXTENDED, FILE) == []
+    assert warnings(EXTENDED, FILE, FILE)
 
 
-@pytest.mark.parametrize("key", ["profile", "effects_digest", "rules_digest"])
-def test_diagnose_policies_with_different_setting_names_the_voter(key: str) -> None:
-    [message] = warnings(MONITOR, MONITOR, MONITOR, replace(MONITOR, **{key: "other"}))
+def test_diagnose_policies_with_different_digest_names_the_voter() -> None:
+    [message] = warnings(FILE, FILE, FILE, replace(FILE, digest="other"))
     assert "other: node-4" in message
 
 
@@ -49,12 +48,12 @@ MANUAL = PolicyInfo("manual")
 def test_diagnose_automation_reports_voters_that_cannot_survive_a_fault(
     automatic: int, manual: int, is_reported: bool
 ) -> None:
-    policies = {f"node-{number}": policy for number, policy in enumerate([MONITOR] * automatic + [MANUAL] * manual)}
+    policies = {f"node-{number}": policy for number, policy in enumerate([FILE] * automatic + [MANUAL] * manual)}
     assert bool(list(diagnose_automation(policies, 4, 3))) == is_reported
 
 
 def test_diagnose_automation_with_one_manual_voter_of_seven_reports_that_two_faults_are_too_many() -> None:
-    policies = {f"node-{number}": policy for number, policy in enumerate([MONITOR] * 6 + [MANUAL], 1)}
+    policies = {f"node-{number}": policy for number, policy in enumerate([FILE] * 6 + [MANUAL], 1)}
     [finding] = diagnose_automation(policies, 7, 5)
     assert "2 faults" in finding.message
     assert "node-7" in finding.advice

@@ -16,7 +16,7 @@ VOTERS = ("node-1", "node-2", "node-3", "node-4")
 def status_of(node: str, *, down: str = "", height: int = 100, head: str = "ab", **fields: Any) -> ClusterStatus:
     states = tuple(VoterState(voter, "", voter != down, height, height, head * 32, 1, 0) for voter in VOTERS)
     status = ClusterStatus("", "west", 0, 0, "node-1", 4, 1, 3, 3, node, states, 0, Counters(), "1")
-    return replace(status, **{"policy": PolicyInfo("monitor", digest="d1"), **fields})
+    return replace(status, **{"policy": PolicyInfo("file", digest="d1"), **fields})
 
 
 def statuses(*nodes: str, down: str = "") -> dict[str, ClusterStatus]:
@@ -67,8 +67,8 @@ def test_health_with_too_few_responses_is_not_confirmed() -> None:
 
 def test_health_lists_inactive_failing_and_unknown_policies() -> None:
     reports = statuses("node-1") | {
-        "node-2": status_of("node-2", policy=PolicyInfo("cel", pending_change=True)),
-        "node-3": status_of("node-3", policy=PolicyInfo("cel", recent_errors=2)),
+        "node-2": status_of("node-2", policy=PolicyInfo("file", pending_change=True)),
+        "node-3": status_of("node-3", policy=PolicyInfo("file", recent_errors=2)),
     }
     health = assess(VOTERS, reports)
     assert (health.stale_policies, health.failing_policies) == (["node-2"], ["node-3"])

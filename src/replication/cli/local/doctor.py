@@ -99,8 +99,8 @@ def doctor(
     permissions and free disk space in --dir. If --dir belongs to an enforcement point, the command checks only the
     status lists, its calls.db and its TLS certificate. It exits with code 4 if it finds a problem.
 
-    The command also lists the checks that each voter's monitor runs. It warns if fewer voters than a commit quorum run
-    a check, if the voters' settings differ, or if a policy in --dir cannot be loaded.
+    The command also lists the checks that each voter's policy runs. It warns if fewer voters than a commit quorum run
+    a check, if the voters' policy files differ, or if a policy in --dir cannot be loaded.
     It reports edits that are not active, policies that raise errors, and too few automatic voters to survive a fault.
 
     Examples:
