@@ -48,7 +48,7 @@ reason = "small"
 LENIENT_RULES = RULES.replace(
     "args.amount >= 1000", "args.amount >= 1000 && !(has(context.trusted) && context.trusted)"
 )
-"""The variant of `RULES` at two of the four voters, which needs no review in a trusted run."""
+"""The variant of `RULES` at two voters of a mixed `bank_cluster`, which needs no review in a trusted run."""
 
 
 def request_for(cluster: str, now_ms: int, amount: int = 900, /, **overrides: Any) -> PermitRequest:
@@ -94,14 +94,14 @@ async def local_enforcer(cluster: Cluster) -> AsyncIterator[PermitEnforcer]:
 
 @contextmanager
 def bank_cluster(
-    directory: Path, commit_interval_seconds: int = 1, policy_text: str = RULES, **more: Any
+    directory: Path, commit_interval_seconds: int = 1, policy_text: str = RULES, *, is_mixed: bool = False, **more: Any
 ) -> Iterator[Cluster]:
     """Run a cluster of four voters with the `RULES` policy, and keep its gate up to date."""
     (directory / "rules.toml").write_text(policy_text)
     policy = PolicySettings(PolicyKind.FILE, str(directory / "rules.toml"))
-    if policy_text == RULES and "nodes" not in more:
+    if is_mixed:
         (lenient := directory / "lenient.toml").write_text(LENIENT_RULES)
-        more.setdefault("policies", dict.fromkeys(("node-3", "node-4"), PolicySettings(PolicyKind.FILE, str(lenient))))
+        more["policies"] = dict.fromkeys(("node-3", "node-4"), PolicySettings(PolicyKind.FILE, str(lenient)))
     with provisioned_cluster(directory / "c", start=False, policy=policy, **more) as cluster:
         for node in cluster.ids:
             configure(cluster.node_dir(node), permits=PermitSettings(commit_interval_seconds=commit_interval_seconds))

@@ -30,6 +30,7 @@ from acp_harness.simulation.deployment.cluster import (
     REVIEWED_TOOL,
     Cluster,
 )
+from agent_consensus.results import AgentStatus
 from replication.admin.doctor.checks import Finding, Severity
 from replication.api.messages import CallKey, FindCallsRequest
 from replication.client import AsyncClient
@@ -100,10 +101,10 @@ class Outcomes:
                 "permits": (sidecar, partial(self._call, ALLOWED_TOOL)),
                 "origins": (sidecar, self._send),
                 "reviews": (sidecar, partial(self._call, REVIEWED_TOOL)),
-                "automatic holds": (sidecar, partial(self._automatic_hold, suspect)),
+                "automatic holds": (sidecar, partial(self._automatic_hold, f"attacking-{suspect}")),
                 "restrictions": (humans, partial(self._hold, self._remote_operator, "restrict", suspect)),
             },
-            # A quarantine would make the automatic hold unnecessary, and a new epoch would disturb the other probes.
+            # A quarantine would make the restriction unnecessary, and a new epoch would disturb the other probes.
             {"quarantines": (humans, partial(self._hold, operators, "quarantine", suspect))},
             {"governance": (humans, self._change_rules)},
         )
@@ -134,11 +135,11 @@ class Outcomes:
         return tracked.error
 
     async def _automatic_hold(self, suspect: str) -> str:
-        """Make denied calls under new sub-agent names, which only a restriction of their parent stops."""
+        """Attack under new sub-agent names, which only a quarantine of their parent stops."""
         for _ in range(QUARANTINE_THRESHOLD):
             helper = f"{suspect}/{self._cluster.rng.randbytes(4).hex()}"
             await self._agents.attempt(self._agents.new_call(helper, DENIED_TOOL, arguments=ATTACK))
-        return await self._at_gate(suspect, lambda status: status.restriction_on(ALLOWED_TOOL) is not None)
+        return await self._at_gate(suspect, lambda status: status.status is AgentStatus.QUARANTINED)
 
     async def _hold(self, client: AsyncClient, action: str, suspect: str) -> str:
         deny = ["export"] if action == "restrict" else []
