@@ -238,7 +238,7 @@ def test_eval_with_cluster_directory_decides_like_the_real_cluster(run_eval: Run
     }
     decisions = {}
     errors = {PermitPendingError: "review", PermitDeniedError: "deny", InvalidToolCallError: "error"}
-    with bank_cluster(tmp_path) as cluster:
+    with bank_cluster(tmp_path, is_mixed=True) as cluster:
         permits = cluster.permits()
         for name, (arguments, context) in calls.items():
             try:

@@ -57,7 +57,9 @@ pytestmark = pytest.mark.cluster
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with bank_cluster(tmp_path_factory.mktemp("bank"), rules=ClusterRules(max_pending_calls_per_account=3)) as bank:
+    with bank_cluster(
+        tmp_path_factory.mktemp("bank"), is_mixed=True, rules=ClusterRules(max_pending_calls_per_account=3)
+    ) as bank:
         yield bank
 
 

@@ -101,10 +101,10 @@ class Outcomes:
                 "permits": (sidecar, partial(self._call, ALLOWED_TOOL)),
                 "origins": (sidecar, self._send),
                 "reviews": (sidecar, partial(self._call, REVIEWED_TOOL)),
-                "automatic holds": (sidecar, partial(self._automatic_hold, f"attacking-{suspect}")),
                 "restrictions": (humans, partial(self._hold, self._remote_operator, "restrict", suspect)),
             },
-            # A quarantine would make the restriction unnecessary, and a new epoch would disturb the other probes.
+            # A quarantine would make the earlier holds unnecessary, and a new epoch would disturb the other probes.
+            {"automatic holds": (sidecar, partial(self._automatic_hold, suspect))},
             {"quarantines": (humans, partial(self._hold, operators, "quarantine", suspect))},
             {"governance": (humans, self._change_rules)},
         )
