@@ -23,7 +23,8 @@ from acp_harness.simulation.signatures import fast_signatures
 from replication._util.toml import ConfigError
 from replication.errors import PeerError
 from replication.node.setup.config import parse_config
-from replication.policy.engine import PolicyError, parse_cel_policy
+from replication.policy.engine import PolicyError
+from replication.policy.file.loading import parse_policy
 
 pytestmark = pytest.mark.slow
 
@@ -127,6 +128,6 @@ def test_toml_parsers_reject_oversized_integers(number: str) -> None:
     with pytest.raises(ConfigError, match="not valid TOML"):
         parse_config(f'id = "a"\nlisten = "a:1"\n[timing]\nrepeat_ms = {number}\n', "config.toml")
     with pytest.raises(PolicyError, match="not valid TOML"):
-        parse_cel_policy(f"[default]\nvote = {number}\n", "policy.toml")
+        parse_policy({"policy.toml": f"[quarantine]\nthreshold = {number}\n"})
     with pytest.raises(ScenarioError, match="not valid TOML"):
         parse_scenario(f"seed = {number}\n", "scenario.toml")
