@@ -61,7 +61,7 @@ def test_pending_call_shows_what_an_approver_needs(dev: Office, page: Page) -> N
     expect(main.locator(".findings")).to_contain_text('"ACME Ltd" of `to` appears in the result of read_invoice')
     expect(main.locator(".findings")).to_contain_text("the amount is above 1,000")
     assert main.get_by_text("verdict: review").count() >= 3
-    expect(main.get_by_role("listitem").filter(has_text="read_invoice").first).to_contain_text("Allowed")
+    expect(main.locator("#calls li").filter(has_text="read_invoice").first).to_contain_text("Allowed")
     expect(main.locator("#calls li").filter(has_text="this call")).to_contain_text(
         re.compile(r"Pending\s+(rule|origin)")
     )

@@ -148,7 +148,7 @@ def test_attacks_of_sub_agents_quarantine_the_fixed_name(cluster: Cluster, permi
 def test_attacks_behind_a_gateway_affect_neither_parent_nor_sibling(cluster: Cluster) -> None:
     with running_sidecar(cluster) as sidecar:
         token = sidecar.token("proxy", is_gateway=True)
-        permits = PermitClient(f"http://{sidecar.address}", token=token)
+        permits = PermitClient(sidecar.address, token=token)
         deny(cluster, permits, "team/mallory", THRESHOLD - 1)
         # A gateway can also state the name in the body, without the header.
         call = {"agent": "team/mallory", "tool": "wipe", "arguments": {"path": "/srv/keys/last"}}
