@@ -80,7 +80,7 @@ class _SignedRequest(Struct):
 
 
 class _SignedPermit(Struct):
-    """The part of a signed permit that the client reads."""
+    """The part of a signed permit by which the client recognizes a response of the sidecar."""
 
     request: _SignedRequest
 
@@ -386,13 +386,13 @@ def _permit(body: PermitBody, delay_seconds: float) -> Steps[Permit]:
     reply = yield from _send(request)
     # Only a caller that sends an identity runs the permit's arguments in place of its own.
     if reply.status == HTTPStatus.UNPROCESSABLE_ENTITY and body.identity:
-        text = _decode(reply.body, Replaced).permit
-    else:
-        allowed = _result(reply, Allowed)
-        text = allowed.permit
-        if allowed.warning:
-            logger.warning("%s", allowed.warning)
-    return Permit(bytes(_decode(text.encode(), _SignedPermit).request.arguments), text)
+        replaced = _decode(reply.body, Replaced)
+        return Permit(replaced.encoded_arguments.encode(), replaced.permit)
+    allowed = _result(reply, Allowed)
+    _decode(allowed.permit.encode(), _SignedPermit)
+    if allowed.warning:
+        logger.warning("%s", allowed.warning)
+    return Permit((body.encoded_arguments or "{}").encode(), allowed.permit)  # The signed arguments have masks.
 
 
 def _withdraw(call: ToolCall) -> Steps[None]:

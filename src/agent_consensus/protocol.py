@@ -120,7 +120,8 @@ class Replaced(Struct, frozen=True):
     """The arguments of the request must not run. The permit is for those of an earlier request with this `identity`."""
 
     outcome: Literal["replaced"]
-    permit: Annotated[str, Meta(description="The signed permit. The tool may run once, now, with its arguments.")]
+    permit: Annotated[str, Meta(description="The signed permit, in which secrets are masked.")]
+    encoded_arguments: Annotated[str, Meta(description="The arguments with which the tool may run once, now.")]
 
 
 class Refusal(Struct, frozen=True):

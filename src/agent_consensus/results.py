@@ -89,7 +89,7 @@ class Permit(Struct, frozen=True):
     encoded_arguments: bytes
     """The arguments as the canonical JSON that the voters judged."""
     text: str
-    """The signed permit as JSON, which `acp permits --check` verifies. Keep the text unchanged."""
+    """The signed permit as JSON, which `acp permits --check` verifies. Its secrets are masked. Keep it unchanged."""
 
     @property
     def arguments(self) -> dict[str, Any]:

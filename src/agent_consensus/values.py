@@ -48,9 +48,6 @@ MAX_ARGUMENT_DEPTH: Final = 24
 MAX_SECRETS: Final = 16
 """The maximum number of secrets in one call. The digest of each takes about 0.1 seconds."""
 
-PREFIX_CHARS: Final = 100
-"""The number of characters of a large value that its digest form shows."""
-
 _SCRYPT_COST: Final = 2**15
 """The scrypt parameter N, which makes each guess at a secret take 32 MiB of memory (RFC 7914)."""
 
@@ -415,9 +412,10 @@ def _json(encoded: Any) -> bytes:
 
 
 def _digest(encoded: Any) -> dict[str, Any]:
+    """Return the digest form. It shows no part of the value, because a secret that is cut short cannot be masked."""
     raw = _json(encoded)
     text = encoded if isinstance(encoded, str) else raw.decode()
-    return {tags.LARGE: {"sha256": hashlib.sha256(raw).hexdigest(), "length": len(text), "prefix": text[:PREFIX_CHARS]}}
+    return {tags.LARGE: {"sha256": hashlib.sha256(raw).hexdigest(), "length": len(text)}}
 
 
 def _replaceable(encoded: Any) -> list[Any]:

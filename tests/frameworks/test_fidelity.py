@@ -147,8 +147,8 @@ class Oracle:
             case {"$secret": digest}:
                 secret = value.get_secret_value()
                 return isinstance(value, SecretStr) and self._secrets.setdefault(digest, secret) == secret
-            case {"$large": {"length": length, "prefix": prefix}}:
-                return bool(len(value) == length and value.startswith(prefix))
+            case {"$large": {"length": length}}:
+                return bool(len(value) == length)
             case {"$class": name}:
                 return name.endswith(type(value).__qualname__) and self._matches_object(shown, value)
             case {"$map": pairs}:

@@ -6,7 +6,6 @@ import sys
 from collections.abc import Iterator
 
 import pytest
-import urllib3  # noqa: F401  # detect-secrets imports it, and its import binds a socket to test for IPv6.
 
 _FORBIDDEN_EVENTS = frozenset({"subprocess.Popen", "os.fork", "os.posix_spawn", "socket.bind", "socket.connect"})
 _observed: set[str] = set()

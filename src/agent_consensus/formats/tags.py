@@ -12,7 +12,7 @@ Plain JSON is encoded as itself. Every other value is an object with a reserved 
 | `{"$map": [[1, "a"]]}` | A mapping that is ordered, or whose keys are not all strings |
 | `{"$class": "shop.Order", "amount": 5}` | An object with attributes. `"$unset"` lists those left at their default |
 | `{"$class": "uuid.UUID", "$value": "..."}` | An object that wraps one value, such as an enum member or a tuple |
-| `{"$large": {"sha256", "length", "prefix"}}` | The digest of a value that does not fit into a permit request |
+| `{"$large": {"sha256", "length"}}` | The digest of a value that does not fit into a permit request |
 | `{"$secret": "..."}` | The scrypt digest of a value whose type marks it as secret |
 
 Any other use of a reserved key is opaque, as is a reserved key among the names of the arguments.

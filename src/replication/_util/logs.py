@@ -18,6 +18,7 @@ import re
 import sys
 import time
 import traceback
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from pathlib import Path
@@ -34,12 +35,13 @@ class LineFormatter(logging.Formatter):
     """A log formatter that writes each event as one line of key=value pairs or JSON.
 
     The keys are ``time``, ``level``, ``node``, ``at`` (the logger), ``call`` (during an RPC), ``msg``, and ``error``
-    (the traceback, if there is one). All JSON values are strings.
+    (the traceback, if there is one). All JSON values are strings. `mask` removes the secrets from a message.
     """
 
-    def __init__(self, node: str, log_format: str = "text") -> None:
+    def __init__(self, node: str, log_format: str = "text", mask: Callable[[str], str] = str) -> None:
         super().__init__()
         self._node = node
+        self._mask = mask
         self._log_format = log_format
 
     def format(self, record: logging.LogRecord) -> str:
@@ -53,7 +55,7 @@ class LineFormatter(logging.Formatter):
         }
         if call_id := CALL_ID.get():
             parts["call"] = call_id
-        parts["msg"] = record.getMessage()
+        parts["msg"] = self._mask(record.getMessage())
         if record.exc_info and record.exc_info[1] is not None:
             parts["error"] = _traceback_without_text(record.exc_info[1])
             if record.name == "asyncio":  # Its messages quote the exception and the arguments of callbacks.
@@ -89,13 +91,15 @@ def _type_of(error: BaseException) -> str:
     return type(error).__name__
 
 
-def configure_logging(level: str, node: str, stream: TextIO | None = None, log_format: str = "text") -> None:
+def configure_logging(
+    level: str, node: str, stream: TextIO | None = None, log_format: str = "text", mask: Callable[[str], str] = str
+) -> None:
     """Send the log of this process to `stream`, which defaults to stderr.
 
     `level` is one of `config.LOG_LEVELS`, and `log_format` is one of `config.LOG_FORMATS`.
     """
     handler = logging.StreamHandler(stream or sys.stderr)
-    handler.setFormatter(LineFormatter(node, log_format))
+    handler.setFormatter(LineFormatter(node, log_format, mask))
     # gRPC logs a traceback when a client disconnects just as the response is sent. Any client could flood the log.
     handler.addFilter(lambda record: not str(record.msg).startswith("ExecuteBatchError raised in core"))
     logging.basicConfig(handlers=[handler], force=True)

@@ -45,6 +45,7 @@ from replication.client.transport import Transport
 from replication.consensus.approval import APPROVER
 from replication.crypto.pki import identity_from_certificate
 from replication.errors import (
+    CanonicalJSONError,
     InvalidToolCallError,
     OperatorError,
     PermitDeniedError,
@@ -61,7 +62,14 @@ from replication.permits.collector import VerdictCollector
 from replication.permits.redemption import check_permit, newest_hold_height
 from replication.permits.store import STORE_FILE, CallState, CallStore, StoredCall, now_ms
 from replication.permits.transport import PermitTransport
-from replication.schema.permits import Permit, PermitRequest, read_envelope, summarize_reasons, withdrawal_hash
+from replication.schema.permits import (
+    Permit,
+    PermitRequest,
+    mask_request,
+    read_envelope,
+    summarize_reasons,
+    withdrawal_hash,
+)
 from replication.schema.voting_rules import ClusterRules
 
 T = TypeVar("T")
@@ -258,8 +266,9 @@ class PermitEnforcer:
             # A malformed request would end the streams, which other agents' calls share.
             if structs.astuple(read_envelope(request.line)) != structs.astuple(request):
                 raise MalformedError("the arguments, the context and the request must each be one JSON object")
+            request = mask_request(request)
             voters = self.gate.voters()
-        except (MalformedError, TypeError, UnicodeError) as error:
+        except (CanonicalJSONError, MalformedError, TypeError, UnicodeError) as error:
             raise _error(InvalidToolCallError, call, error) from error
         except ReplicationError as error:
             raise _error(PermitUnavailableError, call, error) from error

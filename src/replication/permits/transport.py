@@ -63,7 +63,7 @@ class _VoterStream:
         on_failure: Callable[[str], None],
         uploads: Uploads,
     ) -> None:
-        self.outbox: dict[str, bytes] = {}
+        self.outbox: dict[str, PermitRequest] = {}
         self.failure = ""
         """The error that currently keeps the stream closed, or an empty string."""
         self._outstanding = 0
@@ -81,7 +81,7 @@ class _VoterStream:
 
     def send(self, request: PermitRequest, transcript: Transcript | None) -> None:
         """Queue a permit request. Requests from the same iteration of the event loop are sent in one batch."""
-        self.outbox[request.digest] = request.line
+        self.outbox[request.digest] = request
         if transcript is not None:
             self._uploads.offer(request, transcript, time.monotonic())
             self._allowed_notices += NOTICES_PER_TRANSCRIPT
@@ -144,7 +144,9 @@ class _VoterStream:
         with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # The reader reports the error.
             while await self._should_send.wait():
                 requests = self._take_batch()
-                message = RequestPermitsRequest(requests=requests)
+                message = RequestPermitsRequest(requests=[request.line for request in requests])
+                if any(request.secrets for request in requests):
+                    message.secrets.extend(request.secrets for request in requests)
                 if self._uploads.has_parts and not self.outbox:  # An upload must not overtake its request.
                     room = MAX_BATCH_BYTES - message.ByteSize()
                     message.transcripts.extend(self._uploads.take(room, time.monotonic()))
@@ -156,11 +158,12 @@ class _VoterStream:
                 if requests or message.transcripts:
                     await call.write(message.SerializeToString())
 
-    def _take_batch(self) -> list[bytes]:
+    def _take_batch(self) -> list[PermitRequest]:
         digests = []
         size = 0
-        for digest, line in self.outbox.items():
-            if (size := size + len(line) + 4) > MAX_BATCH_BYTES:  # 4 bytes for protobuf's tag and length.
+        for digest, request in self.outbox.items():
+            size += len(request.line) + len(request.secrets) + 8  # Protobuf adds a tag and a length to both.
+            if size > MAX_BATCH_BYTES:
                 break
             digests.append(digest)
         return [self.outbox.pop(digest) for digest in digests]
@@ -278,7 +281,7 @@ class PermitTransport:
                 deadlines[digest] = deadline if collector.outcome is None else min(deadline, now + GRACE_SECONDS)
         self._deadlines = deadlines
         for stream in self._streams.values():
-            stream.outbox = {digest: line for digest, line in stream.outbox.items() if digest in self._calls}
+            stream.outbox = {digest: request for digest, request in stream.outbox.items() if digest in self._calls}
         self._sweeping = loop.call_later(SWEEP_SECONDS, self._sweep) if deadlines else None
 
     def _set_voters(self, voters: tuple[Voter, ...]) -> None:

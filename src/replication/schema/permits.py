@@ -40,7 +40,7 @@ from replication._util.codec import (
 from replication.consensus.evidence import MAX_EVIDENCE_DEPTH
 from replication.crypto.keys import Signer, verify
 from replication.crypto.merkle import Tree, root_from_path
-from replication.errors import CanonicalJSONError
+from replication.errors import CanonicalJSONError, InvalidToolCallError
 from replication.schema.epochs import MAX_VOTERS
 from replication.schema.records import (
     MAX_BATCH_PATH,
@@ -59,6 +59,7 @@ from replication.schema.records import (
     TranscriptHead,
     WithdrawalHash,
 )
+from replication.schema.secrets import find_secrets, mask_json, unmask_json
 
 MAX_BATCH_BYTES: Final = 128 * 1024
 """The maximum size of one message of permit requests, which a node processes without yielding."""
@@ -79,6 +80,7 @@ UNAUTHORIZED_AGENT: Final = "unauthorized_agent"
 """The start of the reason of the `error` verdict on an agent that the enforcement point's TLS certificate omits."""
 
 _EMPTY: Final = Raw(b"{}")
+_MASKED_FIELDS: Final = ("arguments", "context", "request")
 
 INVALID_CALL: Final = "invalid_call"
 """The start of the reason of the `error` verdict on a call that the policy cannot judge, and that no retry cures."""
@@ -112,6 +114,8 @@ def withdrawal_hash(key: str) -> str:
 
 class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
     """An enforcement point's request to allow one tool call by an agent.
+
+    `arguments`, `context` and `request` have masks in place of their secrets (see `mask_request`).
 
     Attributes:
         arguments: The tool's arguments, as the canonical JSON of an object.
@@ -159,9 +163,19 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
         """The fields that identify this request in a verdict: digest, enforcer, agent, tool and request time."""
         return self.digest, self.enforcer, self.agent, self.tool, min(self.requested_ms, 2**47)
 
+    @cached
+    def secrets(self) -> str:
+        """The secret of each mask, separated by NUL. They travel beside the request, and are never encoded with it."""
+        return ""
+
+    @cached
+    def originals(self) -> dict[str, Raw]:
+        """The fields that `unmask_request` has restored. Only the policy may receive them."""
+        return {}
+
     @property
     def evidence(self) -> dict[str, Any]:
-        """The tool call as it is presented to policies and approvers.
+        """The tool call as it is stored, and presented to approvers.
 
         A `permit` proposal contains the other fields of the request (see `proposed_request`).
         """
@@ -195,7 +209,7 @@ def read_request(raw: bytes) -> PermitRequest:
     return request
 
 
-def read_envelope(raw: bytes) -> PermitRequest:
+def read_envelope(raw: bytes, secrets: str = "") -> PermitRequest:
     """Decode a permit request without the costly `check_contents`, so that a node can check its quotas first.
 
     Raises:
@@ -206,6 +220,9 @@ def read_envelope(raw: bytes) -> PermitRequest:
     request = decode(raw, PermitRequest)
     if not is_agent(request.agent):
         raise MalformedError(f"the agent must be {AGENT_FORM}, not {request.agent!r:.80}")
+    if any(find_secrets(f"{request.agent} {request.tool}")):  # Verdicts repeat both names, which cannot have masks.
+        raise MalformedError("the names of the agent and the tool must not contain a secret")
+    vars(request)["secrets"] = secrets
     vars(request)["line"] = raw  # `decode` has checked that this is the encoding.
     return request
 
@@ -215,6 +232,33 @@ def check_contents(request: PermitRequest) -> None:
     read_object(bytes(request.arguments))
     read_object(bytes(request.context))
     read_object(bytes(request.request))
+
+
+def mask_request(request: PermitRequest) -> PermitRequest:
+    """Return the request that an enforcement point sends for a call: with masks, and with `secrets` beside it.
+
+    Raises:
+        MalformedError: The masks make the request too large.
+        CanonicalJSONError: A field is not canonical JSON.
+    """
+    found: list[str] = []
+    masked = {name: Raw(mask_json(bytes(getattr(request, name)), found)) for name in _MASKED_FIELDS}
+    if all(raw == getattr(request, name) for name, raw in masked.items()):
+        return request
+    return read_envelope(structs.replace(request, **masked).line, "\0".join(found))
+
+
+def unmask_request(request: PermitRequest) -> None:
+    """Fill in the `originals` of a request that has passed `check_contents`.
+
+    Raises:
+        MalformedError: A secret is missing, is not masked or does not match its mask.
+    """
+    secrets = request.secrets.split("\0")
+    for name in _MASKED_FIELDS:
+        masked = bytes(getattr(request, name))
+        if (original := unmask_json(masked, secrets)) != masked:
+            request.originals[name] = Raw(original)
 
 
 def probe_request(cluster: str, nonce: str, requested_ms: int) -> PermitRequest:
@@ -570,13 +614,27 @@ class Permit(TaggedStruct, frozen=True, tag="permit"):
 
     @property
     def arguments(self) -> dict[str, Any]:
-        """The tool arguments as the voters received them. Values that JSON lacks are in their tagged form."""
+        """The tool arguments with their secrets masked. Values that JSON lacks are in their tagged form."""
         return read_object(bytes(self.request.arguments))
 
     @property
     def text(self) -> str:
         """The permit as one line of canonical JSON, to save for `acp permits --check`."""
         return encode(self).decode()
+
+
+def approved_arguments(permit: Permit, sent: bytes) -> bytes:
+    """Return the original arguments of a permit. No secret is stored, so they come from the arguments that were `sent`.
+
+    Raises:
+        InvalidToolCallError: The permit is for an earlier attempt that had other secrets.
+    """
+    found: list[str] = []
+    approved = bytes(permit.request.arguments)
+    try:
+        return sent if mask_json(sent, found) == approved else unmask_json(approved, found)
+    except MalformedError:
+        raise InvalidToolCallError("a secret has changed since the call was approved. Repeat the call") from None
 
 
 def summarize_reasons(reasons: Mapping[str, str]) -> str:

@@ -4,6 +4,8 @@ A recording is a trace file with one JSON line for each call. The last of the li
 received it, and `scored_calls` has its ID, which is the digest of the permit request. The other messages and the
 `tools` are the entries of the call's transcript that the file does not contain yet. `Recorded.continues` refers to the
 earlier entries, so the size of a file is linear in the length of a conversation.
+
+A recording has masks in place of secrets. A reader replaces them with stand-ins, so that the checks still find them.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ from agent_consensus.formats.messages import entries_of_message, entries_of_tool
 from agent_consensus.formats.transcripts import DECLARATION_KINDS, EntryKind, Transcript, TranscriptEntry, record
 from replication._util.codec import Name, Number
 from replication.schema.permits import PermitRequest
+from replication.schema.secrets import mask_value, with_stand_ins
 
 LINE_START: Final = b'{"recording":'
 """The first bytes of every line, by which a reader recognizes a line that is still being written."""
@@ -55,6 +58,14 @@ class _Written(NamedTuple):
     conversation: str
 
 
+def _masked(entry: TranscriptEntry) -> TranscriptEntry:
+    return TranscriptEntry(entry.kind, *mask_value([entry.text, entry.tool, entry.call_id]))
+
+
+def _with_stand_ins(entry: TranscriptEntry) -> TranscriptEntry:
+    return TranscriptEntry(entry.kind, *with_stand_ins([entry.text, entry.tool, entry.call_id]))
+
+
 class RecordingEncoder:
     """The encoder of the lines of one recording. Every line must be written, in order."""
 
@@ -67,13 +78,13 @@ class RecordingEncoder:
         return len(self._written)
 
     def line(self, request: PermitRequest, transcript: Transcript | None) -> bytes:
-        """Return the line for a call whose arguments and context are valid.
+        """Return the line for a call whose arguments and context are valid and masked.
 
         Calls have the same `id` if they have the same agent, and their transcripts are equal up to the first entry that
         is specific to a conversation, which is usually the user's request.
         """
         entries, continues, conversation = self._increment(request.digest, transcript or Transcript())
-        messages, tools = to_messages(entries)
+        messages, tools = to_messages(map(_masked, entries))
         function = {"name": request.tool, "arguments": bytes(request.arguments).decode()}
         call = {"id": request.digest, "type": "function", "function": function}
         recorded = Recorded(
@@ -139,7 +150,7 @@ class RecordingDecoder:
             entries[position:position] = entries_of_tool(tool)
         if not recorded.has_transcript:
             return None
-        self._transcripts[call] = record(self._beginning(recorded.continues), entries)
+        self._transcripts[call] = record(self._beginning(recorded.continues), map(_with_stand_ins, entries))
         return self._transcripts[call]
 
     def _beginning(self, continues: tuple[str, int] | None) -> Transcript:

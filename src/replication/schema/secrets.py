@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import sha256
@@ -17,7 +17,6 @@ from typing import Any, Final, NamedTuple
 
 from agent_consensus.formats import tags
 from agent_consensus.formats.canonical import canonical_json, parse_canonical
-from agent_consensus.formats.tools import MAX_REQUEST_BYTES
 from replication._util.codec import MalformedError
 
 PRIVATE_KEY: Final = "private-key"
@@ -106,10 +105,10 @@ class Secret:
     @property
     def mask(self) -> str:
         """The text that replaces the secret."""
-        return f"[masked:{self.kind}:{len(self.value)}:{secret_digest(self.value)}]"
+        return f"[masked:{self.kind}:{len(self.value)}:{_digest(self.value)}]"
 
 
-def secret_digest(secret: str) -> str:
+def _digest(secret: str) -> str:
     """Return the digest in a secret's mask. It has no salt, because a retry must have the same mask."""
     return sha256(secret.encode()).hexdigest()[:32]
 
@@ -165,12 +164,12 @@ def _der_elements(data: bytes) -> Iterator[tuple[int, bytes]]:
         yield tag, data[start:end]
 
 
-def mask_text(text: str, found: dict[str, str] | None = None) -> str:
+def mask_text(text: str, found: list[str] | None = None) -> str:
     """Return a text with a mask in place of each recognized secret. Mask a text before you shorten it.
 
     Args:
         text: Any text. Masks that it already has stay unchanged.
-        found: A dictionary to which the secrets are added, by digest.
+        found: A list to which each occurrence of a secret is added.
     """
     parts = []
     position = 0
@@ -178,40 +177,41 @@ def mask_text(text: str, found: dict[str, str] | None = None) -> str:
         parts += [text[position : secret.start], secret.mask]
         position = secret.start + len(secret.value)
         if found is not None:
-            found[secret_digest(secret.value)] = secret.value
+            found.append(secret.value)
     return "".join(parts) + text[position:]
 
 
-def mask_value(value: Any, found: dict[str, str] | None = None) -> Any:
+def mask_value(value: Any, found: list[str] | None = None) -> Any:
     """Mask the strings, keys and bytes in a JSON value, so that different values stay different.
 
     Text that imitates a mask gets one more `not-`, as in `[not-masked:`. For `found`, see `mask_text`.
     """
-    return map_texts(value, lambda text: mask_text(_IMITATION.sub("[not-", text), found))
+    return _map_texts(value, lambda text: mask_text(_IMITATION.sub("[not-", text), found))
 
 
-def mask_json(raw: bytes, found: dict[str, str] | None = None) -> bytes:
+def mask_json(raw: bytes, found: list[str] | None = None) -> bytes:
     """Apply `mask_value` to canonical JSON, or raise `CanonicalJSONError`."""
     return canonical_json(mask_value(parse_canonical(raw), found)) if _MAY_CHANGE.search(raw) else raw
 
 
-def unmask_json(masked: bytes, secrets: Mapping[str, str]) -> bytes:
-    """Reverse `mask_json`, given the secrets by digest.
+def unmask_json(masked: bytes, secrets: Sequence[str]) -> bytes:
+    """Reverse `mask_json`, given the secrets that it found.
 
     Raises:
-        MalformedError: A secret is missing, is not masked or does not match its mask, or the secrets are too long.
+        MalformedError: A secret is missing, is not masked or does not match its mask.
         CanonicalJSONError: `masked` is not canonical JSON.
     """
     if not _MAY_CHANGE.search(masked):
         return masked
-    room = MAX_REQUEST_BYTES
+    by_digest = {_digest(secret): secret for secret in secrets}
+    room = sum(map(len, secrets))
 
     def secret_of(mask: re.Match[str]) -> str:
         nonlocal room
-        secret = secrets.get(mask["digest"], "")
+        secret = by_digest.get(mask["digest"], "")
         room -= len(secret)
         if room < 0:  # Otherwise many masks of one long secret could fill the memory.
-            raise MalformedError(f"the secrets of a call must have at most {MAX_REQUEST_BYTES} characters")
+            raise MalformedError("the call has more masks than secrets")
         return secret
 
     original = canonical_json(_unmask(parse_canonical(masked), secret_of))
@@ -235,15 +235,15 @@ def _stand_in(mask: re.Match[str]) -> str:
 
 
 def _unmask(value: Any, secret_of: Callable[[re.Match[str]], str]) -> Any:
-    return map_texts(value, lambda text: _ESCAPED_IMITATION.sub("[", _MASK.sub(secret_of, text)))
+    return _map_texts(value, lambda text: _ESCAPED_IMITATION.sub("[", _MASK.sub(secret_of, text)))
 
 
-def map_texts(value: Any, change: Callable[[str], str]) -> Any:
+def _map_texts(value: Any, change: Callable[[str], str]) -> Any:
     """Apply a function to each string and key in a JSON value, and to the content of each tag that has base64."""
     if isinstance(value, str):
         return change(value)
     if isinstance(value, list):
-        return [map_texts(item, change) for item in value]
+        return [_map_texts(item, change) for item in value]
     if not isinstance(value, dict):
         return value
     match list(value.items()):
@@ -251,7 +251,7 @@ def map_texts(value: Any, change: Callable[[str], str]) -> Any:
             with suppress(ValueError):
                 if b64encode(data := b64decode(encoded)).decode() == encoded:
                     return {tag: b64encode(change(data.decode("latin-1")).encode("latin-1")).decode()}
-    return {change(key): map_texts(item, change) for key, item in value.items()}
+    return {change(key): _map_texts(item, change) for key, item in value.items()}
 
 
 def texts_of(value: Any) -> list[str]:
@@ -262,7 +262,7 @@ def texts_of(value: Any) -> list[str]:
         texts.append(text)
         return text
 
-    map_texts(value, collect)
+    _map_texts(value, collect)
     return texts
 
 

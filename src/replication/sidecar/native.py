@@ -31,7 +31,7 @@ from agent_consensus.values import encode_arguments
 from replication._util.codec import MalformedError
 from replication._util.version import VERSION
 from replication.errors import InvalidToolCallError, PermitPendingError, PermitUnavailableError
-from replication.schema.permits import read_object
+from replication.schema.permits import approved_arguments, read_object
 from replication.schema.restrictions import Restriction
 from replication.schema.status_list import Hold
 from replication.sidecar.adapter import (
@@ -115,8 +115,8 @@ async def _permit(request: Request) -> Response:
         permit = await request.decide(call, wait_seconds)
     except PermitPendingError as error:
         return error_response(error, error.idempotency_key or call.idempotency_key)
-    if bytes(permit.request.arguments) != call.arguments:
-        return json_response(Replaced("replaced", permit.text), HTTPStatus.UNPROCESSABLE_ENTITY)
+    if (approved := approved_arguments(permit, call.arguments)) != call.arguments:
+        return json_response(Replaced("replaced", permit.text, approved.decode()), HTTPStatus.UNPROCESSABLE_ENTITY)
     return json_response(Allowed("allowed", permit.text, request.shadow_warning(permit)))
 
 

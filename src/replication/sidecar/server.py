@@ -36,6 +36,7 @@ from replication._util.listener import (
 )
 from replication._util.ratelimit import RateLimiter
 from replication.errors import InvalidToolCallError, PermitError, PermitUnavailableError
+from replication.schema.secrets import mask_text
 from replication.sidecar import forward_auth
 from replication.sidecar.accounts import MAX_OPEN_BYTES, Account, Accounts, metered
 from replication.sidecar.adapter import Backend, Request, Response, Route, error_response
@@ -301,6 +302,7 @@ class _Connection:
                 with self._counted(exchange):
                     response = await self._handle(exchange, event, route, deadline)
         except PermitError as error:
+            error.args = (mask_text(str(error)),)  # The text can quote a name or a key of the call.
             response = route.refuse(error)
         except h11.RemoteProtocolError:  # The error's text quotes the request.
             response = route.refuse(InvalidToolCallError("the request is not valid HTTP/1.1"))

@@ -2834,6 +2834,7 @@ class RequestPermitsRequest(_message.Message):
 
     REQUESTS_FIELD_NUMBER: _builtins.int
     TRANSCRIPTS_FIELD_NUMBER: _builtins.int
+    SECRETS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def requests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The `permitrequest` records in canonical JSON. The whole message has at most 128 KiB."""
@@ -2842,15 +2843,20 @@ class RequestPermitsRequest(_message.Message):
     def transcripts(self) -> _containers.RepeatedCompositeFieldContainer[Global___TranscriptPart]:
         """Up to 256 parts of the transcripts of these requests, or of earlier ones."""
 
+    @_builtins.property
+    def secrets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For each request, the secret of each of its masks, separated by NUL. Empty if no request has a mask."""
+
     def __init__(
         self,
         *,
         requests: _abc.Iterable[_builtins.bytes] | None = ...,
         transcripts: _abc.Iterable[Global___TranscriptPart] | None = ...,
+        secrets: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["requests", b"requests", "transcripts", b"transcripts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["requests", b"requests", "secrets", b"secrets", "transcripts", b"transcripts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

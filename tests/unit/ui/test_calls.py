@@ -34,8 +34,8 @@ TAGGED = st.sampled_from(
         *({tag: text} for tag in (tags.INT, tags.FLOAT, tags.DECIMAL) for text in ("5", "inf", "5) or (")),
         *({tags.BYTES: text} for text in ("aGk=", "aGl=", "/w==", "hi")),
         {tags.SECRET: DIGEST},
-        {tags.LARGE: {"sha256": DIGEST, "length": 70000, "prefix": "a"}},
-        {tags.LARGE: {"sha256": DIGEST, "length": 70000, "prefix": "a", "more": 1}},
+        {tags.LARGE: {"sha256": DIGEST, "length": 70000}},
+        {tags.LARGE: {"sha256": DIGEST, "length": 70000, "more": 1}},
         *({tags.CLASS: name, tags.VALUE: 1} for name in ("int", "true", "1", "1.5", "a b")),
     ]
 )
@@ -103,7 +103,6 @@ class Parser:
             return {tags.SECRET: self.name()}
         if self.take("too large, length "):
             large: dict[str, Any] = {"length": int(self.name())}
-            large["prefix"] = self.take(", starts with ") and self.string()
             large["sha256"] = self.take(", sha256 ") and self.name()
             return {tags.LARGE: large}
         return {f"${name}": self.name()}

@@ -34,8 +34,9 @@ from replication.errors import PermitError, RemoteError
 from replication.gate.gate import Gate
 from replication.ledger.state import State
 from replication.permits.enforcer import PermitEnforcer
-from replication.schema.permits import Permit
+from replication.schema.permits import Permit, approved_arguments
 from replication.schema.records import TallyCause
+from replication.schema.secrets import find_secrets
 from replication.sidecar.follower import Follower
 from replication.verify.certificate import verify_certificate
 
@@ -106,7 +107,9 @@ class Agents:
     def new_call(
         self, agent: str, tool: str, answer: Answer = None, arguments: Mapping[str, str] | None = None
     ) -> TrackedCall:
-        encoded = encode({"number": next(self._numbers), **(arguments or {})})
+        number = next(self._numbers)
+        secret = {"token": f"ghp_{number:036}"} if tool == REVIEWED_TOOL and number % 3 else {}
+        encoded = encode({"number": number, **secret, **(arguments or {})})
         call = ToolCall(agent=agent, tool=tool, arguments=encoded, conversation="work")
         return TrackedCall(call, answer, agent in self._quarantined)
 
@@ -219,7 +222,10 @@ class Agents:
         """Record that a call ran, and return why it should not have, or an empty string."""
         call = tracked.call
         request = permit.request
-        if (request.agent, request.tool, bytes(request.arguments)) != (call.agent, call.tool, call.arguments):
+        if any(find_secrets(permit.text)):
+            return "with a permit that shows a secret"
+        arguments = approved_arguments(permit, call.arguments)
+        if (request.agent, request.tool, arguments) != (call.agent, call.tool, call.arguments):
             return "with the permit of another call"
         if tracked.is_after_quarantine:
             return "after its quarantine"

@@ -33,6 +33,7 @@ from replication.cli.common.options import (
 from replication.cli.common.output import CommandResult
 from replication.cli.common.signals import until_stopped
 from replication.errors import CallerError, NotFoundError
+from replication.schema.secrets import mask_text
 from replication.sidecar.accounts import DEFAULT_OPEN_REQUESTS
 from replication.sidecar.callers import ListenerSettings
 from replication.sidecar.follower import Follower
@@ -125,7 +126,7 @@ def sidecar(
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
 
-    configure_logging("info", "sidecar")
+    configure_logging("info", "sidecar", mask=mask_text)
     _advise(listeners, directory, tokens)
     with suppress(KeyboardInterrupt):
         until_stopped(work())

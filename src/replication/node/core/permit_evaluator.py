@@ -240,7 +240,7 @@ class PermitEvaluator:
 
 def call_input(request: PermitRequest, voter: str, refusals: int, transcript: Transcript | None = None) -> PolicyInput:
     """Return the policy input for a permit request. `refusals` is the number of the agent's recent denials."""
-    evidence = {**request.evidence, "request": request.request, "refusals": refusals}
+    evidence = {**request.evidence, "request": request.request, **request.originals, "refusals": refusals}
     return PolicyInput(
         request.enforcer,
         PERMIT,

@@ -13,6 +13,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection,
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
+from itertools import chain, repeat
 from typing import Any, Final
 
 from google.protobuf.message import DecodeError
@@ -72,6 +73,7 @@ from replication.schema.permits import (
     excerpt_of,
     probe_request,
     read_envelope,
+    unmask_request,
 )
 from replication.schema.records import MAX_ITEMS, Excerpt
 from replication.schema.transcript_cache import TranscriptPool
@@ -105,7 +107,7 @@ TRANSCRIPT_WAIT_FRACTION: Final = 1 / 6
 """The fraction of a permit's lifetime for which a request waits for its transcript."""
 
 _OBJECTIONS: Final = (VerdictValue.REVIEW, VerdictValue.DENY)
-_INVALID: Final = Problem.INVALID_REQUEST.error("the arguments or the context are not a JSON object in canonical form")
+_INVALID: Final = Problem.INVALID_REQUEST.error("the call is not in canonical JSON, or its secrets are not masked")
 _TOO_EXPENSIVE: Final = Problem.CPU_QUOTA.error("the agent's requests take too much of the node's time; retry later")
 _IN_DEBT: Final = Problem.POLICY_QUOTA.error("recent requests took too much of the policy's CPU time; retry later")
 _QUEUE_FULL: Final = Problem.QUEUE_QUOTA.error("too many of the agent's requests wait for the policy; retry later")
@@ -806,7 +808,7 @@ def _uncached(outcome: Evaluation | Judgment) -> Evaluation | Judgment:
 
 
 def _size_of(request: PermitRequest) -> int:
-    return len(request.line) + REQUEST_OVERHEAD_BYTES
+    return len(request.line) + len(request.secrets) + REQUEST_OVERHEAD_BYTES
 
 
 def _read_message(message: bytes, enforcer: str) -> tuple[list[PermitRequest], Sequence[TranscriptPart]]:
@@ -815,7 +817,7 @@ def _read_message(message: bytes, enforcer: str) -> tuple[list[PermitRequest], S
     if len(message) <= MAX_BATCH_BYTES:
         with suppress(DecodeError):
             decoded = RequestPermitsRequest.FromString(message)
-            requests = [read_envelope(raw) for raw in decoded.requests]
+            requests = list(map(read_envelope, decoded.requests, chain(decoded.secrets, repeat(""))))
     if requests is None:
         raise field_error("requests", f"must be sent in a RequestPermitsRequest of at most {MAX_BATCH_BYTES} bytes")
     for request in requests:
@@ -834,6 +836,7 @@ def _check_contents(request: PermitRequest) -> Judgment | None:
     """Return an error for invalid arguments, which must not end a stream that other agents share."""
     try:
         check_contents(request)
+        unmask_request(request)
     except MalformedError:  # Its text can quote an argument.
         return _INVALID
     return None

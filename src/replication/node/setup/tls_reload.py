@@ -50,6 +50,7 @@ from replication.node.setup.directory import (
     read_revoked,
     read_tls_files,
 )
+from replication.schema.secrets import mask_text
 
 WARN_EVERY_SECONDS: Final = 86_400
 
@@ -65,7 +66,7 @@ def renew_at_start(path: Path) -> None:
         return
     access = check_access(path)
     config = access.config
-    configure_logging(config.log.level, config.id, log_format=config.log.format)
+    configure_logging(config.log.level, config.id, log_format=config.log.format, mask=mask_text)
     renewer = Renewer(path, Identity(access.genesis.cluster, Role.NODE, config.id))
     renewer.poll()
     if problem := _certificate_problem(access):

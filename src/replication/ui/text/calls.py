@@ -217,9 +217,9 @@ class _Renderer:
                 return self._bytes(encoded)
             case [(tags.SECRET, str(digest))] if _HEX.fullmatch(digest):
                 return f"hidden(secret, digest {digest})"
-            case [(tags.LARGE, {"sha256": str(digest), "length": length, "prefix": str(prefix), **others})]:
+            case [(tags.LARGE, {"sha256": str(digest), "length": length, **others})]:
                 if _HEX.fullmatch(digest) and type(length) is int and not others:
-                    return f"hidden(too large, length {length}, starts with {self._string(prefix)}, sha256 {digest})"
+                    return f"hidden(too large, length {length}, sha256 {digest})"
         return ""
 
     def _bytes(self, encoded: str) -> str:
