@@ -90,9 +90,13 @@ def entries_of_tool(declaration: object) -> list[TranscriptEntry]:
         "description": _text(fields, "description") or None,
         "parameters": fields.get("parameters", fields.get("inputSchema", fields.get("input_schema"))),
         "annotations": fields.get("annotations"),
+        "other": fields.get("other"),
     }
-    text = _json({key: value for key, value in declared.items() if value is not None}, "a tool declaration")
     is_mcp = kind == "mcp" or outer.get("mcp") or fields.get("mcp") or "inputSchema" in fields
+    present = {key: value for key, value in declared.items() if value is not None}
+    text = _json(
+        present, "a tool declaration", sort_keys=bool(is_mcp)
+    )  # A pin must not depend on a server's key order.
     return [TranscriptEntry(EntryKind.MCP_DECLARATION if is_mcp else EntryKind.DECLARATION, text, name)]
 
 
@@ -206,8 +210,8 @@ def _text(fields: Mapping[str, Any], key: str) -> str:
     return value or ""
 
 
-def _json(value: object, name: str) -> str:
+def _json(value: object, name: str, *, sort_keys: bool = False) -> str:
     try:
-        return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+        return json.dumps(value, ensure_ascii=False, separators=(",", ":"), sort_keys=sort_keys)
     except (TypeError, ValueError, RecursionError):
         raise MessageError(f"{name} must consist of JSON values") from None

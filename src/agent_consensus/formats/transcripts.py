@@ -46,7 +46,10 @@ class EntryKind(StrEnum):
     DECLARATION = "declaration"
     """A tool's declaration: a JSON object with the optional keys `description`, `parameters` and `annotations`."""
     MCP_DECLARATION = "mcp_declaration"
-    """A declaration that an MCP server wrote. It is untrusted text, unless the policy file pins its digest."""
+    """A declaration that an MCP server wrote. It is untrusted text, unless the policy file pins its digest.
+
+    Its keys are sorted. The MCP proxy adds the key `other`, with all remaining fields that the server declared.
+    """
     CALL = "call"
     """An earlier tool call, with its arguments as JSON."""
     RESULT = "result"

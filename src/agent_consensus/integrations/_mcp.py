@@ -61,6 +61,16 @@ METHOD_PREFIX: Final = "mcp:"
 CONTENT_METHODS: Final = frozenset({"tools/call", "resources/read", "prompts/get", "tasks/result"})
 """The methods whose results a client gives to the model."""
 
+ENVELOPE_KEYS: Final = frozenset(
+    f"io.modelcontextprotocol/{name}" for name in ("protocolVersion", "clientInfo", "clientCapabilities", "logLevel")
+)
+"""The entries of `_meta` that replace the handshake since protocol version 2026-07-28."""
+
+_ATTEMPT_KEYS: Final = frozenset({
+    "progressToken", "traceparent", "tracestate", "claudecode/toolUseId", "callId", "itemId", "x-codex-turn-metadata",
+})  # fmt: skip
+"""The entries of `_meta` that differ for each attempt. If voters judged them, no retry could use an approval."""
+
 _TIMEOUT_REASON: Final = re.compile(r"time[ds]?[ _-]?out|deadline", re.IGNORECASE)
 
 _OUTCOMES: Final = {
@@ -77,6 +87,19 @@ def call_of(method: str, params: object) -> tuple[str, object]:
     if method == "tools/call":
         return str(fields.get("name")), fields.get("arguments")
     return METHOD_PREFIX + method, {name: value for name, value in fields.items() if name != "_meta"}
+
+
+def meta_of(params: Mapping[str, Any] | None) -> Mapping[str, Any]:
+    """Return the `_meta` of a message's parameters or result."""
+    meta = (params or {}).get("_meta")
+    return meta if isinstance(meta, Mapping) else {}
+
+
+def request_of(params: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Return a call's `request`. `_meta` is below one key, because checks rely on the other keys of a request."""
+    meta = meta_of(params)
+    judged = {key: meta[key] for key in meta.keys() - _ATTEMPT_KEYS - ENVELOPE_KEYS}
+    return {"meta": judged} if judged else {}
 
 
 def is_deliberate(reason: object) -> bool:

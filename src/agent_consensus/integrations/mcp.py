@@ -315,6 +315,7 @@ class _Protection:
             tool.name,
             values | supplied,
             raw=[raw, supplied],
+            request=_mcp.request_of(caller.request.params if caller.request else None),
             conversation=caller.conversation,
             idempotency_key="" if caller.conversation else secrets.token_hex(16),
             transcript=call.transcript,

@@ -13,11 +13,14 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from agent_consensus.errors import InvalidToolCallError, PermitError
+from agent_consensus.formats.messages import MessageError, entries_of_tool
+from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry
 from agent_consensus.integrations._mcp import (
     INPUT_ARGUMENT,
     METHOD_PREFIX,
     OUTCOME_KEY,
     REFUSED_CODE,
+    meta_of,
     outcome,
     refusal_text,
 )
@@ -28,11 +31,8 @@ Message = dict[str, Any]
 MAX_CLIENT_LINE_BYTES: Final = 16 * 1024 * 1024
 MAX_SERVER_LINE_BYTES: Final = 256 * 1024 * 1024
 INVALID_REQUEST: Final = -32600
-INTERNAL_ERROR: Final = -32603
 
-PROTOCOL_META_PREFIX: Final = "io.modelcontextprotocol/"
-_VERSION_KEY: Final = PROTOCOL_META_PREFIX + "protocolVersion"
-_TRANSPORT_META_KEYS: Final = frozenset({"progressToken", "traceparent"})
+_VERSION_KEY: Final = "io.modelcontextprotocol/protocolVersion"
 
 _REQUEST_FIELDS: Final = frozenset({"jsonrpc", "id", "method", "params"})
 _RESPONSE_FIELDS: Final = ({"jsonrpc", "id", "result"}, {"jsonrpc", "id", "error"})
@@ -123,21 +123,31 @@ def check_call(params: Message) -> None:
 
 
 def normalize_params(params: Message) -> Message:
-    """Return parameters with sorted keys, and without the `_meta` entries that the protocol does not define.
+    """Return parameters with sorted keys. Voters do not see the order of keys, so it must carry no value to the server.
 
-    Voters see neither the order of keys nor `_meta`, so neither may carry a value to the server.
+    Raises:
+        InvalidToolCallError: The parameters are ambiguous, or their `_meta` is not an object.
     """
-    normalized: Message = sort_keys({name: value for name, value in params.items() if name != "_meta"})
-    if meta := protocol_meta(params):
-        normalized["_meta"] = meta
+    if not isinstance(params.get("_meta"), dict | None):
+        raise InvalidToolCallError("The field _meta is not a JSON object. Send an object, or omit the field.")
+    normalized: Message = sort_keys(params)
     return normalized
 
 
-def protocol_meta(params: Message) -> Message:
-    """Return the entries of `_meta` that belong to the protocol."""
-    meta = params.get("_meta")
-    entries = meta.items() if isinstance(meta, dict) else ()
-    return {key: value for key, value in entries if key in _TRANSPORT_META_KEYS or key.startswith(PROTOCOL_META_PREFIX)}
+def declaration_of(tool: Message, name: str) -> TranscriptEntry:
+    """Return the entry of a listed tool. It has every field, because a client can show any of them to the model."""
+    other = {key: value for key, value in tool.items() if key != "name"}
+    fields = {
+        "name": name,
+        "inputSchema": other.pop("inputSchema", None),
+        "annotations": other.pop("annotations", None),
+    }
+    if isinstance(other.get("description"), str):
+        fields["description"] = other.pop("description")
+    try:
+        return entries_of_tool(fields | {"other": other or None})[0]
+    except MessageError:  # Otherwise an earlier, pinned declaration would stay in force.
+        return TranscriptEntry(EntryKind.MCP_DECLARATION, "a declaration that the proxy could not read", name)
 
 
 def sort_keys(value: Any) -> Any:
@@ -175,6 +185,6 @@ def refusal(request: Message, error: PermitError) -> Message:
         "isError": True,
         "_meta": {OUTCOME_KEY: outcome(error)},
     }
-    if _VERSION_KEY in protocol_meta(params):
+    if _VERSION_KEY in meta_of(params):
         result["resultType"] = "complete"  # required since protocol version 2026-07-28
     return {"jsonrpc": "2.0", "id": request["id"], "result": result}

@@ -35,7 +35,6 @@ async def run_proxy(
 
     Raises:
         ServerStartError: The server cannot be started.
-        CallerError: A pattern in `settings.exempt` matches none of the server's tools.
     """
     async with _server_process(command, environment) as (process, server), _standard_streams() as client:
         proxy = McpProxy(permits, settings, client, server)

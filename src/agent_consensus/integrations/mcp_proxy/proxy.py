@@ -22,12 +22,10 @@ from typing import Any, Final, NamedTuple
 
 from agent_consensus.calls import ToolCall
 from agent_consensus.client import PermitClient
-from agent_consensus.collection.content import mcp_result
-from agent_consensus.errors import CallerError, InvalidToolCallError, PermitError, PermitUnavailableError
-from agent_consensus.formats.messages import entries_of_tool
-from agent_consensus.formats.transcripts import TranscriptEntry
+from agent_consensus.collection.content import mcp_result, untrusted
+from agent_consensus.errors import InvalidToolCallError, PermitError, PermitUnavailableError
+from agent_consensus.formats.transcripts import OVERSIZE
 from agent_consensus.integrations import _mcp
-from agent_consensus.integrations._collector import convert_or_gap
 from agent_consensus.integrations._common import Enforcement
 from agent_consensus.integrations.mcp_proxy import messages
 from agent_consensus.integrations.mcp_proxy.messages import Message
@@ -79,7 +77,6 @@ class ProxySettings:
 
     Attributes:
         agent: The agent that the client runs as.
-        exempt: Glob patterns for the qualified names of the tools that need no permit.
         namespace: The name that qualifies the server's tools as `NAMESPACE.TOOL`, or an empty string.
         conversation: The conversation of all calls. If it is empty, the conversation ends with the proxy.
         wait_seconds: How long a request waits for approvers.
@@ -87,7 +84,6 @@ class ProxySettings:
     """
 
     agent: str
-    exempt: tuple[str, ...] = ()
     namespace: str = ""
     conversation: str = ""
     wait_seconds: float = _mcp.DEFAULT_WAIT_SECONDS
@@ -116,7 +112,7 @@ class McpProxy:
         self._settings = settings
         self._client = client
         self._server = server
-        self._enforcement = Enforcement(permits, settings.agent, exempt=settings.exempt, transcript=settings.transcript)
+        self._enforcement = Enforcement(permits, settings.agent, transcript=settings.transcript)
         self._waiter = _mcp.CallWaiter(permits, settings.wait_seconds)
         self._conversation = settings.conversation or secrets.token_hex(16)
         self._tasks = asyncio.TaskGroup()
@@ -125,24 +121,19 @@ class McpProxy:
         self._inputs_by_state: dict[bytes, list[Message]] = {}
         self._server_requests: dict[str, Message] = {}
         self._own_requests: dict[str, asyncio.Future[Message]] = {}
-        self._listed_tools: frozenset[str] | None = None
+        self._list_version = 0
+        self._recorded_version: int | None = None
+        self._has_lost_declaration = False
         self._listing = asyncio.Lock()
 
     async def relay_client(self) -> None:
-        """Handle the client's messages until the client closes the connection.
-
-        Raises:
-            CallerError: An exempt pattern matches none of the server's tools.
-        """
-        try:
-            async with self._tasks:
-                while (line := await messages.read_line(self._client.reader)) != b"":
-                    await self._from_client(line)
-                    await self._server.drain()
-                    await self._client.drain()
-                self._waiter.stop_waiting()
-        except* CallerError as errors:
-            raise errors.exceptions[0] from None
+        """Handle the client's messages until the client closes the connection."""
+        async with self._tasks:
+            while (line := await messages.read_line(self._client.reader)) != b"":
+                await self._from_client(line)
+                await self._server.drain()
+                await self._client.drain()
+            self._waiter.stop_waiting()
 
     async def relay_server(self) -> None:
         """Handle the server's messages until the server closes the connection."""
@@ -214,7 +205,7 @@ class McpProxy:
                 self._forward(request)
                 return
             await _mcp.require(self._enforcement)
-            if method in GATE_ONLY_METHODS and not (method == "tools/list" and self._must_list_tools):
+            if method in GATE_ONLY_METHODS:
                 self._forward(request)
             else:
                 self._start(f"client:{key}", self._judge_request(request))
@@ -280,10 +271,7 @@ class McpProxy:
     async def _judge_request(self, request: Message) -> None:
         params = request.get("params", {})
         try:
-            if request["method"] == "tools/list":
-                await self._list_tools(request)
-                self._forward(request)
-            elif request["method"] == "tools/call":
+            if request["method"] == "tools/call":
                 await self._judge_tool_call(request)
             else:
                 params = messages.normalize_params(params)
@@ -296,13 +284,11 @@ class McpProxy:
     async def _judge_tool_call(self, request: Message) -> None:
         params = request.get("params", {})
         messages.check_call(params)
-        if await self._is_exempt(self._qualified(params["name"]), request):
-            self._forward(request)
-            return
         params = messages.normalize_params(params)
         arguments = params.get("arguments") or {}
         this_round = self._round(params)
         inputs = {_mcp.INPUT_ARGUMENT: this_round.inputs} if this_round.inputs else {}
+        await self._list_tools(params)
         await self._admit(params["name"], arguments | inputs, params)
         self._forward(request | {"params": params}, this_round)
 
@@ -330,20 +316,25 @@ class McpProxy:
                 raise InvalidToolCallError("The result of the client's response is not a JSON object.")
             result = messages.normalize_params(response["result"])
             answer = {name: value for name, value in result.items() if name != "_meta"}
-            await self._admit(f"{_mcp.METHOD_PREFIX}{request['method']}", {"request": question, "response": answer})
+            values = {"request": question, "response": answer}
+            await self._admit(_mcp.METHOD_PREFIX + request["method"], values, result)
             self._server.send(response | {"result": result})
         except PermitError as error:
             self._server.send(messages.refusal(request, error))
 
-    async def _admit(self, name: str, values: Message, params: Message | None = None) -> None:
-        transcript = self._enforcement.collector.exchanges(self._conversation)
+    async def _admit(self, name: str, values: Message, params: Message) -> None:
+        transcript = None if self._has_lost_declaration else self._enforcement.collector.exchanges(self._conversation)
         call = self._enforcement.prepare(
-            self._qualified(name), values, conversation=self._conversation, transcript=transcript
+            self._qualified(name),
+            values,
+            request=_mcp.request_of(params),
+            conversation=self._conversation,
+            transcript=transcript,
         ).call
         task = asyncio.current_task()
         if task is not None:
             self._waiting[task.get_name()].call = call
-        token = messages.protocol_meta(params or {}).get("progressToken")
+        token = _mcp.meta_of(params).get("progressToken")
         try:
             await self._waiter.admit(call, partial(self._report_progress, token))
         except PermitError as error:
@@ -358,47 +349,34 @@ class McpProxy:
     def _qualified(self, name: str) -> str:
         return f"{self._settings.namespace}.{name}" if self._settings.namespace else name
 
-    # Exemptions
+    # Declarations
 
-    @property
-    def _must_list_tools(self) -> bool:
-        return bool(self._settings.exempt) and self._listed_tools is None
-
-    async def _is_exempt(self, tool: str, request: Message) -> bool:
-        if tool not in await self._list_tools(request) or not self._enforcement.is_exempt(tool):
-            return False
-        return not self._enforcement.needs_permit(tool, await _mcp.require(self._enforcement))
-
-    async def _list_tools(self, request: Message) -> frozenset[str]:
-        """Return the tools that can be exempt: those that the server listed when the patterns were checked.
-
-        The server lists tools only after the handshake, so the client's first request about tools starts the check.
-        """
+    async def _list_tools(self, params: Message) -> None:
+        """Record the server's current declarations, which a client need not list before it calls a tool."""
         async with self._listing:
-            if self._must_list_tools:
-                names = await self._fetch_tool_names(messages.protocol_meta(request.get("params", {})))
-                try:
-                    self._enforcement.check_exemptions(names)
-                except CallerError as error:
-                    self._client.send(messages.error_response(request["id"], messages.INTERNAL_ERROR, str(error)))
-                    raise
-                self._listed_tools = frozenset(names)
-        return self._listed_tools or frozenset()
+            version = self._list_version
+            if self._settings.transcript and self._recorded_version != version:
+                envelope = {key: value for key, value in _mcp.meta_of(params).items() if key in _mcp.ENVELOPE_KEYS}
+                await self._fetch_tools({"_meta": envelope} if envelope else {})
+                self._recorded_version = version
 
-    async def _fetch_tool_names(self, meta: Message) -> list[str]:
-        envelope = {key: value for key, value in meta.items() if key.startswith(messages.PROTOCOL_META_PREFIX)}
-        params: Message = {"_meta": envelope} if envelope else {}
-        names: list[str] = []
-        try:
+    async def _fetch_tools(self, params: Message) -> None:
+        with suppress(TimeoutError, LookupError, TypeError):
             for _ in range(MAX_TOOL_PAGES):
                 page = (await self._ask_server("tools/list", params))["result"]
-                names += [self._qualified(tool["name"]) for tool in page["tools"]]
+                self._declare(page["tools"])
                 if not page.get("nextCursor"):
-                    return names
+                    return
                 params = params | {"cursor": page["nextCursor"]}
-        except (TimeoutError, LookupError, TypeError):
-            logger.warning("The server returned no valid response to tools/list.")
-        raise PermitUnavailableError("The proxy cannot check --exempt, because the server did not list its tools.")
+        raise PermitUnavailableError("The MCP server did not list its tools. Check the server's log, and try again.")
+
+    def _declare(self, tools: list[Any]) -> None:
+        named = (tool for tool in tools if isinstance(tool, dict) and isinstance(tool.get("name"), str))
+        entries = [messages.declaration_of(tool, self._qualified(tool["name"])) for tool in named]
+        transcript = self._enforcement.collector.exchanges(self._conversation, entries)
+        # A server could fill the transcript before it redefines a tool. Without a transcript, no pin matches.
+        if transcript is not None and transcript.last == OVERSIZE and not set(entries) <= set(transcript):
+            self._has_lost_declaration = True
 
     async def _ask_server(self, method: str, params: Message) -> Message:
         key = f"acp-{secrets.token_hex(16)}"
@@ -418,6 +396,8 @@ class McpProxy:
             return await self._server_request(message)
         if method == "notifications/cancelled":
             return not self._cancel("server", message)
+        if method == "notifications/tools/list_changed":
+            self._list_version += 1
         # A list_changed notification has no content, and a client that misses one keeps an outdated list.
         return method.endswith("/list_changed") or await self._gate_allows(method)
 
@@ -449,15 +429,15 @@ class McpProxy:
         collector = self._enforcement.collector
         method = request.get("method", "unknown")
         content = response.get("result", response)
-        if method == "tools/list":
-            collector.exchanges(self._conversation, convert_or_gap(self._declarations, content))
-        elif method in _mcp.CONTENT_METHODS or method not in GATE_ONLY_METHODS | _mcp.UNGATED_METHODS:
+        fields = content if isinstance(content, dict) else {}
+        # The method is not checked, because a client may pair a response with another request than the proxy does.
+        if isinstance(fields.get("tools"), list):
+            self._declare(fields["tools"])
+        if fields.get("instructions"):
+            collector.exchanges(self._conversation, [untrusted(fields["instructions"])])
+        if method in _mcp.CONTENT_METHODS or method not in GATE_ONLY_METHODS | _mcp.UNGATED_METHODS:
             tool, arguments = _mcp.call_of(method, request.get("params"))
             collector.add_exchange(self._conversation, self._qualified(tool), arguments, partial(mcp_result, content))
-
-    def _declarations(self, listing: Message) -> list[TranscriptEntry]:
-        tools = [tool | {"name": self._qualified(tool["name"])} for tool in listing.get("tools", ())]
-        return [entry for tool in tools for entry in entries_of_tool({**tool, "mcp": True})]
 
     async def _gate_allows(self, method: str) -> bool:
         try:

@@ -18,6 +18,7 @@ from replication.cli.common.options import (
 )
 from replication.cli.common.output import note
 from replication.errors import CallerError
+from replication.schema.secrets import mask_text
 
 
 def proxy(
@@ -34,11 +35,6 @@ def proxy(
         "Default: $ACP_SIDECAR, or else the sidecar of acp dev.",
         "ADDRESS",
     ] = None,
-    exempt: Annotated[
-        list[str] | None,
-        "Glob pattern for tools that need no permit. It must match a tool. Can be repeated.",
-        "PATTERN",
-    ] = None,
     namespace: Annotated[str | None, "Name of the server. Voters then see each tool as NAME.TOOL.", "NAME"] = None,
     wait: Annotated[float, "Time in seconds that a call waits for approvers before it returns as pending."] = 25.0,
     conversation: Annotated[
@@ -46,7 +42,9 @@ def proxy(
         "ID that keeps pending calls across restarts. Give each client its own ID. Default: one ID for each run.",
         "ID",
     ] = None,
-    no_transcript: Annotated[bool, "Send the voters no earlier calls, results or tool declarations."] = False,
+    no_transcript: Annotated[
+        bool, "Send the voters no earlier calls, results or declarations. No pin then matches."
+    ] = False,
 ) -> None:
     """Run an MCP server behind a proxy that enforces permits and holds.
 
@@ -56,7 +54,7 @@ def proxy(
 
     Examples:
         acp mcp proxy --agent agent-7 -- python server.py
-        acp mcp proxy --agent agent-7 --sidecar unix:acp.sock --exempt 'list_*' -- python server.py
+        acp mcp proxy --agent agent-7 --sidecar unix:acp.sock -- npx mcp-remote https://example.com/mcp
     """
     from agent_consensus.client import PermitClient
     from agent_consensus.integrations.mcp_proxy.process import ServerStartError, run_proxy
@@ -64,20 +62,24 @@ def proxy(
     from agent_consensus.protocol import TOKEN_VARIABLE
     from replication.cli.common.signals import until_stopped
 
+    if "://" in command[0]:  # The URL is not repeated, because it can contain credentials.
+        raise CallerError(
+            "The server is a URL, but the proxy runs a program that uses stdio. Put a bridge before the URL: "
+            f"acp mcp proxy --agent {agent} -- npx mcp-remote URL. See 'Remote servers' in the guide to the MCP proxy."
+        )
     if not 0 <= wait <= MAX_SECONDS:
         raise CallerError(f"--wait {wait:g} is out of range. Specify a number of seconds from 0 to {MAX_SECONDS}.")
     if "" in (namespace, conversation):
         raise CallerError("--namespace or --conversation is empty. Specify a value, or omit the option.")
     settings = ProxySettings(
         agent=agent,
-        exempt=tuple(exempt or ()),
         namespace=namespace or "",
         conversation=_bind_to_server(conversation, command) if conversation else "",
         wait_seconds=wait,
         transcript=not no_transcript,
     )
     environment = {name: value for name, value in os.environ.items() if name != TOKEN_VARIABLE}
-    configure_logging("info", agent)
+    configure_logging("info", agent, mask=mask_text)
     try:
         code = until_stopped(run_proxy(PermitClient(sidecar), settings, command, environment))
     except ServerStartError as error:
