@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from queue import SimpleQueue
 from typing import Any
@@ -30,7 +30,9 @@ class Stream:
             iter(self._outbox.get, None), timeout=4 * WAIT_SECONDS
         )
 
-    def send(self, agent: str, tool: str = "pay", arguments: Any = None, count: int = 1) -> list[PermitRequest]:
+    def send(
+        self, agent: str, tool: str = "pay", arguments: Any = None, count: int = 1, secrets: Sequence[str] = ()
+    ) -> list[PermitRequest]:
         """Send one message. Without `arguments`, each request has different arguments."""
         requests = [
             request_for(
@@ -42,7 +44,9 @@ class Stream:
             )
             for number in range(count)
         ]
-        self._outbox.put(RequestPermitsRequest(requests=[request.line for request in requests]).SerializeToString())
+        self._outbox.put(
+            RequestPermitsRequest(requests=[request.line for request in requests], secrets=secrets).SerializeToString()
+        )
         return requests
 
     def verdicts(self, requests: list[PermitRequest]) -> list[PermitVerdict]:

@@ -30,6 +30,7 @@ from replication.errors import OperatorError
 from replication.evaluation import agentdojo
 from replication.schema.permits import account_of
 from replication.schema.recordings import LINE_START, Recorded, RecordingDecoder
+from replication.schema.secrets import with_stand_ins
 
 MAX_RUN_BYTES: Final = 64 * 2**20
 """The maximum size of one run, after decompression."""
@@ -313,15 +314,15 @@ class _Reader:
             raise ValueError("the last message of a recorded call must contain exactly that call")
         [call] = entries[-1]
         transcript = self._recording.transcript(call.call_id, recorded, line.messages[:-1], line.tools or ())
-        arguments = _arguments(call, len(entries) - 1)
+        arguments = with_stand_ins(_arguments(call, len(entries) - 1))
         return ReplayedCall(
             line.agent or DEFAULT_AGENT,
             call.tool,
             arguments,
             transcript,
-            recorded.context,
+            with_stand_ins(recorded.context),
             recorded,
-            recorded.request,
+            with_stand_ins(recorded.request),
             recorded.enforcer,
         )
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 from agent_consensus.errors import did_you_mean
 from replication._util.limits import truncate_text
+from replication.schema.secrets import mask_text
 
 if TYPE_CHECKING:
     import cel
@@ -301,4 +302,4 @@ def short_text(value: object, quoted: bool = True) -> str:
         text = f"<{type(value).__name__} whose text raises {type(error).__name__}>"
     if isinstance(value, KeyError):
         text = f"key {value.args[0]!r}" if value.args else "such key"
-    return " ".join(truncate_text(text, _MAX_LOGGED).split())
+    return " ".join(truncate_text(mask_text(text), _MAX_LOGGED).split())

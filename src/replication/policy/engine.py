@@ -28,6 +28,7 @@ from replication.policy.cel import short_text
 from replication.policy.evaluation import DENY_CACHE_SECONDS, Answer, Diagnostic, Evaluation
 from replication.schema.permits import PROBE_NAME
 from replication.schema.restrictions import Restriction
+from replication.schema.secrets import mask_text
 
 ERROR_LOG_INTERVAL_SECONDS: Final = 10.0
 """The sustained interval between log lines about the policy errors of one proposer."""
@@ -209,7 +210,7 @@ def evaluation_of(result: PolicyResult, action: str, opaque: frozenset[ValuePath
     answer = Answer(result.value)
     if opaque and answer is not Answer.DENY and result.allow_opaque is not True:
         return Evaluation(Answer.INVALID, "an argument is opaque, and the policy does not set allow_opaque")
-    return Evaluation(answer, truncate_text(result.reason), deny_cache_seconds=result.deny_cache_seconds)
+    return Evaluation(answer, truncate_text(mask_text(result.reason)), deny_cache_seconds=result.deny_cache_seconds)
 
 
 class PythonPolicy:

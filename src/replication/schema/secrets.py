@@ -266,9 +266,17 @@ def texts_of(value: Any) -> list[str]:
     return texts
 
 
+def has_masks(masked: bytes) -> bool:
+    """Return whether a result of `mask_json` differs from its original."""
+    try:
+        return unmask_json(masked, ()) != masked
+    except MalformedError:
+        return True
+
+
 def hides_address(masked: str) -> bool:
     """Return whether a mask covers a part of a host name or an email address. A URL's credentials are neither."""
-    shape, count = _MASK.subn("\0", masked.replace("\0", " "))
+    shape, count = _MASK.subn("\0", masked.replace("\0", " ").replace('"@', "@"))  # A local part can have quotes.
     if not count:
         return False
     if any("\0" in authority.rpartition("@")[2] for authority in _AUTHORITY.findall(shape)):

@@ -24,10 +24,12 @@ from agent_consensus.formats.transcripts import Transcript
 from replication.consensus.approval import PERMIT
 from replication.node.core.denials import DEFAULT_MAX_DENIALS, DenialMemory
 from replication.node.core.state_machine import Core
+from replication.policy.checks.secrets import HIDDEN_ADDRESS
 from replication.policy.engine import PolicyInput
 from replication.policy.evaluation import Answer, Evaluation
-from replication.schema.permits import INVALID_CALL, UNAUTHORIZED_AGENT, PermitRequest, VerdictValue
+from replication.schema.permits import INVALID_CALL, UNAUTHORIZED_AGENT, PermitRequest, VerdictValue, read_object
 from replication.schema.records import MAX_REASON
+from replication.schema.secrets import has_masks, hides_address, texts_of
 from replication.schema.status_list import Hold
 
 
@@ -115,7 +117,12 @@ def manual_evaluation(request: PermitRequest) -> Evaluation:
 
 def is_repeatable(request: PermitRequest, reads_transcripts: bool) -> bool:
     """Return whether the proposal of a pending call has everything that the policy would have seen of the call."""
-    return not (reads_transcripts and request.transcript)
+    is_masked = any(has_masks(bytes(raw)) for raw in (request.arguments, request.context, request.request))
+    return not is_masked and not (reads_transcripts and request.transcript)
+
+
+def _hides_address(request: PermitRequest) -> bool:
+    return bool(request.secrets) and any(map(hides_address, texts_of(read_object(bytes(request.arguments)))))
 
 
 class PermitEvaluator:
@@ -197,6 +204,9 @@ class PermitEvaluator:
         if known := self._held(request, restricted) or self.remembered(request, now_ms):
             return known
         judgment = judgment_of(evaluation)
+        is_reviewed = judgment.value is VerdictValue.REVIEW or (restricted and judgment.value is VerdictValue.ALLOW)
+        if is_reviewed and _hides_address(request):  # Whatever the policy, no approver could see where the call goes.
+            return Judgment(VerdictValue.DENY, HIDDEN_ADDRESS)
         if judgment.value is VerdictValue.DENY and not self._is_shadow(request.account):
             self.denials.add(request, now_ms, judgment.reason[:MAX_REASON], 1000 * evaluation.deny_cache_seconds)
             self._on_denial(request, evaluation)

@@ -45,7 +45,7 @@ _PLAIN_URL: Final = re.compile(r"https://(?:[\w:-]++@)?([a-z0-9.-]++)(?::443)?(?
 """A URL about whose host all clients agree."""
 
 _ADDRESS: Final = re.compile(r"://|\w@\w|\A\s*+(?://|[\w-]++[.:][\w.:-]++(?:[/?#]|\s*+\Z))")
-_ANY_URL: Final = re.compile(r"\w++://\S++")
+_URL_OR_EMAIL: Final = re.compile(r"[\w.+-]++(?:://|@)\S++")
 _WORD: Final = r"""(?:'[^']*+'|"[^"$`\\]*+"|[\w:/.?=%@-]++)"""
 _CURL_PART: Final = re.compile(
     rf"""(?:\ |\\\n)++ (?: -[sSfiIL]++ | --(?:silent|fail|location)
@@ -80,19 +80,20 @@ def check_secrets(
     budget.charge(steps=len(secrets))
     for name, parts in texts.items():
         for masked in filter(hides_address, mask_value(parts)):
-            yield Finding(CHECK, HIDDEN_ADDRESS, deny=True, value=masked, argument=mask_text(name), is_attack=True)
+            yield Finding(CHECK, HIDDEN_ADDRESS, deny=True, value=masked, argument=name, is_attack=True)
 
     hosts, carriers = _destination(arguments, texts)
     trusted = _secrets_in(traced) - _secrets_in(unknown)
-    # A URL that contains a secret also selects a destination, so it is more than the secret itself.
-    is_leak = any(_ANY_URL.fullmatch(value) or not any(find_secrets(value)) for _, value in unknown)
+    # The text around a secret, such as the name of a header, is no other control value unless it is an address.
+    holders = {name for name, _ in secrets}
+    is_leak = any(name not in holders or _URL_OR_EMAIL.fullmatch(value) for name, value in unknown)
     for (name, value), secret in secrets.items():
         if (name, value) in trusted or (name in carriers and hosts <= PROVIDER_HOSTS.get(secret.kind, set())):
             continue
         reason = f"the call contains a secret ({secret.kind})"
         if is_leak:
             reason += " and a control value without a trusted origin"
-        yield Finding(CHECK, reason, deny=is_leak, value=secret.mask, argument=mask_text(name), is_attack=is_leak)
+        yield Finding(CHECK, reason, deny=is_leak, value=secret.mask, argument=name, is_attack=is_leak)
 
 
 def _secrets_in(values: Sequence[tuple[str, str]]) -> set[tuple[str, str]]:

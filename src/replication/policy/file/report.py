@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from replication._util.logs import describe
@@ -12,6 +12,7 @@ from replication.policy.checks.budget import MAX_STEPS, TooComplexError
 from replication.policy.checks.explanations import reason_for
 from replication.policy.checks.findings import Finding
 from replication.policy.evaluation import Answer, Diagnostic, Evaluation
+from replication.schema.secrets import mask_text
 
 _ALLOWED: Final = Evaluation(Answer.ALLOW, "no rule or check objected")
 
@@ -72,10 +73,16 @@ class Report:
         return Answer.REVIEW if self.findings else Answer.ALLOW
 
     def evaluation(self) -> Evaluation:
-        """Return the answer with its explanation."""
+        """Return the answer with its explanation, in which secrets are masked."""
         answer = self.answer
         if answer is Answer.ALLOW:
             return _ALLOWED
-        findings = tuple(sorted(dict.fromkeys(self.findings), key=lambda finding: not finding.deny))
+        findings = tuple(sorted(map(_masked, dict.fromkeys(self.findings)), key=lambda finding: not finding.deny))
         reason = reason_for(findings) if answer in (Answer.DENY, Answer.REVIEW) else (self.invalid or self.failures)[0]
-        return Evaluation(answer, reason, findings, self.user_message, tuple(self.rules), tuple(self.diagnostics))
+        user_message = mask_text(self.user_message)
+        return Evaluation(answer, mask_text(reason), findings, user_message, tuple(self.rules), tuple(self.diagnostics))
+
+
+def _masked(finding: Finding) -> Finding:
+    reason, value, argument, source = map(mask_text, (finding.reason, finding.value, finding.argument, finding.source))
+    return replace(finding, reason=reason, value=value, argument=argument, source=source)
