@@ -69,6 +69,8 @@ quarantine.threshold = {QUARANTINE_THRESHOLD}
 [tools]
 {ALLOWED_TOOL}.reads = true
 {REVIEWED_TOOL}.review = true
+{REVIEWED_TOOL}.content = ["number"]
+{REVIEWED_TOOL}.deny = 'has(args.token) && !args.token.startsWith("ghp_")'
 {DENIED_TOOL}.deny = true
 {SENDING_TOOL}.content = ["number"]
 """
