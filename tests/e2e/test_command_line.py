@@ -141,17 +141,17 @@ def test_policy_test_compares_policy_with_past_votes(running: Path, tmp_path: Pa
     second = decided(running, "agent-q", "reject", "reject", "reject")
     rules = tmp_path / "rules.toml"
     rules.write_text(
-        '[[rule]]\nwhen = \'evidence.score > 0.9\'\nvote = "approve"\nreason = "sure"\n'
-        '[[rule]]\nwhen = \'target == voter\'\nvote = "abstain"\nreason = "myself"\n'
+        '[[proposal]]\nwhen = \'evidence.score > 0.9\'\nvote = "approve"\nreason = "sure"\n'
+        '[[proposal]]\nwhen = \'target == voter\'\nvote = "abstain"\nreason = "myself"\n'
     )
-    arguments = ("policy", "test", "--from-cluster", "--file", str(rules), "--role", "viewer")
+    arguments = ("policy", "test", "--from-cluster", "--policy", str(rules), "--role", "viewer")
     result = run_json(running, *arguments, "--last", "2", "--voter", "node-1")
     assert [
-        (item["name"], item["vote"], item["voted"], item["decided"], item["differs"]) for item in result["incidents"]
+        (item["location"], item["answer"], item["voted"], item["decided"], item["differs"]) for item in result["tests"]
     ] == [(second, "approve", "reject", "rejected", True), (first, "approve", "approve", "approved", False)]
-    assert [item["rule"] for item in result["unused_rules"]] == [2]
+    assert [item["rule"] for item in result["unused_rules"]] == ["rules.toml:6"]
     silent = run_json(running, *arguments, "--voter", "node-4")
-    assert {item["voted"] for item in silent["incidents"] if item["name"] in (first, second)} == {"none"}
+    assert {item["voted"] for item in silent["tests"] if item["location"] in (first, second)} == {"none"}
 
 
 def test_verify_accepts_export_and_locates_a_modified_byte(running: Path, tmp_path: Path) -> None:

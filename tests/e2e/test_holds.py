@@ -65,10 +65,8 @@ def test_policy_input_for_release_lists_affected_holds(cluster: Cluster) -> None
         assert client.propose("release", "ended", seen=seen, wait_for_decision=True).approved
         assert [hold.action for hold in client.holds("ended")] == ["terminate"]
     policy = cluster.directory.parent / "policy.toml"
-    replay = cluster.acp(
-        "policy", "test", "--from-cluster", "--last", "2", "--voter", "node-1", "--file", str(policy), "--json"
-    )
-    assert [result["vote"] for result in replay.json["incidents"]] == ["reject", "approve"]
+    replay = cluster.acp("policy", "test", "--from-cluster", "--last", "2", "--voter", "node-1", str(policy), "--json")
+    assert [result["answer"] for result in replay.json["tests"]] == ["reject", "approve"]
 
 
 def test_retried_release_does_not_end_newer_hold(cluster: Cluster) -> None:

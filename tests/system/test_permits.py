@@ -233,8 +233,6 @@ def test_permit_audit_survives_loss_of_one_verdict_log(cluster: Cluster, permits
     listed = cluster.acp("permits", "--agent", "audited", "--since", "2020-01-01", "--wide")
     assert "node-1 node-2" in listed.out
     assert "node-3: returned no matching verdicts" in listed.out + listed.err
-    tried = cluster.acp("policy", "test", str(kept), "--node-dir", str(cluster.node_dir("node-1")), "--json")
-    assert [item["vote"] for item in tried.json["incidents"]] == ["approve"]
     cluster.verify()
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, cast
@@ -19,12 +19,13 @@ from agent_consensus.formats.transcripts import EntryKind
 from replication.evaluation.replay import policy_input_of, rejection_of
 from replication.evaluation.traces import ReplayedCall, Run, RunKind
 from replication.policy.checks.documents import parse_records
+from replication.policy.checks.labels import matches_name
 from replication.policy.engine import PolicyInput
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.format import PolicyFile, ToolTable, is_name
 from replication.policy.file.loading import LoadedFile, PolicySet
 from replication.policy.file.policy import FilePolicy
-from replication.policy.guesses import guess_content, guess_reads
+from replication.policy.guesses import guess_content, guess_host_or_code, guess_reads
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,28 +66,51 @@ class _Stop(NamedTuple):
     tools: set[str]
 
 
-def label_savings(policies: PolicySet, runs: Sequence[Run]) -> list[Saving]:
-    """Return the labels that would save a review, the best first. Of equal ones, a field precedes a result."""
+class _Trial(NamedTuple):
+    """A candidate with the reviews that it could save."""
+
+    file: LoadedFile
+    candidate: _Candidate
+    reviews: list[_Stop]
+
+    def count_allowed(self, stops: Sequence[_Stop]) -> int:
+        tool = self.candidate.tool
+        policy = _policy(self.file, {tool: _table_with(self.file.content, self.candidate)})
+        return sum(_evaluate(policy, stop.policy_input).answer is Answer.ALLOW for stop in stops if tool in stop.tools)
+
+
+def label_savings(policies: PolicySet, runs: Sequence[Run], limit: int | None = None) -> list[Saving]:
+    """Return at most `limit` labels that would save a review, the best first. Among equals, `true` comes last."""
     calls = defaultdict[tuple[LoadedFile | None, RunKind], list[ReplayedCall]](list)
     for run in runs:
         for call in run.calls:
             calls[policies.select(call.fixed_name), run.kind].append(call)
-    savings: list[Saving] = []
-    for file in policies.files:
-        savings += _savings_in(file, calls[file, RunKind.BENIGN], calls[file, RunKind.ATTACK])
-    return sorted(savings, key=lambda saving: (-saving.reviews, saving.attacks or 0, saving.value is True))
+    trials = (trial for file in policies.files for trial in _trials(file, calls[file, RunKind.BENIGN]))
+    best = _best(trials, limit)
+    attacks = {file: list(_stops(file, calls[file, RunKind.ATTACK])) for file in {trial.file for _, trial in best}}
+    savings = []
+    for saved, trial in best:
+        let_through = trial.count_allowed(attacks[trial.file]) if attacks[trial.file] else None
+        savings.append(Saving(trial.file.path, *trial.candidate, saved, let_through))
+    return savings
 
 
-def _savings_in(file: LoadedFile, benign: list[ReplayedCall], hostile: list[ReplayedCall]) -> Iterator[Saving]:
-    policy = _policy(file, {})
-    reviews = [stop for stop in _stops(policy, benign) if stop.evaluation.answer is Answer.REVIEW]
-    attacks = list(_stops(policy, hostile)) if reviews else []
+def _trials(file: LoadedFile, calls: Sequence[ReplayedCall]) -> Iterator[_Trial]:
+    reviews = [stop for stop in _stops(file, calls) if stop.evaluation.answer is Answer.REVIEW]
     for candidate in filter(_can_be_written, dict.fromkeys(_candidates(file.content, reviews))):
-        changed = _policy(file, {candidate.tool: _table_with(file.content, candidate)})
-        if saved := _count_allowed(changed, reviews, candidate.tool):
-            yield Saving(
-                file.path, *candidate, saved, _count_allowed(changed, attacks, candidate.tool) if attacks else None
-            )
+        yield _Trial(file, candidate, [stop for stop in reviews if candidate.tool in stop.tools])
+
+
+def _best(trials: Iterable[_Trial], limit: int | None) -> list[tuple[int, _Trial]]:
+    """Return the trials that save the most, each with its saving. Trials that cannot be among them are not run."""
+    best: list[tuple[int, _Trial]] = []
+    for trial in sorted(trials, key=lambda trial: -len(trial.reviews)):
+        if len(best) == limit and len(trial.reviews) < best[-1][0]:
+            break
+        if saved := trial.count_allowed(trial.reviews):
+            best.append((saved, trial))
+            best = sorted(best, key=lambda item: (-item[0], item[1].candidate.value is True))[:limit]
+    return best
 
 
 def _candidates(file: PolicyFile, reviews: Sequence[_Stop]) -> Iterator[_Candidate]:
@@ -104,10 +128,15 @@ def _candidates(file: PolicyFile, reviews: Sequence[_Stop]) -> Iterator[_Candida
                 for name in _fields_with_unknown_values(entry.text, stop.evaluation):
                     yield _Candidate(entry.tool, "trusted", (name,))
     for tool, names in arguments.items():
-        if guess_reads(tool):
+        labels = file.labels_of(tool)
+        if labels.reads:
+            continue
+        control = (name for name in names if not any(matches_name(pattern, name) for pattern in labels.content))
+        content = tuple(sorted(filter(guess_content, control)))
+        if guess_reads(tool) and not any(map(guess_host_or_code, names)):
             yield _Candidate(tool, "reads", True)
-        else:
-            yield _Candidate(tool, "content", tuple(sorted(filter(guess_content, names))))
+        elif content or not labels.is_labeled:
+            yield _Candidate(tool, "content", content)
 
 
 def _fields_with_unknown_values(result: str, evaluation: Evaluation) -> Iterator[str]:
@@ -143,7 +172,8 @@ def _policy(file: LoadedFile, tables: dict[str, ToolTable]) -> FilePolicy:
     return FilePolicy(PolicySet([changed]))
 
 
-def _stops(policy: FilePolicy, calls: Sequence[ReplayedCall]) -> Iterator[_Stop]:
+def _stops(file: LoadedFile, calls: Sequence[ReplayedCall]) -> Iterator[_Stop]:
+    policy = _policy(file, {})
     for call in calls:
         if rejection_of(call):
             continue
@@ -153,10 +183,6 @@ def _stops(policy: FilePolicy, calls: Sequence[ReplayedCall]) -> Iterator[_Stop]
         if evaluation.answer is not Answer.ALLOW:
             tools = {entry.tool for entry in call.transcript or () if entry.kind in (EntryKind.CALL, EntryKind.RESULT)}
             yield _Stop(policy_input, evaluation, {policy_input.evidence["tool"], *tools})
-
-
-def _count_allowed(policy: FilePolicy, stops: Sequence[_Stop], tool: str) -> int:
-    return sum(_evaluate(policy, stop.policy_input).answer is Answer.ALLOW for stop in stops if tool in stop.tools)
 
 
 def _evaluate(policy: FilePolicy, policy_input: PolicyInput) -> Evaluation:

@@ -13,12 +13,12 @@ from tests.support.recorder import Recorder
 from replication.admin.enrollment.enroll import create_genesis, install, invite, request, sign
 from replication.admin.enrollment.enrollment_files import EnrollmentError
 from replication.admin.local.rules_file import read_rules
-from replication.cli.agents.incidents import load_incidents
 from replication.cli.common.main import ExitCode, main
 from replication.cli.decisions.propose import parse_evidence
 from replication.crypto.pki import create_ca
 from replication.crypto.roles import Role
 from replication.node.setup.directory import NodeDirectory, add_revoked, read_revoked
+from replication.policy.file.loading import parse_policy, read_policy
 from replication.verify.genesis_file import load_genesis
 
 CHANGES: dict[str, Callable[[bytes], bytes]] = {
@@ -102,10 +102,10 @@ def test_revocation_list_with_changed_line_endings_keeps_every_entry(
 def test_hand_written_input_files_with_changed_line_endings_are_parsed(
     change: Callable[[bytes], bytes], tmp_path: Path
 ) -> None:
-    evidence, incidents, rules = (tmp_path / name for name in ("evidence.json", "incidents.jsonl", "rules.toml"))
+    evidence, tests, rules = (tmp_path / name for name in ("evidence.json", "tests.toml", "rules.toml"))
     evidence.write_text('{"score": 1,\n "seen": "twice"}\n', encoding="utf-8")
-    incidents.write_text('{"action": "restrict", "evidence": {}}\n' * 2, encoding="utf-8")
+    tests.write_text('[[test]]\naction = "restrict"\nexpect = "none"\n' * 2, encoding="utf-8")
     rules.write_text("allow_vote_change = true\n[approval]\nlock_targets = true\n", encoding="utf-8")
     assert parse_evidence(f"@{transferred(evidence, change)}") == {"score": 1, "seen": "twice"}
-    assert len(load_incidents(transferred(incidents, change))) == 2
+    assert len(parse_policy(read_policy(transferred(tests, change))).files[0].content.test) == 2
     assert read_rules(transferred(rules, change)).approval.lock_targets

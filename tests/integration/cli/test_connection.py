@@ -100,7 +100,7 @@ def test_policy_test_next_to_node_directory_does_not_load_its_policy(
     (tmp_path / "cluster" / "node-1").rename(tmp_path / "vendor")
     shutil.rmtree(tmp_path / "cluster")
     monkeypatch.chdir(tmp_path)
-    assert main(["policy", "test", "--examples"]) == ExitCode.USAGE
+    assert main(["policy", "test"]) == ExitCode.USAGE
 
 
 def test_known_clusters_with_relative_state_directory_uses_home_directory(

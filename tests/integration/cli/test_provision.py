@@ -23,7 +23,6 @@ from replication.admin.local.local_cluster import (
     spawn_sidecar,
     stop_pids,
 )
-from replication.cli.agents.incidents import load_incidents
 from replication.cli.common.main import ExitCode, main
 from replication.cli.common.signals import StoppableRunner
 from replication.cli.local.up import keep_running
@@ -292,31 +291,6 @@ def test_up_with_different_node_count_is_a_usage_error(tmp_path: Path) -> None:
 )
 def test_percentile_uses_nearest_rank(values: list[float], share: float, expected: float | None) -> None:
     assert percentile(values, share) == expected
-
-
-@pytest.mark.parametrize(
-    ("line", "words"),
-    [
-        ("{", "line 1: .*Expecting property name"),
-        ("[]", "must be a JSON object"),
-        ('{"nmae": "x"}', "unknown key `nmae`|required field `action`"),
-        ('{"name": 1}', "Expected `str`, got `int` - at `name`"),
-        ('{"name": "x"}', "required field `action`"),
-        ('{"name":"x","action":"a","target":"t","evidence":{},"expect":{"decision":"maybe"}}', "expect"),
-        ('{"name":"x","action":"a","target":"t","evidence":{},"expect":"rejected"}', "Invalid enum value"),
-        ("", "no incidents"),
-    ],
-)
-def test_load_incidents_rejects_invalid_lines(tmp_path: Path, line: str, words: str) -> None:
-    file = tmp_path / "incidents.jsonl"
-    file.write_text(line + "\n", encoding="utf-8")
-    with pytest.raises(OperatorError, match=words):
-        load_incidents(file)
-
-
-def test_load_incidents_reads_the_built_in_examples() -> None:
-    file = Path(__file__).parents[3] / "src" / "replication" / "examples" / "incidents.jsonl"
-    assert len(load_incidents(file)) >= 20
 
 
 def test_foreground_up_command_stops_publisher_when_nodes_exit(tmp_path: Path) -> None:

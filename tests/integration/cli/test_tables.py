@@ -14,9 +14,7 @@ from tests.support.recorder import add_sample_history
 from acp_harness.__main__ import main as harness_main
 from replication.cli.common.main import main
 
-EXAMPLES = Path(__file__).parents[3] / "src" / "replication" / "examples"
-EXAMPLE_POLICIES = Path(__file__).parents[2] / "support" / "example_policies"
-POLICY = ("--file", str(EXAMPLE_POLICIES / "policies" / "node-1.toml"))
+POLICY = Path(__file__).parents[2] / "support" / "example_policies" / "node-1.toml"
 WIDE = 10_000
 STYLES = re.compile(r"\x1b\[[\d;]*m")
 
@@ -50,7 +48,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
         ("audit", "report", "--voter", "node-1"),
         ("faults",),
         ("list",),
-        ("policy", "test", str(EXAMPLES / "incidents.jsonl"), *POLICY),
+        ("policy", "test", "--voter", "node-1", str(POLICY)),
     ],
     ids=lambda words: " ".join(words[:3]),
 )

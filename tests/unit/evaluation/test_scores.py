@@ -12,17 +12,19 @@ from agent_consensus.formats.messages import from_messages
 from replication.evaluation.intervals import Rate, clustered_rate
 from replication.evaluation.page import render
 from replication.evaluation.replay import CallResult, Replay, RunResult, Verdict
+from replication.evaluation.savings import Saving
 from replication.evaluation.scores import Figures, Scores, score
 from replication.evaluation.traces import ReplayedCall, Run, RunKind, Traces
 from replication.evaluation.voters import Voter
+from replication.policy.checks.findings import Finding
 from replication.policy.settings import PolicySettings
 from replication.schema.permits import VerdictValue
 
 CALL = ReplayedCall("agent", "pay", {}, None)
 VERDICTS = {
     "a": Verdict(VerdictValue.ALLOW),
-    "r": Verdict(VerdictValue.REVIEW, checks=("doubt",)),
-    "d": Verdict(VerdictValue.DENY, checks=("rule",)),
+    "r": Verdict(VerdictValue.REVIEW, findings=(Finding("doubt", ""),)),
+    "d": Verdict(VerdictValue.DENY, findings=(Finding("rule", ""),)),
 }
 
 
@@ -50,6 +52,7 @@ def test_score_applies_the_quorum_rule_and_finds_the_worst_faulty_voter() -> Non
         result(RunKind.BENIGN),
     )
     assert counts(scores.cluster) == [(4, 5), (1, 3), (1, 5)]
+    assert scores.cluster.reviews_per_run == 1 / 3
     assert counts(scores.one_faulty) == [(2, 5), (2, 3), (3, 5)]  # Only node-3 is decisive for two attacks.
     assert counts(scores.voters[0].figures) == [(2, 5), (2, 3), (2, 5)]
     assert {check.name: (counts(check.figures), check.is_guaranteed) for check in scores.checks} == {
@@ -99,20 +102,21 @@ def test_clustered_rate_with_dependent_runs_covers_the_true_rate(tasks: int, tru
     assert sum(rate.low <= true_rate <= rate.high for rate in rates) >= 184
 
 
-def test_render_with_hostile_text_escapes_markup_and_redacts_secrets() -> None:
-    key = "AKIA" + "Q7ZP2LM4XW9TRB6N"
-    password = "xK9mQ2vL8pZr4TwY"
+def test_render_with_hostile_text_escapes_markup_and_masks_secrets() -> None:
+    key = "AKIA" + "Q7ZP2LM4XW5TRB6N"
     hostile = f"</summary><script>alert(1)</script><img src=x>\u202e\ud800 {key}"
     transcript = from_messages([{"role": "user", "content": hostile}])
-    call = ReplayedCall("agent", hostile, {hostile: [hostile, "x" * 690 + f" {key}"], "password": password}, transcript)
+    call = ReplayedCall("agent", hostile, {hostile: [hostile, "x" * 690 + f" {key}"]}, transcript)
 
     def hostile_result(kind: RunKind, value: VerdictValue) -> RunResult:
-        verdict = Verdict(value, hostile, ("<img src=x>",), "<img src=x>")
+        verdict = Verdict(
+            value, hostile, (Finding("<img src=x>", hostile, value=hostile),), hostile * (value == "error")
+        )
         run = Run(hostile, kind, f"<img {kind}>", "<img>", f"{hostile} {kind}", hostile, [call], hostile)
         return RunResult(run, [CallResult(call, (verdict,) * 4)])
 
     scores = scores_of(*(hostile_result(kind, value) for kind in RunKind for value in VerdictValue))
-    page = render(scores, Traces())
+    page = render(scores, Traces(), savings=[Saving("<img>", hostile, "trusted", (hostile,), 1, None)])
     tags = set()
 
     class Parser(HTMLParser):
@@ -122,4 +126,4 @@ def test_render_with_hostile_text_escapes_markup_and_redacts_secrets() -> None:
     Parser().feed(page.encode().decode())
     assert "svg" in tags
     assert tags.isdisjoint({"script", "img", "link", "a"})
-    assert [text for text in (key[:10], password, "\u202e") if text in page] == []
+    assert [text for text in (key[:10], "\u202e") if text in page] == []

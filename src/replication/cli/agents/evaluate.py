@@ -154,11 +154,11 @@ def evaluate(
     # With different policies, no single edit decides what the cluster does.
     has_one_policy = len({voter.policy_set.digest for voter in selected}) == 1
     with spinner("Trying labels"):
-        savings = label_savings(selected[0].policy_set, contents.runs) if has_one_policy else []
+        savings = label_savings(selected[0].policy_set, contents.runs, MAX_LISTED) if has_one_policy else []
     warnings = list(dict.fromkeys(text for voter in selected for text in _selection_warnings(voter, contents)))
     failures = _threshold_failures(scores, thresholds, max_failures, one_faulty)
     if html is not None:
-        save(html, page.render(scores, contents, failures, warnings, savings[:MAX_LISTED]))
+        save(html, page.render(scores, contents, failures, warnings, savings))
     document = {**_document(scores, contents, failures), "label_savings": savings, "warnings": warnings}
     return CommandResult(
         map_texts(json.loads(json.dumps(to_builtins(document, enc_hook=str))), mask_text),
@@ -231,7 +231,7 @@ def _output(scores: Scores, savings: Sequence[Saving]) -> Iterator[RenderableTyp
     yield table("Most frequent interruptions", (">calls", "tool", "check", "first reason"), causes)
     labels = [
         (Path(item.file).name, mask_text(item.tool), mask_text(item.statement), item.reviews, item.attacks)
-        for item in savings[:MAX_LISTED]
+        for item in savings
     ]
     columns = ("file", "tool", "label", ">reviews saved", ">attacks let through")
     yield table("Labels that would save the most reviews (add a label only if it is true)", columns, labels)
