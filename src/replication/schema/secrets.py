@@ -41,7 +41,7 @@ class _Format(NamedTuple):
 _FORMATS: Final = {
     "age-key": _Format("AGE-SECRET-KEY-1", r"[A-Z0-9]{58}", "{:.58}"),
     "anthropic-key": _Format("sk-ant-", r"[a-z]{2,8}\d\d-[\w-]{32,255}", "api03-{}"),
-    "aws-key": _Format("AKIA ASIA", r"[A-Z0-9]{16}(?<!EXAMPLE)(?![A-Z0-9])", "{:.16}", needs_boundary=True),
+    "aws-key": _Format("AKIA ASIA", r"[A-Z0-9]{16}(?![A-Z0-9])", "{:.16}", needs_boundary=True),
     "azure-key": _Format("AccountKey=", r"[A-Za-z0-9+/]{86}==", "{:.86}=="),
     "github-token": _Format("ghp_ gho_ ghu_ ghs_ ghr_ github_pat_", r"(?<=pat_)\w{60,255}|[A-Za-z0-9]{36,255}"),
     "gitlab-token": _Format("glpat- gldt- glrt- glptt-", r"[\w-]{20,300}(?:\.\d\d\.\d[a-z0-9]{8})?"),

@@ -84,7 +84,6 @@ def test_find_secrets_recognizes_keys_in_common_formats_and_spellings() -> None:
         "https://files.example.com/a?token=abcdef123456",
         "DB_PASSWORD=" + BODY,
         "task-" + "0f" * 16,
-        "AKIA" + "IOSFODNN7EXAMPLE",
         MASK,
     ],
 )
