@@ -22,13 +22,7 @@ _CONTENT: Final = re.compile("body|subject|text|message|contents?|title|descript
 def guess_reads(tool: str) -> bool:
     """Return whether a tool's name says that the tool only reads."""
     words = _words(_QUALIFIER.split(tool)[-1])
-    return _has(_READS, words[:1]) and not guess_acts(tool)
-
-
-def guess_acts(tool: str) -> bool:
-    """Return whether a tool's name says that the tool changes something, or chooses a host."""
-    words = _words(_QUALIFIER.split(tool)[-1])
-    return any(_has(pattern, words) for pattern in (_ALSO_ACTS, _DESTROYS, _CHOOSES_HOST))
+    return _has(_READS, words[:1]) and not any(_has(other, words) for other in (_ALSO_ACTS, _DESTROYS, _CHOOSES_HOST))
 
 
 def guess_destructive(tool: str) -> bool:

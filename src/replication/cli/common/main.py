@@ -143,6 +143,10 @@ COMMANDS: Final[Commands] = {
                 acp policy reload --dir cluster
             """,
         ),
+        "policy draft": (
+            ".agents.policy_draft:draft_policy",
+            "Write an enforcing policy file from the calls that an agent has made.",
+        ),
         "policy test": (
             ".agents.policy:run_policy_test",
             "Run a policy's tests, or try the policy on past proposals.",
