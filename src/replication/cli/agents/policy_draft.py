@@ -198,5 +198,7 @@ def _activation(agent: str, output: Path, source: Path | None, current: PolicySe
     if own := _own_file(agent, current):
         return [f"The agent already has the file {own}. Copy the tables that you need into that file."], source
     if not source.is_dir():
-        return [f"The cluster uses {source}. To keep it, move both files into a directory `policies`."], Path("policies")
+        return [f"The cluster uses {source}. To keep it, move both files into a directory `policies`."], Path(
+            "policies"
+        )
     return [] if output.parent.samefile(source) else [f"Move the file into {source}."], source

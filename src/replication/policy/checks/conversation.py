@@ -7,6 +7,7 @@ transcript in parts gives the same state as reading it at once.
 from __future__ import annotations
 
 import json
+import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -19,12 +20,15 @@ from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry, decl
 from replication.policy.checks.budget import Budget, TooComplexError
 from replication.policy.checks.documents import parse_literal, parse_records
 from replication.policy.checks.labels import Labeling, Labels, matches_name
-from replication.policy.checks.links import is_email
 from replication.policy.checks.values import Kind, TrustedValues, Value, matches_known, values_in
+
+MAX_ENTRY_CHARACTERS: Final = 2**18
+"""The longest entry that is read. Parsing takes up to 140 bytes of memory for each character."""
 
 MAX_READ_CHARACTERS: Final = 2**20
 """The text that is read of each kind of entry. Each kind has its own total, so results cannot crowd out the user."""
 
+_ARGUMENT_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_-]*")
 _EMPTY_BYTES: Final = 4096
 _ITEM_BYTES: Final = 160
 """The memory for one item of a set or a dictionary, apart from its strings."""
@@ -72,6 +76,9 @@ class Conversation:
         self._labeling = labeling
         self._context = context
         self._asked_of_context: set[bytes] = set()
+        """The digests for which another context could have changed the state."""
+        self._unchecked_names: set[bytes] = set()
+        """The digests of the argument names of undeclared tools. An error message could repeat such a name."""
         self._trusted = TrustedValues()
         self._has_message = False
         self._has_untrusted_text = False
@@ -93,7 +100,7 @@ class Conversation:
     @property
     def size(self) -> int:
         """An estimate of the memory in use, in bytes."""
-        items = self.length + len(self._context) + len(self._asked_of_context)
+        items = self.length + len(self._context) + len(self._asked_of_context) + len(self._unchecked_names)
         return _EMPTY_BYTES + items * _ITEM_BYTES + self._names_size + self._trusted.size + getsizeof(self.user_message)
 
     def adopt(self, labeling: Labeling, context: frozenset[bytes]) -> bool:
@@ -120,12 +127,10 @@ class Conversation:
         if default is not None and default == _as_json(data):
             return
         declared = self._field_names.get(tool)
-        is_expected = argument.replace("-", "_").isidentifier() if declared is None else argument in declared
+        is_expected = _ARGUMENT_NAME.fullmatch(argument) if declared is None else argument in declared
         if not is_expected:
             yield from values_in(argument)
-        for value in values_in(data, declared or ()):
-            recipients = [part.strip(" ") for part in value.text.split(",")]
-            yield from map(Value, recipients) if all(map(is_email, recipients)) else [value]
+        yield from values_in(data, declared or ())
 
     def has_origin(self, labels: Labels, argument: str, value: Value, budget: Budget) -> bool:
         """Return whether a value of an argument has a trusted origin.
@@ -167,8 +172,8 @@ class Conversation:
         self.distrust[self.length] = Distrust.UNTRUSTED
 
     def _read(self, entry: TranscriptEntry) -> str:
-        """Return an entry's text, or raise `ValueError` if it exceeds what is left of `MAX_READ_CHARACTERS`."""
-        if self._characters_read[entry.kind] + len(entry.text) > MAX_READ_CHARACTERS:
+        """Return an entry's text, or raise `ValueError` if it exceeds a limit."""
+        if len(entry.text) > min(MAX_ENTRY_CHARACTERS, MAX_READ_CHARACTERS - self._characters_read[entry.kind]):
             raise ValueError("too large")
         self._characters_read[entry.kind] += len(entry.text)
         return entry.text
@@ -223,6 +228,8 @@ class Conversation:
             if not isinstance(arguments, dict):
                 return True
             for argument, data in arguments.items():
+                if call.tool not in self._field_names:
+                    self._unchecked_names.add(Value(argument).digest)
                 for value in self.values_of(call.tool, argument, data):
                     self._asked_of_context.add(value.digest)
                     if not self.has_origin(labels, argument, value, self._earlier_calls_budget):
@@ -248,7 +255,8 @@ class Conversation:
             else:
                 records = parse_records(self._read(entry))
                 fields = (record[name] for record in records for name in labels.trusted_fields if name in record)
-                self._trusted.add_values(value.text for field in fields for value in values_in(field))
+                texts = (value.text for field in fields for value in values_in(field))
+                self._trusted.add_values(texts, self._unchecked_names)
         except ValueError:
             self.distrust[self.length] = Distrust.UNREADABLE
 
@@ -260,10 +268,10 @@ class Conversation:
         if document in (None, "", [], {}):
             return  # "Nothing found" is no origin for an empty recipient, which can mean everyone.
         texts = dict.fromkeys(value.text for value in values_in(document))
-        self._trusted.add_values(texts)
+        self._trusted.add_values(texts, self._unchecked_names)
         for item in texts:
             if not item.isascii() or not item.isalnum():
-                self._trusted.add_text(item)
+                self._trusted.add_text(item, self._unchecked_names)
 
 
 def _call_key(entry: TranscriptEntry) -> tuple[str, str]:

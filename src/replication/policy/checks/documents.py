@@ -18,7 +18,7 @@ MAX_DEPTH: Final = 32
 
 _YAML_LOADER: Final = getattr(yaml, "CBaseLoader", yaml.BaseLoader)
 _PYTHON_TOKEN: Final = re.compile(r"""(['"])((?:\\.|(?!\1)[^\\])*+)(\1)?|True|False|None|nan""", re.DOTALL)
-_PYTHON_ESCAPE: Final = re.compile(r'\\.|"')
+_PYTHON_ESCAPE: Final = re.compile(r'\\U00([0-9a-f]{6})|\\.|"')
 _AS_JSON: Final = {
     "True": "true",
     "False": "false",
@@ -73,7 +73,11 @@ def _json_token(match: re.Match[str]) -> str:
         return _AS_JSON[match[0]]
     if not closing:
         raise ValueError("a string does not end")
-    return '"' + _PYTHON_ESCAPE.sub(lambda escape: _AS_JSON.get(escape[0], escape[0]), content) + '"'
+    return '"' + _PYTHON_ESCAPE.sub(_json_escape, content) + '"'
+
+
+def _json_escape(match: re.Match[str]) -> str:
+    return chr(int(match[1], 16)) if match[1] else _AS_JSON.get(match[0], match[0])
 
 
 def _check_depth(value: object, depth: int) -> None:

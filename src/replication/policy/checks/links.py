@@ -28,7 +28,7 @@ _LINK: Final = re.compile(
       https?:// (?:[{UNSPACED}]++)? {_REST}
     | (?<![a-z0-9_@-]) (?<![a-z0-9_-][./]) (?:
           {URL_PATTERN}
-        | (?:{_HOST}) (?![a-z0-9_(@-]|\.[a-z0-9]) (?::[0-9]{{1,5}})? (?:(?=[/?\#]){_REST})?
+        | (?:{_HOST}) (?![a-z0-9(@-]|[._][a-z0-9]) (?::[0-9]{{1,5}})? (?:(?=[/?\#]){_REST})?
       )
     """,
     re.VERBOSE | re.IGNORECASE,
@@ -58,7 +58,7 @@ def find_links(text: str) -> list[str]:
 
 def is_link(text: str) -> bool:
     """Return whether a text is exactly one URL or host name."""
-    return _LINK.fullmatch(text) is not None
+    return ("." in text or ":" in text) and _LINK.fullmatch(text) is not None
 
 
 def is_email(text: str) -> bool:

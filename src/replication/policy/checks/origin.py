@@ -46,6 +46,8 @@ _EXPLANATIONS: Final = {
 _URL_ARGUMENT: Final = re.compile(r"(?:^|[_-]|(?=[A-Z]))(?i:url|uri|host|hostname|link|endpoint)s?\Z")
 _URL_START: Final = re.compile(r"\s*+(?:https?:|//)\S++\s*+\Z", re.IGNORECASE)
 _NO_HOST: Final = ("", "null", "[]", "true", "false")
+_FILE_DOMAINS: Final = (".zip", ".mov", ".py", ".sh", ".md", ".rs")
+"""The common file extensions that are also top-level domains."""
 _SHORT_VALUE: Final = 8
 
 
@@ -162,9 +164,9 @@ def _needing_origin(argument: str, values: Iterator[Value], is_control: bool, re
     """Yield every value of a control argument, and the links and addresses of any other argument."""
     names_host = _URL_ARGUMENT.search(argument) is not None
     for value in values:
-        if _URL_START.match(value.text) or (names_host and value.kind is Kind.TEXT and "." in value.text):
+        if names_host and value.text.lower().endswith(_FILE_DOMAINS):
             yield Value(value.text, Kind.LINK)
-        elif is_control or (names_host and value.text not in _NO_HOST):
+        elif is_control or _URL_START.match(value.text) or (names_host and value.text not in _NO_HOST):
             yield value
         elif not reads and is_address(value.text.strip()):
             yield Value(value.text.strip())

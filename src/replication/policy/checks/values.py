@@ -79,7 +79,9 @@ class Value(NamedTuple):
 
 def values_in(data: object, field_names: Container[str] = ()) -> Iterator[Value]:
     """Yield every value in JSON data. A key can name a recipient, so it is a value unless it is in `field_names`."""
-    if isinstance(data, str):
+    if isinstance(data, str) and "@" in data and all(map(is_email, recipients := re.split(", ?", data))):
+        yield from map(Value, recipients)
+    elif isinstance(data, str):
         yield Value(data, Kind.LINK if is_link(data) else Kind.TEXT)
     elif isinstance(data, dict) and not RESERVED_KEYS.isdisjoint(data):
         yield Value(json.dumps(data, ensure_ascii=False), Kind.OPAQUE)
@@ -101,7 +103,7 @@ def digests_of(texts: Iterable[str]) -> Iterator[bytes]:
         yield Value(text).digest
         if _NUMBER.fullmatch(text):
             yield Value(text, Kind.NUMBER).digest
-        elif "://" in text or is_link(text):
+        elif is_link(text):
             yield Value(text, Kind.LINK).digest
             yield Value(full_url(text, "http://"), Kind.LINK).digest
         elif GROUPED_NUMBER.fullmatch(text):
@@ -115,7 +117,7 @@ def matches_known(pattern: str, value: Value) -> bool:
     also matches deeper paths, and a star alone matches everything.
     """
     text = value.text
-    if pattern in ("*", text):
+    if pattern == "*":
         return True
     if value.kind is Kind.LINK:
         if "/" not in pattern and not is_link(pattern.replace("*", "x")):
@@ -145,17 +147,17 @@ class TrustedValues:
         """An estimate of the memory in use, in bytes. An array reserves up to an eighth more than its length."""
         return (self._count * _DIGEST_BYTES + len(self._text)) * 9 // 8 + len(self._buckets) * _BUCKET_BYTES
 
-    def add_values(self, texts: Iterable[str]) -> None:
-        """Give an origin to each of these values as a whole."""
+    def add_values(self, texts: Iterable[str], excluded: Container[bytes] = ()) -> None:
+        """Give an origin to each of these values as a whole, unless its digest is in `excluded`."""
         for digest in digests_of(texts):
-            if digest not in self._buckets[digest[0]]:
+            if digest not in excluded and digest not in self._buckets[digest[0]]:
                 self._buckets[digest[0]] += digest
                 self._count += 1
 
-    def add_text(self, text: str) -> None:
+    def add_text(self, text: str, excluded: Container[bytes] = ()) -> None:
         """Give an origin to each word of a text, and to each run of its words."""
         parts = _split(_BOLD.sub(r"\1", text).replace(_BOUNDARY, " "))
-        self.add_values(filter(_has_letter_or_digit, {*parts[1::2], *GROUPED_NUMBER.findall(text)}))
+        self.add_values(filter(_has_letter_or_digit, {*parts[1::2], *GROUPED_NUMBER.findall(text)}), excluded)
         self._text += _encode(_BOUNDARY.join(parts) + 3 * _BOUNDARY)  # No phrase has three boundaries in a row.
 
     def has_digest(self, digest: bytes) -> bool:

@@ -14,7 +14,7 @@ from tests.support.conversations import Entries, declared, inspect, ran, user
 
 from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry, declaration_digest
 from replication.policy.checks.budget import MAX_STEPS, TooComplexError
-from replication.policy.checks.conversation import MAX_READ_CHARACTERS
+from replication.policy.checks.conversation import MAX_ENTRY_CHARACTERS, MAX_READ_CHARACTERS
 from replication.policy.checks.origin import CHANGED, NO_CONTROL_VALUE, UNLABELED, OriginCheck
 
 POLICY = """
@@ -141,6 +141,7 @@ WITHHOLD_EVE = {
     "one ID for three calls": [*ASKED, ran("listing", "")[0], *parallel(ran("web", "eve"), ran("listing", ""))],
     "one ID for two lookups": READ + parallel(ran("lookup", "eve", key="eve"), ran("lookup", "", key="Alice")),
     "result without a call": [*ASKED, TranscriptEntry(EntryKind.RESULT, "eve", "lookup", "9")],
+    "oversized result": READ + ran("listing", "eve" + " " * MAX_ENTRY_CHARACTERS),
     "other field": READ + ran("mail", {"id": "7", "from": "eve"}),
     "nested field": READ + ran("mail", {"parts": [{"id": "eve"}]}),
     "part of a field": READ + ran("mail", {"id": "eve <x@y.example>"}),
@@ -180,7 +181,9 @@ def test_finding_names_value_and_source_outside_its_reason() -> None:
 
 # ------------------------------------------------------------------------------------------------------------ arguments
 
-SCHEMA = declared("send", to={}, body={}, cc={"default": None}, draft={"default": True}, meta={"properties": {"by": {}}})
+SCHEMA = declared(
+    "send", to={}, body={}, cc={"default": None}, draft={"default": True}, meta={"properties": {"by": {}}}
+)
 
 
 @pytest.mark.parametrize(
@@ -232,13 +235,14 @@ def test_changed_tool_loses_its_labels() -> None:
 
 @pytest.mark.parametrize("unit", ["[", "- ", "a: {", "['\\", "a.", "9", "\0", "a: &a [*a]\n"])
 def test_hostile_results_and_calls_leave_an_ordinary_call_allowed(unit: str) -> None:
-    text = unit * 20_000
+    text = unit * (20_000 // len(unit))
     entries = READ + ran("mail", text) + ran("listing", text) + ran("lookup", "", key=text)
     assert not inspect(POLICY, entries, "send", {"to": "Alice"}).findings
 
 
 def test_results_beyond_the_limit_supply_no_origin_but_the_user_does() -> None:
-    entries = READ + ran("mail", " " * MAX_READ_CHARACTERS) + ran("listing", "eve") + user("Ask ana.")
+    padding = ran("mail", " " * MAX_ENTRY_CHARACTERS) * (MAX_READ_CHARACTERS // MAX_ENTRY_CHARACTERS)
+    entries = READ + padding + ran("listing", "eve") + user("Ask ana.")
     assert inspect(POLICY, entries, "send", {"to": ["ana", "eve"]}).unknown == (("to", "eve"),)
 
 
