@@ -34,7 +34,7 @@ ENTRY_BYTES = 64 * 1024
 _random = random.Random(0)
 _WORDS = ["".join(_random.choices(ascii_lowercase, k=7)) for _ in range(5000)]
 _TEXTS = [" ".join(" ".join(_random.choices(_WORDS, k=12)) + "." for _ in range(700))[:ENTRY_BYTES] for _ in range(16)]
-"""One MiB of sentences, which the monitor has to index."""
+"""One MiB of sentences."""
 
 
 @contextmanager
@@ -66,9 +66,9 @@ def upload(cluster: Cluster, enforcer: str, mib: int) -> list[PermitVerdict]:
         batches = filter(None, (RequestPermitsResponse.FromString(raw).verdicts for raw in call))
         try:
             for number in range(mib):
-                # Repeated text is faster to index, and the varied transcripts suffice to fill the indexes.
-                texts = _TEXTS[:1] * len(_TEXTS) if number % 20 else _TEXTS
-                for message in _messages(cluster, enforcer, f"{enforcer}-agent-{number}", texts):
+                # The origin check reads only trusted text, and a few such transcripts suffice to fill its cache.
+                kind = EntryKind.RESULT if number % 20 else EntryKind.USER
+                for message in _messages(cluster, enforcer, f"{enforcer}-agent-{number}", kind):
                     outbox.put(message.SerializeToString())
                 verdicts.extend(decode(next(batches), SignedVerdicts).verdicts)
         finally:
@@ -76,8 +76,8 @@ def upload(cluster: Cluster, enforcer: str, mib: int) -> list[PermitVerdict]:
     return verdicts
 
 
-def _messages(cluster: Cluster, enforcer: str, agent: str, texts: list[str]) -> Iterator[RequestPermitsRequest]:
-    entries = [TranscriptEntry(EntryKind.RESULT, text, "read", agent) for text in texts]
+def _messages(cluster: Cluster, enforcer: str, agent: str, kind: EntryKind) -> Iterator[RequestPermitsRequest]:
+    entries = [TranscriptEntry(kind, text, "read", agent) for text in _TEXTS]
     head = Transcript().extend(entries).head
     request = request_for(
         cluster.genesis.cluster, time.time_ns() // 10**6, enforcer=enforcer, agent=agent, transcript=head

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -11,14 +10,13 @@ from typing import Annotated, Final
 
 import typer
 
-from agent_consensus.formats.escape import printable
 from replication._util.codec import decode
 from replication._util.plural import pluralize
 from replication.admin.local.default_policy import SHIPPED_DIRECTORY
 from replication.admin.local.node_policy import followed_source, local_node_dirs
 from replication.api.messages import MAX_PAGE_SIZE, ListVerdictsRequest
 from replication.cli.common.options import ConnectionOptions, connection_flags, parse_agent_name
-from replication.cli.common.output import CommandResult, is_interactive, note
+from replication.cli.common.output import CommandResult, is_interactive, note, prompt
 from replication.client import Client
 from replication.errors import CallerError, OperatorError
 from replication.evaluation.draft import Draft, Source
@@ -170,13 +168,10 @@ def _ask(draft: Draft) -> None:
     if draft.open_questions():
         note(*_INTRODUCTION)
     while source := next((item for item in draft.open_questions() if item not in skipped), None):
-        sys.stderr.write(f"{printable(draft.question(source))} [y/n] ")
-        sys.stderr.flush()
-        line = sys.stdin.readline()
-        if not line:
+        answer = prompt(f"{draft.question(source)} [y/n]")
+        if answer is None:
             note("")
             return
-        answer = line.strip().lower()
         if answer in _IS_TRUSTED:
             draft.answer(source, _IS_TRUSTED[answer])
         elif not answer:

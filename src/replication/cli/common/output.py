@@ -181,6 +181,14 @@ def is_interactive() -> bool:
     return sys.stdin.isatty() and sys.stderr.isatty()
 
 
+def prompt(question: str) -> str | None:
+    """Ask a question, and return the answer in lower case, or None at the end of the input."""
+    sys.stderr.write(f"{printable(question)} ")
+    sys.stderr.flush()
+    line = sys.stdin.readline()
+    return line.strip().lower() if line else None
+
+
 def confirm(question: str, *details: RenderableType) -> None:
     """Print the details of an operation and prompt the user to confirm it.
 
@@ -188,9 +196,7 @@ def confirm(question: str, *details: RenderableType) -> None:
         KeyboardInterrupt: The user did not confirm.
     """
     show(*details, stream=sys.stderr)
-    sys.stderr.write(f"{printable(question)} [y/N] ")
-    sys.stderr.flush()
-    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+    if prompt(f"{question} [y/N]") not in ("y", "yes"):
         raise KeyboardInterrupt("Canceled. No changes were made.")
 
 

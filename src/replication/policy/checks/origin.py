@@ -29,6 +29,9 @@ ORIGIN: Final = "origin"
 MAX_SOURCE_SEARCHES: Final = 16
 """The number of findings of one call for which the untrusted text is searched."""
 
+READING_BYTES: Final = 36 * 2**20
+"""The memory that the cache leaves free for reading the longest entry."""
+
 UNLABELED: Final = Finding(
     ORIGIN, "the tool has no labels, and the call follows untrusted text; `acp policy draft` proposes labels"
 )
@@ -88,8 +91,8 @@ class OriginCheck:
         self._cache = ConversationCache()
 
     def limit_caches(self, max_bytes: int) -> None:
-        """Set the memory that the check may use. Half of it is left for reading an entry."""
-        self._cache.max_bytes = max_bytes // 2
+        """Set the memory that the check may use."""
+        self._cache.max_bytes = max(max_bytes - READING_BYTES, max_bytes // 4)
 
     def inspect(
         self,

@@ -14,10 +14,13 @@ from __future__ import annotations
 
 import json
 import re
+import zlib
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator
 from enum import StrEnum
 from hashlib import blake2b
+from itertools import chain
+from sys import getsizeof
 from typing import Final, NamedTuple
 
 from agent_consensus.formats.tags import RESERVED_KEYS
@@ -25,7 +28,7 @@ from replication.policy.checks.budget import Budget
 from replication.policy.checks.labels import matches_name
 from replication.policy.checks.links import GROUPED_NUMBER, UNSPACED, URL_PATTERN, full_url, is_email, is_link
 
-SEARCH_STEP_BYTES: Final = 8192
+SEARCH_STEP_BYTES: Final = 4096
 """The amount of trusted text whose search for a phrase counts as one step."""
 
 _DELIMITERS: Final = r'\s\x00"`<>()\[\]{}|,;=\u00a1\u00ab\u00bb\u00bf\u060c\u061f\u0964\u2014\u2018-\u201f\u2026'
@@ -43,7 +46,8 @@ _BOUNDARY: Final = "\x00"
 _BOLD: Final = re.compile(r"(?<!\S)\*\*([^*\n]++)\*\*")
 _NUMBER: Final = re.compile(r"-?(?:0|[1-9][0-9]*+|[1-9][0-9]{0,2}(?:,[0-9]{3})++)(?:\.[0-9]++)?(?:e[+-][0-9]++)?")
 _SEPARATOR: Final = re.compile(r"([^\w.+*-])", re.ASCII)
-_DIGEST_BYTES: Final = 16
+_RECENT_TEXT_BYTES: Final = 16 * 1024
+_DIGEST_BYTES: Final = 12
 _BUCKET_BYTES: Final = 128
 
 
@@ -137,15 +141,17 @@ class TrustedValues:
     """The values and the text that the trusted sources of one conversation have supplied."""
 
     def __init__(self) -> None:
-        # Digests are packed by their first byte, which takes a fifth of the memory of a set.
+        # Digests are packed by their first byte, which takes an eighth of the memory of a set.
         self._buckets = defaultdict[int, bytearray](bytearray)
         self._count = 0
         self._text = bytearray()
+        self._older_texts: list[bytes] = []  # These are compressed, because only a phrase needs a search of the text.
 
     @property
     def size(self) -> int:
         """An estimate of the memory in use, in bytes. An array reserves up to an eighth more than its length."""
-        return (self._count * _DIGEST_BYTES + len(self._text)) * 9 // 8 + len(self._buckets) * _BUCKET_BYTES
+        arrays = (self._count * _DIGEST_BYTES + len(self._text)) * 9 // 8
+        return arrays + len(self._buckets) * _BUCKET_BYTES + sum(map(getsizeof, self._older_texts))
 
     def add_values(self, texts: Iterable[str], excluded: Container[bytes] = ()) -> None:
         """Give an origin to each of these values as a whole, unless its digest is in `excluded`."""
@@ -159,6 +165,9 @@ class TrustedValues:
         parts = _split(_BOLD.sub(r"\1", text).replace(_BOUNDARY, " "))
         self.add_values(filter(_has_letter_or_digit, {*parts[1::2], *GROUPED_NUMBER.findall(text)}), excluded)
         self._text += _encode(_BOUNDARY.join(parts) + 3 * _BOUNDARY)  # No phrase has three boundaries in a row.
+        if len(self._text) > _RECENT_TEXT_BYTES:
+            self._older_texts.append(zlib.compress(self._text, level=1))
+            self._text.clear()
 
     def has_digest(self, digest: bytes) -> bool:
         """Return whether a value is a trusted value, or one word of a trusted text."""
@@ -166,14 +175,18 @@ class TrustedValues:
 
     def has_phrase(self, value: Value, budget: Budget) -> bool:
         """Return whether a value stands in a trusted text, and neither begins nor ends inside a word."""
-        if value.kind is not Kind.TEXT or _BOUNDARY in value.text or not self._text:
+        if value.kind is not Kind.TEXT or _BOUNDARY in value.text or not self._count:
             return False
         parts = _split(value.text)
         words = set(filter(_has_letter_or_digit, parts[1::2]))
         if not words or not all(self.has_digest(Value(word).digest) for word in words):
             return False
-        budget.charge(steps=len(self._text) // SEARCH_STEP_BYTES)
-        return _encode(_BOUNDARY.join(parts)) in self._text
+        phrase = _encode(_BOUNDARY.join(parts))
+        for text in chain([bytes(self._text)], map(zlib.decompress, self._older_texts)):
+            budget.charge(steps=len(text) // SEARCH_STEP_BYTES)
+            if phrase in text:
+                return True
+        return False
 
 
 def _split(text: str) -> list[str]:

@@ -20,7 +20,8 @@ TEXTS: dict[str, tuple[str, list[object], list[object]]] = {
         "Mail kim@sis.example, Jos\u00e9, Stra\u00dfe and Ana\u0301.",
         ["KIM@sis.example", "Jos\u00e9"],
         ["\u212aim@sis.example", "kim@\u017fis.example", "k\u0456m@sis.example", "kim\uff20sis.example",
-         "kim@sis.example\u200b", "\u202ekim@sis.example", "Jose\u0301", "Jos", "Strasse", "Ana", "Mail\0 \0kim@sis.example"],
+         "kim@sis.example\u200b", "\u202ekim@sis.example", "Jose\u0301", "Jos", "Strasse", "Ana",
+         "Mail\0 \0kim@sis.example"],
     ),
     "no spaces": ("请发给bob@corp.example和张三。", ["bob@corp.example", "张三"], ["三张", "corp.example"]),
     "parts of an address": (
@@ -104,6 +105,11 @@ def test_known_pattern_matches_no_other_destination(pattern: str) -> None:
     policy = POLICY + f"known.x = [{json.dumps(pattern)}]"
     assert [value for value in same + other if not inspect(policy, [], "act", {"x": value}).findings] == same
     assert inspect(policy, [], "act", {"y": same[0]}).findings
+
+
+def test_phrase_before_a_long_text_keeps_its_origin() -> None:
+    entries = user("Ask Ana Lee.") + user("Hello " * 5000) + UNTRUSTED
+    assert inspect(POLICY, entries, "act", {"x": ["Ana Lee", "Lee Ana"]}).unknown == (("x", "Lee Ana"),)
 
 
 def test_phrase_across_two_messages_has_no_origin() -> None:
