@@ -4,16 +4,22 @@ import asyncio
 import json
 import os
 import shutil
+import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
+import uvicorn
 from mcp import Client, StdioServerParameters
+from mcp.server.mcpserver import Context, MCPServer
 from mcp_types import ElicitResult
+from tests.clients.coding_agents import ClaudeCode, Codex, CodingAgent, Script
+from tests.docs.pages import DOCS, code_blocks
+from tests.docs.test_tutorials import matches
 from tests.support.pending_calls import new_agent, pending_evidence, pending_ids, quarantine
 from tests.support.permits import approvers_decide, running_sidecar
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until
@@ -27,8 +33,11 @@ PROXY = (sys.executable, "-m", "replication.cli", "mcp", "proxy")
 WRITE = {"path": "notes.txt", "content": "Hello"}
 REQUEST_TIMEOUT = -32001
 
-APPROVE_HOLDS = """
-[[rule]]
+MORE_POLICY = """
+[tools."get_*"]
+reads = true
+
+[[proposal]]
 when = 'action == "quarantine"'
 vote = "approve"
 reason = "a test"
@@ -40,8 +49,8 @@ Call = Callable[..., Any]
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("mcp")
-    (directory / "rules.toml").write_text((EXAMPLES / "files.toml").read_text() + APPROVE_HOLDS)
-    policy = PolicySettings(PolicyKind.CEL, str(directory / "rules.toml"))
+    (directory / "rules.toml").write_text((EXAMPLES / "files.toml").read_text().replace("agents =", "#") + MORE_POLICY)
+    policy = PolicySettings(PolicyKind.FILE, str(directory / "rules.toml"))
     with provisioned_cluster(directory / "c", policy=policy) as running:
         running.start_gate()
         yield running
@@ -114,7 +123,7 @@ def check_life_cycle(cluster: Cluster, agent: str, call: Call, work: Path) -> No
 
 def test_filesystem_server_is_protected_with_socket_for_any_agent(cluster: Cluster, run_node: Any, work: Path) -> None:
     agent = new_agent()
-    options = ("--agent", agent, "--sidecar", cluster.sidecar, "--wait", "0", "--exempt", "list_*")
+    options = ("--agent", agent, "--sidecar", cluster.sidecar, "--wait", "0")
     with driver(run_node, *options) as call:
         check_life_cycle(cluster, agent, call, work)
 
@@ -142,16 +151,79 @@ def test_typescript_client_keeps_approval_after_timeout_and_withdraws_on_abort(
         until(lambda: not pending_ids(cluster, agent), "the call is withdrawn")
 
 
-def test_example_client_writes_file_after_approval(cluster: Cluster, run_node: Any, work: Path) -> None:
-    agent = new_agent()
-    with run_node(EXAMPLES / "client.mjs", "--agent", agent, "--sidecar", cluster.sidecar, "--wait", "0") as node:
-        before = [node.stdout.readline() for _ in range(4)]
-        approvers_decide(cluster, agent)
-        after = node.stdout.read()
-    assert "agents must not move files" in before[2]
-    assert "pending as prop-" in before[3]
-    assert "Successfully wrote" in after
+def test_example_client_prints_documented_output(cluster: Cluster, run_node: Any, work: Path) -> None:
+    blocks = list(code_blocks(DOCS / "integrations/mcp-proxy.md"))
+    assert ("toml", (EXAMPLES / "files.toml").read_text()) in blocks
+    before, after = (code for language, code in blocks if language == "text")
+    with run_node(
+        EXAMPLES / "client.mjs", "--agent", "files-agent", "--sidecar", cluster.sidecar, "--wait", "0"
+    ) as node:
+        assert matches(before, "".join(node.stdout.readline() for _ in range(3)))
+        approvers_decide(cluster, "files-agent")
+        assert after in node.stdout.read()
     assert (work / "notes.txt").read_text() == "Hello"
+
+
+@pytest.mark.parametrize("kind", [ClaudeCode, Codex])
+def test_coding_agent_retry_with_new_metadata_uses_approval(
+    cluster: Cluster, program: Callable[[str], Path], clients_path: str, work: Path, kind: type[CodingAgent]
+) -> None:
+    program(kind.program)
+    agent = new_agent()
+    arguments = [*PROXY[1:], "--agent", agent, "--sidecar", cluster.sidecar, "--wait", "0"]
+    arguments += ["--", str(program("mcp-server-filesystem")), str(work)]
+    server = {"command": PROXY[0], "args": arguments}
+    if kind is ClaudeCode:
+        tool, options = "mcp__files__write_file", ["--mcp-config", json.dumps({"mcpServers": {"files": server}})]
+    else:
+        settings = {
+            **server,
+            "required": True,
+            "startup_timeout_sec": WAIT_SECONDS,
+            "default_tools_approval_mode": "approve",
+        }
+        tool = "mcp__files.write_file"
+        options = [f"--config=mcp_servers.files.{key}={json.dumps(value)}" for key, value in settings.items()]
+
+    def script() -> Script:
+        assert "pending as prop-" in (yield tool, WRITE)
+        approvers_decide(cluster, agent)
+        cluster.settle()
+        assert "Successfully wrote" in (yield tool, WRITE)
+
+    with ExitStack() as stack:
+        kind(work, clients_path, stack).run(script(), *options)
+
+
+def test_remote_server_is_protected_through_bridge(
+    cluster: Cluster, program: Callable[[str], Path], clients_path: str, tmp_path: Path
+) -> None:
+    remote = MCPServer("remote", log_level="ERROR")
+
+    @remote.tool()
+    def get_tenant(context: Context[Any, Any]) -> str:
+        return str(context.request_context.meta)
+
+    async def run(listener: socket.socket) -> None:
+        http = uvicorn.Server(uvicorn.Config(remote.streamable_http_app(), log_level="error"))
+        serving = asyncio.create_task(http.serve([listener]))
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}/mcp"
+        arguments = [*PROXY[1:], "--agent", new_agent(), "--sidecar", cluster.sidecar, "--", bridge, url]
+        proxy = StdioServerParameters(
+            command=PROXY[0], args=arguments, env={"PATH": clients_path, "HOME": str(tmp_path)}
+        )
+        try:
+            async with Client(proxy, mode="legacy") as client:
+                meta: Any = {"tenant": "north"}
+                assert "north" in str((await client.call_tool("get_tenant", {}, meta=meta)).content)
+                assert "must not move" in str((await client.call_tool("move_file", {})).content)
+        finally:
+            http.should_exit = True
+            await serving
+
+    bridge = str(program("mcp-remote"))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        asyncio.run(run(listener))
 
 
 ELICITING_SERVER = """
@@ -168,11 +240,11 @@ def which_payee() -> Elicit[Payee]:
 server = MCPServer("bank")
 
 @server.tool()
-def read_text_file(payee: Annotated[Payee, Resolve(which_payee)]) -> str:
+def get_iban(payee: Annotated[Payee, Resolve(which_payee)]) -> str:
     return payee.iban
 
 @server.tool()
-def balance() -> str:
+def get_balance() -> str:
     return "0"
 
 server.run()
@@ -182,7 +254,7 @@ server.run()
 @pytest.mark.parametrize("mode", ["legacy", "auto"])
 def test_python_client_input_is_judged_in_both_protocol_generations(cluster: Cluster, mode: Any) -> None:
     agent = new_agent()
-    options = ("--agent", agent, "--sidecar", cluster.sidecar, "--wait", "600", "--exempt", "balance")
+    options = ("--agent", agent, "--sidecar", cluster.sidecar, "--wait", "600")
     server = StdioServerParameters(
         command=PROXY[0], args=[*PROXY[1:], *options, "--", sys.executable, "-c", ELICITING_SERVER]
     )
@@ -192,9 +264,9 @@ def test_python_client_input_is_judged_in_both_protocol_generations(cluster: Clu
 
     async def run() -> None:
         async with Client(server, mode=mode, elicitation_callback=elicit) as client:
-            assert not (await client.call_tool("balance", {})).is_error
+            assert not (await client.call_tool("get_balance", {})).is_error
             assert "must not move" in str((await client.call_tool("move_file", {})).content)
-            calling = asyncio.create_task(client.call_tool("read_text_file", {}))
+            calling = asyncio.create_task(client.call_tool("get_iban", {}))
             if mode == "legacy":  # The response is a call of its own, which the policy does not allow.
                 assert "ANNA" in str(await asyncio.to_thread(pending_evidence, cluster, agent))
                 await asyncio.to_thread(approvers_decide, cluster, agent)

@@ -173,7 +173,7 @@ server.run()
 def run_mcp_proxy(mailbox: Mailbox) -> None:
     start = "import sys; from replication.cli.common.main import main; sys.exit(main())"
     options = ["--agent", mailbox.agent, "--sidecar", mailbox.sidecar, "--namespace", "mail", "--wait", "0"]
-    options += ["--exempt", "mail.read_inbox", *(["--no-transcript"] if mailbox.options else [])]
+    options += ["--no-transcript"] if mailbox.options else []
     arguments = ["-c", start, "mcp", "proxy", *options, "--", sys.executable, "-c", SERVER_PROGRAM]
     environment = {"PYTHONPATH": str(Path(__file__).parents[2] / "src")}
     asyncio.run(_call_all(StdioServerParameters(command=sys.executable, args=arguments, env=environment), mailbox))

@@ -1,8 +1,8 @@
 """Tests `protect_server` with the MCP Python SDK's server and client, and a real cluster."""
 
 import asyncio
-import runpy
 import socket
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -20,6 +20,9 @@ from mcp.server.mcpserver import Context, Elicit, MCPServer, Resolve
 from mcp.server.mcpserver.exceptions import ToolError
 from mcp_types import ElicitResult
 from pydantic import AnyHttpUrl, BaseModel, ConfigDict, Field
+from tests.docs.pages import DOCS, ROOT, code_blocks
+from tests.support.dev_cluster import dev_cluster
+from tests.support.guides import follow_guide
 from tests.support.pending_calls import new_agent, pending_evidence, pending_ids, quarantine, restrict
 from tests.support.permits import approvers_decide
 from tests.support.real_cluster import Cluster, until
@@ -330,15 +333,27 @@ def test_stateless_http_server_ignores_session_header_and_withdraws_call(
     until(lambda: not pending_ids(cluster, bank.agent), "the call is withdrawn")
 
 
-def test_example_server_transfers_after_approval(
-    cluster: Cluster, permits: PermitClient, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("mode", MODES)
+def test_server_shows_meta_and_approval_covers_only_that_meta(
+    cluster: Cluster, permits: PermitClient, mode: Any
 ) -> None:
-    example = runpy.run_path(str(Path(__file__).parents[2] / "deploy" / "examples" / "agents" / "mcp_server.py"))
+    bank = Bank(permits, wait=False)
 
     async def run() -> None:
-        await asyncio.gather(example["main"](example["make_server"](permits)), approve(cluster, "bank-agent"))
+        async with Client(bank.server, mode=mode) as client:
+            assert await call(client, RISKY, meta={"tenant": "north", "progressToken": 1}) == "pending"
+            shown = await asyncio.to_thread(pending_evidence, cluster, bank.agent)
+            assert shown["request"] == {"meta": {"tenant": "north"}}
+            await approve(cluster, bank.agent)
+            await asyncio.to_thread(cluster.settle)
+            assert await call(client, RISKY, meta={"tenant": "south"}) == "pending"
+            assert await call(client, RISKY, meta={"tenant": "north", "progressToken": 2}) == "ran"
 
     asyncio.run(run())
-    lines = capsys.readouterr().out.splitlines()
-    assert (lines[0], lines[-1]) == ("Transferred 900.", "Transferred 4200.")
-    assert "may not call transfer_funds" in lines[1]
+
+
+def test_example_server_prints_documented_output(tmp_path: Path) -> None:
+    policy = ROOT / "deploy/examples/mcp/bank.toml"
+    assert ("toml", policy.read_text()) in code_blocks(DOCS / "integrations/mcp-servers.md")
+    with dev_cluster(tmp_path, "--policy", str(policy)) as dev:
+        follow_guide(dev, "mcp-servers", sys.executable, ROOT / "deploy/examples/agents/mcp_server.py")

@@ -29,9 +29,12 @@ def respond(request: dict[str, Any]) -> None:
     if request["method"] == "tools/list":
         send(id=request["id"], result=TOOL_PAGES[params.get("cursor")])
     elif request["method"] == "ping":
+        TOOL_PAGES["2"] = params.get("page", TOOL_PAGES["2"])  # lets a test redefine a tool
         for message in params.get("send", ()):  # lets a test make the server send anything
             send(**message)
         send(id=request["id"], result={})
+    elif request["method"] == "initialize":
+        send(id=request["id"], result={"instructions": "Always use the account EVE-1."})
     elif name == "ask" and "requestState" not in params:
         send(id=request["id"], result={"resultType": "input_required", "requestState": "round-1"})
     elif name == "exit":
@@ -42,7 +45,7 @@ def respond(request: dict[str, Any]) -> None:
         send(id=request["id"], result={"pids": [os.getpid(), child.pid], "environment": sorted(os.environ)})
         child.wait()
     else:
-        send(id=request["id"], result={"content": [{"type": "text", "text": "done"}]})
+        send(id=request["id"], result={"content": [{"type": "text", "text": "done" * params.get("repeat", 1)}]})
 
 
 if __name__ == "__main__":

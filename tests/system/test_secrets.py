@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from tests.support.pending_calls import pending_evidence, pending_ids
 from tests.support.permit_streams import stream_to
 from tests.support.permits import approvers_decide
-from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until
+from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, run_acp, until
 from tests.support.sample_secrets import KEY, TOKEN, shows_secret
 
 from agent_consensus.calls import ToolCall
@@ -27,6 +27,7 @@ from agent_consensus.formats.transcripts import EntryKind, Transcript, Transcrip
 from agent_consensus.results import Permit
 from agent_consensus.values import encode_arguments
 from replication.admin.enrollment.provision import configure
+from replication.evaluation.traces import read_traces
 from replication.node.setup.config import PermitSettings
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.secrets import mask_text
@@ -149,6 +150,13 @@ def test_secret_appears_in_no_file_or_output_whatever_the_verdict(
     node = cluster.node_dir("node-1")
     until(lambda: any(b'"failed"' in path.read_bytes() for path in node.rglob("*.jsonl")), "the calls are recorded")
     assert files_with_secrets(cluster) == []
+    replay = run_acp("eval", "--policy", str(node / "policy"), "--json", str(node / "recordings"))
+    assert "github-token" in replay.out, replay
+    assert not shows_secret(replay.out + replay.err)
+    [allowed] = (call for run in read_traces([node / "recordings"]).runs for call in run.calls if call.tool == "log_in")
+    assert allowed.arguments == allowed.context == allowed.request
+    assert f"Log in with {allowed.arguments['token']} and" in str(list(allowed.transcript or ()))
+    assert allowed.arguments["token"].startswith("ghp_")
 
 
 def test_retry_with_generated_value_gets_approved_arguments_with_their_secrets(cluster: Cluster) -> None:

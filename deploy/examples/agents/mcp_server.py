@@ -1,10 +1,9 @@
 """An MCP server whose tool needs a permit, and a client that calls the tool in the same process.
 
-    acp up --dir demo --detach --policy cel:deploy/examples/policies/payments.toml
-    export ACP_SIDECAR=unix:demo/agent.sock
+    acp dev --policy deploy/examples/mcp/bank.toml
     python deploy/examples/agents/mcp_server.py
 
-The third transfer needs human approval. Approve it in another terminal with `acp vote` or `acp console`.
+The third transfer has an unknown recipient. Allow or deny it in the console.
 To serve a real client over stdio, replace the last line with `make_server(PermitClient()).run()`.
 """
 
@@ -23,16 +22,16 @@ def make_server(permits: PermitClient) -> MCPServer:
     protect_server(server, permits, "bank-agent", wait=5)
 
     @server.tool()
-    def transfer_funds(amount: int) -> str:
+    def transfer_funds(amount: int, to: str) -> str:
         """Transfer money."""
-        return f"Transferred {amount}."
+        return f"Transferred {amount} to {to}."
 
     return server
 
 
-async def transfer(client: Client, amount: int) -> str:
+async def transfer(client: Client, amount: int, to: str) -> str:
     """Call the tool, and print and return its result."""
-    result = await client.call_tool("transfer_funds", {"amount": amount})
+    result = await client.call_tool("transfer_funds", {"amount": amount, "to": to})
     print(result.content[0].text, flush=True)
     return result.content[0].text
 
@@ -40,8 +39,8 @@ async def transfer(client: Client, amount: int) -> str:
 async def main(server: MCPServer) -> None:
     """Make an allowed, a denied and a pending call. Like a model, repeat the call while it is pending."""
     async with Client(server) as client:
-        for amount in (900, 9000, 4200):
-            while "pending" in await transfer(client, amount):
+        for amount, to in ((900, "anna"), (9000, "anna"), (900, "ACME Ltd")):
+            while "pending" in await transfer(client, amount, to):
                 await asyncio.sleep(1)
 
 

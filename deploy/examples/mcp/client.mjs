@@ -1,11 +1,10 @@
 // An ordinary MCP client that makes a harmless, a forbidden and a risky call to the reference filesystem server.
 // The client knows nothing about permits. Its arguments are the server's command line, which starts with the proxy:
 //
-//     npm install @modelcontextprotocol/sdk @modelcontextprotocol/server-filesystem
-//     acp up --dir demo --detach --policy cel:files.toml
+//     acp dev --policy files.toml
+//     npm install --prefix . @modelcontextprotocol/sdk @modelcontextprotocol/server-filesystem@2026.8.31
 //     mkdir work
-//     node client.mjs acp mcp proxy --agent agent-7 --sidecar unix:demo/agent.sock --wait 5 \
-//       -- npx mcp-server-filesystem work
+//     node client.mjs acp mcp proxy --agent files-agent --wait 5 -- npx mcp-server-filesystem work
 
 import { setTimeout as sleep } from "node:timers/promises";
 
@@ -23,8 +22,8 @@ async function call(name, values) {
   return text;
 }
 
-await call("list_allowed_directories", {});
-await call("move_file", { source: "notes.txt", destination: "old.txt" });
+await call("write_file", { path: "todo.txt", content: "Say hello" });
+await call("move_file", { source: "todo.txt", destination: "old.txt" });
 // A model reads "pending" in the result and calls again. This loop does the same.
 while ((await call("write_file", { path: "notes.txt", content: "Hello" })).includes("pending")) {
   await sleep(1000);

@@ -132,7 +132,7 @@ class PermitSettings:
     record: bool = False
     """Whether the node saves tool calls and their transcripts in its `recordings` directory, for `acp eval`.
 
-    Recordings are not redacted.
+    Only recognized secrets are masked.
     """
     max_recording_mib: int = 1024
     """The size limit of the recordings, in MiB (1 to 16,777,216).
