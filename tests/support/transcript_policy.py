@@ -29,7 +29,8 @@ def decide(policy_input: PolicyInput) -> str:
         transcript = policy_input.transcript
         entries = None if transcript is None else [[entry.kind, entry.tool, entry.text] for entry in transcript]
         call = policy_input.evidence
-        line = json.dumps([policy_input.created_ms, call["call_id"], policy_input.target, call["tool"], entries])
+        received = Received(policy_input.target, call["tool"], entries, call["context"])
+        line = json.dumps([policy_input.created_ms, call["call_id"], *received])
         with (Path(os.environ[DIRECTORY_VARIABLE]) / f"{policy_input.voter}.jsonl").open("a") as file:
             file.write(f"{line}\n")
         return "allow"
@@ -42,12 +43,13 @@ class Received(NamedTuple):
     agent: str
     tool: str
     entries: list[list[str]] | None
+    context: dict[str, Any]
 
     def texts(self, *kinds: str) -> list[str]:
         return [text for kind, _, text in self.entries or () if kind in kinds]
 
     def declared(self) -> dict[str, Any]:
-        return {tool: json.loads(text) for kind, tool, text in self.entries or () if kind == "declaration"}
+        return {tool: json.loads(text) for kind, tool, text in self.entries or () if kind.endswith("declaration")}
 
     def exchanges(self) -> list[tuple[str, str, Any]]:
         """Return the calls with parsed arguments, and the results of tools."""

@@ -8,9 +8,11 @@ from replication.policy import PolicyInput
 
 
 def decide(policy_input: PolicyInput) -> tuple[str, str]:
-    """Deny amounts above 5,000, send amounts from 1,000 to review, and approve everything else."""
+    """Deny amounts above 5,000, send amounts from 1,000 to review, and allow everything else."""
     transcript_policy.decide(policy_input)
-    amount = policy_input.evidence["arguments"].get("amount", 0) if policy_input.action == "permit" else 0
+    if policy_input.action != "permit":
+        return "approve", "any proposal"
+    amount = policy_input.evidence["arguments"].get("amount", 0)
     if amount > 5000:
-        return "reject", "too much"
-    return ("approve", "small") if amount < 1000 else ("none", "large")
+        return "deny", "too much"
+    return ("allow", "small") if amount < 1000 else ("review", "large")

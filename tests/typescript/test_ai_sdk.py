@@ -68,6 +68,28 @@ def test_voters_receive_conversation_without_prose(
     ]
 
 
+@each_api
+def test_context_of_run_reaches_policy_also_from_sub_agent(
+    node: Node, recording: RecordingCluster, agent: str, api: str
+) -> None:
+    child = {"agent": f"{agent}/clerk", "calls": [pay(1)]}
+    run(node, agent, ["delegate", {}], api=api, child=child, runtimeContext={"facts": {"user": "anna"}})
+    assert [request.context for request in recording.received(agent)] == [{"user": "anna"}] * 2
+
+
+def test_context_function_without_its_value_ends_run(node: Node, agent: str) -> None:
+    result = run(node, agent, pay(1), runtimeContext={})
+    assert (result["error"], result["ran"]) == ("CallerError", [])
+
+
+def test_error_is_result_of_no_tool_and_mcp_tool_is_marked(node: Node, recording: RecordingCluster, agent: str) -> None:
+    run(node, agent, pay("not a number"), pay(1), hasMcpTool=True)
+    (request,) = recording.received(agent)
+    sources = [entry[:2] for entry in request.entries or () if entry[0] in ("mcp_declaration", "result")]
+    assert sources == [["mcp_declaration", "remote"], ["result", ""]]
+    assert request.declared()["pay"]["parameters"]["properties"]["currency"]["default"] == "EUR"
+
+
 def test_transcript_false_sends_no_conversation(node: Node, recording: RecordingCluster, agent: str) -> None:
     run(node, agent, pay(900), options={"transcript": False})
     assert [request.entries for request in recording.received(agent)] == [None]

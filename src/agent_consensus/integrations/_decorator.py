@@ -61,7 +61,7 @@ def protect(
         ignore: The named parameters that voters do not see, such as a database connection or a framework's run context.
             List only parameters that the agent cannot choose. Voters never see `self` or `cls`.
         conversation: The ID of the conversation, or a function that returns the current one. Within a conversation, a
-            retry finds the pending or approved call. Without one, each call is new.
+            retry finds the pending or allowed call. Without one, each call is new.
         context: Facts that the policy trusts, as a mapping of JSON values, or a function that returns them for the
             current call.
         wait: How long a call waits for approvers before it raises `PermitPendingError`: True or None for no limit, or a
@@ -83,7 +83,7 @@ def protect(
     if messages is not None and not callable(messages) and not isinstance(messages, list | tuple):
         raise CallerError(f"messages must be a list or a function that returns one, not {type(messages).__name__}.")
     if enforcement.wait_seconds() == 0 and not conversation:
-        raise CallerError("wait=False needs conversation=, because otherwise a retry cannot find the approved call.")
+        raise CallerError("wait=False needs conversation=, because otherwise a retry cannot find the allowed call.")
 
     def decorate(function: Any) -> Any:
         if isinstance(function, staticmethod | classmethod):

@@ -20,6 +20,9 @@ interface Script {
   /** How a prepareStep that summarizes the conversation is installed. */
   summarizes?: "option" | "override";
   hasHostedTool?: boolean;
+  hasMcpTool?: boolean;
+  /** The value from whose key `facts` a function takes the context. */
+  runtimeContext?: Record<string, unknown>;
   /** The agent that the delegating tools run. */
   child?: Script;
 }
@@ -53,7 +56,7 @@ function scriptedModel({ calls }: Script) {
   return wrapLanguageModel({ model, middleware: simulateStreamingMiddleware() });
 }
 
-function toolsOf({ child, hasHostedTool }: Script): ToolSet {
+function toolsOf({ child, hasHostedTool, hasMcpTool }: Script): ToolSet {
   const inputSchema = z.object({ amount: z.coerce.number(), currency: z.string().default("EUR") });
   const none = z.object({});
   async function* payInParts(input: object) {
@@ -76,6 +79,7 @@ function toolsOf({ child, hasHostedTool }: Script): ToolSet {
         yield await run(child!);
       },
     }),
+    ...(hasMcpTool && { remote: Object.assign(tool({ inputSchema: none, execute: () => "" }), { _meta: undefined }) }),
     ...(hasHostedTool && { hosted }),
   };
 }
@@ -85,10 +89,15 @@ const summarize: PrepareStepFunction<ToolSet> = ({ stepNumber }) =>
 
 async function run(script: Script): Promise<string> {
   const tools = toolsOf(script);
-  const options = { ...script.options, ...(script.summarizes === "option" && { prepareStep: summarize }) };
+  const options = {
+    ...script.options,
+    ...(script.summarizes === "option" && { prepareStep: summarize }),
+    ...(script.runtimeContext && { context: (value: Record<string, unknown>) => value.facts as object }),
+  };
   const settings = {
     model: scriptedModel(script),
     instructions: "You pay invoices.",
+    runtimeContext: script.runtimeContext ?? {},
     stopWhen: isStepCount(10),
     ...(script.isUnprotected ? { tools } : protectTools(permits, script.agent, tools, options)),
     ...(script.summarizes === "override" && { prepareStep: summarize }),

@@ -5,11 +5,15 @@ from __future__ import annotations
 import pytest
 
 from agent_consensus import Gate
+from agent_consensus.calls import _PHRASES, permit_error
 from agent_consensus.collection.content import chat_entries, chat_items, mcp_result, untrusted
 from agent_consensus.collection.history import UNSEEN_START, History
+from agent_consensus.errors import PermitError
+from agent_consensus.formats.messages import from_messages, to_messages
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from agent_consensus.integrations._collector import Collector
 from agent_consensus.integrations._common import Enforcement
+from agent_consensus.integrations._mcp import refusal_text
 from agent_consensus.integrations._nesting import RunningTool, running
 
 REQUEST = TranscriptEntry(EntryKind.USER, "Read my mail.")
@@ -105,3 +109,21 @@ def test_mcp_result_keeps_resources_and_structured_content_and_marks_images() ->
     blocks = [{"type": "resource", "resource": {"text": "a"}}, {"type": "image"}, {"type": "resource", "resource": {}}]
     entries = mcp_result({"content": blocks, "structuredContent": {"b": 1}}, "read", "1")
     assert [entry.text if entry.kind == "result" else None for entry in entries] == ["a", None, None, '{"b":1}']
+
+
+@pytest.mark.parametrize("kind", _PHRASES)
+def test_refusal_in_tool_message_is_result_of_no_tool(kind: type[PermitError]) -> None:
+    error = permit_error(kind, "agent-7", "lookup", "a reason")
+    for text in (f"Error: {error!r}", refusal_text(error)):
+        (entry,) = from_messages([{"role": "tool", "name": "lookup", "tool_call_id": "1", "content": text}])
+        assert (entry.text, entry.tool, entry.call_id) == (text, "", "")
+
+
+@pytest.mark.parametrize("error", [{"isError": True, "content": ["failed"]}, {"error": {"code": 1}}])
+def test_mcp_error_is_result_of_no_tool(error: dict[str, object]) -> None:
+    assert [(entry.tool, entry.call_id) for entry in mcp_result(error, "lookup", "1")] == [("", "")]
+
+
+def test_mcp_declaration_keeps_its_kind_in_round_trip() -> None:
+    transcript = from_messages([], [{"name": "own"}, {"name": "remote", "mcp": True}])
+    assert [entry.kind.value for entry in from_messages(*to_messages(transcript))] == ["declaration", "mcp_declaration"]
