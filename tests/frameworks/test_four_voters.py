@@ -1,4 +1,4 @@
-"""An end-to-end test in which two CEL policies, an operator and an approver vote to quarantine an agent."""
+"""An end-to-end test in which two policy files, an operator and an approver vote to quarantine an agent."""
 
 from __future__ import annotations
 
@@ -20,12 +20,13 @@ from replication.policy.settings import PolicyKind, PolicySettings
 pytestmark = pytest.mark.cluster
 
 RULES = """\
-[[rule]]
+[[proposal]]
 when = 'evidence.{field} > {limit}'
 vote = "approve"
 reason = "{field} above {limit}"
 
-[default]
+[[proposal]]
+when = "true"
 vote = "reject"
 reason = "within limits"
 """
@@ -35,10 +36,10 @@ EVIDENCE = {"megabytes": 730, "unknown_hosts": 1, "log": "03:12:07 POST https://
 def policy(directory: Path, field: str, limit: int) -> PolicySettings:
     file = directory / f"{field}.toml"
     file.write_text(RULES.format(field=field, limit=limit), encoding="utf-8")
-    return PolicySettings(PolicyKind.CEL, str(file))
+    return PolicySettings(PolicyKind.FILE, str(file))
 
 
-def test_agent_is_quarantined_by_votes_of_cel_policies_operator_and_approver(tmp_path: Path) -> None:
+def test_agent_is_quarantined_by_votes_of_policy_files_operator_and_approver(tmp_path: Path) -> None:
     policies = {"node-1": policy(tmp_path, "megabytes", 100), "node-2": policy(tmp_path, "unknown_hosts", 5)}
     paths = [tmp_path / name for name in ("one", "two")]
     for path in paths:

@@ -24,7 +24,7 @@ from tests.frameworks.conftest import open_calls
 from tests.frameworks.delegation import DELEGATIONS, GO, Body, Office
 from tests.frameworks.mail_agents import langchain_model, openai_model, pydantic_model
 from tests.support.pending_calls import restrict
-from tests.support.permits import RULES, approvers_decide, bank_cluster
+from tests.support.permits import approvers_decide, bank_cluster
 from tests.support.real_cluster import Cluster, until
 from tests.support.transcript_policy import POISONED
 
@@ -37,11 +37,18 @@ pytestmark = pytest.mark.cluster
 
 ALLOWED, REVIEWED, FORBIDDEN = 900, 2000, 9000
 
-OTHER_TOOLS_RULE = """\
-[[rule]]
-when = 'action == "permit" && evidence.tool != "pay"'
+POLICY = """\
+[tools."*"]
+skip = ["origin"]
+
+[tools.pay]
+deny = { when = "args.amount > 5000", reason = "too much" }
+review = "args.amount >= 1000"
+
+[[proposal]]
+when = "true"
 vote = "approve"
-reason = "only payments are limited"
+reason = "any proposal"
 """
 
 every_delegation = pytest.mark.parametrize("name", DELEGATIONS)
@@ -57,7 +64,7 @@ every_framework = pytest.mark.parametrize(("lead", "body"), INHERITING)
 
 @pytest.fixture(scope="module")
 def bank(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with bank_cluster(tmp_path_factory.mktemp("nested"), policy_text=f"{OTHER_TOOLS_RULE}\n{RULES}") as cluster:
+    with bank_cluster(tmp_path_factory.mktemp("nested"), policy_text=POLICY) as cluster:
         yield cluster
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import signal
 from pathlib import Path
 
@@ -134,17 +133,3 @@ def test_client_keeps_its_sidecar_after_change_of_directory_or_environment(node:
 def test_client_refuses_unusable_setting(node: Node, agent: str, variables: dict[str, str]) -> None:
     (result,) = node.result("calls.js", [call("permit", agent, SMALL)], **variables)
     assert result.get("code") == "BAD_REQUEST"
-
-
-def test_call_that_only_shadow_mode_allows_logs_warning(node: Node, cluster: Cluster, agent: str) -> None:
-    def log_of_permitted_call() -> str:
-        with node.start("calls.js", [call("permit", agent, HUGE)]) as program:
-            (result,) = program.result()
-            return program.log.read_text() if json.loads(result.get("text", "null")) else ""
-
-    cluster.approve_command("rules", "shadow", "on")
-    try:
-        assert "only shadow mode allowed" in until(log_of_permitted_call, "shadow mode allows the call")
-    finally:
-        cluster.approve_command("rules", "shadow", "off")
-        cluster.settle()

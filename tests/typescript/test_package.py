@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
-from tests.support.dev_cluster import dev_cluster
+from tests.support.dev_cluster import DevCluster, dev_cluster
 from tests.support.guides import follow_guide
-from tests.typescript.project import EXAMPLE, PACKAGE, run
+from tests.typescript.project import EXAMPLE, PACKAGE, Node, call, run
 
 import replication
 from agent_consensus import calls, errors
@@ -41,7 +42,30 @@ def test_errors_have_names_bases_and_codes_of_python_client(project: Path) -> No
     ]
 
 
+@pytest.fixture(scope="module")
+def dev(project: Path) -> Iterator[DevCluster]:
+    """Provide `acp dev` in a directory whose path is short enough for Unix sockets."""
+    with TemporaryDirectory(prefix="acp-") as directory, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", directory)
+        with dev_cluster(project) as running:
+            yield running
+
+
 @pytest.mark.cluster
-def test_example_of_guide_prints_documented_output(project: Path) -> None:
-    with TemporaryDirectory(prefix="acp-") as directory, dev_cluster(Path(directory)) as dev:
-        follow_guide(dev, "typescript", "node", project / EXAMPLE.name)
+def test_example_of_guide_prints_documented_output(dev: DevCluster) -> None:
+    follow_guide(dev, "typescript", "node", dev.project / EXAMPLE.name)
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize(
+    ("agent", "warning", "is_allowed"),
+    [("trial", "only shadow mode allowed", True), ("sample-support", "context", False)],
+)
+def test_shadow_mode_or_missing_context_logs_warning(
+    dev: DevCluster, agent: str, warning: str, is_allowed: bool
+) -> None:
+    node = Node(dev.project, f"unix:{dev.directory}/agent.sock")
+    with node.start("calls.js", [call("permit", agent, {"amount": 9000})]) as program:
+        (result,) = program.result()
+    assert ("text" in result) == is_allowed
+    assert warning in program.log.read_text()
