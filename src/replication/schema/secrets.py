@@ -186,7 +186,7 @@ def mask_value(value: Any, found: list[str] | None = None) -> Any:
 
     Text that imitates a mask gets one more `not-`, as in `[not-masked:`. For `found`, see `mask_text`.
     """
-    return _map_texts(value, lambda text: mask_text(_IMITATION.sub("[not-", text), found))
+    return map_texts(value, lambda text: mask_text(_IMITATION.sub("[not-", text), found))
 
 
 def mask_json(raw: bytes, found: list[str] | None = None) -> bytes:
@@ -235,15 +235,15 @@ def _stand_in(mask: re.Match[str]) -> str:
 
 
 def _unmask(value: Any, secret_of: Callable[[re.Match[str]], str]) -> Any:
-    return _map_texts(value, lambda text: _ESCAPED_IMITATION.sub("[", _MASK.sub(secret_of, text)))
+    return map_texts(value, lambda text: _ESCAPED_IMITATION.sub("[", _MASK.sub(secret_of, text)))
 
 
-def _map_texts(value: Any, change: Callable[[str], str]) -> Any:
+def map_texts(value: Any, change: Callable[[str], str]) -> Any:
     """Apply a function to each string and key in a JSON value, and to the content of each tag that has base64."""
     if isinstance(value, str):
         return change(value)
     if isinstance(value, list):
-        return [_map_texts(item, change) for item in value]
+        return [map_texts(item, change) for item in value]
     if not isinstance(value, dict):
         return value
     match list(value.items()):
@@ -251,7 +251,7 @@ def _map_texts(value: Any, change: Callable[[str], str]) -> Any:
             with suppress(ValueError):
                 if b64encode(data := b64decode(encoded)).decode() == encoded:
                     return {tag: b64encode(change(data.decode("latin-1")).encode("latin-1")).decode()}
-    return {change(key): _map_texts(item, change) for key, item in value.items()}
+    return {change(key): map_texts(item, change) for key, item in value.items()}
 
 
 def texts_of(value: Any) -> list[str]:
@@ -262,7 +262,7 @@ def texts_of(value: Any) -> list[str]:
         texts.append(text)
         return text
 
-    _map_texts(value, collect)
+    map_texts(value, collect)
     return texts
 
 
