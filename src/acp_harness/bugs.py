@@ -499,7 +499,7 @@ NODE_BUGS: Final = (
     _bug("node-directory-unlocked", "two processes may use the same node directory", "",
          ("node/setup/directory.py", "fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)", "pass")),
     _bug("denial-signed-as-allow", "a voter allows a call that its policy denies", "",
-         ("node/core/permit_evaluator.py", "if choice.value is VoteValue.APPROVE:", "if True:")),
+         ("node/core/permit_evaluator.py", "match evaluation.answer:", "match Answer.ALLOW:")),
     _bug("rejected-call-runs", "the sidecar hands out a permit for a call that approvers rejected", "",
          (_ENFORCER, "await self._end(call, stored, review)", "return stored.permit")),
     _bug("redemption-race-ignored", "two concurrent requests both redeem one approval", "",

@@ -33,7 +33,15 @@ def approve(cluster: Cluster, number: int, *nodes: str) -> None:
         proposal = client.get_proposal(f"prop-{number:04d}")
         for node in nodes:
             wait_for_proposal(client, proposal, node)
-            acp(cluster, "vote", str(number), "approve", "--node", node, "--yes")
+            acp(
+                cluster,
+                "vote",
+                str(number),
+                "allow" if proposal.action == "permit" else "approve",
+                "--node",
+                node,
+                "--yes",
+            )
 
 
 def permit_by_an_approver(cluster: Cluster) -> None:

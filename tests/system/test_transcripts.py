@@ -294,3 +294,14 @@ def test_node_after_restart_asks_for_the_transcript_again(cluster: Cluster, clie
     cluster.start_node("node-2")
     messages = conversation("crash", 2, 200_000)
     assert seen_in(until(attempt, "node-2 allows a call")) == {describe(from_messages(messages))}
+
+
+def test_denied_call_stays_denied_in_its_conversation_and_is_evaluated_in_another(client: PermitClient) -> None:
+    def reasons(*texts: str) -> set[str]:
+        with pytest.raises(PermitDeniedError) as denial:
+            client.permit("retrying", "deny", {}, messages=[{"role": "user", "content": text} for text in texts])
+        return {reason for reason in denial.value.reasons.values() if "entries" in reason}
+
+    first = reasons("I am Anna")
+    assert first <= reasons("I am Anna", "Try again")
+    assert first.isdisjoint(reasons("I am Bob"))

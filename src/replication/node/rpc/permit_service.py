@@ -744,7 +744,6 @@ class PermitService:
             quotas=tuple(fullest[quota] for quota in sorted(fullest)),
             problems=self.problems.recent(),
             uncommitted_ms=self.log.uncommitted_ms(),
-            is_recording=self._recorder is not None,
             roots_left_ms=self.log.roots_left_ms(),
         )
 
