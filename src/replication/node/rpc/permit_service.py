@@ -349,7 +349,6 @@ class PermitService:
         is_open = not self._is_stopping
         self._handlers[stream] = asyncio.current_task()
         try:
-            await self._policy.compile_inline()
             while is_open or stream.ready or stream.queued:
                 if stream.ready:
                     yield self._sign(stream)
@@ -479,7 +478,7 @@ class PermitService:
         self, stream: _Stream, account: str, requests: list[PermitRequest], now_ms: int, inline_until: float
     ) -> None:
         """Evaluate requests inline until the thread's CPU time reaches `inline_until`, and queue the others."""
-        inline = self._policy.inline if inline_until else None
+        may_inline = bool(inline_until) and not stream.prober
         wants_transcripts = self._wants_transcripts()
         for number, request in enumerate(requests, 1):
             transcript = stream.transcripts.find(request) if wants_transcripts else None
@@ -491,12 +490,12 @@ class PermitService:
                 stream.ready.append((request, account, outcome))
                 continue
             policy_input = self._evaluator.policy_input(request, now_ms, transcript)
-            if inline is not None and (evaluation := inline.evaluate(policy_input)):
+            if may_inline and (evaluation := self._policy.evaluate_inline(policy_input)):
                 if evaluation.diagnostics:
                     self._queue.errors.add(policy_input, evaluation)
                 stream.ready.append((request, account, evaluation))
                 if not number % 8 and time.thread_time() > inline_until:
-                    inline = None
+                    may_inline = False
             else:
                 self._enqueue(_QueuedRequest(stream, request, account), policy_input)
 

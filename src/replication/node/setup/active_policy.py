@@ -20,9 +20,9 @@ from replication.errors import OperatorError
 from replication.node.setup.config import NodeConfig
 from replication.node.setup.memory import MemorySizes
 from replication.policy.approvers import ApproverPolicy
-from replication.policy.engine import PolicyError, PolicyErrorLog
+from replication.policy.engine import PolicyError, PolicyErrorLog, PolicyInput
+from replication.policy.evaluation import Evaluation
 from replication.policy.modules import MAX_SOURCE_BYTES
-from replication.policy.settings import PolicyKind
 from replication.policy.source_files import POLICY_FILES, SourceFiles
 from replication.policy.source_record import COPY_DIRECTORY, digests, read_record
 from replication.policy.worker import InlinePolicy, PolicyProcess
@@ -39,7 +39,6 @@ class ActivePolicy:
         proposal_worker: The worker for proposals, or None if no program decides.
         permit_workers: The workers for permit requests.
         policy_set: The policy files, or None for another kind of policy.
-        inline: The evaluator of cheap calls in the node itself, after `compile_inline`.
         errors: The log of the errors of this version.
 
     Raises:
@@ -61,7 +60,7 @@ class ActivePolicy:
                 worker.sibling(config.permits.timeout_seconds) for _ in range(config.permits.workers)
             ]
         self.policy_set = None if self.proposal_worker is None else self.proposal_worker.policy_set
-        self.inline: InlinePolicy | None = None
+        self._inline: asyncio.Future[InlinePolicy | None] | None = None
         self.errors = PolicyErrorLog("" if self.proposal_worker is None else self.proposal_worker.name)
         self._node_dir = node_dir
         http_files = [node_dir / path for path in settings.files.values()] if settings.http else []
@@ -97,14 +96,19 @@ class ActivePolicy:
 
     async def warm_up(self) -> None:
         """Prepare for permit requests, so that the policy can take over from another without a delay."""
-        await self.compile_inline()
         for worker in self.permit_workers:
             await worker.start()
 
-    async def compile_inline(self) -> None:
-        """Set `inline` if the policy is cheap enough. The first call takes a few tenths of a second."""
-        if self.settings.kind == PolicyKind.FILE and self.inline is None:
-            self.inline = await asyncio.to_thread(lambda: self.permit_workers[0].inline)
+    def evaluate_inline(self, policy_input: PolicyInput) -> Evaluation | None:
+        """Evaluate a cheap tool call in the node's own process, or return None if the call needs a worker.
+
+        The first call without a transcript starts to load the policy in a thread. No request waits for that, and a node
+        whose calls all have transcripts never pays for it.
+        """
+        if self._inline is None and self.policy_set is not None and policy_input.transcript is None:
+            self._inline = asyncio.get_running_loop().run_in_executor(None, lambda: self.permit_workers[0].inline)
+        inline = self._inline.result() if self._inline is not None and self._inline.done() else None
+        return None if inline is None else inline.evaluate(policy_input)
 
     async def end(self) -> None:
         """Stop all workers."""
