@@ -74,6 +74,19 @@ class LifeCycleTests:
 
     run: ClassVar[type[Run]]
 
+    def test_run_resumed_with_another_context_cannot_use_the_approval(self, bank: Cluster) -> None:
+        facts = {"user": "anna"}
+        run = self.run(bank, 2000, context=lambda _: facts)
+        run.step()
+        decide(bank, run.agent)
+        facts["user"] = "ben"
+        run.step()
+        assert (run.paid, run.is_paused) == ([], True)
+        decide(bank, run.agent, "reject")
+        facts["user"] = "anna"
+        run.step()
+        assert run.paid == [2000]
+
     def test_parallel_calls_run_if_allowed_and_return_the_reason_if_denied(self, bank: Cluster) -> None:
         run = self.run(bank, 9000, 900)
         assert "too much" in run.step()

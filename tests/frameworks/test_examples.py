@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import json
+import shutil
+import socket
+import subprocess
 import sys
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, NoReturn
 from uuid import uuid4
 
 import pytest
 from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
 from tests.docs.pages import DOCS, ROOT, code_blocks
+from tests.docs.test_tutorials import matches
 from tests.frameworks.mail_agents import Call, langchain_model
-from tests.support.dev_cluster import DevCluster, dev_cluster, until
+from tests.support.dev_cluster import DevCluster, dev_cluster, until, user_environment
 from tests.support.guides import follow_guide
 
 from agent_consensus import PermitClient
@@ -116,6 +121,23 @@ def shop(dev: DevCluster) -> Shop:
 @pytest.mark.parametrize("guide", EXAMPLES)
 def test_example_of_guide_stops_injection_and_prints_documented_output(dev: DevCluster, guide: str) -> None:
     follow_guide(dev, guide, sys.executable, ROOT / "deploy/examples/agents" / EXAMPLES[guide])
+
+
+def test_sidecar_guide_stops_injection_and_prints_documented_output(
+    dev: DevCluster, not_run: Callable[[str], NoReturn]
+) -> None:
+    if not shutil.which("curl"):
+        not_run("curl not found")
+    blocks = list(code_blocks(DOCS / "integrations" / "sidecar.md"))
+    _, sidecar, *commands = (code.strip() for language, code in blocks if language == "bash")
+    wait = "until curl -fs 127.0.0.1:8090/healthz; do kill -0 $!; sleep 0.2; done"
+    script = "\n".join([f"{sidecar} &", "trap 'kill $!' EXIT", wait, *commands])
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        command = ["bash", "-ec", script.replace("8090", str(probe.getsockname()[1]))]
+    environment = user_environment()
+    environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
+    result = subprocess.run(command, cwd=dev.project, env=environment, capture_output=True, text=True, check=False)
+    assert matches("...".join(code for language, code in blocks if language == "text"), result.stdout), result.stderr
 
 
 def test_support_policy_is_short_skips_no_check_and_is_documented() -> None:

@@ -27,7 +27,6 @@ from replication.errors import (
     CallerError,
     InvalidToolCallError,
     PermitDeniedError,
-    PermitPendingError,
     PermitUnavailableError,
 )
 
@@ -138,17 +137,14 @@ def test_protect_with_argument_modified_while_waiting_runs_approved_values(
     assert result.result() == ["anna"]
 
 
-def test_protect_with_opaque_argument_needs_review_although_rule_allows(bank: Cluster, permits: PermitClient) -> None:
+def test_protect_with_opaque_argument_is_invalid(permits: PermitClient) -> None:
     @protect(permits, "protect/opaque", conversation=lambda: "chat-1", wait=False)
     def pay(amount: int, note: Any) -> str:
         return "paid"
 
     assert pay(1, [1311223344556677889, float("inf"), "x" * 50_000]) == "paid"
-    with pytest.raises(PermitPendingError):
+    with pytest.raises(InvalidToolCallError):
         pay(1, "x" * 70_000)
-    approvers_decide(bank, "protect/opaque")
-    bank.settle()
-    assert pay(1, "x" * 70_000) == "paid"
 
 
 def test_protect_without_conversation_withdraws_call_when_wait_ends(bank: Cluster, permits: PermitClient) -> None:

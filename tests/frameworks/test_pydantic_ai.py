@@ -110,7 +110,8 @@ def test_model_parameter_is_judged_in_its_declared_shape_with_excluded_fields(ba
     messages = configured(run, tools=[pay]).step()
     assert "too much" in messages
     assert "not abroad" in messages
-    assert (run.paid, run.is_paused) == ([3], True), "a policy cannot allow a secret that it does not see"
+    assert "is invalid" in messages, "nobody can allow a secret that the voters do not see"
+    assert (run.paid, run.is_paused) == ([3], False)
 
 
 def test_generated_default_keeps_its_approved_value_after_resume(bank: Cluster) -> None:

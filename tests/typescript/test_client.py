@@ -81,7 +81,7 @@ def test_quarantine_during_wait_blocks_agent(node: Node, cluster: Cluster, agent
         program.wait_for_log(WAITING)
         hold = cluster.decide(agent)
         (result,) = program.result()
-    assert result["code"] in ("AGENT_BLOCKED", "PERMIT_DENIED")  # The voters can be ahead of the status list.
+    assert result["code"] in ("AGENT_BLOCKED", "PERMIT_DENIED"), result  # The voters can be ahead of the status list.
     until(lambda: not node.result("calls.js", [call("check", agent)])[0]["allowed"], "the agent is blocked")
     (blocked,) = node.result("calls.js", [call("protect", agent, SMALL)])
     assert (blocked["code"], blocked["result"]["status"]) == ("AGENT_BLOCKED", "quarantined")
