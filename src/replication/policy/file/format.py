@@ -51,7 +51,7 @@ ToolRules = bool | str | ToolRule | tuple[str | ToolRule, ...]
 def as_rules(rules: ToolRules) -> list[ToolRule]:
     """Return the rules that the value of `deny` or `review` stands for."""
     if isinstance(rules, bool):
-        return [ToolRule("true", "the policy objects to every call of this tool")]
+        return [ToolRule("true")]
     items = rules if isinstance(rules, tuple) else (rules,)
     return [ToolRule(item) if isinstance(item, str) else item for item in items]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 from agent_consensus.formats.tags import ValuePath
 from agent_consensus.formats.tools import matches
@@ -15,6 +15,12 @@ from replication.policy.evaluation import Diagnostic
 from replication.policy.file.format import RULE, as_rules
 from replication.policy.file.loading import LoadedFile
 from replication.policy.file.report import Report
+
+_PLAIN_REASONS: Final = {
+    "true": "the policy objects to every call of this tool",
+    "untrusted": "the policy objects to every call of this tool after untrusted text",
+}
+"""The reasons for the conditions that do not explain themselves."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +53,8 @@ def compile_rules(file: LoadedFile) -> Iterator[Rule]:
                 except ExpressionError as error:
                     raise file.error(keys, f"{key} = {condition!r:.80} is not a valid condition: {error}") from error
                 location = file.location(keys) + (f" (item {index + 1})" if len(rules) > 1 else "")
-                yield Rule(name, location, when, Finding(RULE, rule.reason or condition, deny=key == "deny"))
+                reason = rule.reason or _PLAIN_REASONS.get(condition, condition)
+                yield Rule(name, location, when, Finding(RULE, reason, deny=key == "deny"))
 
 
 def apply_rules(

@@ -13,6 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
+from replication.policy.checks.protected_paths import cluster_paths
 from replication.policy.engine import PolicyInput
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import parse_policy
@@ -140,3 +141,12 @@ def test_custom_check_beside_the_file_can_only_object(
     del sys.modules["beside"]
     assert evaluation.answer == expected
     assert all(finding.check in ("own", "rule") and not finding.is_attack for finding in evaluation.findings)
+
+
+def test_cluster_paths_cover_the_cluster_directory_only_if_there_is_one(tmp_path: Path) -> None:
+    (node_dir := tmp_path / "node-1").mkdir()
+    assert cluster_paths(node_dir) == []
+    (node_dir / "genesis.json").touch()
+    assert cluster_paths(node_dir) == [str(node_dir)]
+    (tmp_path / "genesis.json").touch()
+    assert cluster_paths(node_dir) == [str(tmp_path)]
