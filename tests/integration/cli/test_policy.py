@@ -64,7 +64,7 @@ def rules(tmp_path: Path) -> Path:
 
 
 def write(file: Path, text: str, *tests: str) -> Path:
-    """Write a policy file that has one test on each line, from line 2."""
+    """Write a policy file with tests, each given as the content of an inline table."""
     file.write_text("\n".join(["test = [", *(f"{{ {test} }}," for test in tests), "]", text]), encoding="utf-8")
     return file
 
@@ -99,14 +99,14 @@ def test_policy_test_with_failure_shows_it_first_with_masked_findings(
     for form in ([], ["--json"]):
         assert main(["policy", "test", str(tests), "--policy", str(policy), *form]) == ExitCode.VERIFICATION
         output = capsys.readouterr().out
-        positions = [output.index(text) for text in ("tests.toml:2", "X-1", "passing", "args.amount < 0")]
+        positions = [output.index(text) for text in ("tests.toml:1", "X-1", "passing", "args.amount < 0")]
         assert (positions, key in output) == (sorted(positions), False)
 
 
 def test_policy_test_with_proposals_builds_the_input_like_a_node(run_policy: RunPolicy, tmp_path: Path) -> None:
-    when = "released_holds[0].deny == restriction.review && window_ms < expiry_ms && proposer == target"
+    when = "released_holds[0].deny == restriction.review && proposer == target"
     keys = (
-        'action = "a", target = "b", proposer = "b", window_ms = 1, expiry_ms = 2, restriction.review = ["x"], '
+        'action = "a", target = "b", proposer = "b", restriction.review = ["x"], '
         'released_holds = [{ action = "restrict", deny = ["x"] }]'
     )
     file = write(

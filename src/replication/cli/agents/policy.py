@@ -29,6 +29,7 @@ from replication.policy import engine as policies
 from replication.policy.cel import has_unconverted_arithmetic
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import LoadedFile, read_policy
+from replication.policy.file.proposal_rules import ProposalRules
 from replication.policy.file.tool_rules import compile_rules
 from replication.policy.worker import policy_evaluator
 from replication.schema.secrets import map_texts, mask_text
@@ -153,8 +154,8 @@ def _evaluate(voter: Voter, cases: Sequence[Case]) -> list[_Result]:
 def _rules_in(file: LoadedFile) -> Iterator[_Rule]:
     for rule in compile_rules(file):
         yield _Rule(rule.location, rule.when.source.strip())
-    for index, proposal in enumerate(file.content.proposal):
-        yield _Rule(file.location(("proposal", index, "when")), proposal.when.strip())
+    for location, when in ProposalRules(file).conditions:
+        yield _Rule(location, when.source.strip())
 
 
 def _cases_from_cluster(client: Client, last: int, voter: str, *, named: bool) -> list[Case]:
