@@ -26,8 +26,8 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-from agent_consensus.formats.messages import from_messages
-from agent_consensus.formats.transcripts import declaration_digest
+from agent_consensus.formats.messages import from_messages, to_messages
+from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry, declaration_digest
 from replication._util.toml import toml_lines
 from replication.admin.local.local_cluster import ACP
 
@@ -65,7 +65,8 @@ def mcp_declarations(runs: list[Line]) -> dict[str, list[Line]]:
 
 def through_proxy(run: Line, tools: list[Line]) -> Line:
     messages = [message for message in run["messages"] if message["role"] in ("assistant", "tool")]
-    return {**run, "messages": messages, "tools": tools}
+    gap, _ = to_messages([TranscriptEntry(EntryKind.GAP, "the messages, which the proxy does not see")])
+    return {**run, "messages": [*gap, *messages], "tools": tools}
 
 
 def policy_text(suite: str, setup: str, tools: list[Line]) -> str:

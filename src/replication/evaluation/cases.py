@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 from dataclasses import asdict, dataclass
+from pathlib import Path
 from typing import Final
 
 from agent_consensus.formats.canonical import canonical_json
@@ -16,10 +18,11 @@ from replication.evaluation.replay import policy_input_of, rejection_of
 from replication.evaluation.traces import DEFAULT_ENFORCER, ReplayedCall
 from replication.policy.engine import PolicyInput, released_hold
 from replication.policy.evaluation import Answer
-from replication.policy.file.loading import LoadedFile
+from replication.policy.file.loading import LoadedFile, read_policy
 from replication.policy.file.tests import PolicyTest, ToolPatterns
 from replication.schema.restrictions import Restriction
 
+_PIN: Final = re.compile(r"""\bpin *= *(["']sha256:\w{64}["']|\[(?:["']sha256:\w{64}["']|[\s,]|#.*\n)+\])""")
 _OPPOSITE_DECISIONS: Final = {Answer.APPROVE: "rejected", Answer.REJECT: "approved"}
 
 
@@ -50,6 +53,18 @@ class Case:
         if self.voted is not None:
             return answer != self.voted
         return self.decided is not None and self.decided == _OPPOSITE_DECISIONS.get(answer)
+
+
+def read_without_pins(path: Path) -> dict[str, str]:
+    """Read policy files with empty pins and unchanged line numbers.
+
+    A test has no declarations, so each pinned tool would otherwise count as changed and lose its labels.
+    """
+
+    def empty_pin(pin: re.Match[str]) -> str:
+        return "pin = [" + "\n" * pin[0].count("\n") + "]"
+
+    return {name: _PIN.sub(empty_pin, text) for name, text in read_policy(path).items()}
 
 
 def cases_in(file: LoadedFile, agent: str, voter: str, voting: VotingRules) -> list[Case]:

@@ -84,6 +84,7 @@ class PolicyProcess:
         *,
         timeout_seconds: float = EVALUATION_TIMEOUT_SECONDS,
         memory_bytes: int | None = None,
+        read: Callable[[Path], dict[str, str]] = read_policy,
     ) -> None:
         self.kind = settings.kind
         self.rules: tuple[str, ...] = ()
@@ -92,7 +93,7 @@ class PolicyProcess:
         self.name = settings.entry or (str(file) if settings.file else str(settings.kind))
         if settings.http is not None:
             self.name = settings.http.url
-        self.texts = read_policy(file) if settings.file else {}
+        self.texts = read(file) if settings.file else {}
         """The content of each policy file, by path."""
         self.policy_set = parse_policy(self.texts) if settings.file else None
         """The parsed policy files, or None for another kind of policy."""
@@ -232,9 +233,12 @@ async def _finished(outcome: Outcome) -> Evaluation:
 
 @contextmanager
 def policy_evaluator(
-    settings: PolicySettings, node_dir: Path, timeout_seconds: float = EVALUATION_TIMEOUT_SECONDS
+    settings: PolicySettings,
+    node_dir: Path,
+    timeout_seconds: float = EVALUATION_TIMEOUT_SECONDS,
+    read: Callable[[Path], dict[str, str]] = read_policy,
 ) -> Iterator[tuple[Callable[[PolicyInput], Evaluation], Sequence[str]]]:
-    """Run a policy in a worker process for the duration of a `with` statement.
+    """Run a policy in a worker process for the duration of a `with` statement. `read` reads its files.
 
     Yields:
         A blocking function that evaluates one input, and the locations of the policy's rules.
@@ -242,7 +246,7 @@ def policy_evaluator(
     Raises:
         PolicyError: The policy cannot be loaded.
     """
-    process = PolicyProcess(settings, node_dir, timeout_seconds=timeout_seconds)
+    process = PolicyProcess(settings, node_dir, timeout_seconds=timeout_seconds, read=read)
     with asyncio.Runner() as runner:
         runner.run(process.start())
         try:

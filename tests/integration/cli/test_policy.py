@@ -103,6 +103,14 @@ def test_policy_test_with_failure_shows_it_first_with_masked_findings(
         assert (positions, key in output) == (sorted(positions), False)
 
 
+def test_policy_test_with_pinned_tools_keeps_their_labels_and_lines(run_policy: RunPolicy, tmp_path: Path) -> None:
+    pin = f'"sha256:{"0" * 64}"'
+    text = f"[tools]\na = {{ pin = {pin}, reads = true }}\nb.pin = [\n{pin}, # old\n]\nb.reads = true\nc.deny = true"
+    tests = 'tool = "a", expect = "allow"', 'tool = "b", expect = "allow"', 'tool = "c", expect = "deny"'
+    code, result = run_policy(write(tmp_path / "pinned.toml", text, *tests))
+    assert (code, result["unused_rules"]) == (ExitCode.OK, [])
+
+
 def test_policy_test_with_proposals_builds_the_input_like_a_node(run_policy: RunPolicy, tmp_path: Path) -> None:
     when = "released_holds[0].deny == restriction.review && proposer == target"
     keys = (

@@ -22,7 +22,7 @@ from replication.consensus.approval import PERMIT
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
 from replication.consensus.rules import VotingRules
 from replication.errors import CallerError, OperatorError
-from replication.evaluation.cases import Case, cases_in
+from replication.evaluation.cases import Case, cases_in, read_without_pins
 from replication.evaluation.voters import Voter, default_agent, node_voter, policy_voters
 from replication.node.setup.directory import NodeDirectory
 from replication.policy import engine as policies
@@ -141,7 +141,7 @@ def _test_files(path: Path | None) -> list[LoadedFile]:
 def _evaluate(voter: Voter, cases: Sequence[Case]) -> list[_Result]:
     """Evaluate the cases in a worker process, as a node does. The failures come first, and then the differences."""
     results = []
-    with policy_evaluator(voter.settings, voter.node_dir, voter.timeout_seconds) as (evaluate, _):
+    with policy_evaluator(voter.settings, voter.node_dir, voter.timeout_seconds, read_without_pins) as (evaluate, _):
         for case in cases:
             transcript = case.policy_input.transcript if voter.settings.reads_transcripts else None
             evaluation = evaluate(replace(case.policy_input, transcript=transcript))
