@@ -85,6 +85,8 @@ class PlainView(NamedTuple):
 
 def plain_view(arguments: Any) -> PlainView:
     """Return the plain view of decoded JSON arguments. A tag that the encoder does not produce counts as opaque."""
+    if arguments == {}:  # Most calls have an empty context and an empty request.
+        return PlainView({}, frozenset())
     if isinstance(arguments, dict) and not RESERVED_KEYS.isdisjoint(arguments):
         return PlainView(arguments, frozenset({()}))
     return _view_of(arguments)

@@ -7,12 +7,15 @@ for all other conditions, `worker` enforces a time limit.
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property
+from importlib import import_module
 from itertools import accumulate
 from operator import eq
-from typing import TYPE_CHECKING, Final, NoReturn
+from types import ModuleType
+from typing import TYPE_CHECKING, Final, NoReturn, cast
 
 from agent_consensus.errors import did_you_mean
 from replication._util.limits import truncate_text
@@ -136,9 +139,7 @@ class Expression:
         self._scope = scope
         names = [variable.name for variable in scope]
         try:
-            import cel  # imported lazily: it takes a fifth of a node's startup time
-
-            self._program = cel.compile(source)
+            self._program: cel.Program = _engine().compile(source)
         except BaseException as error:
             _translate(error)
         bound = _loop_variables(_tokens(source))
@@ -212,12 +213,22 @@ class Expression:
         return None if loop is None else [Expression(f"[{loop[1]}]", self._scope)]
 
 
+@cache
+def _engine() -> ModuleType:
+    """Import the engine on first use. A placeholder skips its command line, which is most of the import's cost."""
+    placeholder = ModuleType("cel.cli")
+    sys.modules.setdefault("cel.cli", placeholder)
+    try:
+        return import_module("cel")
+    finally:
+        if sys.modules.get("cel.cli") is placeholder:
+            del sys.modules["cel.cli"]
+
+
 def bind(variables: Mapping[str, object]) -> cel.Context:
     """Convert the values of variables for the engine, raising `ExpressionError` if CEL cannot represent one."""
-    import cel
-
     try:
-        return cel.Context(dict(variables))
+        return cast("cel.Context", _engine().Context(dict(variables)))
     except Exception as error:
         raise ExpressionError(short_text(error)) from error
 

@@ -21,7 +21,7 @@ from replication.errors import OperatorError
 from replication.policy.checks.argument_checks import ArgumentChecks
 from replication.policy.checks.budget import Budget
 from replication.policy.checks.findings import Finding
-from replication.policy.checks.labels import Labels, matches_name
+from replication.policy.checks.labels import Labeling, Labels, matches_name
 from replication.policy.checks.origin import OriginCheck, Origins
 from replication.policy.checks.secrets import check_secrets
 from replication.policy.engine import PolicyInput, import_function, with_plain_arguments
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from replication.policy.checks.judge import Judge
 
 MAX_CACHED_TOOLS: Final = 256
+MAX_CACHED_NAME: Final = 256
 
 CHEAP_STEPS: Final = 200
 """The budget of each check in `FilePolicy.evaluate_cheaply`."""
@@ -154,12 +155,26 @@ class _Restrictions:
     sql: frozenset[str]
 
 
+class _CachedLabeling:
+    """The labels of one file. The origin check asks for them several times in each call."""
+
+    def __init__(self, file: Labeling) -> None:
+        self.trusts_user = file.trusts_user
+        self.trusts_system = file.trusts_system
+        self._file = file
+        self._cached = lru_cache(MAX_CACHED_TOOLS)(file.labels_of)
+
+    def labels_of(self, tool: str) -> Labels:
+        return self._cached(tool) if len(tool) <= MAX_CACHED_NAME else self._file.labels_of(tool)
+
+
 class _AgentPolicy:
     """The rules and checks of one file."""
 
     def __init__(self, file: LoadedFile, origin: OriginCheck, paths: Sequence[str], cpu_seconds: float) -> None:
         self.rules = list(compile_rules(file))
         self._file = file.content
+        self._labeling = _CachedLabeling(file.content)
         self._origin = origin
         is_linear = all(rule.when.is_linear for rule in self.rules)
         is_short = sum(len(rule.when.source) for rule in self.rules) <= CHEAP_RULE_CHARACTERS
@@ -193,7 +208,7 @@ class _AgentPolicy:
         owner = policy_input.proposer, policy_input.account
         try:
             origins = self._origin.inspect(
-                self._file, call.tool, call.args, declared, policy_input.transcript, owner, Budget(report.max_steps)
+                self._labeling, call.tool, call.args, declared, policy_input.transcript, owner, Budget(report.max_steps)
             )
         except Exception as error:
             report.add_failure("origin", error)  # The call is refused, but a rule or a check can still deny it.
