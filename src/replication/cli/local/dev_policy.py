@@ -21,6 +21,7 @@ from replication.errors import ReplicationError
 from replication.policy.source_files import SourceFiles
 from replication.ui.text.agents import call_reason
 from replication.ui.text.calls import render_name
+from replication.ui.text.findings import render_findings
 from replication.ui.text.status import describe_shadow_mode
 
 _WOULD: Final = {Outcome.REVIEW: "Would go to review", Outcome.DENIED: "Would be denied", Outcome.ERROR: "Would fail"}
@@ -75,7 +76,8 @@ async def print_shadow_calls(directory: Path, since_ms: int) -> None:
 
 def _describe_call(call: Call) -> Iterator[str]:
     yield concat(f"{_WOULD[call.outcome]}: ", render_name(call.tool), " by ", render_name(call.agent))
-    yield concat("  ", call_reason(call))
+    findings = render_findings((item.voter, item.explanation) for item in call.verdicts if item.explanation)
+    yield from (concat("  ", line) for line in (findings[0].lines if findings else [call_reason(call)]))
 
 
 def is_found_from_here(directory: Path) -> bool:
