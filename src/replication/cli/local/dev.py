@@ -188,10 +188,7 @@ def _next_steps(directory: Path, sidecar: str) -> Iterator[str]:
     if "ACP_SIDECAR" in os.environ or not dev_policy.is_found_from_here(directory):
         yield f"  Select its sidecar:          export ACP_SIDECAR={shell_quote(sidecar)}"
     yield "  Protect a Python agent:      PermitClient()"
-    yield (
-        f"  Check Claude Code's calls:   acp sidecar hook claude-code --sidecar {shell_quote(sidecar)} --install "
-        "--scope project"
-    )
+    yield "  Check Claude Code's calls:   acp sidecar hook claude-code --install --scope project"
     yield "  See what the agents do:      acp agents, acp permits --follow"
     yield ""
 
