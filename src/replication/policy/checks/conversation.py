@@ -110,13 +110,11 @@ class Conversation:
         self._context = context
         return True
 
-    def is_changed(self, tool: str) -> bool:
-        """Return whether a tool's declaration has changed, or is pinned and missing."""
-        return tool in self._changed or (tool not in self._declarations and bool(self._labeling.labels_of(tool).pins))
-
     def labels_of(self, tool: str) -> Labels:
-        """Return the labels that are in effect for a tool."""
-        return Labels() if not tool or self.is_changed(tool) else self._labeling.labels_of(tool)
+        """Return the labels that are in effect: none if the declaration has changed, or is pinned and missing."""
+        labels = self._labeling.labels_of(tool)
+        is_changed = tool in self._changed or (labels.pins and tool not in self._declarations)
+        return Labels() if is_changed or not tool else labels
 
     def values_of(self, tool: str, argument: str, data: object) -> Iterator[Value]:
         """Yield the values that the model chose for an argument, including the name of an unexpected argument.

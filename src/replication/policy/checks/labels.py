@@ -50,9 +50,9 @@ class Labeling(Protocol):
 
 def matches_name(pattern: str, name: str) -> bool:
     """Return whether a pattern matches a whole name, including its case. `*` stands for any text."""
-    first, *rest = pattern.split("*")
-    if not rest:
+    if "*" not in pattern:
         return name == pattern
+    first, *rest = pattern.split("*")
     position = len(first)
     end = len(name) - len(rest[-1])
     if position > end or not name.startswith(first) or not name.endswith(rest[-1]):

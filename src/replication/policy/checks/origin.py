@@ -132,7 +132,7 @@ class OriginCheck:
         missing = [item for item in checked if applies and not item.has_origin]
         findings = []
         if applies and not labels.is_labeled:
-            findings.append(CHANGED if conversation.is_changed(tool) else UNLABELED)
+            findings.append(CHANGED if labeling.labels_of(tool).is_labeled else UNLABELED)
         elif applies and not (labels.reads or labels.content or checked):
             findings.append(NO_CONTROL_VALUE)
         for position, item in enumerate(missing):
