@@ -19,7 +19,7 @@ class Answer(StrEnum):
     DENY = "deny"
     """The tool call must not run."""
     REVIEW = "review"
-    """A person must decide on the tool call."""
+    """A human must decide on the tool call."""
     INVALID = "invalid"
     """The tool call cannot be judged, and a retry will not help. Nobody can approve it."""
     APPROVE = "approve"

@@ -122,7 +122,7 @@ class ProposalRule:
     when: str
     """The CEL condition under which the rule decides."""
     vote: Literal["approve", "reject", "abstain", "none"]
-    """The vote to cast: "approve", "reject", "abstain", or "none" to leave the proposal to a person."""
+    """The vote to cast: "approve", "reject", "abstain", or "none" to leave the proposal to a human."""
     reason: str = ""
     """The explanation that is stored in the audit log with the vote. Required unless `vote` is "none"."""
 
