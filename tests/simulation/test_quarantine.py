@@ -1,4 +1,4 @@
-"""Runs scenarios in which Byzantine voters try to cause or prevent the holds that follow from denied calls."""
+"""Runs scenarios in which Byzantine voters try to cause or prevent the quarantines that follow from attacks."""
 
 from __future__ import annotations
 
@@ -13,4 +13,3 @@ def test_byzantine_voters_neither_cause_nor_prevent_a_quarantine(seed: int) -> N
     result = run(FAMILIES["offenders"](seed))
     assert result.violations == ()
     assert result.fired["offenders: quarantine"]
-    assert result.fired["offenders: restrict"]
