@@ -169,5 +169,6 @@ def test_inbox_whose_call_disappears_gives_neither_focus_nor_pointer_to_the_next
     page.evaluate(f"id => {{ window.moved = ({WATCH_BUTTON})(id); }}", f"approve-{second}")
     dev.decide(first, "reject")
     assert page.evaluate("window.moved") == "none"
+    expect(page.locator(f"#case-{first}")).to_have_count(0)  # A single vote already moves the next card.
     assert page.evaluate("document.activeElement.tagName") == "BODY"
     dev.decide(second, "reject")

@@ -206,4 +206,6 @@ def _describe(entry: TranscriptEntry) -> str:
         return "the system prompt"
     if not entry.tool:
         return "content that was added to the conversation"
-    return f"the {'result' if entry.kind == EntryKind.RESULT else 'declaration'} of {entry.tool}"
+    # A server or a model can choose a name that continues the sentence with reassurance for the approver.
+    tool = entry.tool if re.fullmatch(r"[\w./:-]+", entry.tool, re.ASCII) else "a tool with an unusual name"
+    return f"the {'result' if entry.kind == EntryKind.RESULT else 'declaration'} of {tool}"
