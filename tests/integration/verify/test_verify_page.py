@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import pytest
+from msgspec import Raw
 from msgspec.structs import replace
 from tests.integration.property.test_audit_log import CommandStream
 from tests.support.approvers import Phone, sample_approver_ledger
@@ -137,7 +138,7 @@ def test_verify_page_matches_python_verifier_on_random_tallies(page: Page) -> No
 
 def test_verify_page_matches_python_verifier_on_pending_calls(page: Page) -> None:
     builder = LedgerBuilder(key=real_key)
-    builder.approved_permit(builder.request("a/b", fixed_parts=2, previous="prop-0009"))
+    builder.approved_permit(builder.request("a/b", fixed_parts=2, previous="prop-0009", request=Raw(b'{"cwd":"/"}')))
     builder.block(builder.batch(builder.pending_call(builder.request(), withdrawal_key="secret")))
     builder.block(builder.batch(builder.pending_call(builder.request(withdrawal=""))))
     builder.decide("quarantine")
