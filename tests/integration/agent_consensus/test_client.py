@@ -210,7 +210,7 @@ def test_malformed_address_or_token_is_refused_at_once(arguments: Any) -> None:
         response(200, {"outcome": "denied", "permit": PERMIT}),
         response(200, {"outcome": "allowed", "permit": "{}"}),
         response(201, {"outcome": "allowed", "permit": PERMIT}),
-        response(422, {"outcome": "replaced", "permit": PERMIT}),
+        response(422, {"outcome": "replaced", "permit": PERMIT, "encoded_arguments": "{}"}),
         refusal(403, "an outcome of a later release"),
     ],
 )
