@@ -155,8 +155,8 @@ class PermitUnavailableError(PermitError, reason="PERMIT_UNAVAILABLE"):
 class InvalidToolCallError(PermitError, reason="TOOL_CALL_INVALID"):
     """The tool call is malformed, or has an argument that cannot be shown to voters without loss.
 
-    The voters also refuse a call that their policy cannot judge, because a value is missing or opaque. Nobody can
-    approve such a call. Correct the name, the argument or the context that the message identifies.
+    The voters also refuse a call that their policy cannot judge, because a value is missing or opaque. Such a call
+    never goes to review. Correct the name, the argument or the context that the message identifies.
     """
 
 

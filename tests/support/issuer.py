@@ -73,7 +73,7 @@ class IssuedCluster:
         self.addresses: dict[str, str] = {}
         self.tokens: dict[str, str] = {}
         (root / "policy.toml").write_text(ALLOW_ALL)
-        self.policy: Sequence[object] = ("--policy", f"cel:{root / 'policy.toml'}")
+        self.policy: Sequence[object] = ("--policy", str(root / "policy.toml"))
         self._processes: dict[str, AcpProcess] = {}
         self._environment = {name: value for name, value in os.environ.items() if not name.startswith("ACP_")}
         self._environment["ACP_ISSUER_DIR"] = str(self.issuer_dir)

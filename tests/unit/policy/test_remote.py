@@ -44,7 +44,7 @@ def test_policy_settings_have_http_table_only_with_kind_http() -> None:
     with pytest.raises(ConfigError):
         PolicySettings(PolicyKind.HTTP)
     with pytest.raises(ConfigError):
-        PolicySettings(PolicyKind.MONITOR, http=HttpSettings(HttpProtocol.OPA, LOCAL))
+        PolicySettings(PolicyKind.MANUAL, http=HttpSettings(HttpProtocol.OPA, LOCAL))
 
 
 def test_config_with_policy_server_survives_rewrite() -> None:
