@@ -119,7 +119,7 @@ def test_tutorial_followed_as_written_approves_call_with_one_sign_in_and_one_cli
     assert effort == ["sign-in", "click"]
 
     reader.run()
-    expect_on_page(page, "Agents", "sample-mail", "quarantined", "5 calls denied in 10 min")
+    expect_on_page(page, "Agents", "sample-mail", "quarantined", "5 attacks in 10 min")
     reader.run()
     expect_on_page(page, "Activity", "send_email", "denied", "secrets")
     reader.run()
