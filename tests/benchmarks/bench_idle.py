@@ -2,7 +2,7 @@
 
 Usage: `python -m tests.benchmarks.bench_idle [VOTERS ...]`
 
-Each voter runs the built-in monitor, and is probed and scraped over HTTP. Its CPU time includes its policy processes.
+Each voter runs a policy file, and is probed and scraped over HTTP. Its CPU time includes its policy processes.
 The goal is 25 millicores per voter in a cluster of four. The benchmark also prints the CPU time of one event loop
 wake-up, which is a lower bound for the cost of a heartbeat.
 """

@@ -31,7 +31,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     try:
         assert started.code == ExitCode.OK, started.err
         assert len(started.json["started"]) == 5  # four nodes and the sidecar
-        assert "built-in monitor" in started.err
+        assert "policy.toml" in started.err
         yield directory
     finally:
         stopped = run_acp("down", "--json", directory=directory)
