@@ -233,7 +233,7 @@ def has_parent_step(path: str) -> bool:
 def ambiguity(path: str, *, is_resolved: bool = False) -> Finding | None:
     """Return a finding if the text of a path does not determine the file that a tool opens.
 
-    The enforcement point can resolve `..`. Nobody but the tool knows whether it decodes an escape or a backslash.
+    The enforcement point can resolve `..`. Only the tool knows whether it decodes an escape or a backslash.
     """
     if _ESCAPE.search(path):
         return Finding(PATHS, "a path has an escape or a backslash, which tools read differently", value=path)
