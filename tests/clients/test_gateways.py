@@ -25,6 +25,12 @@ from tests.support.sidecar import (
 pytestmark = pytest.mark.cluster
 
 POLICY = (Path(__file__).resolve().parents[2] / "deploy/examples/policies/gateway.toml").read_text()
+POLICY += """
+[[proposal]]
+when = 'action == "quarantine"'
+vote = "approve"
+reason = "requested by the test"
+"""
 
 
 class Site(NamedTuple):

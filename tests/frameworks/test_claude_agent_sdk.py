@@ -37,6 +37,11 @@ review = 'args.command.contains("2000")'
 content = ["amount"]
 deny = { when = "args.amount > 5000", reason = "too much" }
 review = "args.amount > 1000"
+
+[[proposal]]
+when = 'action == "quarantine"'
+vote = "approve"
+reason = "requested by the test"
 """
 
 BLOCKED = "Agent Consensus did not permit this call"
