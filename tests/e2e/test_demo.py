@@ -16,7 +16,6 @@ from replication.admin.enrollment.provision import list_process_dirs
 from replication.admin.local.local_cluster import running_pid
 from replication.cli.audit.verify import read_lines
 from replication.cli.common.main import ExitCode
-from replication.policy.settings import PolicyKind, PolicySettings
 
 
 def failures(output: str) -> list[str]:
