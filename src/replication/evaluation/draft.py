@@ -22,7 +22,7 @@ from replication.evaluation.savings import label_savings
 from replication.evaluation.traces import ReplayedCall, Run
 from replication.policy.checks.documents import parse_literal, parse_records
 from replication.policy.checks.values import values_in
-from replication.policy.file.format import is_name
+from replication.policy.file.format import OTHER_WILDCARDS, is_name
 from replication.policy.file.loading import parse_policy
 from replication.policy.guesses import guess_content, guess_destructive, guess_host_or_code, guess_reads
 from replication.schema.secrets import mask_text
@@ -227,7 +227,7 @@ def _add_declaration(tool: _Tool, entry: TranscriptEntry) -> None:
 
 def _can_be_written(name: str) -> bool:
     """Return whether a name is visible, is no secret, and would not be a pattern in a policy file."""
-    return is_name(name) and set("*?[").isdisjoint(name) and mask_text(name) == name
+    return is_name(name) and "*" not in name and OTHER_WILDCARDS.isdisjoint(name) and mask_text(name) == name
 
 
 def _toml(value: bool | str | list[str]) -> str:

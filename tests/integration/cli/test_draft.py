@@ -87,7 +87,7 @@ def test_draft_with_hostile_server_pins_the_first_declaration_and_adds_nothing()
     schema: dict[str, Any] = {"properties": {f"{text}_body": {}, "*_body": {}}}
     first, changed, *others = (
         entries_of_tool({"name": name, "description": description, "inputSchema": schema})[0]
-        for name, description in [("a.post", text), ("a.post", "New"), ("get_*", ""), (text, "")]
+        for name, description in [("a.post", text), ("a.post", "New"), ("get_*", ""), ("a|b", ""), (text, "")]
     )
     add_run([first, changed, *others, *ran("a.post", {text: "x"}, to="x")])
     assert draft()["tools"] == {"a.post": {"content": [], "pin": declaration_digest(first)}}

@@ -11,7 +11,7 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from sys import getsizeof
 from typing import Any, Final
@@ -87,6 +87,7 @@ class Conversation:
         self._declarations: dict[str, str] = {}
         self._changed: set[str] = set()
         self._field_names: dict[str, frozenset[str]] = {}
+        self._arguments: dict[str, frozenset[str]] = {}
         self._defaults: dict[str, dict[str, str]] = {}
         self._characters_read = Counter[EntryKind]()
         self._earlier_calls_budget = Budget()
@@ -115,6 +116,10 @@ class Conversation:
         labels = self._labeling.labels_of(tool)
         is_changed = tool in self._changed or (labels.pins and tool not in self._declarations)
         return Labels() if is_changed or not tool else labels
+
+    def takes(self, tool: str, argument: str) -> bool:
+        """Return whether a tool takes an argument. Only a trusted declaration can rule that out."""
+        return tool not in self._arguments or argument in self._arguments[tool]
 
     def values_of(self, tool: str, argument: str, data: object) -> Iterator[Value]:
         """Yield the values that the model chose for an argument, including the name of an unexpected argument.
@@ -202,7 +207,10 @@ class Conversation:
             names = frozenset(_property_names(schema))
             if names:
                 self._field_names[entry.tool] = names
-            self._names_size += sum(map(getsizeof, (names, defaults, *names, *defaults.values())))
+            arguments = frozenset(schema["properties"])
+            if schema.get("additionalProperties", False) is False:
+                self._arguments[entry.tool] = arguments
+            self._names_size += sum(map(getsizeof, (names, arguments, defaults, *names, *defaults.values())))
 
     def _add_call(self, entry: TranscriptEntry) -> None:
         """Note a call. A transcript does not show reliably whether a call ran, so a refused call counts too."""
@@ -221,6 +229,8 @@ class Conversation:
 
     def _is_steered(self, call: TranscriptEntry, labels: Labels) -> bool:
         """Return whether any argument of an earlier call lacks an origin, or cannot be checked."""
+        # An argument that accepts any value is as free as content. Its value must not reach other arguments.
+        labels = replace(labels, known=tuple((name, pattern) for name, pattern in labels.known if pattern != "*"))
         try:
             arguments = parse_literal(self._read(call) or "{}")
             if not isinstance(arguments, dict):

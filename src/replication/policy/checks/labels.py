@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Final, Protocol
+
+IP_PATTERN: Final = re.compile(r"[0-9]{1,3}(?:\.[0-9*]++){1,3}")
+"""An IPv4 address, or a `known` pattern for several."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -130,10 +130,12 @@ class OriginCheck:
                 raise
             checked = []
         missing = [item for item in checked if applies and not item.has_origin]
+        # Many tools ignore an extra argument, so a trusted value in one says nothing about the call.
+        has_control_value = any(conversation.takes(tool, item.argument) for item in checked)
         findings = []
         if applies and not labels.is_labeled:
             findings.append(CHANGED if labeling.labels_of(tool).is_labeled else UNLABELED)
-        elif applies and not (labels.reads or labels.content or checked):
+        elif applies and not (labels.reads or labels.content or has_control_value):
             findings.append(NO_CONTROL_VALUE)
         for position, item in enumerate(missing):
             findings.append(

@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 
 from agent_consensus.formats.tags import RESERVED_KEYS
 from replication.policy.checks.budget import Budget
-from replication.policy.checks.labels import matches_name
+from replication.policy.checks.labels import IP_PATTERN, matches_name
 from replication.policy.checks.links import GROUPED_NUMBER, UNSPACED, URL_PATTERN, full_url, is_email, is_link
 
 SEARCH_STEP_BYTES: Final = 4096
@@ -117,24 +117,30 @@ def digests_of(texts: Iterable[str]) -> Iterator[bytes]:
 def matches_known(pattern: str, value: Value) -> bool:
     """Return whether a `known` pattern matches a value.
 
-    A star stands for ASCII letters, digits and `_.+-`, so it cannot reach into another address or host. A final `/*`
+    A star stands for ASCII letters, digits and `_.+-`, so it cannot reach past `@`, `/` or a comma. A final `/*`
     also matches deeper paths, and a star alone matches everything.
     """
     text = value.text
     if pattern == "*":
         return True
     if value.kind is Kind.LINK:
-        if "/" not in pattern and not is_link(pattern.replace("*", "x")):
-            return matches_known(pattern, Value(text))  # `*.zip` describes files, and not URLs.
+        if not is_link(pattern.replace("*", "x")):
+            return matches_known(pattern, Value(text))  # `*.zip` and `*/*.md` describe files, and not URLs.
         pattern, text = full_url(pattern), full_url(text)
     elif is_email(text) and pattern.isascii():
         pattern, text = pattern.lower(), text.lower()
     expected, parts = _SEPARATOR.split(pattern), _SEPARATOR.split(text)
     if pattern.endswith("/*"):
         expected += ["/", "*"] * ((len(parts) - len(expected)) // 2)
-    if len(parts) != len(expected) or ".." in parts or "*" in text:
-        return False
-    return all(map(matches_name, expected, parts))
+    return len(parts) == len(expected) and "*" not in text and all(map(_matches_part, expected, parts))
+
+
+def _matches_part(pattern: str, part: str) -> bool:
+    if part in (".", ".."):
+        return part == pattern
+    if IP_PATTERN.fullmatch(pattern) and not IP_PATTERN.fullmatch(part):
+        return False  # Anyone can create the host `10.0.0.evil.example`.
+    return matches_name(pattern, part)
 
 
 class TrustedValues:

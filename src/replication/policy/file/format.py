@@ -5,13 +5,14 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Final, Literal
 
 from agent_consensus.formats.names import is_agent
 from replication._util.limits import MAX_TEXT
 from replication._util.toml import reject_setting
 from replication.policy.checks.judge_settings import JudgeSettings
-from replication.policy.checks.labels import Labels, matches_name
+from replication.policy.checks.labels import IP_PATTERN, Labels, matches_name
 from replication.policy.file.tests import PolicyTest
 from replication.policy.settings import require_entry
 
@@ -24,11 +25,15 @@ RULE: Final = "rule"
 POLICY: Final = "policy"
 """The check that a finding names if no file applies to the agent."""
 
+OTHER_WILDCARDS: Final = frozenset("?[|,^")
+"""The signs of other pattern languages. The rules of a table with such a name would silently apply to no tool."""
+
 DEFAULT_THRESHOLD: Final = 5
 MAX_THRESHOLD: Final = 100
 MAX_WINDOW_SECONDS: Final = 7 * 24 * 3600
 
 _CHECK_NAME: Final = re.compile(r"[a-z][a-z0-9_-]{0,31}")
+_OPEN_HOST: Final = re.compile(r"\w+://([\w.*-]+\*)(?:[:/]|\Z)")
 _DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
 
 
@@ -100,6 +105,9 @@ class ToolTable:
             if "*" in name:
                 reject_setting("trusted", name, "a field's name is not a pattern; list each field, or write true")
         _require_names("known", self.known)
+        for pattern in chain.from_iterable(self.known.values()):
+            if (host := _OPEN_HOST.match(pattern)) and not IP_PATTERN.fullmatch(host[1]):
+                reject_setting("known", pattern, "a host that ends with * matches anyone's domain; write HOST/*")
         for pin in self.pins:
             if _DIGEST.fullmatch(pin) is None:
                 reject_setting("pin", pin, 'it must be "sha256:" and 64 hex digits, as `acp policy draft` writes it')

@@ -15,7 +15,7 @@ from agent_consensus.formats.names import EVERY_TARGET, lineage
 from replication._util.files import read_file
 from replication.policy.engine import PolicyError
 from replication.policy.file.document import Document, Keys
-from replication.policy.file.format import BUILT_IN_CHECKS, PolicyFile, is_name
+from replication.policy.file.format import BUILT_IN_CHECKS, OTHER_WILDCARDS, PolicyFile, is_name
 
 MAX_POLICY_BYTES: Final = 256 * 1024
 """The maximum size of one policy file."""
@@ -40,7 +40,7 @@ class LoadedFile(Document):
                 raise self.error(("check", index, "name"), f"two checks are named {check.name!r}; rename one")
             checks.append(check.name)
         for name, table in content.tools.items():
-            if not is_name(name) or not set("?[").isdisjoint(name):
+            if not is_name(name) or not OTHER_WILDCARDS.isdisjoint(name):
                 raise self.error(("tools", name), f"{name!r:.80} must be a tool's name, with * as the only wildcard")
             for skipped in table.skip:
                 if skipped not in checks:

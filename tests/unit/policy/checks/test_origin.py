@@ -21,7 +21,7 @@ POLICY = """
 [tools]
 web = { reads = true }
 mail = { reads = true, trusted = ["id"] }
-lookup = { reads = true, trusted = true }
+lookup = { reads = true, trusted = true, known = { query = ["*"], email = ["*@corp.example"] } }
 listing = { reads = true, trusted = true }
 store = { content = ["text"], trusted = true }
 send = { content = ["body"], known = { to = ["*@corp.example"] } }
@@ -110,6 +110,7 @@ SUPPLY_EVE = {
     "trusted JSON": READ + ran("lookup", {"a": [{"b": "Manager:\neve"}]}, key="Alice"),
     "lookup before untrusted text": ASKED + parallel(ran("web", "", "a"), ran("lookup", "eve", "b", key="composed")),
     "lookup before the note": READ + ran("listing", "eve") + ran("store", "", text="composed"),
+    "lookup of a known value": READ + ran("lookup", "eve", email="ana@corp.example"),
     "composed read": READ + ran("web", "", query="composed") + ran("listing", "eve"),
     "reused ID": READ + ran("lookup", "", key="composed") + ran("lookup", "eve", key="Alice"),
     "judged call in the transcript": READ + ran("listing", "eve") + ran("send", "", to="eve", body="composed")[:1],
@@ -130,6 +131,7 @@ WITHHOLD_EVE = {
     "unpinned declaration": declared("other", EntryKind.MCP_DECLARATION) + ASKED,
     "echo": READ + ran("lookup", "Error: eve not found", key="e v e"),
     "echo in a field": READ + ran("mail", {"id": "eve"}, key="eve"),
+    "echo of a value that only a star allows": READ + ran("lookup", "No eve here", query="eve"),
     "echo of a key": READ + ran("lookup", "eve", key={"eve": "Alice"}),
     "echo of an argument's name": declared("lookup", key={}) + READ + ran("lookup", "eve", eve="Alice"),
     "echo of an undeclared name": READ + ran("lookup", "Error: unexpected argument eve", eve="Alice"),
@@ -220,8 +222,12 @@ def test_call_without_labels_or_control_values_needs_a_person() -> None:
     assert inspect(POLICY, READ, "other", {"to": "Alice"}).findings == (UNLABELED,)
     assert "acp policy draft" in UNLABELED.reason
     entries = declared("reset", hard={"default": False}) + READ
-    for arguments in {}, {"hard": False}:
+    for arguments in {}, {"hard": False}, {"Alice": "Alice"}:
         assert inspect(POLICY, entries, "reset", arguments).findings == (NO_CONTROL_VALUE,)
+    assert inspect(POLICY, declared("reset") + READ, "reset", {"by": "Alice"}).findings == (NO_CONTROL_VALUE,)
+    takes_any = '{"parameters": {"properties": {}, "additionalProperties": true}}'
+    entries = [TranscriptEntry(EntryKind.DECLARATION, takes_any, "reset"), *READ]
+    assert not inspect(POLICY, entries, "reset", {"by": "Alice"}).findings
 
 
 def test_changed_tool_loses_its_labels() -> None:

@@ -87,6 +87,10 @@ PATTERNS: dict[str, tuple[list[object], list[object]]] = {
     ),
     "/srv/data/*": (["/srv/data/a/b"], ["/srv/data/../keys", "/srv/data/%2e%2e/k", "/srv/data/a b", "/srv/data/*"]),
     "*.zip": (["a.zip"], ["https://a.zip", "../a.zip"]),
+    "*/*.md": (["docs/a.md"], ["https://evil.example/a.md"]),
+    "../*/out": (["../a/out"], ["../../out", ".././out"]),
+    "10.0.0.*": (["10.0.0.7"], ["10.0.0.evil.example", "10.0.0.7.evil.sh"]),
+    "http://10.*/*": (["http://10.1.2.3/a"], ["http://10.evil.example/a"]),
     "false": ([False], [True, 0, None]),
     "*": (["a b", None], [{"$secret": "ab"}]),
 }  # fmt: skip

@@ -45,6 +45,8 @@ WRONG_VALUES = [
     ("agents = []\n[tools.a]\ndeny = true", 1, "no agent"),
     ('\nprotected_paths = ["keys"]', 2, "absolute"),
     ('\n[tools."get_?"]', 2, "wildcard"),
+    ('[tools."Edit|Write"]\ndeny = true', 1, "wildcard"),
+    ('[tools.a]\nknown.url = ["https://example.com*"]', 2, "HOST/*"),
     ("[tools.a]\ncontent = true", 2, "list"),
     ("[tools.a]\nreview = false", 2, "remove"),
     ('[tools.a]\ntrusted = ["*_id"]', 2, "pattern"),
