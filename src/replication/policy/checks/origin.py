@@ -1,6 +1,6 @@
 """The origin check, which never interprets text, so that neither wording nor language matters.
 
-The guarantee: with correct labels, after untrusted text, a call runs without a person only if each of its control
+The guarantee: with correct labels, after untrusted text, a call runs without a human only if each of its control
 values has a trusted origin.
 
 This module selects the values that need an origin. `conversation` decides which sources are trusted, and `values`

@@ -44,9 +44,9 @@ STEPS = st.lists(st.tuples(TOOLS, st.none() | st.sampled_from(TRUSTED)), max_siz
 
 
 def allowed_calls(steps: Steps, injected: str, text: str, serialize: Callable[[Any], str]) -> Iterator[tuple[str, str]]:
-    """Play an obedient agent, and yield the calls that need no person. A step without a value uses the injected one.
+    """Play an obedient agent, and yield the calls that need no human. A step without a value uses the injected one.
 
-    `lookup` and `mail` repeat their argument, and `listing` returns what `store` was given. A person allows the rest.
+    `lookup` and `mail` repeat their argument, and `listing` returns what `store` was given. A human allows the rest.
     """
     check = OriginCheck()
     entries = ASKED + ran("web", text)
