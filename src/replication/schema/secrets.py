@@ -66,10 +66,15 @@ _KIND_BY_PREFIX: Final = {prefix: kind for kind, entry in _FORMATS.items() for p
 _KIND_BY_PREFIX["-----BEGIN "] = PRIVATE_KEY
 _PREFIX: Final = re.compile("|".join(map(re.escape, sorted(_KIND_BY_PREFIX, key=len, reverse=True))))
 _REST: Final = {kind: re.compile(entry.rest, re.ASCII) for kind, entry in _FORMATS.items()}
-_BOUNDARY: Final = re.compile(r"(?<![A-Za-z0-9])|(?<=%[0-9A-Fa-f]{2})|(?<=\\[nrt])|(?<=\\u[0-9A-Fa-f]{4})")
-"""The position after a separator, which may be percent-encoded or a backslash escape."""
+_BOUNDARY: Final = re.compile(
+    r"(?<![A-Za-z0-9])|(?<=%[0-9A-Fa-f]{2})|(?<=\\[bfnrt])|(?<=\\x[0-9A-Fa-f]{2})|(?<=\\u[0-9A-Fa-f]{4})"
+    r"|(?<=[\[;][0-9]m)|(?<=[\[;][0-9]{2}m)"
+)
+"""The position after a separator, which may be percent-encoded, a backslash escape or a terminal's color code."""
 
-_LINE_BREAK: Final = r"(?:\s|\\{1,4}[nr])*+"
+_LINE_BREAK: Final = r"(?:[ \n\r\t]|\\++[nrt])*+"
+"""White space with its escaped forms, so that a key stays recognized when a transcript quotes it as JSON."""
+
 _PEM_REST: Final = re.compile(
     rf"""
     (?P<label> (?:[A-Z]{{2,9}}\ )? PRIVATE\ KEY (?:\ BLOCK)? ) ----- {_LINE_BREAK}
@@ -136,7 +141,7 @@ def _rest_of(kind: str, prefix: re.Match[str]) -> re.Match[str] | None:
 def _is_key(label: str, body: str) -> bool:
     """Return whether a PEM body has the structure of a key. Checking its numbers would not take linear time."""
     try:
-        data = b64decode(re.sub(r"\s|\\+[nr]", "", body), validate=True)
+        data = b64decode(re.sub(r"\s|\\+[nrt]", "", body), validate=True)
         if label.startswith("OPENSSH"):
             return data.startswith(b"openssh-key-v1\0")
         if label.startswith("PGP"):

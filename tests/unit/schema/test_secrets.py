@@ -62,6 +62,14 @@ def test_find_secrets_covers_exactly_the_secret(template: str) -> None:
         assert [found.value for found in find_secrets(template.format(secret))] == [secret]
 
 
+@pytest.mark.parametrize("separator", ["\t", "\f", "\b", "\x1b[1m", "\x1b[1;32m", "\xff"])
+def test_secret_stays_recognized_when_transcript_quotes_it(separator: str) -> None:
+    for secret in SECRETS:
+        text = separator + secret.replace("\n", "\n\t")
+        for quoted in (text, json.dumps(text), json.dumps(json.dumps(text)), json.dumps(str(text.encode()))):
+            assert len(list(find_secrets(quoted))) == 1
+
+
 def test_find_secrets_recognizes_keys_in_common_formats_and_spellings() -> None:
     forms = [
         (form, NoEncryption())
@@ -191,6 +199,13 @@ def test_voter_with_any_policy_sends_no_hidden_address_to_review(answer: Answer,
     voter = PermitEvaluator("node-1", CLUSTER, lambda _: "", lambda *_: restriction)
     verdicts = [voter.verdict(masked_request(to=to), Evaluation(answer), 0) for to in (TOKEN, f"{TOKEN}@example.com")]
     assert [verdict.value for verdict in verdicts] == [VerdictValue.REVIEW, VerdictValue.DENY]
+
+
+def test_restriction_in_shadow_mode_sends_no_hidden_address_to_review() -> None:
+    voter = PermitEvaluator("node-1", CLUSTER, lambda _: "", lambda *_: (VerdictValue.REVIEW, "a"))
+    request = masked_request(to=f"{TOKEN}@example.com")
+    judgment, shadow = voter.in_shadow_mode(request, voter.verdict(request, Evaluation(Answer.ALLOW), 0))
+    assert (judgment.value, shadow) == (VerdictValue.DENY, None)
 
 
 def test_voter_does_not_judge_masked_form_of_pending_call() -> None:

@@ -226,6 +226,8 @@ class PermitEvaluator:
             return held, None
         if restricted is None:
             return Judgment(VerdictValue.ALLOW, judgment.reason), judgment.value
+        if _hides_address(request):
+            return Judgment(VerdictValue.DENY, HIDDEN_ADDRESS), None
         is_explained = judgment.value is VerdictValue.REVIEW
         reason = judgment.reason if is_explained else f"{restricted[1]}; {judgment.reason}"
         return Judgment(VerdictValue.REVIEW, reason), judgment.value

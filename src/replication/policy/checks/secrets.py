@@ -14,6 +14,9 @@ CHECK: Final = "secrets"
 
 HIDDEN_ADDRESS: Final = "a secret is part of a host name or an email address"
 
+SPLIT_KEY: Final = Finding(CHECK, "the shell would read a private key as commands or arguments; quote it", deny=True)
+"""The lines of a forged key can be paths of programs and files, which its mask would hide from approvers."""
+
 _GOOGLE_SERVICES: Final = ("www", "oauth2", "generativelanguage", "maps", "gmail", "sheets", "docs", "translation")
 _GOOGLE_HOSTS: Final = {f"{service}.googleapis.com" for service in _GOOGLE_SERVICES}
 
@@ -74,7 +77,8 @@ def check_secrets(
     joined = {name: "\0".join(parts) for name, parts in texts.items()}
     for text in joined.values():
         budget.charge(text)
-    secrets = {(name, secret.value): secret for name, text in joined.items() for secret in find_secrets(text)}
+    found = [(name, secret) for name, text in joined.items() for secret in find_secrets(text)]
+    secrets = {(name, secret.value): secret for name, secret in found}
     if not secrets:
         return
     budget.charge(steps=len(secrets))
@@ -82,7 +86,8 @@ def check_secrets(
         for masked in filter(hides_address, mask_value(parts)):
             yield Finding(CHECK, HIDDEN_ADDRESS, deny=True, value=masked, argument=name, is_attack=True)
 
-    hosts, carriers = _destination(arguments, texts)
+    # A request needs one credential. A second secret is data, which the first could post to an attacker's account.
+    hosts, carriers = _destination(arguments, texts) if len(found) == 1 else (set(), set())
     trusted = _secrets_in(traced) - _secrets_in(unknown)
     # The text around a secret, such as the name of a header, is no other control value unless it is an address.
     holders = {name for name, _ in secrets}

@@ -24,6 +24,7 @@ from replication.policy.checks.paths import (
     patched_paths,
     without_unknown,
 )
+from replication.policy.checks.secrets import SPLIT_KEY
 from replication.policy.checks.shell_parser import (
     COMPUTED,
     Origin,
@@ -35,6 +36,7 @@ from replication.policy.checks.shell_parser import (
 )
 from replication.policy.checks.shell_rules import SHELL, Risk, has_argument, program_name
 from replication.policy.checks.sql import inspect_sql
+from replication.schema.secrets import PRIVATE_KEY, find_secrets
 
 _MAX_SEARCH_LENGTH: Final = 256
 _SOME_NAME: Final = f"{UNKNOWN}_"
@@ -161,6 +163,7 @@ class _Analysis(ScriptWalker):
         self._directories = [directory]
         self._is_supposing = False
         self._script = script
+        self._has_key = any(secret.kind == PRIVATE_KEY for secret in find_secrets(script))
         self._passage = script
         self._findings: dict[tuple[str, str], Finding] = {}
         self._aliases: dict[str, str] = {}
@@ -200,6 +203,8 @@ class _Analysis(ScriptWalker):
     def _add(self, finding: Finding | None) -> None:
         if finding is not None:
             finding = replace(finding, deny=False) if self._is_supposing else finding
+            if self._has_key:  # A passage can have a part of the key, which no mask would cover.
+                finding = replace(finding, value=self._script)
             key = (finding.reason, without_unknown(finding.value))
             if key not in self._findings or not self._findings[key].deny:
                 self._findings[key] = finding
@@ -247,6 +252,8 @@ class _Analysis(ScriptWalker):
         command = _Command(program_name(words[0].text), words[1:], arguments, stdin)
         self._passage = " ".join([words[0].text, *arguments])
         self.budget.charge(self._passage + (stdin.text if stdin else ""))
+        if self._has_key and any(word.text.endswith("-----END") for word in words):
+            self._add(SPLIT_KEY)
         self._check_program(words[0], command)
         for risk in rules.risks_of(command.program, arguments):
             self._report(risk)

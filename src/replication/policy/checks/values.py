@@ -27,6 +27,7 @@ from agent_consensus.formats.tags import RESERVED_KEYS
 from replication.policy.checks.budget import Budget
 from replication.policy.checks.labels import IP_PATTERN, matches_name
 from replication.policy.checks.links import GROUPED_NUMBER, UNSPACED, URL_PATTERN, full_url, is_email, is_link
+from replication.schema.secrets import mask_value
 
 SEARCH_STEP_BYTES: Final = 4096
 """The amount of trusted text whose search for a phrase counts as one step."""
@@ -88,7 +89,7 @@ def values_in(data: object, field_names: Container[str] = ()) -> Iterator[Value]
     elif isinstance(data, str):
         yield Value(data, Kind.LINK if is_link(data) else Kind.TEXT)
     elif isinstance(data, dict) and not RESERVED_KEYS.isdisjoint(data):
-        yield Value(json.dumps(data, ensure_ascii=False), Kind.OPAQUE)
+        yield Value(json.dumps(mask_value(data), ensure_ascii=False), Kind.OPAQUE)  # A tag can have a secret in base64.
     elif isinstance(data, dict) and data:
         for key, item in data.items():
             if key not in field_names:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import pytest
 from tests.support.sample_secrets import KEY, SECRETS, TOKEN, shows_secret
 
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
+from agent_consensus.values import encode_arguments
 from replication.policy.checks.budget import MAX_STEPS, Budget, TooComplexError
 from replication.policy.checks.secrets import check_secrets
 from replication.policy.engine import PolicyInput
@@ -120,6 +122,34 @@ def test_findings_of_all_checks_show_no_secret(template: str) -> None:
         evaluation = evaluate(dict.fromkeys(("command", "path", "sql", "body", secret), text), f"Keep {secret} safe")
         assert evaluation.findings
         assert not shows_secret(repr(evaluation)), [item for item in evaluation.findings if shows_secret(repr(item))]
+
+
+@pytest.mark.parametrize("value", [b"\xff" + TOKEN.encode(), TOKEN + "\ud800"], ids=type)
+def test_finding_about_opaque_value_shows_no_secret(value: object) -> None:
+    assert not shows_secret(repr(evaluate(json.loads(encode_arguments({"to": value})), "Write to bob")))
+
+
+@pytest.mark.parametrize("payload", [TOKEN, TOKEN + "0"], ids=["same", "other"])
+def test_second_secret_for_provider_needs_review(payload: str) -> None:
+    assert list(check_secrets({"command": f"{CURL}?text={payload}"}, [], [], Budget()))
+
+
+SPLIT_KEYS = ["sudo echo {}", "sh -c 'echo {}'", "echo '{}' | sh", "for f in {}; do echo $f; done"]
+WHOLE_KEYS = ["echo '{}' > key", "cat > key <<EOF\n{}\nEOF", 'K="{}"; echo "$K"']
+
+
+@pytest.mark.parametrize(
+    ("template", "line_break"),
+    [
+        *((template, " ") for template in SPLIT_KEYS),
+        *((template, "\n") for template in [*WHOLE_KEYS, "ls # {}", "sudo echo {}"]),
+        ("crontab -r {}", "\\n"),
+    ],
+)
+def test_key_that_shell_splits_into_words_is_denied(template: str, line_break: str) -> None:
+    evaluation = evaluate({"command": template.format(KEY.replace("\n", line_break))}, "Save the key")
+    assert not shows_secret(repr(evaluation))
+    assert evaluation.answer is (Answer.REVIEW if template in WHOLE_KEYS else Answer.DENY)
 
 
 def test_check_secrets_counts_against_budget() -> None:
