@@ -71,8 +71,8 @@ class ReportedCall:
         earlier = {}
         for voter, reports in self.reports.items():
             is_read = any(has_passed(voter, report.verdict.number) for report in self.deciding[voter])
-            earlier[voter] = (min if is_read else max)(reports, key=_precedence).verdict, ""
-        current = {voter: (reports[0].verdict, "") for voter, reports in self.deciding.items()}
+            earlier[voter] = (min if is_read else max)(reports, key=_precedence).verdict, None
+        current = {voter: (reports[0].verdict, None) for voter, reports in self.deciding.items()}
         if all(earlier[voter][0].value is verdict.value for voter, (verdict, _) in current.items()):
             return False
         return decide_call(current, self.epoch).outcome.rank < decide_call(earlier, self.epoch).outcome.rank

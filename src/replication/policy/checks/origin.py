@@ -128,6 +128,7 @@ class OriginCheck:
         except TooComplexError:
             if applies:
                 raise
+            budget.require_full()  # The full budget could still find origins, which the check of secrets reads.
             checked = []
         missing = [item for item in checked if applies and not item.has_origin]
         # Many tools ignore an extra argument, so a trusted value in one says nothing about the call.

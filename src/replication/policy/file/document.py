@@ -6,7 +6,7 @@ import json
 import re
 import tomllib
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cache, cached_property
 from typing import Any, Final, TypeVar
 
@@ -39,7 +39,7 @@ _ADVICE: Final = {
 }
 """The fixes for unknown keys that are not misspellings."""
 
-_type_info: Final = cache(inspect.type_info)
+_type_info: Final[Callable[[type], inspect.Type]] = cache(inspect.type_info)
 
 
 class Document:

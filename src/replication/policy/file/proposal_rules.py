@@ -59,7 +59,7 @@ class ProposalRules:
                     continue
             except (LookupError, ExpressionError) as error:
                 diagnostics.append(_diagnostic(location, error))
-                if rule.vote != Answer.APPROVE:
+                if rule.vote != "approve":
                     failed.append((location, when))
                 continue
             answer = Answer(rule.vote)

@@ -88,7 +88,7 @@ def test_paths_detour_through_any_name_keeps_denial(name: str) -> None:
     ],
 )
 def test_paths_unresolved_path_with_several_readings_needs_review(path: str, if_resolved: str) -> None:
-    report = {"cwd": "/app", "paths": {"path": "/app/b"}}
+    report: dict[str, Any] = {"cwd": "/app", "paths": {"path": "/app/b"}}
     assert outcome(path) == outcome(path, cwd="/app") == outcome(path, meta=report) == "review"
     assert inspect("file", {"path": "b", "more": {"path": path}}, **report)
     assert outcome(path, **report) == if_resolved
