@@ -170,7 +170,7 @@ def test_dev_goes_from_shadow_mode_to_a_policy_that_reloads_on_save(tmp_path: Pa
 
     def outcome(tool: str, **arguments: str) -> str:
         try:
-            PermitClient(dev.started["sidecar"]).permit("support", tool, arguments, messages=messages, wait=False)
+            permits.permit("support", tool, arguments, messages=messages, wait=False)
         except PermitPendingError:
             return "review"
         except PermitDeniedError:
@@ -183,8 +183,9 @@ def test_dev_goes_from_shadow_mode_to_a_policy_that_reloads_on_save(tmp_path: Pa
         until(lambda: expected in log.read_text()[start:])
 
     with dev_cluster(tmp_path) as dev:
-        until(lambda: "probe passed on node-1, node-2, node-3, node-4" in dev.acp("doctor").stderr)
+        permits = PermitClient(dev.started["sidecar"])
         assert outcome("send_email", to="eve@evil.example") == "allow"
+        until(lambda: "probe passed on node-1, node-2, node-3, node-4" in dev.acp("doctor").stderr)
         until(lambda: re.search("(?s)SHADOW MODE.*Would go to review: send_email.*acp policy draft", log.read_text()))
         until(lambda: any(file.stat().st_size for file in dev.directory.glob("node-1/recordings/*")))
 

@@ -106,7 +106,8 @@ def test_denials_and_counted_calls_of_many_enforcers_are_bounded_and_keep_the_sm
         name = request.enforcer
         denials.add(request, 1, "denied", 60_000)
         counts.add(CountedCall(request.call_id, name, name, name, "pay", Cause.DENIED, 1), 400)
-    assert max(len(counts), sum(used for *_, used in denials.usage(1))) <= 400
+    by_enforcer = {request.enforcer: denials.count(request, 1) for request in requests}
+    assert max(len(counts), sum(by_enforcer.values())) <= 400
     assert [denials.cached_reason(request, 1) for request in requests[:3]] == ["denied"] * 3
     assert len(counts.of_root("quiet", 1)) == 3
 

@@ -99,14 +99,14 @@ class Outcomes:
         stages = (
             {
                 "permits": (sidecar, partial(self._call, ALLOWED_TOOL)),
-                "origins": (sidecar, self._send),
+                "origins": (sidecar, partial(self._send)),
                 "reviews": (sidecar, partial(self._call, REVIEWED_TOOL)),
                 "restrictions": (humans, partial(self._hold, self._remote_operator, "restrict", suspect)),
             },
             # A quarantine would make the earlier holds unnecessary, and a new epoch would disturb the other probes.
             {"automatic holds": (sidecar, partial(self._automatic_hold, suspect))},
             {"quarantines": (humans, partial(self._hold, operators, "quarantine", suspect))},
-            {"governance": (humans, self._change_rules)},
+            {"governance": (humans, partial(self._change_rules))},
         )
         for stage in stages:
             tasks = {name: process.start(_persist(probe)) for name, (process, probe) in stage.items()}

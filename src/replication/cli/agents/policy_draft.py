@@ -11,10 +11,11 @@ from typing import Annotated, Final
 import typer
 
 from replication._util.codec import decode
+from replication._util.limits import MAX_PAGE_SIZE
 from replication._util.plural import pluralize
 from replication.admin.local.default_policy import SHIPPED_DIRECTORY
 from replication.admin.local.node_policy import followed_source, local_node_dirs
-from replication.api.messages import MAX_PAGE_SIZE, ListVerdictsRequest
+from replication.api.messages import ListVerdictsRequest
 from replication.cli.common.options import ConnectionOptions, connection_flags, parse_agent_name
 from replication.cli.common.output import CommandResult, is_interactive, note, prompt
 from replication.client import Client

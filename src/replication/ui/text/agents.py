@@ -17,7 +17,8 @@ from replication.activity.agents import Agent
 from replication.activity.calls import Call
 from replication.api.messages import MAX_REASON_LENGTH, HoldDetail
 from replication.schema.permits import VerdictValue
-from replication.ui.text.calls import ELLIPSIS, render_agent, render_value
+from replication.schema.records import ELLIPSIS
+from replication.ui.text.calls import render_agent, render_value
 from replication.ui.text.labels import label
 from replication.ui.text.quoting import quote
 from replication.ui.text.status import on_behalf
