@@ -134,7 +134,7 @@ def test_sidecar_guide_stops_injection_and_prints_documented_output(
     script = "\n".join([f"{sidecar} &", "trap 'kill $!' EXIT", wait, *commands])
     with socket.create_server(("127.0.0.1", 0)) as probe:
         command = ["bash", "-ec", script.replace("8090", str(probe.getsockname()[1]))]
-    environment = user_environment()
+    environment = user_environment() | {"ACP_DIR": str(dev.directory)}
     environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
     result = subprocess.run(command, cwd=dev.project, env=environment, capture_output=True, text=True, check=False)
     assert matches("...".join(code for language, code in blocks if language == "text"), result.stdout), result.stderr
