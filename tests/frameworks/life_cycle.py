@@ -78,11 +78,11 @@ class LifeCycleTests:
         facts = {"user": "anna"}
         run = self.run(bank, 2000, context=lambda _: facts)
         run.step()
-        decide(bank, run.agent)
+        decide(bank, run.name)
         facts["user"] = "ben"
         run.step()
         assert (run.paid, run.is_paused) == ([], True)
-        decide(bank, run.agent, "reject")
+        decide(bank, run.name, "reject")
         facts["user"] = "anna"
         run.step()
         assert run.paid == [2000]
