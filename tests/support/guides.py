@@ -1,4 +1,4 @@
-"""Follows an integration guide whose example agent waits for a person."""
+"""Follows an integration guide whose example agent waits for an approver."""
 
 from __future__ import annotations
 

@@ -82,7 +82,7 @@ class Operation(Struct):
 
     @property
     def is_decided(self) -> bool:
-        return self.is_ok and self.response["decision"] != "pending"
+        return self.is_ok and self.response.get("decision", "pending") != "pending"
 
     @property
     def latency_ms(self) -> float | None:

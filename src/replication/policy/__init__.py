@@ -1,6 +1,6 @@
 """Policies: the code that decides how one voter votes.
 
-A Python policy is a function that takes a `PolicyInput` and returns a `PolicyResult`, or None to let people decide:
+A Python policy is a function that takes a `PolicyInput` and returns a `PolicyResult`, or None to let humans decide:
 
 ```python
 from replication.policy import PolicyInput, PolicyResult

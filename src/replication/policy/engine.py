@@ -220,7 +220,7 @@ class PythonPolicy:
 
     * a `PolicyResult`;
     * the value of a `PolicyResult`, alone or in a pair with a reason;
-    * None, which leaves a tool call or a proposal to people.
+    * None, which leaves a tool call or a proposal to humans.
 
     If the function raises an exception, exits or returns anything else, the policy fails. The evaluations of an async
     function run concurrently.

@@ -301,7 +301,14 @@ def test_vote_with_wait_returns_decision_despite_outage(
     fake.state.closes_ms = 4_000_000_000_000
     acp("propose", "escalate", "agent-1", "--expiry", "0")
     monkeypatch.setattr("time.sleep", lambda _seconds: approve_first_proposal(fake))
-    fake.fail_next("GetProposal", grpc.StatusCode.UNAVAILABLE, times=10)
+    vote = Client.vote
+
+    def vote_before_outage(*arguments: Any, **options: Any) -> object:
+        proposal = vote(*arguments, **options)
+        fake.fail_next("GetProposal", grpc.StatusCode.UNAVAILABLE, times=10)
+        return proposal
+
+    monkeypatch.setattr(Client, "vote", vote_before_outage)
     done = acp("vote", "1", "approve", "--node", "node-2", "--wait")
     assert (done.code, "prop-0001 is decided: approved" in done.err) == (ExitCode.OK, True)
 

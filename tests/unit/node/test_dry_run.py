@@ -56,7 +56,8 @@ CASES: dict[str, tuple[int, list[Party], set[tuple[str, str, str]]]] = {
     "share": (32, [restriction()], {("proposals", "", ""), ("reviews", "", "")}),
     "reserve for holds": (32, [restriction(reserve=True)], {("automatic holds", "", "")}),
     "slots of a target": (6144, [restriction("bot")], {("proposals", "", "bot")}),
-    "reserved slots of a target": (6144, [restriction("bot", reserve=True)], {("automatic holds", "", "bot")}),
+    # An automatic hold is a quarantine, which needs none of the slots for restrictions.
+    "reserved slots of a target": (6144, [restriction("bot", reserve=True)], set()),
     "operator's slots of a target": (
         6144,
         [restriction("bot", requested_by=LOCAL_OPERATOR, reserve=reserve) for reserve in (False, True)],

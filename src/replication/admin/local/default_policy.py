@@ -10,7 +10,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple
 
-import replication
 from replication._util.files import write_file
 from replication.admin.enrollment.provision import list_node_dirs
 from replication.policy.engine import PolicyError
@@ -18,7 +17,7 @@ from replication.policy.file.loading import PolicySet, parse_policy, read_policy
 from replication.policy.source_files import SourceFiles
 from replication.policy.source_record import record_source
 
-SHIPPED_DIRECTORY: Final = Path(replication.__file__).parent / "policies"
+SHIPPED_DIRECTORY: Final = Path(__file__).parents[2] / "policies"
 
 _AGENTS_KEY: Final = re.compile(r"^agents = \[[^]]*]", re.MULTILINE)
 

@@ -97,7 +97,7 @@ COMMANDS: Final[Commands] = {
     },
     "Decisions": {
         "propose": (".decisions.propose:propose", "Propose an action against an agent."),
-        "vote": (".decisions.vote:vote", "Vote on a proposal as a voter or as an approver."),
+        "vote": (".decisions.vote:vote", "Vote on a tool call or a proposal, as a voter or as an approver."),
         "show": (".decisions.show:show", "Show the details of a proposal."),
         "console": (".decisions.console:console", "Serve the web console for watching agents and voting."),
         "proposal": (
@@ -124,7 +124,7 @@ COMMANDS: Final[Commands] = {
         "sidecar": (".agents.sidecar:sidecar", "Run the local service that agents, hooks and gateways call."),
         "sidecar hook": (
             ".agents.sidecar_hook:hook",
-            "Print or install the hook that requests a permit for each tool call of a coding agent.",
+            "Print, install or remove the hook that requests a permit for each tool call of a coding agent.",
         ),
         "sidecar token": (
             ".agents.sidecar:token",

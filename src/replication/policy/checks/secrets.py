@@ -31,7 +31,6 @@ PROVIDER_HOSTS: Final = {
     "npm-token": {"registry.npmjs.org"},
     "openai-key": {"api.openai.com"},
     "openrouter-key": {"openrouter.ai"},
-    "pypi-token": {"upload.pypi.org", "test.pypi.org"},
     "sendgrid-key": {"api.sendgrid.com"},
     "slack-token": {"slack.com", "api.slack.com", "files.slack.com"},
     "square-secret": {"connect.squareup.com"},

@@ -1,4 +1,4 @@
-"""The sentences that show findings to people. They state only objections, and never that a value is safe."""
+"""The sentences that show findings to humans. They state only objections, and never that a value is safe."""
 
 from __future__ import annotations
 
