@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
-from replication.consensus.approval import PERMIT
-
 Tone = Literal["good", "bad", "open", "odd"]
 """The kind of an outcome, which selects its color. The values are also CSS classes."""
 
@@ -36,7 +34,8 @@ TONES: Final[dict[str, Tone]] = dict(_LABELS.values())
 
 def word_for(action: str, value: str) -> str:
     """Return the word for a stored vote or decision on a proposal with this action, such as "allow" for a tool call."""
-    return _CALL_WORDS.get(value, str(value)) if action == PERMIT else str(value)
+    # Importing the constant for this action would slow down `acp --help`.
+    return _CALL_WORDS.get(value, str(value)) if action == "permit" else str(value)
 
 
 def label(value: str, *, is_shadow: bool = False) -> str:
