@@ -68,7 +68,7 @@ _PREFIX: Final = re.compile("|".join(map(re.escape, sorted(_KIND_BY_PREFIX, key=
 _REST: Final = {kind: re.compile(entry.rest, re.ASCII) for kind, entry in _FORMATS.items()}
 _BOUNDARY: Final = re.compile(
     r"(?<![A-Za-z0-9])|(?<=%[0-9A-Fa-f]{2})|(?<=\\[bfnrt])|(?<=\\x[0-9A-Fa-f]{2})|(?<=\\u[0-9A-Fa-f]{4})"
-    r"|(?<=[\[;][0-9]m)|(?<=[\[;][0-9]{2}m)"
+    r"|(?<=[\[;][0-9]m)|(?<=[\[;][0-9]{2}m)|(?<=[\[;][0-9]{3}m)|(?<=\[[mK])"
 )
 """The position after a separator, which may be percent-encoded, a backslash escape or a terminal's color code."""
 

@@ -62,7 +62,9 @@ def test_find_secrets_covers_exactly_the_secret(template: str) -> None:
         assert [found.value for found in find_secrets(template.format(secret))] == [secret]
 
 
-@pytest.mark.parametrize("separator", ["\t", "\f", "\b", "\x1b[1m", "\x1b[1;32m", "\xff"])
+@pytest.mark.parametrize(
+    "separator", ["\t", "\f", "\b", "\x1b[1m", "\x1b[1;32m", "\x1b[107m", "\x1b[m", "\x1b[K", "\xff"]
+)
 def test_secret_stays_recognized_when_transcript_quotes_it(separator: str) -> None:
     for secret in SECRETS:
         text = separator + secret.replace("\n", "\n\t")

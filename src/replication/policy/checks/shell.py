@@ -212,10 +212,15 @@ class _Analysis(ScriptWalker):
     def _report(self, risk: Risk) -> None:
         self._add(Finding(SHELL, f"the command {risk}", value=self._passage))
 
+    def _check_split_key(self, words: Sequence[Word]) -> None:
+        if self._has_key and any(word.text.endswith("-----END") for word in words):
+            self._add(SPLIT_KEY)
+
     # ---------------------------------------------------------------------------------------------- the walker's events
 
     def on_assignment(self, name: str, value: Word) -> None:
         self.budget.charge(value.text)
+        self._check_split_key([value])  # The padding of base64 can turn a key's last line into an assignment.
         for risk, variables in rules.VARIABLES.items():
             if name in variables:
                 self._report(risk)
@@ -252,8 +257,7 @@ class _Analysis(ScriptWalker):
         command = _Command(program_name(words[0].text), words[1:], arguments, stdin)
         self._passage = " ".join([words[0].text, *arguments])
         self.budget.charge(self._passage + (stdin.text if stdin else ""))
-        if self._has_key and any(word.text.endswith("-----END") for word in words):
-            self._add(SPLIT_KEY)
+        self._check_split_key(words)
         self._check_program(words[0], command)
         for risk in rules.risks_of(command.program, arguments):
             self._report(risk)

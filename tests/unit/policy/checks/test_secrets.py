@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from base64 import b64encode
 from typing import Any
 
 import pytest
@@ -150,6 +151,14 @@ def test_key_that_shell_splits_into_words_is_denied(template: str, line_break: s
     evaluation = evaluate({"command": template.format(KEY.replace("\n", line_break))}, "Save the key")
     assert not shows_secret(repr(evaluation))
     assert evaluation.answer is (Answer.REVIEW if template in WHOLE_KEYS else Answer.DENY)
+
+
+@pytest.mark.parametrize("template", ["echo {}", "ls # {}", "echo '{}' | sh"])
+def test_key_that_ends_with_an_assignment_is_denied(template: str) -> None:
+    label = "OPENSSH PRIVATE KEY-----"
+    header = b64encode(b"openssh-key-v1".ljust(48, b"\0")).decode()
+    key = f"-----BEGIN {label}\n{header}\n{'/usr/bin/id':/>64}\nAAA=-----END {label}"
+    assert evaluate({"command": template.format(key)}, "Save the key").answer is Answer.DENY
 
 
 def test_check_secrets_counts_against_budget() -> None:

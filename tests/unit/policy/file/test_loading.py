@@ -47,6 +47,7 @@ WRONG_VALUES = [
     ('\n[tools."get_?"]', 2, "wildcard"),
     ('[tools."Edit|Write"]\ndeny = true', 1, "wildcard"),
     ('[tools.a]\nknown.url = ["https://example.com*"]', 2, "HOST/*"),
+    ('[tools.a]\nknown.url = ["git+ssh://git@example.com*?a"]', 2, "HOST/*"),
     ("[tools.a]\ncontent = true", 2, "list"),
     ("[tools.a]\nreview = false", 2, "remove"),
     ('[tools.a]\ntrusted = ["*_id"]', 2, "pattern"),
