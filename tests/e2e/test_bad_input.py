@@ -17,7 +17,7 @@ from typing import Any
 
 import grpc
 import pytest
-from tests.support.real_cluster import Cluster, error_details, provisioned_cluster, run_acp, wait_for_proposal
+from tests.support.real_cluster import Cluster, error_details, provisioned_cluster, run_acp, until, wait_for_proposal
 
 from replication.admin.enrollment.pins import pin
 from replication.admin.enrollment.provision import provision_cluster
@@ -224,6 +224,7 @@ def test_node_explains_why_its_directory_is_invalid(tmp_path: Path) -> None:
         client.vote(client.propose("restrict", "agent-1", deny=["shell"], window_ms=0).id, "approve")
         node_dir = cluster.node_dir("node-1")
         address = cluster.genesis.epoch.voters[0].address
+        until(lambda: "node is ready" in cluster.log("node-1"), "the running node has stopped writing its log")
         assert_start_fails(node_dir, ExitCode.OPERATOR, "[NODE_DIR_IN_USE]", str(cluster.pid("node-1")))
         assert cluster.stop("node-1") == ExitCode.OK
         assert not (node_dir / "node.pid").exists()

@@ -36,7 +36,7 @@ deny = [
   { when = "has(args.abroad) && args.abroad == true", reason = "not abroad" },
   { when = "has(args.amount) && args.amount > 5000", reason = "too much" },
 ]
-review = "!has(args.amount) || args.amount >= 1000"
+review = "!has(args.amount) || args.amount >= 1000 && args.amount <= 5000"
 
 [[proposal]]
 when = "true"

@@ -31,6 +31,8 @@ VOLUME_MIB = 52
 CORRECT = ("node-1", "node-2", "node-3")
 FAULTY = "node-4"
 LARGE = {"text": "x" * 60_000}
+LARGE_CALL = {"text": "word " * 10_000}
+"""Arguments that a voter can still inspect. A larger call would be invalid."""
 
 POLICY = """\
 protected_paths = ["/srv/keys"]
@@ -90,9 +92,9 @@ def flood_reviews(cluster: Cluster) -> None:
     permits = cluster.permits()
     for number in range(1000):
         try:
-            permits.permit(f"flooder/{number}", "pay", LARGE, wait=False, conversation="c")
+            permits.permit(f"flooder/{number}", "pay", LARGE_CALL, wait=False, conversation="c")
         except PermitPendingError:
-            permits.withdraw(f"flooder/{number}", "pay", LARGE, conversation="c")
+            permits.withdraw(f"flooder/{number}", "pay", LARGE_CALL, conversation="c")
         except PermitUnavailableError as error:
             if "acp audit archive" in str(error):
                 return
@@ -170,4 +172,4 @@ def test_floods_on_small_volumes_stop_only_their_own_party(cluster: Cluster, tmp
     with cluster.client("operator") as operator:
         assert operator.propose("escalate", "junk", LARGE, node="node-1", wait_for_decision=True).decided
     with pytest.raises(PermitPendingError):
-        cluster.permits().permit("flooder", "pay", LARGE, wait=False)
+        cluster.permits().permit("flooder", "pay", LARGE_CALL, wait=False)

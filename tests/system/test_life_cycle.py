@@ -80,7 +80,7 @@ def test_denial_carries_the_reason_of_every_voter(cluster: Cluster, permits: Per
         assert set(reasons) == set(cluster.ids)
         answers = [reason for reason in reasons.values() if reason != "no verdict arrived in time"]
         assert len(answers) >= 2
-        assert set(answers) == {"too much"}
+        assert set(answers) == {"rule: too much"}
         return len(answers) == len(cluster.ids)
 
     until(has_every_reason, "all voters respond within the grace period of a denial")

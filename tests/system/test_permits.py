@@ -132,8 +132,8 @@ def test_permit_audit_shows_and_proves_the_decisions_on_reviewed_calls(
     proofs = tmp_path / "proofs.json"
     shown = cluster.acp("permits", "--agent", "patient", "-o", str(proofs), "--json").json["decisions"].values()
     approved, rejected, waiting = (decision.split(" ", 1)[1] for decision in sorted(set(shown)))
-    assert (approved, waiting) == ("approved by node-1 node-2 node-3", "pending")
-    assert rejected.startswith("rejected by node-1 node-2")
+    assert (approved, waiting) == ("allowed by node-1 node-2 node-3", "pending")
+    assert rejected.startswith("denied by node-1 node-2")
     offline = cluster.acp("verify", str(proofs), "--json").json["decisions"].values()
     assert set(offline) == {decision for decision in shown if not decision.endswith("pending")}
     proofs.write_text(proofs.read_text().replace("rejected", "approved"))

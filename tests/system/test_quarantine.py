@@ -152,7 +152,9 @@ def test_attacks_behind_a_gateway_affect_neither_parent_nor_sibling(cluster: Clu
         deny(cluster, permits, "team/mallory", THRESHOLD - 1)
         # A gateway can also state the name in the body, without the header.
         call = {"agent": "team/mallory", "tool": "wipe", "arguments": {"path": "/srv/keys/last"}}
+        expected = [value + 1 for value in counted(cluster)]
         assert ask(sidecar.address, "/v1/permit", call, token=token).outcome == (403, "denied")
+        until(lambda: counted(cluster) == expected, "every correct voter has counted the call")
         wait_for_status(cluster, "team/mallory", AgentStatus.QUARANTINED)
         assert permits.permit("team/bob", "note", {}, wait=False)
     assert not holds_proposed(cluster, "team")

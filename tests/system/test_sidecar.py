@@ -87,7 +87,7 @@ def test_native_api_responses_match_served_openapi_document(cluster: Cluster, si
     send("/healthz", None, 200)
     send("/v1/permit", pay(900), 401, token="")
     send("/v1/permit", {"tool": "pay"}, 400)
-    assert "too much" in send("/v1/permit", pay(9000), 403)["reasons"].values()
+    assert "rule: too much" in send("/v1/permit", pay(9000), 403)["reasons"].values()
     send("/v1/permit", pay(900), 200)
     for text in ('{"amount":5},"call_id":"chosen"', '{"amount":9000,"amount":5}', "[]"):
         send("/v1/permit", {"tool": "pay", "encoded_arguments": text}, 400)
@@ -131,7 +131,7 @@ def test_permit_client_through_sidecar_follows_call_life_cycle(cluster: Cluster,
         assert (bytes(request.arguments), bytes(request.context)) == (encode_arguments(values), b'{"run":7}')
         with pytest.raises(PermitDeniedError) as denial:
             permits.permit("remote", "pay", {"amount": 9000})
-        assert set(denial.value.reasons.values()) == {"too much"}
+        assert set(denial.value.reasons.values()) == {"rule: too much"}
         with pytest.raises(CallerError):
             permits.permit("other", "pay", values)
         with pytest.raises(InvalidToolCallError):

@@ -92,7 +92,8 @@ _ED25519_HEADER: Final = bytes.fromhex("302e020100300506032b657004220420")
 _MASK: Final = re.compile(rf"\[masked:(?P<kind>{'|'.join(KINDS)}):[0-9]{{1,9}}:(?P<digest>[0-9a-f]{{32}})\]")
 _IMITATION: Final = re.compile(r"\[(?=(?:not-)*+masked:)")
 _ESCAPED_IMITATION: Final = re.compile(r"\[not-(?=(?:not-)*+masked:)")
-_MAY_CHANGE: Final = re.compile(rf"{_PREFIX.pattern}|masked:|\{tags.BYTES}|\{tags.TEXT}".encode())
+_MARKERS: Final = [text.encode() for text in (*_KIND_BY_PREFIX, "masked:", tags.BYTES, tags.TEXT)]
+_MARKERS_BY_END: Final = {last[-1]: [marker for marker in _MARKERS if marker[-1] == last[-1]] for last in _MARKERS}
 
 _AUTHORITY: Final = re.compile(r"""(?:://|https?:/*+|\A//)([^\s/\\?#"'<>,;|&]*+)""", re.IGNORECASE)
 _NAME: Final = re.compile(r"[\w.+%@\0-]++")
@@ -194,9 +195,14 @@ def mask_value(value: Any, found: list[str] | None = None) -> Any:
     return map_texts(value, lambda text: mask_text(_IMITATION.sub("[not-", text), found))
 
 
+def _may_change(raw: bytes) -> bool:
+    """Return whether masking could change JSON. One pattern for all markers can take 100 times as long as parsing."""
+    return any(marker in raw for end, markers in _MARKERS_BY_END.items() if end in raw for marker in markers)
+
+
 def mask_json(raw: bytes, found: list[str] | None = None) -> bytes:
     """Apply `mask_value` to canonical JSON, or raise `CanonicalJSONError`."""
-    return canonical_json(mask_value(parse_canonical(raw), found)) if _MAY_CHANGE.search(raw) else raw
+    return canonical_json(mask_value(parse_canonical(raw), found)) if _may_change(raw) else raw
 
 
 def unmask_json(masked: bytes, secrets: Sequence[str]) -> bytes:
@@ -206,7 +212,7 @@ def unmask_json(masked: bytes, secrets: Sequence[str]) -> bytes:
         MalformedError: A secret is missing, is not masked or does not match its mask.
         CanonicalJSONError: `masked` is not canonical JSON.
     """
-    if not _MAY_CHANGE.search(masked):
+    if not _may_change(masked):
         return masked
     by_digest = {_digest(secret): secret for secret in secrets}
     room = sum(map(len, secrets))
