@@ -1,4 +1,4 @@
-"""Tests for pending calls on a real cluster whose nodes run a CEL policy and follow two approvers."""
+"""Tests for pending calls on a real cluster whose nodes run a policy file and follow two approvers."""
 
 from __future__ import annotations
 

@@ -366,7 +366,7 @@ _SNAPSHOT_METRICS: Final = (
         "acp_permit_checks_fired_total",
         "The number of tool calls on which each check of this voter's policy fired since the process started, by "
         "the voter's verdict on the call. In shadow mode, `value` is the verdict that the voter would have signed "
-        "otherwise. A CEL rule of the monitor counts as `rule`. After 64 different names, further checks count as "
+        "otherwise. A rule counts as `rule`. After 64 different names, further checks count as "
         "`other`.",
         _by_check_and_value,
         label=("check", "value"),

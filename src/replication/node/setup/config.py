@@ -112,7 +112,7 @@ class PermitSettings:
     policy_cpu_percent: int | None = None
     """The policy CPU time that one account may use while others are active, in percent of one core (1 to 6,400).
 
-    The default is 20 for the built-in monitor, and 5 for other policies.
+    The default is 20 for policy files, and 5 for other policies.
     An enforcement point may use four times as much. Each evaluation has a free amount: 3 ms, or twice the cost of
     the cheapest other account's last evaluation if that is more.
     """
@@ -313,7 +313,7 @@ def read_settings(file: Path) -> dict[str, Any]:
         raise ConfigError(f"{file}: {misplaced[0]} is allowed only in the node's config.toml. Remove it.")
     config = _convert({"id": _DEFAULTS.id, "listen": _DEFAULTS.listen, **document}, str(file))
     if "kind" not in document.get("policy", {}):  # An empty or truncated file must not select the manual policy.
-        raise ConfigError(f'{file} does not select a policy. Add a [policy] table with a kind, as in kind = "monitor".')
+        raise ConfigError(f'{file} does not select a policy. Add a [policy] table with a kind, as in kind = "file".')
     # Symbolic links stay unresolved, because Kubernetes updates a volume by redirecting a link.
     policy = config.policy.with_paths(lambda name: str(file.absolute().parent / name))
     return {name: getattr(config, name) for name in document} | {"policy": policy}
