@@ -36,8 +36,8 @@ from replication.policy.source_record import source_paths
 from replication.policy.worker_main import PolicySource
 from replication.policy.worker_pipe import INTERRUPTED, Outcome, WorkerPipe
 
-LOAD_SECONDS: Final = 30.0
-"""The time limit for starting the worker's interpreter and importing the operator's module."""
+LOAD_SECONDS: Final = 120.0
+"""The time limit for starting the worker's interpreter, and importing the operator's modules or the judge's SDK."""
 
 EVALUATION_TIMEOUT_SECONDS: Final = 5.0
 """The wall-clock time limit for evaluating one policy input."""

@@ -56,7 +56,7 @@ from replication.verify.genesis_file import load_genesis
 
 T = TypeVar("T")
 
-RELOAD_SECONDS: Final = 20 * LOAD_SECONDS
+RELOAD_SECONDS: Final = 5 * LOAD_SECONDS
 """The time limit for a node that responds to start all workers, and to finish the requests of its old policy."""
 
 _POLICY_TABLE: Final = re.compile(r"^\[policy[].].*\n(?:(?!\[).*\n)*", re.MULTILINE)
