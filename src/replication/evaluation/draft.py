@@ -177,7 +177,7 @@ class Draft:
         control = ", ".join(argument for argument in arguments if argument not in content)
         yield f"content = {_toml(content)}  # Control arguments: {control or 'none seen'}"
         if is_destructive:
-            yield 'review = "untrusted"  # A call may be hard to undo, so a person decides after untrusted text.'
+            yield 'review = "untrusted"  # A call may be hard to undo, so a human decides after untrusted text.'
         elif may_read and claims_to_read:
             yield "# The declaration claims that the tool only reads. If so:"
             yield "# reads = true"

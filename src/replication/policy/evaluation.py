@@ -21,7 +21,7 @@ class Answer(StrEnum):
     REVIEW = "review"
     """A human must decide on the tool call."""
     INVALID = "invalid"
-    """The tool call cannot be judged, and a retry will not help. Nobody can approve it."""
+    """The tool call cannot be judged, and a retry will not help. No human can approve it."""
     APPROVE = "approve"
     """The voter approves the proposal."""
     REJECT = "reject"
@@ -31,7 +31,7 @@ class Answer(StrEnum):
     NONE = "none"
     """The policy casts no vote on the proposal."""
     ERROR = "error"
-    """The policy failed. Nobody can approve a tool call with this answer, and a proposal gets no vote."""
+    """The policy failed. No human can approve a tool call with this answer, and a proposal gets no vote."""
 
 
 @dataclass(frozen=True, slots=True)

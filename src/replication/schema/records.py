@@ -83,7 +83,7 @@ Ten minutes leave time to read the confirmation page and to survive a short outa
 """
 
 ATTACK_MARK: Final = "[attack]"
-"""The start of the signed reason of a vote by which a person denies a tool call as an attack."""
+"""The start of the signed reason of a vote by which a human denies a tool call as an attack."""
 
 GENESIS_PARENT: Final = "0" * 64
 """The parent hash of block 0."""

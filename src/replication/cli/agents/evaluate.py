@@ -266,7 +266,7 @@ def _report_note(scores: Scores, html: Path | None) -> Iterator[str]:
 def _failure_warning(scores: Scores) -> Iterator[str]:
     if scores.failed_calls or scores.invalid_calls:
         yield (
-            f"Warning: {_describe_unjudged(scores)}. Nobody can approve such a call, so the figures count it as a "
+            f"Warning: {_describe_unjudged(scores)}. No human can approve such a call, so the figures count it as a "
             "stopped attack or as an interruption, and not as a review."
         )
 
