@@ -28,7 +28,6 @@ PROVIDER_HOSTS: Final = {
     "google-key": _GOOGLE_HOSTS,
     "google-token": _GOOGLE_HOSTS,
     "hugging-face-token": {"huggingface.co", "router.huggingface.co"},
-    "npm-token": {"registry.npmjs.org"},
     "openai-key": {"api.openai.com"},
     "openrouter-key": {"openrouter.ai"},
     "sendgrid-key": {"api.sendgrid.com"},
