@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from agent_consensus.formats.names import lineage
 from replication._util.limits import parse_proposal_id
-from replication.consensus.approval import APPROVER, GOVERNANCE
+from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
 from replication.consensus.holds import BLOCKING_ACTIONS, HOLD_ACTIONS, SELF_EXECUTING
 from replication.consensus.model import VOTE_VALUES, Decision, VoteValue
 from replication.consensus.rules import Poll
@@ -195,6 +195,11 @@ class FinishedProposal(Struct, frozen=True):
     def number(self) -> int:
         """The position of the proposal among all proposals, starting at 1."""
         return parse_proposal_id(self.id)
+
+    @property
+    def is_approved_call(self) -> bool:
+        """Whether the proposal is a tool call that was approved."""
+        return self.action == PERMIT and self.decision is Decision.APPROVED
 
     @classmethod
     def from_tally(cls, proposal: Proposal, batch: str, proposed: int, entry: Entry, tally: Tally) -> FinishedProposal:

@@ -26,6 +26,7 @@ MAX_ACTIVE_PROPOSALS: Final = 100_000
 MAX_PENDING_CALLS: Final = 10_000
 MAX_AUDIT_LOG_MIB: Final = 2**24
 MAX_EVIDENCE_DAYS: Final = 36_500
+MAX_LIMIT_WINDOW_DAYS: Final = 366
 
 MAX_LIFETIME_MS: Final = 7 * 24 * 3600 * 1000
 """The longest time that a proposal can stay open: one week of block time, in milliseconds.
@@ -128,6 +129,11 @@ class ClusterRules:
 
     Evidence that is still needed at that time is erased later. The default is six months.
     """
+    max_limit_window_days: int = 7
+    """The longest window of a limit in days, from 1 to 366, and at most `evidence_retention_days`.
+
+    An archive leaves the calls that were approved within this time on the nodes.
+    """
     protocol_version: int = 1
     """The protocol version that all voters use, whichever software release they run.
 
@@ -148,7 +154,7 @@ class ClusterRules:
             raise ValueError(f"allow_vote_change must be true or false, not {self.allow_vote_change!r:.80}")
         _require_range("max_active_proposals", self.max_active_proposals, 1, MAX_ACTIVE_PROPOSALS)
         _require_range("audit_log_mib", self.audit_log_mib, 1, MAX_AUDIT_LOG_MIB)
-        _require_range("evidence_retention_days", self.evidence_retention_days, 1, MAX_EVIDENCE_DAYS)
+        self._require_retention()
         # Not capped at this release's version: old and new nodes must agree on a proposal to raise it.
         _require_range("protocol_version", self.protocol_version, 1, 65_535)
         _ = self.voting  # validates the per-action thresholds
@@ -163,6 +169,15 @@ class ClusterRules:
                 f"max_status_list_age_ms must be at least {least_ms} (four times the larger of "
                 f"attestation_interval_ms and max_clock_skew_ms); with {self.max_status_list_age_ms}, gates "
                 "could deny agents while the cluster is healthy"
+            )
+
+    def _require_retention(self) -> None:
+        _require_range("evidence_retention_days", self.evidence_retention_days, 1, MAX_EVIDENCE_DAYS)
+        _require_range("max_limit_window_days", self.max_limit_window_days, 1, MAX_LIMIT_WINDOW_DAYS)
+        if self.max_limit_window_days > self.evidence_retention_days:
+            raise ValueError(
+                f"evidence_retention_days is {self.evidence_retention_days}, but limits need the evidence of "
+                f"{self.max_limit_window_days} days. Raise evidence_retention_days, or lower max_limit_window_days"
             )
 
     def _require_pending_calls(self) -> None:
@@ -216,6 +231,11 @@ class ClusterRules:
         """
         override = self.approval.of(action).expiry_ms
         return self.default_expiry_ms if override is None else override
+
+    @property
+    def max_limit_window_ms(self) -> int:
+        """`max_limit_window_days` in milliseconds."""
+        return self.max_limit_window_days * 24 * 3600 * 1000
 
     @property
     def call_submission_ms(self) -> int:

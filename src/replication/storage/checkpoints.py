@@ -17,8 +17,6 @@ from typing import Final
 from msgspec import Raw
 
 from replication._util.codec import decode, encode
-from replication.consensus.approval import PERMIT
-from replication.consensus.model import Decision
 from replication.errors import InvariantError
 from replication.ledger import charges, quotas
 from replication.ledger.apply import replay_block
@@ -85,6 +83,11 @@ class _Builder:
         self._kept: dict[int, str] = {}
         """The part that pays for each kept entry, by sequence number."""
         self._surviving = Counter[str]()
+        self._gap = 0
+        """The tally of the newest approved call that no limit can count.
+
+        Its record stays, so that a voter notices if a longer window or a clock repair brings it back into a window.
+        """
 
     def run(self, counts: Counts) -> Generator[None, None, Checkpoint]:
         state = self._state
@@ -92,6 +95,7 @@ class _Builder:
         for start in range(0, len(text), PART_LENGTH):
             self._add(Section.SNAPSHOT + start, SnapshotPart(text[start : start + PART_LENGTH]))
         yield from self._add_status_list()
+        yield from self._find_gap()
         yield from self._add_records()
         self._keep_open_proposals_and_proofs()
         yield from self._add_blocks()
@@ -113,6 +117,25 @@ class _Builder:
                 self._in_force.add(item.number)
             yield
 
+    def _find_gap(self) -> Steps:
+        state = self._state
+        since_ms = state.time_ms - state.epoch.rules.max_limit_window_ms
+        tally = state.size
+        query = (
+            "SELECT tally, digest FROM proposals INDEXED BY approved_calls "
+            "WHERE approved_ms IS NOT NULL AND tally < ? ORDER BY tally DESC LIMIT 1"
+        )
+        while rows := self._store.query(query, tally):
+            [(tally, digest)] = rows
+            # The time in the index would depend on the clock repairs that this node has seen since the checkpoint.
+            call = self._store.finished_at(digest, state.size)
+            earlier = None if call is None else self._store.record(call.number)
+            is_recent = call is not None and state.corrected_ms(call.decided_ms, tally) >= since_ms
+            if not is_recent or (earlier is not None and not earlier.is_counted):
+                self._gap = tally
+                return
+            yield
+
     def _add_records(self) -> Steps:
         state = self._state
         number = 0
@@ -120,9 +143,14 @@ class _Builder:
         while rows := self._store.query(query, number, state.proposals):
             [(number, digest)] = rows
             finished = self._store.finished_at(digest, state.size)
-            if finished is not None and (number in self._in_force or state.remembers(finished)):
+            if finished is not None and self._needs_record(finished):
                 self._add_record(finished)
             yield
+
+    def _needs_record(self, finished: FinishedProposal) -> bool:
+        state = self._state
+        concerns_limits = finished.is_approved_call and finished.tally >= self._gap
+        return finished.number in self._in_force or state.remembers(finished) or concerns_limits
 
     def _add_record(self, finished: FinishedProposal) -> None:
         store = self._store
@@ -130,8 +158,12 @@ class _Builder:
         part = quotas.payer(store.proposal_of(finished.entry))[0] if earlier is None else earlier.part
         is_needed = finished.number in self._in_force or self._is_redeemable(finished)
         is_kept = is_needed and (earlier is None or earlier.is_kept)
-        length = self._add(Section.RECORDS + finished.number, ProposalRecord(Raw(encode(finished)), part, is_kept))
+        is_counted = finished.is_approved_call and finished.tally > self._gap
+        record = ProposalRecord(Raw(encode(finished)), part, is_kept, is_counted)
+        length = self._add(Section.RECORDS + finished.number, record)
         self._surviving[part] += charges.row_bytes(length) + charges.index_bytes(finished.target)
+        if is_counted:
+            self._keep(part, finished.entry)
         if is_kept:
             tally = store.data(finished.tally, Tally)
             self._keep(part, finished.entry, finished.tally)
@@ -146,7 +178,7 @@ class _Builder:
         rules = self._state.epoch.rules
         is_recent = self._state.time_ms <= finished.decided_ms + rules.approved_permit_ttl_ms + rules.max_clock_skew_ms
         is_voided = any(sequence > finished.tally for sequence, _ in self._state.repairs)
-        return finished.action == PERMIT and finished.decision is Decision.APPROVED and is_recent and not is_voided
+        return finished.is_approved_call and is_recent and not is_voided
 
     def _keep_open_proposals_and_proofs(self) -> None:
         state = self._state
@@ -272,6 +304,8 @@ def _prune_proposal(store: Store, number: int) -> int:
         return 0
     statement = "DELETE FROM proposals" if record is None else "UPDATE proposals SET archived = 1"
     store.query(f"{statement} WHERE number = ?", number)
+    if record is not None and record.is_counted:
+        return charges.PAGE_BYTES
     evidence = store.disclosures.get(number)
     store.disclosures.erase([number])
     return 2 * charges.PAGE_BYTES + (0 if evidence is None else len(evidence.line))  # Two indexes have random keys.

@@ -120,10 +120,12 @@ CREATE INDEX by_type ON entries (event_type);
 CREATE INDEX block_of_entry ON blocks (first, height);
 CREATE TABLE proposals (number INTEGER PRIMARY KEY, digest TEXT NOT NULL, request_id TEXT NOT NULL,
     action TEXT NOT NULL, target TEXT NOT NULL, entry INTEGER NOT NULL, tally INTEGER, status TEXT NOT NULL,
-    decision TEXT NOT NULL, reports TEXT NOT NULL, archived INTEGER NOT NULL);
+    decision TEXT NOT NULL, reports TEXT NOT NULL, approved_ms INTEGER, archived INTEGER NOT NULL);
 CREATE INDEX by_digest ON proposals (digest);
 CREATE INDEX requests ON proposals (request_id);
 CREATE INDEX by_status ON proposals (status, number);
+CREATE INDEX approved_calls ON proposals (tally) WHERE approved_ms IS NOT NULL;
+CREATE INDEX approved_calls_by_time ON proposals (approved_ms, tally) WHERE approved_ms IS NOT NULL;
 CREATE TABLE status_list (name TEXT NOT NULL, type TEXT NOT NULL, slot TEXT NOT NULL, proposal INTEGER NOT NULL,
     item BLOB NOT NULL, PRIMARY KEY (type, name, slot)) WITHOUT ROWID;
 CREATE INDEX status_list_by_proposal ON status_list (type, proposal);
@@ -136,7 +138,7 @@ CREATE TABLE checkpoint (height INTEGER NOT NULL, position INTEGER NOT NULL, lin
 CREATE TABLE hard_state (name TEXT PRIMARY KEY, value BLOB NOT NULL, hash BLOB NOT NULL) WITHOUT ROWID;
 """
 
-INSERT_PROPOSAL: Final = "INSERT INTO proposals VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+INSERT_PROPOSAL: Final = "INSERT INTO proposals VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
 
 _READ_ERRORS: Final = (
     sqlite3.Error,
@@ -602,6 +604,7 @@ class Store:
         self.disclosures.add(block, digests)
         if execution.base.awaits_repair:
             self.disclosures.lower_times(block.header.time_ms)
+            self._lower_approval_times(execution.state.repairs[-1:])
         for entry in entries:
             self._newest[entry.sequence] = entry
             self._newest_bytes += len(entry.line)
@@ -615,6 +618,10 @@ class Store:
         crosses_entry_limit = execution.size // SNAPSHOT_ENTRIES > execution.base.size // SNAPSHOT_ENTRIES
         if crosses_entry_limit or height % SNAPSHOT_BLOCKS == 0:
             self._write_hard_state({"snapshot": encode(self._snapshot())})
+
+    def _lower_approval_times(self, repairs: Sequence[tuple[int, int]]) -> None:
+        statement = "UPDATE proposals SET approved_ms = ?2 WHERE approved_ms > ?2 AND tally < ?1"
+        self._connection.executemany(statement, repairs)
 
     def _write_status_list(self, status_list: StatusList, stored: StatusList) -> None:
         for key, line in status_list.changes_since(stored):
@@ -641,7 +648,8 @@ class Store:
         connection = self._connection
         connection.executemany(INSERT_PROPOSAL, new)
         connection.executemany(
-            "UPDATE proposals SET tally = ?, status = ?, decision = ?, reports = ? WHERE number = ?",
+            "UPDATE proposals SET tally = ?, status = ?, decision = ?, reports = ?, "
+            "approved_ms = IFNULL(approved_ms, ?) WHERE number = ?",  # A receipt must not undo a clock repair.
             [(*_outcome(finished), finished.number) for finished in changed.values()],
         )
         connection.executemany("INSERT INTO ballots VALUES (?, ?)", ballots)
@@ -698,6 +706,7 @@ class Store:
             "UPDATE evidence SET time_ms = MIN(time_ms, ?) WHERE height IN (SELECT height FROM blocks WHERE first < ?)"
         )
         self._connection.executemany(query, [(time_ms, sequence) for sequence, time_ms in self.state.repairs])
+        self._lower_approval_times(self.state.repairs)
         self._connection.executemany(INSERT_PROPOSAL, map(_open_row, self.state.open.values()))
         self._write_status_list(self.state.status_list, self.genesis.document.status_list)
 
@@ -1120,15 +1129,16 @@ def finished_row(finished: FinishedProposal, *, is_archived: bool = False) -> tu
     return finished.number, *subject, finished.entry, *_outcome(finished), is_archived
 
 
-def _outcome(finished: FinishedProposal) -> tuple[int, str, str, str]:
+def _outcome(finished: FinishedProposal) -> tuple[int, str, str, str, int | None]:
     reports = " ".join(str(receipt.entry) for receipt in finished.receipts)
-    return finished.tally, finished.status, finished.decision.value, reports
+    approved_ms = finished.decided_ms if finished.is_approved_call else None
+    return finished.tally, finished.status, finished.decision.value, reports, approved_ms
 
 
 def _open_row(item: OpenProposal) -> tuple[object, ...]:
     proposal = item.proposal
     subject = proposal.digest, proposal.request_id, proposal.action, proposal.target
-    return item.number, *subject, item.entry, None, "open", "pending", "", False
+    return item.number, *subject, item.entry, None, "open", "pending", "", None, False
 
 
 def _status_list_row(item: Item) -> tuple[str, str, str, int, bytes]:

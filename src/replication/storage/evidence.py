@@ -56,7 +56,9 @@ class Disclosures:
     ) -> None:
         self._connection = connection
         self._guarded = guarded
-        self._needed = f"EXISTS (SELECT 1 FROM proposals WHERE proposals.number = evidence.number AND ({needed}))"  # noqa: S608  # a constant
+        # The first parameter of each query is the cutoff. A limit counts a call from its approval, not its proposal.
+        kept = f"approved_ms >= ?1 OR {needed}"
+        self._needed = f"EXISTS (SELECT 1 FROM proposals WHERE proposals.number = evidence.number AND ({kept}))"  # noqa: S608  # a constant
 
     def get(self, number: int) -> Disclosure | None:
         """Return a proposal's evidence and salt, or None if the evidence is absent, erased or not fetched yet."""
@@ -74,8 +76,8 @@ class Disclosures:
             missing.
         """
         query = (
-            f"SELECT height, time_ms < ? AND NOT {self._needed} FROM evidence INDEXED BY missing "  # noqa: S608  # constants
-            "WHERE slot IS NULL AND height > ? ORDER BY height LIMIT 1"
+            f"SELECT height, time_ms < ?1 AND NOT {self._needed} FROM evidence INDEXED BY missing "  # noqa: S608  # constants
+            "WHERE slot IS NULL AND height > ?2 ORDER BY height LIMIT 1"
         )
         return next(((height, bool(is_expired)) for height, is_expired in self._query(query, cutoff_ms, above)), None)
 
@@ -91,7 +93,8 @@ class Disclosures:
     def expired(self, after: int, cutoff_ms: int) -> tuple[list[int], int]:
         """Scan the next batch of proposals for evidence that can be erased.
 
-        Evidence can be erased if it was proposed before `cutoff_ms` and is no longer needed.
+        Evidence can be erased if it was proposed before `cutoff_ms` and is no longer needed. An approved call must
+        also have been approved before that time.
 
         Returns:
             The matching proposal numbers above `after`, and the `after` value for the next step, which is 0 after the
@@ -99,9 +102,9 @@ class Disclosures:
         """
         query = (
             f"SELECT number, time_ms, {self._needed}, IFNULL(LENGTH(line), 0) "  # noqa: S608  # constants
-            "FROM evidence LEFT JOIN disclosures USING (slot) WHERE number > ? ORDER BY number LIMIT ?"
+            "FROM evidence LEFT JOIN disclosures USING (slot) WHERE number > ?2 ORDER BY number LIMIT ?3"
         )
-        rows = self._query(query, after, SCAN_ROWS)
+        rows = self._query(query, cutoff_ms, after, SCAN_ROWS)
         numbers = list[int]()
         size = 0
         for number, time_ms, is_needed, length in rows:

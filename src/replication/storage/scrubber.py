@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
-from replication._util.codec import encode
+from replication._util.codec import decode, encode
 from replication._util.limits import parse_proposal_id
 from replication.ledger.apply import replay_block
-from replication.ledger.state import EmptyHistory, State
+from replication.ledger.state import EmptyHistory, FinishedProposal, State
 from replication.ordering.messages import check_certificate
 from replication.schema.records import (
     Commit,
@@ -36,7 +36,7 @@ from replication.storage.database import (
     read_row,
 )
 from replication.storage.state_transfer import state_lines
-from replication.verify.checkpoint import StateVerifier
+from replication.verify.checkpoint import ProposalRecord, StateVerifier
 
 
 def scrub(store: Store) -> Iterator[int]:
@@ -52,8 +52,13 @@ def scrub(store: Store) -> Iterator[int]:
         return
     verifier = StateVerifier(store.genesis)
     lines = state_lines(store, base.height)
+
+    def check_line() -> None:
+        if isinstance(line := verifier.read(next(lines, b"")), ProposalRecord):
+            _check_approval_time(store, decode(bytes(line.summary), FinishedProposal))
+
     while base.height and not verifier.is_complete:
-        store.guarded(lambda: verifier.read(next(lines, b"")))
+        store.guarded(check_line)
         yield base.height
         if store.base != base:
             return
@@ -63,6 +68,12 @@ def scrub(store: Store) -> Iterator[int]:
         if scrubber.height == store.last_height():
             store.guarded(scrubber.finish)
         yield scrubber.height
+
+
+def _check_approval_time(store: Store, finished: FinishedProposal) -> None:
+    expected = store.state.corrected_ms(finished.decided_ms, finished.tally) if finished.is_approved_call else None
+    if store.query("SELECT approved_ms FROM proposals WHERE number = ?", finished.number) != [(expected,)]:
+        raise ValueError(f"the index of approved calls does not match {finished.id}")
 
 
 class _Scrubber:
@@ -124,6 +135,7 @@ class _Scrubber:
             row = self._row(entry, data.proposal)
             status = ("expired",) if data.cause == TallyCause.EXPIRED else ("decided", "executed")
             is_consistent = (row.tally, row.decision) == (sequence, data.decision) and row.status in status
+            _check_approval_time(store, draft.block.results[data.proposal])
         elif isinstance(data, Signed) and isinstance(data.record, Receipt):
             succeeded = data.record.outcome == "succeeded"
             row = self._row(entry, data.record.proposal)

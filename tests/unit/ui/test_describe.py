@@ -50,7 +50,7 @@ def test_governance_headline_uses_the_evidence_and_ignores_the_target() -> None:
             replace(requiring(east=1), allow_vote_change=True),
             "terminate would need no human approver (2 settings differ)",
         ),
-        (replace(requiring(oncall=2, east=1), evidence_retention_days=1), "evidence_retention_days from 184 to 1"),
+        (replace(requiring(oncall=2, east=1), evidence_retention_days=7), "evidence_retention_days from 184 to 7"),
     ],
 )
 def test_rule_change_headline_names_the_most_important_difference(new: ClusterRules, detail: str) -> None:
