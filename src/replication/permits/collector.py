@@ -12,6 +12,7 @@ from replication.errors import InvalidToolCallError, PermitDeniedError, PermitEr
 from replication.permits.objections import OBJECTIONS, OutvotedObjections
 from replication.schema.epochs import Epoch, Voter
 from replication.schema.permits import (
+    CARRIED_VALUES,
     INVALID_CALL,
     Permit,
     PermitRequest,
@@ -22,6 +23,7 @@ from replication.schema.permits import (
     summarize_reasons,
     verdict_from_counts,
 )
+from replication.schema.records import is_unopposed
 
 MAX_VERDICTS_BYTES: Final = 3 * 1024 * 1024
 """The size limit of one message from a voter. It exceeds a full batch of the longest possible verdicts."""
@@ -29,6 +31,7 @@ MAX_VERDICTS_BYTES: Final = 3 * 1024 * 1024
 # Looking up an enum member is slow enough to matter for each verdict.
 _ALLOW: Final = VerdictValue.ALLOW
 _DENY: Final = VerdictValue.DENY
+_REVIEW: Final = VerdictValue.REVIEW
 _ERROR: Final = VerdictValue.ERROR
 
 
@@ -50,6 +53,7 @@ class VerdictCollector:
         "_quorum",
         "_reasons",
         "_shadow_count",
+        "_unopposed_count",
         "_verdicts",
         "missing",
         "newest_hold_height",
@@ -72,10 +76,11 @@ class VerdictCollector:
         """The deny and review verdicts, by voter."""
         self._quorum = voters.quorum
         self._verdicts: dict[str, tuple[SignedVerdicts, int]] = {}
-        """The allow and review verdicts, each as a batch and a position in that batch."""
+        """The allow, limited and review verdicts, each as a batch and a position in that batch."""
         self._reasons: dict[str, str] = {}
         """The reasons of the voters that did not allow the call."""
         self._allow_count = 0
+        self._unopposed_count = 0
         self._shadow_count = 0
         self._denials: dict[str, str] = {}
         self._invalid: dict[str, str] = {}
@@ -101,9 +106,10 @@ class VerdictCollector:
             self._reasons[voter] = "the voter has not yet applied the clock repair"
         elif verdict.height < self.newest_hold_height:
             self._reasons[voter] = "the voter has not yet applied the newest hold on the agent"
-        elif value == _ALLOW:
+        elif value != _REVIEW:
             self._verdicts[voter] = batch, index
-            self._allow_count += 1
+            self._allow_count += value == _ALLOW
+            self._unopposed_count += is_unopposed(value, verdict.shadow)
             self._shadow_count += verdict.shadow is not None
         else:
             self._verdicts[voter] = batch, index
@@ -121,6 +127,11 @@ class VerdictCollector:
         return self._allow_count >= self._quorum
 
     @property
+    def is_automatic(self) -> bool:
+        """Whether a commit quorum has no objection, but a limit requires a decision in the audit log."""
+        return self._unopposed_count >= self._quorum and self.outcome is VerdictValue.LIMITED
+
+    @property
     def is_shadow(self) -> bool:
         """Whether at least one correct voter has allowed the call in shadow mode."""
         return self._shadow_count > self.voters.max_faulty
@@ -133,7 +144,13 @@ class VerdictCollector:
         the quorum is missed for any other reason, the outcome is `ERROR`.
         """
         return verdict_from_counts(
-            self._allow_count, len(self._verdicts), len(self._denials), len(self.missing), self.voters.n, self._quorum
+            self._allow_count,
+            self._unopposed_count,
+            len(self._verdicts),
+            len(self._denials),
+            len(self.missing),
+            self.voters.n,
+            self._quorum,
         )
 
     @property
@@ -142,7 +159,7 @@ class VerdictCollector:
         return dict(sorted(self._reasons.items()))
 
     def permit(self) -> Permit:
-        """Build a permit from the collected `allow` and `review` verdicts.
+        """Build a permit from the collected `allow`, `limited` and `review` verdicts.
 
         Raises:
             PermitDeniedError: The verdicts deny the tool call.
@@ -150,7 +167,7 @@ class VerdictCollector:
             PermitUnavailableError: Too few voters gave a verdict.
         """
         request = self.request
-        if self.is_allowed or self.outcome == VerdictValue.REVIEW:
+        if self.is_allowed or self.outcome in CARRIED_VALUES:
             proofs = {voter: batch.proof(index) for voter, (batch, index) in self._verdicts.items()}
             if self.is_allowed:  # This permit goes to the caller, which must not see excerpts.
                 return Permit(request, proofs)

@@ -8,7 +8,7 @@ from replication.errors import OperatorError, VerificationError
 from replication.gate.gate import GateResult
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
-from replication.schema.permits import Permit, VerdictValue
+from replication.schema.permits import CARRIED_VALUES, Permit, VerdictValue
 from replication.verify.errors import require
 from replication.verify.permits import check_verdicts, verify_permit
 
@@ -41,7 +41,7 @@ def check_permit(permit: Permit, genesis: Genesis, voters: Epoch, status: GateRe
     require(now_ms <= expires_ms, "the permit has expired")
     if hold_height := newest_hold_height(status):
         current = {voter: proof for voter, proof in permit.verdicts.items() if proof.verdict.height >= hold_height}
-        values = (VerdictValue.ALLOW, VerdictValue.REVIEW) if permit.certificate else (VerdictValue.ALLOW,)
+        values = CARRIED_VALUES if permit.certificate else (VerdictValue.ALLOW,)
         try:
             check_verdicts(structs.replace(permit, verdicts=current), genesis.cluster, voters, values)
         except VerificationError as error:

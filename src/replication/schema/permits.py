@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from hashlib import sha256
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, cast
 
 from msgspec import Meta, MsgspecError, Raw, Struct, json, structs
 
@@ -47,6 +47,7 @@ from replication.schema.records import (
     MAX_EXCERPTS_BYTES,
     MAX_ITEMS,
     MAX_REASON,
+    CarriedValue,
     CarriedVerdict,
     Excerpt,
     ExcerptDigest,
@@ -95,6 +96,8 @@ class VerdictValue(StrEnum):
 
     ALLOW = "allow"
     """The tool call may run."""
+    LIMITED = "limited"
+    """Nothing objects, but a limit covers the tool call. The verdict admits a proposal, and never forms a permit."""
     DENY = "deny"
     """The tool call must not run."""
     REVIEW = "review"
@@ -102,8 +105,21 @@ class VerdictValue(StrEnum):
     ERROR = "error"
     """The voter could not evaluate the tool call, for example because its policy failed or a quota is used up."""
 
+    @property
+    def shown(self) -> VerdictValue:
+        """The value that users see, count and search for. To them, `limited` is `allow`."""
+        return VerdictValue.ALLOW if self is VerdictValue.LIMITED else self
 
-VERDICT_RANKS: Final = {VerdictValue.ALLOW: 0, VerdictValue.REVIEW: 1, VerdictValue.DENY: 2, VerdictValue.ERROR: 3}
+
+SHOWN_VALUES: Final = (VerdictValue.ALLOW, VerdictValue.DENY, VerdictValue.REVIEW, VerdictValue.ERROR)
+"""The values that `VerdictValue.shown` can have."""
+
+CARRIED_VALUES: Final = (VerdictValue.ALLOW, VerdictValue.LIMITED, VerdictValue.REVIEW)
+"""The values of the verdicts that admit a call's proposal."""
+
+VERDICT_RANKS: Final = {
+    value: rank for rank, value in enumerate((*CARRIED_VALUES, VerdictValue.DENY, VerdictValue.ERROR))
+}
 """The order of the values, from the most permissive."""
 
 
@@ -294,6 +310,7 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
         excerpt: The digest of the `Excerpt` that explains an objection, or an empty string.
         shadow: In shadow mode, the value that the voter would have signed otherwise. `reason` and `excerpt` then
             explain that value. It is None outside shadow mode, and for a call that a hold denies.
+        excess: Whether a `review` verdict tells the approvers that the call exceeds a limit.
     """
 
     number: Number
@@ -308,6 +325,7 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
     height: Number = 0
     excerpt: ExcerptDigest = ""
     shadow: VerdictValue | None = None
+    excess: bool = False
 
     @classmethod
     def to(
@@ -319,23 +337,25 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
         position: tuple[int, int] = (0, 0),
         excerpt: Excerpt | None = None,
         shadow: VerdictValue | None = None,
+        *,
+        excess: bool = False,
     ) -> PermitVerdict:
         """Create a verdict on `request`, truncating the reason to `MAX_REASON` characters.
 
         `position` is the verdict's epoch and height.
         """
         digest = "" if excerpt is None else excerpt.digest
-        return cls(number, *request.subject, value, reason[:MAX_REASON], *position, digest, shadow)
+        return cls(number, *request.subject, value, reason[:MAX_REASON], *position, digest, shadow, excess)
 
     @property
     def effect(self) -> VerdictValue:
-        """The value as which the verdict counts. An `unauthorized_agent` error is a denial, which no retry cures."""
-        return VerdictValue.DENY if self.reason and self.is_unauthorized else self.value
+        """The `shown` value of the verdict. An `unauthorized_agent` error is a denial, which no retry cures."""
+        return VerdictValue.DENY if self.reason and self.is_unauthorized else self.value.shown
 
     @property
     def opinion(self) -> VerdictValue:
         """The `effect` that the verdict has, or would have outside shadow mode."""
-        return self.shadow or self.effect
+        return self.shadow.shown if self.shadow else self.effect
 
     @property
     def precedence(self) -> tuple[int, int]:
@@ -403,15 +423,19 @@ def combined_verdict(values: Iterable[VerdictValue], voter_count: int, quorum: i
     """Return the cluster's decision on a call from one value for each voter, or None if missing values could matter."""
     counts = Counter(values)
     allowed = counts[VerdictValue.ALLOW]
-    accepted = allowed + counts[VerdictValue.REVIEW]
+    unopposed = allowed + counts[VerdictValue.LIMITED]
+    accepted = unopposed + counts[VerdictValue.REVIEW]
     missing = voter_count - counts.total()
-    return verdict_from_counts(allowed, accepted, counts[VerdictValue.DENY], missing, voter_count, quorum)
+    return verdict_from_counts(allowed, unopposed, accepted, counts[VerdictValue.DENY], missing, voter_count, quorum)
 
 
 def verdict_from_counts(
-    allowed: int, accepted: int, denied: int, missing: int, voter_count: int, quorum: int
+    allowed: int, unopposed: int, accepted: int, denied: int, missing: int, voter_count: int, quorum: int
 ) -> VerdictValue | None:
-    """Apply the quorum rule of permits. `accepted` counts the `allow` and the `review` verdicts together."""
+    """Apply the quorum rule of permits.
+
+    `unopposed` counts the `allow` and the `limited` verdicts together, and `accepted` adds the `review` verdicts.
+    """
     tolerated = voter_count - quorum
     if allowed >= quorum:
         return VerdictValue.ALLOW
@@ -419,9 +443,11 @@ def verdict_from_counts(
         return VerdictValue.DENY
     if accepted + missing < quorum:
         return VerdictValue.ERROR if denied + missing <= tolerated else None
-    # Do not request review while a quorum could still allow the call. Otherwise one fast Byzantine voter could send
-    # every call to the approvers.
-    return VerdictValue.REVIEW if accepted >= quorum > allowed + missing else None
+    # Wait while a quorum could still give a more permissive verdict. Otherwise one fast Byzantine voter could send
+    # every call to the audit log or to the approvers.
+    if unopposed >= quorum > allowed + missing:
+        return VerdictValue.LIMITED
+    return VerdictValue.REVIEW if accepted >= quorum > max(allowed, unopposed) + missing else None
 
 
 class VerdictBatch(TaggedStruct, frozen=True, tag="verdictbatch"):
@@ -470,11 +496,11 @@ class VerdictProof(CanonicalStruct, frozen=True):
 def carry(proof: VerdictProof) -> CarriedVerdict | None:
     """Return a verdict in the form that a proposal carries, or None if no proposal can carry it."""
     verdict = proof.verdict
-    if verdict.value not in (VerdictValue.ALLOW, VerdictValue.REVIEW) or len(proof.path) > MAX_BATCH_PATH:
+    if verdict.value not in CARRIED_VALUES or len(proof.path) > MAX_BATCH_PATH:
         return None
     return CarriedVerdict(
         verdict.number,
-        "allow" if verdict.value == VerdictValue.ALLOW else "review",
+        cast("CarriedValue", verdict.value.value),
         verdict.reason,
         verdict.epoch,
         verdict.height,
@@ -484,6 +510,7 @@ def carry(proof: VerdictProof) -> CarriedVerdict | None:
         proof.signature,
         verdict.excerpt,
         None if verdict.shadow is None else verdict.shadow.value,
+        verdict.excess,
     )
 
 
@@ -504,6 +531,7 @@ def carried_proofs(proposal: Proposal, call: PendingCall) -> dict[str, VerdictPr
                 carried.height,
                 carried.excerpt,
                 None if carried.shadow is None else VerdictValue(carried.shadow),
+                carried.excess,
             ),
             carried.index,
             carried.size,
@@ -603,7 +631,7 @@ class Permit(TaggedStruct, frozen=True, tag="permit"):
     Attributes:
         request: The permit request, which names the agent, the tool and the arguments.
         verdicts: The signed verdicts, by voter name.
-        certificate: The text of the decision certificate if approvers granted the permit, otherwise "".
+        certificate: The text of the decision certificate if the call had a proposal, otherwise "".
         excerpts: The excerpts that the verdicts sign, while the call waits for approvers. A valid permit has none.
     """
 

@@ -258,6 +258,14 @@ class Leaf(TaggedStruct, frozen=True, tag="leaf"):
         return len(self.line)
 
 
+CarriedValue = Literal["allow", "limited", "review"]
+
+
+def is_unopposed(value: str, shadow: str | None) -> bool:
+    """Return whether a verdict has no objection to its call, not even an objection that shadow mode has waived."""
+    return value in ("allow", "limited") and shadow in (None, "allow")
+
+
 class CarriedVerdict(CanonicalStruct, frozen=True):
     """A voter's signed verdict inside a proposal, without the fields that the proposal already contains.
 
@@ -265,7 +273,7 @@ class CarriedVerdict(CanonicalStruct, frozen=True):
     """
 
     number: Number
-    value: Literal["allow", "review"]
+    value: CarriedValue
     reason: Annotated[str, Meta(max_length=MAX_REASON)]
     epoch: Number
     height: Number
@@ -274,7 +282,8 @@ class CarriedVerdict(CanonicalStruct, frozen=True):
     path: Annotated[tuple[Digest, ...], Meta(max_length=MAX_BATCH_PATH)]
     signature: Signature
     excerpt: ExcerptDigest = ""
-    shadow: Literal["allow", "deny", "review", "error"] | None = None
+    shadow: Literal["allow", "limited", "deny", "review", "error"] | None = None
+    excess: bool = False
 
 
 class PendingCall(CanonicalStruct, frozen=True):
@@ -296,6 +305,13 @@ class PendingCall(CanonicalStruct, frozen=True):
     withdrawal: WithdrawalHash = ""
     withdrawal_key: WithdrawalKey = ""
     transcript: TranscriptHead = ""
+
+    @property
+    def is_automatic(self) -> bool:
+        """Whether the call has a proposal only because a limit covers it, so that it needs no approver."""
+        verdicts = self.verdicts.values()
+        is_limited = any(verdict.value == "limited" for verdict in verdicts)
+        return is_limited and all(is_unopposed(verdict.value, verdict.shadow) for verdict in verdicts)
 
 
 class Proposal(Leaf, frozen=True, tag="proposal"):
@@ -333,6 +349,11 @@ class Proposal(Leaf, frozen=True, tag="proposal"):
         The hash covers all fields.
         """
         return self.leaf.hex()
+
+    @cached
+    def is_automatic_call(self) -> bool:
+        """Whether the proposal is a tool call that needs no approver. See `PendingCall.is_automatic`."""
+        return self.call is not None and self.call.is_automatic
 
     @cached
     def content(self) -> str:

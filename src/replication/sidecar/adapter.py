@@ -284,7 +284,7 @@ class Request:
     def shadow_warning(self, permit: Permit) -> str:
         """Return a warning if only shadow mode allowed the call of a permit, or else an empty string."""
         verdicts = {voter: proof.verdict for voter, proof in permit.verdicts.items()}
-        waived = {voter: verdict.reason for voter, verdict in verdicts.items() if verdict.opinion != verdict.value}
+        waived = {voter: verdict.reason for voter, verdict in verdicts.items() if verdict.opinion != verdict.effect}
         if permit.certificate or not waived:
             return ""
         allowed = sum(verdict.opinion is VerdictValue.ALLOW for verdict in verdicts.values())

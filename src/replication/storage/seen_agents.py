@@ -108,7 +108,7 @@ class SeenAgents:
                 key = enforcer, verdict.agent
                 agent = agents.get(key) or agents.setdefault(key, _Unwritten(account, now_ms, now_ms))
                 agent.last_ms = now_ms
-                agent.values.append(verdict.value)
+                agent.values.append(verdict.value.shown)
         self._batches.clear()
         return agents
 

@@ -13,6 +13,7 @@ from replication.errors import VerificationError
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
 from replication.schema.permits import (
+    CARRIED_VALUES,
     MAX_UNCOMMITTED_VERDICT_MS,
     MerklePath,
     MerkleStep,
@@ -233,7 +234,7 @@ def verify_audit(audit: PermitAudit, genesis: Genesis, known: EpochChain | None 
             return AuditedVerdict(voter, verdict, LogStatus.COMMITTED if is_only else LogStatus.CONTRADICTED, found)
         # A request that was not evaluated can have any timestamp, which an enforcement point could use to make correct
         # voters look late.
-        is_time_checked = verdict.value in (VerdictValue.ALLOW, VerdictValue.REVIEW)
+        is_time_checked = verdict.value in CARRIED_VALUES
         signed_ms = verdict.requested_ms if is_time_checked else verdict.number // 1000
         # The epoch matters too, because a checkpoint from before a clock repair has a false time.
         if any(verdict.epoch <= header.epoch and signed_ms <= header.time_ms for header in archives):

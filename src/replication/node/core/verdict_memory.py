@@ -1,6 +1,6 @@
 """This voter's recent verdicts, from which it derives its votes on pending calls (PROTOCOL.md §17.9).
 
-The memory is a bounded cache. A proposal carries the `allow` and `review` verdicts that the enforcement point received,
+The memory is a bounded cache. A proposal carries the verdicts other than denials that the enforcement point received,
 so the cache matters for denials, for late verdicts, and for verdicts that a faulty proposer left out.
 """
 
@@ -15,7 +15,7 @@ from replication.schema.permits import PermitRequest, PermitVerdict, VerdictValu
 MAX_VERDICTS: Final = 16_384
 """The number of remembered verdicts at which older ones are evicted. They take about 5 MB."""
 
-STRICTNESS: Final = {VerdictValue.ALLOW: 0, VerdictValue.REVIEW: 1, VerdictValue.DENY: 2}
+STRICTNESS: Final = {VerdictValue.ALLOW: 0, VerdictValue.LIMITED: 1, VerdictValue.REVIEW: 2, VerdictValue.DENY: 3}
 """The rank of each verdict that can become a vote. Of several verdicts on one request, the strictest counts."""
 
 
@@ -71,7 +71,7 @@ class VerdictMemory:
         kept = []
         for digest, remembered in reversed(self._verdicts.items()):
             value, _, enforcer, account = remembered
-            share = enforcer, account, value is VerdictValue.ALLOW
+            share = enforcer, account, value.shown is VerdictValue.ALLOW
             if by_account[share] < MAX_VERDICTS // 32 and by_enforcer[enforcer] < MAX_VERDICTS // 4:
                 by_account[share] += 1
                 by_enforcer[enforcer] += 1

@@ -46,7 +46,7 @@ from replication.node.metrics.hold_counts import HELD_STATUSES
 from replication.node.runtime.counters import INSTRUMENTED_METRICS, MetricDescription, MetricType, RpcMetrics, Totals
 from replication.node.runtime.peers import SendQueue
 from replication.node.verdicts.verdict_counts import VerdictCounts
-from replication.schema.permits import VerdictValue
+from replication.schema.permits import SHOWN_VALUES
 
 FINAL_STATES: Final = ("approved", "rejected", "no_quorum", "expired")
 """The values of the `decision` label, which are also the names of the counts in `Summary`."""
@@ -127,7 +127,7 @@ def _counter(name: str, help_text: str, read: _Reader, label: _Labels = ()) -> t
 
 def _by_check_and_value(node: Snapshot) -> dict[tuple[str, str], int]:
     checks = node.verdicts.checks
-    return {(check, value.value): counts[value] for check, counts in checks.items() for value in VerdictValue}
+    return {(check, value.value): counts[value] for check, counts in checks.items() for value in SHOWN_VALUES}
 
 
 def _by_vote_value(votes: Counter[str]) -> dict[str, int]:
@@ -347,7 +347,7 @@ _SNAPSHOT_METRICS: Final = (
     _counter(
         "acp_permit_verdicts_total",
         "The number of verdicts that this voter has signed since the process started: allow, deny, review or error.",
-        lambda node: {value.value: node.verdicts.signed[value] for value in VerdictValue},
+        lambda node: {value.value: node.verdicts.signed[value] for value in SHOWN_VALUES},
         label="value",
     ),
     _gauge(
@@ -359,7 +359,7 @@ _SNAPSHOT_METRICS: Final = (
         "acp_permit_shadow_verdicts_total",
         "The number of verdicts in shadow mode since the process started, by the value that this voter would have "
         "signed otherwise: allow, deny, review or error.",
-        lambda node: {value.value: node.verdicts.shadow[value] for value in VerdictValue},
+        lambda node: {value.value: node.verdicts.shadow[value] for value in SHOWN_VALUES},
         label="value",
     ),
     _counter(

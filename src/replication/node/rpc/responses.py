@@ -163,7 +163,11 @@ def _verdicts(call: PendingCall, disclosure: Disclosure | None) -> tuple[message
     }
     return tuple(
         messages.VerdictInfo(
-            voter, verdict.value, verdict.reason, known.get(verdict.excerpt), verdict.excerpt not in known
+            voter,
+            "review" if verdict.value == "review" else "allow",
+            verdict.reason,
+            known.get(verdict.excerpt),
+            verdict.excerpt not in known,
         )
         for voter, verdict in sorted(call.verdicts.items())
     )

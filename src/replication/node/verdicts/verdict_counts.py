@@ -38,7 +38,7 @@ class VerdictCounts:
 
     def add(self, verdict: PermitVerdict, checks: Collection[str]) -> None:
         """Count a verdict, and the checks that fired in its evaluation."""
-        self.signed[verdict.value] += 1
+        self.signed[verdict.value.shown] += 1
         if verdict.shadow is not None:
             self.shadow[verdict.shadow] += 1
         if checks:
