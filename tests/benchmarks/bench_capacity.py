@@ -8,11 +8,13 @@ Each call has 1 KB of arguments. It and each of its three votes get a block of t
 from __future__ import annotations
 
 from msgspec import Raw
+from tests.support.checkpoints import archive_all
 from tests.support.ledger_builder import LedgerBuilder
 
 from acp_harness.simulation.signatures import fast_signatures
 from replication._util.codec import encode
 from replication.ledger import quotas
+from replication.ledger.state import DAY_MS
 from replication.schema.records import VerdictRoot
 from replication.schema.voting_rules import ClusterRules
 
@@ -38,6 +40,10 @@ def main() -> None:
     for part in quotas.Part.SHARE, quotas.Part.ROOTS:
         days = quotas.room(empty, quotas.path("m2", part)) // daily
         print(f"One verdict root per minute fills the part `{part}` in {days} days.")
+    builder.block(after_ms=DAY_MS)
+    archive_all(builder)
+    kept = quotas.usage(builder.store.state)["m1 share"] // CALLS
+    print(f"After an archive, a call that a limit can still count is charged {kept:,} bytes.")
 
 
 if __name__ == "__main__":
