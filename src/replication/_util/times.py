@@ -1,8 +1,9 @@
-"""A monotonic clock, and points in time as users write them: an age such as `1h`, or a date and time."""
+"""The host's clocks, and points in time as users write them: an age such as `1h`, or a date and time."""
 
 from __future__ import annotations
 
 import re
+import threading
 import time
 from datetime import UTC, datetime
 from typing import Final
@@ -15,6 +16,19 @@ _AGE: Final = re.compile(f"(?:{_PART.pattern})+")
 
 # CLOCK_BOOTTIME includes time spent suspended.
 _STEADY_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+
+
+class _ClockOffset(threading.local):
+    nanoseconds = 0
+
+
+clock_offset: Final = _ClockOffset()
+"""How far this thread's `host_time_ns` is ahead. Only `replication.testing` sets it, in a thread of its own."""
+
+
+def host_time_ns() -> int:
+    """Return the host's time in nanoseconds since the Unix epoch, for code that compares it with block time."""
+    return time.time_ns() + clock_offset.nanoseconds
 
 
 def steady_ms() -> float:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -240,7 +242,7 @@ class Gate:
             if result is None:
                 if len(contents.results) >= MAX_CACHED_RESULTS:
                     contents.results.clear()
-                result = self._evaluate(contents, name)
+                result = result_for(name, partial(self._holds, contents))
                 contents.results[name] = result
         except ReplicationError as error:
             return GateResult(name, AgentStatus.UNVERIFIABLE, f"the agent's status cannot be verified: {error}")
@@ -292,13 +294,15 @@ class Gate:
             contents.buckets[digest] = bucket if isinstance(bucket, Split) else _by_target(bucket)
         return contents.buckets[digest]
 
-    def _evaluate(self, contents: _Contents, name: str) -> GateResult:
-        holds = strictest_first(hold for target in lineage(name) for hold in self._holds(contents, target))
-        if not holds:
-            return GateResult(name, AgentStatus.ACTIVE, "no hold applies to the agent")
-        status = STATUS_BY_ACTION[holds[0].action]
-        restrictions = tuple(hold.restriction for hold in holds if hold.restriction is not None)
-        return GateResult(name, status, _describe_holds(name, holds), holds, restrictions)
+
+def result_for(name: str, holds_on: Callable[[str], Iterable[Hold]]) -> GateResult:
+    """Return the status of an agent, given a function that returns the holds on exactly one target."""
+    holds = strictest_first(hold for target in lineage(name) for hold in holds_on(target))
+    if not holds:
+        return GateResult(name, AgentStatus.ACTIVE, "no hold applies to the agent")
+    status = STATUS_BY_ACTION[holds[0].action]
+    restrictions = tuple(hold.restriction for hold in holds if hold.restriction is not None)
+    return GateResult(name, status, _describe_holds(name, holds), holds, restrictions)
 
 
 def _by_target(items: tuple[Item, ...]) -> dict[str, list[Hold]]:

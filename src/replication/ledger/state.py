@@ -435,13 +435,12 @@ class State:
     def initial(cls, genesis: Genesis, history: History) -> State:
         """Return the state before the genesis entry. A successor cluster starts with holds and approvers (§17.11)."""
         document = genesis.document
-        approvers = () if document.predecessor is None else document.predecessor.approvers
         return cls(
             genesis,
             history,
             genesis.epoch,
             proposals=len(document.holds),
-            approvers={approver.name: approver for approver in approvers},
+            approvers={approver.name: approver for approver in document.approvers},
             status_list=document.status_list,
         )
 

@@ -115,13 +115,10 @@ class PermitEnforcer:
 
     def __init__(self, directory: str | Path, gate: Gate) -> None:
         """Load the enforcer's TLS credentials, and open its store."""
-        config = ClientConfig.from_directory(directory, "enforcer")
-        config.check()
+        self._name, self._connections = self._connect(directory)
         self.gate = gate
         self.directory = Path(directory).resolve()
-        self._name = identity_from_certificate(config.certificate).name
         self._cluster = gate.genesis.cluster
-        self._connections = Transport(replace(config, discover_voters=False))  # The status list provides the voters.
         self.transport = PermitTransport(self._connections, self._cluster)
         self._approvals = Approvals(self._connections, gate.genesis)
         self._store = CallStore(Path(directory) / STORE_FILE)
@@ -135,6 +132,13 @@ class PermitEnforcer:
         """The withdrawals that have not reached the voters yet."""
         self._submitters: dict[str, asyncio.Task[None]] = {}
         """The task that submits the queued calls of each account."""
+
+    def _connect(self, directory: str | Path) -> tuple[str, Transport]:
+        """Return the enforcer's name and its connections to the voters."""
+        config = ClientConfig.from_directory(directory, "enforcer")
+        config.check()
+        connections = Transport(replace(config, discover_voters=False))  # The status list provides the voters.
+        return identity_from_certificate(config.certificate).name, connections
 
     async def close(self) -> None:
         """Close the connections to the voters. Pending calls stay pending."""

@@ -20,6 +20,7 @@ from typing import BinaryIO, Final
 import msgspec
 from msgspec import Struct, structs
 
+from replication._util.times import host_time_ns
 from replication.errors import StorageError
 from replication.gate.cache import file_version
 from replication.schema.permits import Permit
@@ -304,4 +305,4 @@ def _save(database: sqlite3.Connection, call: StoredCall) -> None:
 
 def now_ms() -> int:
     """Return the host's time in milliseconds since the Unix epoch."""
-    return time.time_ns() // 1_000_000
+    return host_time_ns() // 1_000_000

@@ -20,7 +20,7 @@ from replication.crypto.roles import CertificateError
 from replication.errors import OperatorError
 from replication.schema.epochs import Epoch, ExecutorIdentity, Voter, admit
 from replication.schema.recovery import Predecessor
-from replication.schema.status_list import EMPTY, Hold, StatusList
+from replication.schema.status_list import EMPTY, Approver, Hold, StatusList
 from replication.schema.voting_rules import ClusterRules
 
 MAX_NAME_LENGTH: Final = 64
@@ -59,6 +59,11 @@ class GenesisDocument(TaggedStruct, frozen=True, tag="genesis-4"):
     def holds(self) -> tuple[Hold, ...]:
         """The holds at height 0, which take the first proposal numbers."""
         return () if self.predecessor is None else self.predecessor.initial_holds
+
+    @property
+    def approvers(self) -> tuple[Approver, ...]:
+        """The approvers at height 0."""
+        return () if self.predecessor is None else self.predecessor.approvers
 
     @property
     def status_list(self) -> StatusList:

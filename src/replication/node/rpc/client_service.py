@@ -23,6 +23,7 @@ from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, is_family
 from replication._util.codec import MalformedError, decode, encode
 from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_EVIDENCE_BYTES, parse_proposal_id
 from replication._util.logs import log_level, set_log_level
+from replication._util.times import host_time_ns
 from replication.api import messages
 from replication.api.messages import EntryInfo, ProposalInfo
 from replication.consensus.approval import PERMIT
@@ -604,7 +605,7 @@ class ClientService:
 
 def now_ms() -> int:
     """Return this host's wall-clock time in milliseconds since the Unix epoch."""
-    return time.time_ns() // 1_000_000
+    return host_time_ns() // 1_000_000
 
 
 def _seen(state: State, request: messages.ProposeRequest) -> int:

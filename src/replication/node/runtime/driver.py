@@ -26,7 +26,7 @@ from typing import Any, Final, TypeVar, cast
 from msgspec import Raw
 
 from replication._util.ratelimit import RateLimiter
-from replication._util.times import steady_ms
+from replication._util.times import host_time_ns, steady_ms
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import VoteValue
@@ -657,11 +657,11 @@ class NodeClock:
 
     def __init__(self) -> None:
         self.lead_ms = 0
-        self._offset_ns = time.time_ns() - time.monotonic_ns()
+        self._offset_ns = host_time_ns() - time.monotonic_ns()
 
     def __call__(self) -> int:
         """Return the current time of the timers."""
-        host_ns = time.time_ns()
+        host_ns = host_time_ns()
         monotonic_ns = time.monotonic_ns()
         self._offset_ns = max(self._offset_ns, host_ns - monotonic_ns)
         now_ms = (monotonic_ns + self._offset_ns) // 1_000_000
@@ -671,4 +671,4 @@ class NodeClock:
 
 def host_time_ms() -> int:
     """Return the host's time in milliseconds since the Unix epoch. Only this time is comparable with block time."""
-    return time.time_ns() // 1_000_000
+    return host_time_ns() // 1_000_000

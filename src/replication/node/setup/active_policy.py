@@ -46,7 +46,7 @@ class ActivePolicy:
         ConfigError: `memory_mib` is too small for the workers.
     """
 
-    def __init__(self, config: NodeConfig, node_dir: Path) -> None:
+    def __init__(self, config: NodeConfig, node_dir: Path, worker_type: type[PolicyProcess] = PolicyProcess) -> None:
         settings = config.policy
         memory_bytes = MemorySizes.of(config).worker_bytes
         self.settings = settings
@@ -54,7 +54,7 @@ class ActivePolicy:
         self.proposal_worker: PolicyProcess | None = None
         self.permit_workers: list[PolicyProcess] = []
         if settings.runs_in_worker:
-            worker = PolicyProcess(settings, node_dir, memory_bytes=memory_bytes)
+            worker = worker_type(settings, node_dir, memory_bytes=memory_bytes)
             self.proposal_worker = worker
             self.permit_workers = [
                 worker.sibling(config.permits.timeout_seconds) for _ in range(config.permits.workers)
