@@ -18,6 +18,7 @@ from acp_harness.simulation.engine import Engine
 from acp_harness.simulation.scenario import Scenario
 from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import decode, encode
+from replication.api.messages import FollowedGroup
 from replication.consensus.model import VoteValue
 from replication.errors import InvariantError, PeerError, StorageError
 from replication.ledger.application import VotingApplication
@@ -164,7 +165,7 @@ class Host:
             self.store.hard_state_with_prefix("vote ").values(),
             disclosures=self.store.disclosures,
             has_policy=not follows,
-            approver_policy=ApproverPolicy("oncall", 2, 2) if follows else None,
+            approver_policy=ApproverPolicy(FollowedGroup("oncall", 2, 2)) if follows else None,
             quarantine=QuarantinePolicy(
                 self.voter,
                 COUNTING_POLICY if world.scenario.offenders and not self.is_faulty else None,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import threading
 import time
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Final
 
@@ -72,3 +73,20 @@ def parse_time(text: str, now_ms: int) -> int:
             "2026-01-31T14:00:00."
         ) from None
     return max(round(1000 * moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()), 1)
+
+
+def parse_future_time(text: str, now_ms: int) -> int:
+    """Convert a duration from now such as `30d`, or an ISO 8601 time, to milliseconds since the Unix epoch.
+
+    A time without an offset is in UTC, and a date without a time is the start of that day.
+
+    Raises:
+        UsageError: The text has neither form, or the time is not in the future.
+    """
+    with suppress(UsageError):
+        at_ms = now_ms + _sum_ms(text) if _AGE.fullmatch(text) else parse_time(text, now_ms)
+        if at_ms > now_ms:
+            return at_ms
+    raise UsageError(
+        f"{text!r:.80} is not a time in the future. Use a duration such as 8h or 30d, or a date in UTC as YYYY-MM-DD."
+    )

@@ -16,7 +16,6 @@ from msgspec import Meta, Struct
 
 from replication._util.codec import Digest, Name, Number
 from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE, MAX_TEXT, parse_proposal_id
-from replication.consensus.approval import GOVERNANCE
 from replication.consensus.model import Decision as Decision
 from replication.consensus.model import ProposalStatus as ProposalStatus
 from replication.consensus.model import VoteValue as VoteValue
@@ -289,6 +288,8 @@ class ProposalInfo(Struct, frozen=True):
     """For an open release: the holds that its approval would end."""
     remaining: tuple[HoldInfo, ...] = ()
     """For an open release: the other holds on its target and on the target's parents. Lists omit them."""
+    fixed_parts: Number = 0
+    """For a proposal with a `tool`: the number of leading parts of `target` that select the policy file."""
     restriction: Restriction | None = None
     """For a restrict: the patterns of the tools to `deny` and to `review`."""
     tool: str = ""
@@ -630,8 +631,8 @@ class PinnedKey(Struct, frozen=True):
     key_digest: Digest
 
 
-class ApproverPolicyInfo(Struct, frozen=True):
-    """The settings of a node's `approvers` policy.
+class FollowedGroup(Struct, frozen=True):
+    """A group of approvers that a node follows.
 
     The node votes when `approve` approvers in `group` have approved, or when `reject` have rejected. It does so on
     governance proposals only if `changes` is set.
@@ -642,9 +643,34 @@ class ApproverPolicyInfo(Struct, frozen=True):
     reject: int
     changes: bool = False
 
-    def applies_to(self, action: str) -> bool:
-        """Return whether the policy votes on proposals with this action."""
-        return self.changes or action != GOVERNANCE
+
+class ToolApprovers(Struct, frozen=True):
+    """The `approvers` key of a table in a policy file. `tool` is the table's name, which can be a pattern."""
+
+    tool: str
+    approvers: FollowedGroup
+
+
+class FileApprovers(Struct, frozen=True):
+    """The `approvers` keys of the policy file for `agents`. The default file has the agent `*`."""
+
+    agents: tuple[str, ...]
+    tools: tuple[ToolApprovers, ...]
+
+
+class ApproverPolicyInfo(Struct, frozen=True):
+    """The approvers that a node follows."""
+
+    default: FollowedGroup | None = None
+    """The group of the node's `[policy]` table."""
+    files: tuple[FileApprovers, ...] = ()
+    """All policy files if any of them has an `approvers` key, and otherwise none."""
+
+    @property
+    def groups(self) -> list[FollowedGroup]:
+        """Every group that the node follows on some proposal."""
+        by_tool = (table.approvers for file in self.files for table in file.tools)
+        return list(dict.fromkeys(filter(None, (self.default, *by_tool))))
 
 
 class Backlog(Struct, frozen=True):

@@ -92,6 +92,11 @@ class Reason(StrEnum):
     An approver's vote is always final. A voter can change its vote on an open proposal only if the voting rules set
     `allow_vote_change`.
     """
+    APPROVERS_REQUIRED = "APPROVERS_REQUIRED"
+    """An operator tried to approve a call or a grant of a tool for which the policy file names `approvers`.
+
+    Ask those approvers to decide. An operator can only deny the call.
+    """
     REVISION_OUT_OF_ORDER = "REVISION_OUT_OF_ORDER"
     """A voter changed its vote before the previous version of that vote was committed.
 

@@ -1,19 +1,25 @@
-"""The policy by which a voter follows the votes of a group of approvers."""
+"""The policy by which a voter follows approvers: its default group, and the groups that policy files name for tools."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from agent_consensus.formats.names import EVERY_TARGET, lineage
 from replication._util.limits import truncate_text
 from replication._util.plural import pluralize
+from replication.api.messages import ApproverPolicyInfo, FileApprovers, FollowedGroup, ProposalInfo, ToolApprovers
 from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import VoteValue
+from replication.policy.checks.labels import matches_name, restricts
+from replication.policy.file.format import PolicyFile
+from replication.policy.file.loading import PolicySet
 from replication.policy.settings import PolicySettings
 from replication.schema.epochs import Epoch
-from replication.schema.records import CountedApproval
+from replication.schema.permits import account_of
+from replication.schema.records import CountedApproval, Proposal
 from replication.schema.status_list import Approver, count_trust_domains
 
 SAFE_TO_REJECT: Final = frozenset({PERMIT, RELEASE})
@@ -22,58 +28,140 @@ SAFE_TO_REJECT: Final = frozenset({PERMIT, RELEASE})
 
 @dataclass(frozen=True, slots=True)
 class ApproverPolicy:
-    """A policy that votes once enough approvers of a group have voted the same way.
+    """A policy that approves once each group that applies has approved, and rejects once one of them has rejected.
 
-    The approvers' device keys must span at least f + 1 trust domains, unless they reject an action in `SAFE_TO_REJECT`.
-    The policy never approves while `min_rejections` approvers have rejected, whatever their trust domains.
+    In each group, the approvers' device keys must span at least f + 1 trust domains, unless they reject an action in
+    `SAFE_TO_REJECT`. A group never approves while enough of its members have rejected, whatever their trust domains.
 
-    The policy votes on governance proposals only if `vote_on_governance` is set, because control over governance
-    implies control over everything else.
+    The default group decides governance proposals only if its `changes` is set, because control over governance implies
+    control over everything else. The attributes are those of `ApproverPolicyInfo`.
     """
 
-    group: str
-    min_approvals: int
-    min_rejections: int
-    vote_on_governance: bool = False
+    default: FollowedGroup | None
+    files: tuple[FileApprovers, ...] = ()
 
     @classmethod
-    def of(cls, settings: PolicySettings) -> ApproverPolicy | None:
-        """Return the policy that a `[policy]` table describes, or None if the table names no group."""
-        if settings.group and settings.min_approvals and settings.min_rejections:
-            return cls(settings.group, settings.min_approvals, settings.min_rejections, settings.vote_on_governance)
-        return None
+    def of(cls, settings: PolicySettings, policy_set: PolicySet | None) -> ApproverPolicy | None:
+        """Return the policy that a `[policy]` table and its files describe, or None if they name no group."""
+        default = default_group(settings)
+        files = () if policy_set is None else tuple(_file_approvers(file.content) for file in policy_set.files)
+        if any(file.tools for file in files):
+            return cls(default, files)
+        return None if default is None else cls(default)
 
-    def problem_in(self, epoch: Epoch) -> str:
-        """Return a sentence if the voting rules lack the group or list too few approvers in it, or an empty string."""
-        groups = epoch.rules.approval.groups
-        if self.group not in groups:
-            return f"The voting rules have no group {self.group} (groups: {', '.join(sorted(groups)) or 'none'})."
-        size = sum(member.startswith(APPROVER) for member in groups[self.group])
-        for needed, purpose in (
-            (self.min_approvals, "to approve"),
-            (self.min_rejections, "to reject"),
-            (epoch.max_faulty + 1, "to cover f + 1 trust domains"),
-        ):
-            if size < needed:
-                count = pluralize(needed, "approver")
-                return f"The policy needs {count} {purpose}, but the group {self.group} has {size}."
-        return ""
+    @property
+    def info(self) -> ApproverPolicyInfo:
+        """The form in which a node reports this policy."""
+        return ApproverPolicyInfo(self.default, self.files)
 
     def vote(
-        self, action: str, approvals: Mapping[str, CountedApproval], approvers: Mapping[str, Approver], epoch: Epoch
+        self,
+        proposal: Proposal,
+        approvals: Mapping[str, CountedApproval],
+        approvers: Mapping[str, Approver],
+        epoch: Epoch,
     ) -> tuple[VoteValue, str] | None:
         """Return the vote on an open proposal with its reason, or None while too few approvers have voted."""
-        if action == GOVERNANCE and not self.vote_on_governance:
+        groups = groups_for(self.info, proposal)
+        votes = [vote for group in groups if (vote := _group_vote(group, proposal.action, approvals, approvers, epoch))]
+        rejections = [vote for vote in votes if vote[0] is VoteValue.REJECT]
+        deciding = rejections or (votes if len(votes) == len(groups) else [])
+        if not deciding:
             return None
-        group = epoch.rules.approval.groups.get(self.group, ())
-        members = {name: approval for name, approval in approvals.items() if APPROVER + name in group}
-        is_vetoed = sum(approval.value == VoteValue.REJECT for approval in members.values()) >= self.min_rejections
-        value = VoteValue.REJECT if is_vetoed else VoteValue.APPROVE
-        names = sorted(name for name, approval in members.items() if approval.value == value)
-        devices = filter(None, (approvers[name].device(members[name].key) for name in names))
-        spans_domains = count_trust_domains(device.trust_domains for device in devices) > epoch.max_faulty
-        if is_vetoed:
-            is_decided = spans_domains or action in SAFE_TO_REJECT
-        else:
-            is_decided = spans_domains and len(names) >= self.min_approvals
-        return (value, truncate_text(f"follows {self.group}: {', '.join(names)}")) if is_decided else None
+        return deciding[0][0], truncate_text("follows " + "; ".join(dict.fromkeys(names for _, names in deciding)))
+
+
+def default_group(settings: PolicySettings) -> FollowedGroup | None:
+    """Return the group that a `[policy]` table names, or None."""
+    if settings.group and settings.min_approvals and settings.min_rejections:
+        return FollowedGroup(
+            settings.group, settings.min_approvals, settings.min_rejections, settings.vote_on_governance
+        )
+    return None
+
+
+def groups_for(policy: ApproverPolicyInfo, proposal: Proposal | ProposalInfo) -> list[FollowedGroup]:
+    """Return the groups that a voter follows on a proposal. All of them must approve."""
+    tables = tool_approvers(policy, proposal)
+    groups = [table.approvers for table in tables]
+    # Dropping the default group can loosen. Like a label, it therefore needs a match of the tool's whole name.
+    is_replaced = any(matches_name(table.tool, tool_of(proposal)[0]) for table in tables)
+    if policy.default is not None and not is_replaced and (policy.default.changes or proposal.action != GOVERNANCE):
+        groups.append(policy.default)
+    return list(dict.fromkeys(groups))
+
+
+def tool_approvers(policy: ApproverPolicyInfo, proposal: Proposal | ProposalInfo) -> list[ToolApprovers]:
+    """Return the `approvers` keys that cover a call or a grant. The file is the one that `PolicySet.select` returns."""
+    tool, fixed_parts = tool_of(proposal)
+    if not tool:
+        return []
+    names = lineage(account_of(proposal.target, fixed_parts))
+    tables = next((file.tools for name in names for file in policy.files if name in file.agents), ())
+    return [table for table in tables if restricts(table.tool, tool)]
+
+
+def tool_of(proposal: Proposal | ProposalInfo) -> tuple[str, int]:
+    """Return the tool of a call or a grant and the number of fixed parts in its agent's name, or else `("", 0)`."""
+    subject = proposal if isinstance(proposal, ProposalInfo) else proposal.call
+    return ("", 0) if subject is None else (subject.tool, subject.fixed_parts)
+
+
+def group_problem(followed: FollowedGroup, epoch: Epoch) -> str:
+    """Return a sentence if the voting rules lack a group or list too few approvers in it, or an empty string."""
+    groups = epoch.rules.approval.groups
+    if followed.group not in groups:
+        return f"The voting rules have no group {followed.group} (groups: {', '.join(sorted(groups)) or 'none'})."
+    size = sum(member.startswith(APPROVER) for member in groups[followed.group])
+    for needed, purpose in (
+        (followed.approve, "to approve"),
+        (followed.reject, "to reject"),
+        (epoch.max_faulty + 1, "to cover f + 1 trust domains"),
+    ):
+        if size < needed:
+            count = pluralize(needed, "approver")
+            return f"The policy needs {count} {purpose}, but the group {followed.group} has {size}."
+    return ""
+
+
+def require_tool_groups(policy_set: PolicySet | None, epoch: Epoch, exempt: Collection[FollowedGroup] = ()) -> None:
+    """Raise `PolicyError` with the file and the line if the approvers of a tool could never approve."""
+    for file in () if policy_set is None else policy_set.files:
+        for table in _file_approvers(file.content).tools:
+            if table.approvers not in exempt and (problem := group_problem(table.approvers, epoch)):
+                raise file.error(
+                    ("tools", table.tool, "approvers"),
+                    f"{problem} Correct the key, or list the approvers as @NAME under [approval.groups] in the voting "
+                    "rules: with --rules for a new cluster, and otherwise with acp admin rules propose.",
+                )
+
+
+def _file_approvers(file: PolicyFile) -> FileApprovers:
+    tools = (
+        ToolApprovers(name, FollowedGroup(table.approvers.group, table.approvers.count, reject=1))
+        for name, table in file.tools.items()
+        if table.approvers is not None
+    )
+    return FileApprovers((EVERY_TARGET,) if file.agents is None else file.agents, tuple(tools))
+
+
+def _group_vote(
+    followed: FollowedGroup,
+    action: str,
+    approvals: Mapping[str, CountedApproval],
+    approvers: Mapping[str, Approver],
+    epoch: Epoch,
+) -> tuple[VoteValue, str] | None:
+    """Return one group's decision with the members who made it, or None while too few of them have voted."""
+    group = epoch.rules.approval.groups.get(followed.group, ())
+    members = {name: approval for name, approval in approvals.items() if APPROVER + name in group}
+    is_vetoed = sum(approval.value == VoteValue.REJECT for approval in members.values()) >= followed.reject
+    value = VoteValue.REJECT if is_vetoed else VoteValue.APPROVE
+    names = sorted(name for name, approval in members.items() if approval.value == value)
+    devices = filter(None, (approvers[name].device(members[name].key) for name in names))
+    spans_domains = count_trust_domains(device.trust_domains for device in devices) > epoch.max_faulty
+    if is_vetoed:
+        is_decided = spans_domains or action in SAFE_TO_REJECT
+    else:
+        is_decided = spans_domains and len(names) >= followed.approve
+    return (value, f"{followed.group}: {', '.join(names)}") if is_decided else None

@@ -809,6 +809,7 @@ class ProposalInfo(_message.Message):
     SEEN_FIELD_NUMBER: _builtins.int
     ENDS_FIELD_NUMBER: _builtins.int
     REMAINING_FIELD_NUMBER: _builtins.int
+    FIXED_PARTS_FIELD_NUMBER: _builtins.int
     RESTRICTION_FIELD_NUMBER: _builtins.int
     TOOL_FIELD_NUMBER: _builtins.int
     VERDICTS_FIELD_NUMBER: _builtins.int
@@ -846,6 +847,8 @@ class ProposalInfo(_message.Message):
     """The sequence number of the audit entry that contains the signed proposal."""
     seen: _builtins.int
     """For a release: the highest proposal number whose hold on the target the release ends."""
+    fixed_parts: _builtins.int
+    """For a proposal with a tool: the number of leading parts of the target that select the policy file."""
     tool: _builtins.str
     """For a permit proposal: the name of the tool. Unlike the evidence, it is included in lists."""
     @_builtins.property
@@ -910,13 +913,14 @@ class ProposalInfo(_message.Message):
         seen: _builtins.int = ...,
         ends: _abc.Iterable[Global___HoldInfo] | None = ...,
         remaining: _abc.Iterable[Global___HoldInfo] | None = ...,
+        fixed_parts: _builtins.int = ...,
         restriction: Global___Restriction | None = ...,
         tool: _builtins.str = ...,
         verdicts: _abc.Iterable[Global___VerdictInfo] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["restriction", b"restriction", "tally", b"tally"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "approvals", b"approvals", "closes_ms", b"closes_ms", "created_ms", b"created_ms", "decided_ms", b"decided_ms", "decision", b"decision", "digest", b"digest", "ends", b"ends", "entry", b"entry", "evidence_json", b"evidence_json", "expires_ms", b"expires_ms", "id", b"id", "missing", b"missing", "proposer_id", b"proposer_id", "receipts", b"receipts", "remaining", b"remaining", "request_id", b"request_id", "requested_by", b"requested_by", "restriction", b"restriction", "seen", b"seen", "status", b"status", "tally", b"tally", "target", b"target", "tool", b"tool", "verdicts", b"verdicts", "votes", b"votes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "approvals", b"approvals", "closes_ms", b"closes_ms", "created_ms", b"created_ms", "decided_ms", b"decided_ms", "decision", b"decision", "digest", b"digest", "ends", b"ends", "entry", b"entry", "evidence_json", b"evidence_json", "expires_ms", b"expires_ms", "fixed_parts", b"fixed_parts", "id", b"id", "missing", b"missing", "proposer_id", b"proposer_id", "receipts", b"receipts", "remaining", b"remaining", "request_id", b"request_id", "requested_by", b"requested_by", "restriction", b"restriction", "seen", b"seen", "status", b"status", "tally", b"tally", "target", b"target", "tool", b"tool", "verdicts", b"verdicts", "votes", b"votes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2458,9 +2462,95 @@ Global___PinnedKey: _TypeAlias = PinnedKey  # noqa: Y015
 
 @_typing.final
 class ApproverPolicyInfo(_message.Message):
-    """The settings of a policy that votes according to a group of approvers. The approvals must come from device keys in at
-    least f + 1 trust domains.
-    """
+    """The approvers that a node follows."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DEFAULT_FIELD_NUMBER: _builtins.int
+    FILES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def default(self) -> Global___FollowedGroup:
+        """The group of the node's `[policy]` table, if it has one."""
+
+    @_builtins.property
+    def files(self) -> _containers.RepeatedCompositeFieldContainer[Global___FileApprovers]:
+        """All policy files if any of them has an `approvers` key, and otherwise none."""
+
+    def __init__(
+        self,
+        *,
+        default: Global___FollowedGroup | None = ...,
+        files: _abc.Iterable[Global___FileApprovers] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["default", b"default"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["default", b"default", "files", b"files"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ApproverPolicyInfo: _TypeAlias = ApproverPolicyInfo  # noqa: Y015
+
+@_typing.final
+class FileApprovers(_message.Message):
+    """The `approvers` keys of one policy file."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AGENTS_FIELD_NUMBER: _builtins.int
+    TOOLS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def agents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The agents of the file, or "*" for the default file."""
+
+    @_builtins.property
+    def tools(self) -> _containers.RepeatedCompositeFieldContainer[Global___ToolApprovers]:
+        """The tables that have the key."""
+
+    def __init__(
+        self,
+        *,
+        agents: _abc.Iterable[_builtins.str] | None = ...,
+        tools: _abc.Iterable[Global___ToolApprovers] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agents", b"agents", "tools", b"tools"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FileApprovers: _TypeAlias = FileApprovers  # noqa: Y015
+
+@_typing.final
+class ToolApprovers(_message.Message):
+    """The `approvers` key of a table in a policy file."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOOL_FIELD_NUMBER: _builtins.int
+    APPROVERS_FIELD_NUMBER: _builtins.int
+    tool: _builtins.str
+    """The name of the table, which can be a pattern."""
+    @_builtins.property
+    def approvers(self) -> Global___FollowedGroup:
+        """The group that decides on the calls and grants of the matching tools."""
+
+    def __init__(
+        self,
+        *,
+        tool: _builtins.str = ...,
+        approvers: Global___FollowedGroup | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["approvers", b"approvers"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvers", b"approvers", "tool", b"tool"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ToolApprovers: _TypeAlias = ToolApprovers  # noqa: Y015
+
+@_typing.final
+class FollowedGroup(_message.Message):
+    """A group of approvers that a node follows. The approvals must come from device keys in at least f + 1 trust domains."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2490,7 +2580,7 @@ class ApproverPolicyInfo(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ApproverPolicyInfo: _TypeAlias = ApproverPolicyInfo  # noqa: Y015
+Global___FollowedGroup: _TypeAlias = FollowedGroup  # noqa: Y015
 
 @_typing.final
 class DeviceInfo(_message.Message):

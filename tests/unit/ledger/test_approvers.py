@@ -11,6 +11,7 @@ from tests.support.approvers import Phone, enrolled, sample_approver_ledger
 from tests.support.ledger_builder import Forgery, LedgerBuilder, real_key
 
 from acp_harness.simulation.approvers import rules_requiring_approvers
+from replication.api.messages import FollowedGroup
 from replication.consensus.approval import ApprovalRules
 from replication.errors import VerificationError
 from replication.ledger import quotas
@@ -353,7 +354,7 @@ def test_approver_policy_requires_enough_approvers_and_trust_domains(builder: Le
     anna = enrolled(builder, "anna", CONSOLE_A)
     bob = enrolled(builder, "bob", CONSOLE_A)
     carl = enrolled(builder, "carl", CONSOLE_B)
-    policy = ApproverPolicy("oncall", min_approvals=2, min_rejections=3)
+    policy = ApproverPolicy(FollowedGroup("oncall", approve=2, reject=3))
     assert vote_of_policy(builder, policy, anna, carl) == "approve"
     assert (
         vote_of_policy(builder, policy, anna, bob)
@@ -365,7 +366,7 @@ def test_approver_policy_requires_enough_approvers_and_trust_domains(builder: Le
     change: dict[str, Any] = {"action": "governance", "target": "bob", "evidence": RemoveApprover("bob")}
     assert vote_of_policy(builder, policy, anna, carl, **change) == "silent"
     assert (
-        vote_of_policy(builder, ApproverPolicy("oncall", 2, 2, vote_on_governance=True), anna, carl, **change)
+        vote_of_policy(builder, ApproverPolicy(FollowedGroup("oncall", 2, 2, changes=True)), anna, carl, **change)
         == "approve"
     )
 
@@ -382,12 +383,14 @@ def test_approver_policy_with_a_veto_from_one_trust_domain_never_approves(
     state = builder.store.state
     votes = {"anna": "approve", "bob": "reject", "carl": "approve"}
     approvals = {name: CountedApproval(value, 1, state.approvers[name].devices[0].key) for name, value in votes.items()}
-    policy = ApproverPolicy("oncall", 2, 1, vote_on_governance=True)
-    assert policy.vote(action, approvals, state.approvers, state.epoch) == (vote and (vote, "follows oncall: bob"))
+    policy = ApproverPolicy(FollowedGroup("oncall", 2, 1, changes=True))
+    assert policy.vote(builder.proposal(action=action), approvals, state.approvers, state.epoch) == (
+        vote and (vote, "follows oncall: bob")
+    )
 
 
 def test_devices_added_through_one_console_count_as_one_trust_domain(builder: LedgerBuilder) -> None:
-    policy = ApproverPolicy("oncall", 2, 2)
+    policy = ApproverPolicy(FollowedGroup("oncall", 2, 2))
     anna = enrolled(builder, "anna", CONSOLE_A)
     bob = enrolled(builder, "bob", CONSOLE_A)
     assert (
@@ -410,7 +413,7 @@ def test_two_consoles_on_one_host_count_as_one_trust_domain(builder: LedgerBuild
         enrolled(builder, *device)
         for device in (("anna", CONSOLE_A), ("bob", f"{CONSOLE_A}:8443"), ("carl", f"{CONSOLE_B}:8443"))
     )
-    policy = ApproverPolicy("oncall", 2, 2)
+    policy = ApproverPolicy(FollowedGroup("oncall", 2, 2))
     assert (vote_of_policy(builder, policy, anna, bob), vote_of_policy(builder, policy, bob, carl)) == (
         "silent",
         "approve",

@@ -11,6 +11,7 @@ from tests.support.ledger_builder import LedgerBuilder, real_key
 
 from replication.admin.enrollment.addresses import ClusterPlanError
 from replication.admin.enrollment.provision import parse_policy
+from replication.api.messages import FollowedGroup
 from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
 from replication.node.core.local_voter import LocalVoter
@@ -37,7 +38,7 @@ class Node:
 
     def restart(self, *, has_policy: bool = True) -> None:
         builder = self.builder
-        follows = ApproverPolicy("oncall", 2, 2)
+        follows = ApproverPolicy(FollowedGroup("oncall", 2, 2))
         self.voter = LocalVoter(
             "m2", builder.keys["m2"], builder.application, has_policy=has_policy, approver_policy=follows
         )

@@ -16,6 +16,7 @@ from tests.support.small_world import SmallWorld
 
 from acp_harness.simulation.signatures import fast_signatures
 from replication._util.codec import encode
+from replication.api.messages import FollowedGroup
 from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
 from replication.ledger.execution import Execution
@@ -25,6 +26,7 @@ from replication.node.core.call_counts import MAX_ACCOUNT_CALLS, CallCounts, Cau
 from replication.node.core.local_voter import LocalVoter
 from replication.node.core.permit_evaluator import PermitEvaluator
 from replication.node.core.quarantine import STEP_MS, Actions, QuarantinePolicy
+from replication.policy.approvers import ApproverPolicy
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import PolicySet, parse_policy
 from replication.schema.epochs import RepairClock
@@ -71,7 +73,9 @@ class Voter:
 
     def commits(self, *commands: Any, after_ms: int = 10) -> Execution:
         execution = self.builder.block(*commands, after_ms=after_ms)
-        self.policy.committed(execution, self.builder.store.disclosures.get, "oncall")
+        self.policy.committed(
+            execution, self.builder.store.disclosures.get, ApproverPolicy(FollowedGroup("oncall", 2, 2))
+        )
         self.disk |= self.policy.take_writes(self.builder.now_ms, is_writing=True)
         return execution
 

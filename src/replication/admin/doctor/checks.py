@@ -273,18 +273,19 @@ def _check_vote_concentration(observed: Observations, cluster: ClusterStatus) ->
 
 def _check_approver_groups(observed: Observations, cluster: ClusterStatus) -> Iterator[Finding]:
     """Report nodes whose policy requires more approvers or trust domains than are enrolled."""
-    for node, status in observed.statuses.items():
-        if status.approver_policy is None or observed.approvers is None:
-            continue
-        group = status.approver_policy.group
+    if observed.approvers is None:
+        return
+    policies = {node: status.approver_policy for node, status in observed.statuses.items() if status.approver_policy}
+    for node, followed in ((node, followed) for node, policy in policies.items() for followed in policy.groups):
+        group = followed.group
         if observed.rules is not None and group not in observed.rules.approval.groups:
             yield _warning(
                 node,
                 f"the node's policy follows the group {group}, which does not exist in the voting rules",
-                "Correct policy.group in the node's settings, or add the group to the voting rules.",
+                "Correct the group in the node's settings or policy file, or add it to the voting rules.",
             )
             continue
-        needed = max(status.approver_policy.approve, status.approver_policy.reject, cluster.f + 1)
+        needed = max(followed.approve, followed.reject, cluster.f + 1)
         group_approvers = [approver for approver in observed.approvers if group in approver.groups]
         enrollment_hint = (
             f"Use {cluster.f + 1} consoles on different hosts, or key files: all devices of one console are one "

@@ -81,7 +81,8 @@ from replication.crypto.roles import SIGNING_ROLES, CertificateForeignError, Ide
 from replication.errors import prefix_errors
 from replication.node.setup.config import NodeConfig, write_config
 from replication.node.setup.directory import NodeDirectory
-from replication.policy.approvers import ApproverPolicy
+from replication.policy.approvers import default_group, group_problem, require_tool_groups
+from replication.policy.file.loading import parse_policy, read_policy
 from replication.policy.settings import PolicySettings
 from replication.policy.source_files import SourceFiles, write_copy
 from replication.schema.epochs import Epoch, ExecutorIdentity, Voter
@@ -512,6 +513,10 @@ def install_bundle(
         config = options.for_new_node(node_dir, _new_config(paths, join_request, policy, join_existing=not is_voter))
         if is_voter:  # The voting rules may have changed by the time that another node joins.
             _check_approver_group(config.policy, genesis.epoch)
+            if config.policy.file is not None:
+                source = node_dir / config.policy.file if policy.file is None else Path(policy.file)
+                if source.exists():  # The policy of a settings file can be installed later.
+                    require_tool_groups(parse_policy(read_policy(source)), genesis.epoch)
     elif options:
         config = options.for_existing_node(node_dir)
     with wrap_write_errors(node_dir):
@@ -532,8 +537,8 @@ def install_bundle(
 
 def _check_approver_group(policy: PolicySettings, epoch: Epoch) -> None:
     """Check that the voting rules list enough approvers in the group that a policy follows."""
-    approvers = ApproverPolicy.of(policy)
-    if approvers is not None and (problem := approvers.problem_in(epoch)):
+    approvers = default_group(policy)
+    if approvers is not None and (problem := group_problem(approvers, epoch)):
         raise EnrollmentError(
             f"{problem} Correct the option, or list the group's approvers as @NAME under [approval.groups] in the "
             "cluster's --rules file."

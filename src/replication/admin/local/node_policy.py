@@ -11,7 +11,7 @@ import fcntl
 import re
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -37,7 +37,7 @@ from replication.errors import (
 )
 from replication.node.setup.config import NodeConfig, format_config, parse_config, read_config
 from replication.node.setup.directory import NodeDirectory
-from replication.policy.approvers import ApproverPolicy
+from replication.policy.approvers import default_group, require_tool_groups
 from replication.policy.engine import PolicyError
 from replication.policy.file.policy import validate_policy
 from replication.policy.settings import PolicyKind, PolicySettings
@@ -52,6 +52,7 @@ from replication.policy.source_record import (
     record_source,
 )
 from replication.policy.worker import LOAD_SECONDS, policy_evaluator
+from replication.storage.database import Store
 from replication.verify.genesis_file import load_genesis
 
 T = TypeVar("T")
@@ -434,17 +435,26 @@ def _may_run(node_dir: Path) -> bool:
 
 def _load_error(plan: _Plan) -> ReplicationError | None:
     """Validate the policy of a node that cannot validate it itself."""
-    approvers = ApproverPolicy.of(plan.settings)
-    if approvers not in (None, ApproverPolicy.of(plan.current.policy)):
+    if default_group(plan.settings) not in (None, default_group(plan.current.policy)):
         return PolicyError("Only a running node can check a group of approvers. Start the cluster, and try again.")
     try:
         if plan.source is None:
             require_loadable(plan.settings, plan.node_dir)
         else:
             require_loadable_copy(plan.source)
+            _require_stored_groups(plan.source, NodeDirectory(plan.node_dir))
     except OperatorError as error:
         return error
     return None
+
+
+def _require_stored_groups(source: SourceFiles, node: NodeDirectory) -> None:
+    """Check the approvers of each tool against the voting rules in the database of a stopped node."""
+    policy = validate_policy(source.texts)
+    has_approvers = any(table.approvers for file in policy.files for table in file.content.tools.values())
+    if has_approvers and node.ledger.exists() and running_pid(node.path) is None:
+        with closing(Store.open(node.ledger, load_genesis(node.genesis))) as store:
+            require_tool_groups(policy, store.state.epoch)
 
 
 def _write_policy_table(file: Path, config: NodeConfig) -> None:

@@ -49,7 +49,7 @@ from replication.ledger.validate import (
 from replication.node.core.verdict_memory import STRICTNESS, VerdictMemory, voting_value
 from replication.ordering.application import Command
 from replication.ordering.limits import MAX_PENDING_PER_VOTER
-from replication.policy.approvers import ApproverPolicy
+from replication.policy.approvers import ApproverPolicy, groups_for, tool_approvers
 from replication.schema.epochs import Checkpoint, UpdateRules, read_checkpoint
 from replication.schema.permits import VerdictValue
 from replication.schema.records import Inline, PendingCall, Proposal, SignedBallot, SignedBatch, Vote
@@ -239,7 +239,7 @@ class LocalVoter:
         policy = self.approver_policy
         if policy is None:
             return None
-        return policy.vote(item.proposal.action, item.approvals, state.approvers, state.epoch)
+        return policy.vote(item.proposal, item.approvals, state.approvers, state.epoch)
 
     def _vote_on_call(self, item: OpenProposal, call: PendingCall, tracked: VoteState) -> tuple[VoteValue, str] | None:
         """Return this voter's vote on a pending call, or None if it has none yet (§17.9)."""
@@ -365,6 +365,8 @@ class LocalVoter:
             return refused(
                 Reason.ALREADY_VOTED, f"{self._voter} already has a pending {last.value} vote on {item.id}", item.id
             )
+        if value is VoteValue.APPROVE and (refusal := self._require_tool_approvers(item)) is not None:
+            return refusal
         revision = 0 if recorded is None else recorded.vote.revision + 1
         vote = Vote(digest, value.value, reason, revision, max(now_ms, tracked.created_ms), requested_by)
         # Validate first, because a stored vote can never be taken back.
@@ -461,6 +463,21 @@ class LocalVoter:
                 self._forget(digest)
 
     # ------------------------------------------------------------------------------------------------------- helpers
+
+    def _require_tool_approvers(self, item: OpenProposal) -> Outcome | None:
+        """Refuse a manual approval that would bypass the approvers whom the policy file names for the tool."""
+        policy = self.approver_policy
+        if policy is None or not tool_approvers(policy.info, item.proposal):
+            return None
+        choice = self._approvers_vote(item)
+        if choice is not None and choice[0] is VoteValue.APPROVE:
+            return None
+        groups = " and ".join(sorted({followed.group for followed in groups_for(policy.info, item.proposal)}))
+        message = (
+            f"The policy file of {self._voter} leaves {item.id} to the approvers in {groups}. They decide in the "
+            f"console, or with: acp approve {item.id} --device KEY_FILE"
+        )
+        return refused(Reason.APPROVERS_REQUIRED, message, item.id)
 
     def _forget_future(self, repair_ms: int) -> None:
         """Free the early vote slots that proposals from before a clock repair would keep until their false time."""

@@ -36,6 +36,7 @@ from replication.ledger.admission import split_evidence
 from replication.ledger.execution import Execution
 from replication.ledger.state import FinishedProposal, OpenProposal, State
 from replication.node.core.call_counts import DEFAULT_MAX_CALLS, STORED_BYTES, CallCounts, Cause, CountedCall, CountRule
+from replication.policy.approvers import ApproverPolicy, groups_for
 from replication.policy.file.loading import PolicySet
 from replication.schema.permits import PermitRequest, account_of, proposed_request
 from replication.schema.records import (
@@ -225,13 +226,18 @@ class QuarantinePolicy:
             state, CountedCall(key, request.enforcer, root, request.agent, request.tool, Cause.DENIED, now_ms, checks)
         )
 
-    def committed(self, execution: Execution, evidence_of: Callable[[int], Disclosure | None], group: str = "") -> None:
+    def committed(
+        self,
+        execution: Execution,
+        evidence_of: Callable[[int], Disclosure | None],
+        followed: ApproverPolicy | None = None,
+    ) -> None:
         """Process a committed block. The caller must write `take_writes` in the same transaction as the block.
 
         Args:
             execution: The block's result.
             evidence_of: The function that returns the stored evidence of a proposal number.
-            group: The group of approvers that this voter follows, or an empty string.
+            followed: The approvers that this voter follows.
         """
         state = execution.state
         effects = state.block.effects
@@ -242,7 +248,7 @@ class QuarantinePolicy:
         # The count may have ended while the proposal was waiting to be committed.
         opened = (item.proposal.digest for item in effects.opened if item.proposal.digest in self._own)
         self._unsupported.update(digest for digest in opened if self._own[digest] not in self._cases)
-        for approval in _marked_approvals(execution, group):
+        for approval in _marked_approvals(execution, followed):
             self._marks.setdefault(approval.proposal, set()).add(approval.approver)
         for tally in effects.decided:
             finished = state.block.results[tally.proposal]
@@ -526,7 +532,7 @@ def _is_marked(vote: Vote | Approval) -> bool:
     return vote.value == VoteValue.REJECT and vote.reason.startswith(ATTACK_MARK)
 
 
-def _marked_approvals(execution: Execution, followed: str) -> Iterator[Approval]:
+def _marked_approvals(execution: Execution, followed: ApproverPolicy | None) -> Iterator[Approval]:
     """Yield the marked denials in a block by approvers whose votes on tool calls count.
 
     Any enrolled approver can sign a vote, and could otherwise turn the plain denials of others into attacks.
@@ -535,7 +541,10 @@ def _marked_approvals(execution: Execution, followed: str) -> Iterator[Approval]
     for entry in execution.entries:
         match entry.data:
             case Signed(record=Relay(statement=DeviceSigned(record=Approval() as approval))) if _is_marked(approval):
-                groups = followed, *(rule.group for rule in rules.group_rules(PERMIT))
+                groups = [rule.group for rule in rules.group_rules(PERMIT)]
+                item = execution.base.open.get(approval.proposal) or execution.state.open.get(approval.proposal)
+                if followed is not None and item is not None:
+                    groups += [deciding.group for deciding in groups_for(followed.info, item.proposal)]
                 if any(APPROVER + approval.approver in rules.groups.get(group, ()) for group in groups):
                     yield approval
 

@@ -719,8 +719,7 @@ class Core:
             ready.write.erased = self._retention.take_expired(now_ms, self._cutoff_ms(now_ms))
         # §17.10: a release and the restart of its count share one transaction, so a crash cannot separate them.
         for committed in out.committed:
-            followed = self.local_voter.approver_policy
-            self.quarantine.committed(committed.execution, self._disclosures.get, followed.group if followed else "")
+            self.quarantine.committed(committed.execution, self._disclosures.get, self.local_voter.approver_policy)
         promises.update(self.quarantine.take_writes(self.replica.host_ms(now_ms), is_writing=bool(ready.write)))
         # §3: a vote must be on disk before its ballot is sent. Until then it does not justify an fsync of its own.
         if ready.write or has_voted:

@@ -36,6 +36,7 @@ from replication.node.runtime.quotas import create_node_task
 from replication.node.setup.active_policy import ActivePolicy
 from replication.node.setup.config import NodeConfig, input_files, read_config
 from replication.node.setup.directory import CheckedNodeDirectory
+from replication.policy.approvers import default_group, group_problem, require_tool_groups
 from replication.policy.engine import PolicyError
 from replication.policy.settings import PolicyKind
 
@@ -95,6 +96,11 @@ class PolicyReloader:
         async with self._turn:
             await self._policy.start()
         self._loaded_ms = host_time_ms()
+        try:
+            require_tool_groups(self._policy.policy_set, self._driver.core.application.epoch)
+        except PolicyError as error:
+            # A node that joins or was restored learns the current voting rules only after it has started.
+            _log.warning("this voter cannot approve a tool's calls under the voting rules that it knows: %s", error)
 
     async def stop(self) -> None:
         """Cancel the reloads, and stop all workers."""
@@ -178,11 +184,7 @@ class PolicyReloader:
     async def _load(self, config: NodeConfig) -> ActivePolicy:
         """Return a policy that is ready to take over, or raise `PolicyError`."""
         policy = ActivePolicy(config, self._files.path)
-        # A group that has shrunk since the node started must not block an urgent edit of the rules.
-        approvers = None if policy.approvers == self._policy.approvers else policy.approvers
-        if approvers is not None and (problem := approvers.problem_in(self._driver.core.application.epoch)):
-            file = self._policy_table_file(config)
-            raise PolicyError(f"{problem} Correct [policy] in {file}, or change the voting rules first.")
+        self._require_groups(policy, self._policy_table_file(config))
         try:
             await policy.start()
             await policy.warm_up()
@@ -192,6 +194,16 @@ class PolicyReloader:
             await policy.end()
             raise
         return policy
+
+    def _require_groups(self, policy: ActivePolicy, file: Path) -> None:
+        """Raise `PolicyError` if a policy adds a group of approvers that could never approve."""
+        epoch = self._driver.core.application.epoch
+        # A group that has shrunk since the node started must not block an urgent edit of the rules.
+        exempt = [] if self._policy.approvers is None else self._policy.approvers.info.groups
+        default = default_group(policy.settings)
+        if default is not None and default not in exempt and (problem := group_problem(default, epoch)):
+            raise PolicyError(f"{problem} Correct [policy] in {file}, or change the voting rules first.")
+        require_tool_groups(policy.policy_set, epoch, exempt)
 
     async def _require_server(self, policy: ActivePolicy, file: Path) -> None:
         """Raise `PolicyError` if the policy server does not answer, because every call would then fail."""

@@ -26,6 +26,7 @@ from replication.ledger.state import HoldSummary, State
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.quotas import PAGE_BYTES
 from replication.node.setup.tls_reload import CertificateReloader
+from replication.policy.approvers import tool_of
 from replication.schema.epochs import Voter
 from replication.schema.records import (
     CommittedBallot,
@@ -104,6 +105,7 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> messages.Propos
             entry=tally.sequence,
             requested_by="" if close is None else close.record.requested_by,
         )
+    tool, fixed_parts = tool_of(record)
     return _copy_into(
         messages.ProposalInfo,
         record,
@@ -111,7 +113,8 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> messages.Propos
         entry=row.entry,
         proposer_id=record.proposer,
         evidence=None if listed and record.action != GOVERNANCE else _evidence(store, row.number, record),
-        tool="" if record.call is None else record.call.tool,
+        tool=tool,
+        fixed_parts=fixed_parts,
         status=ProposalStatus(row.status),
         decision=Decision(row.decision),
         created_ms=proposed_ms,
@@ -323,11 +326,7 @@ def status(
         version=VERSION,
         can_progress=core.can_decide(driver.clock()),
         clock_ms=now_ms,
-        approver_policy=None
-        if (policy := core.local_voter.approver_policy) is None
-        else messages.ApproverPolicyInfo(
-            policy.group, policy.min_approvals, policy.min_rejections, policy.vote_on_governance
-        ),
+        approver_policy=None if (policy := core.local_voter.approver_policy) is None else policy.info,
         pinned_keys=tuple(messages.PinnedKey(*pin) for pin in sorted(pinned_keys.items())),
         certificate_expires_ms=tls.expires_ms,
         certificate_lifetime_ms=tls.lifetime_ms,

@@ -242,6 +242,7 @@ _REASONS: Final[Mapping[grpc.StatusCode, tuple[str, ...]]] = {
         Reason.AGENT_BLOCKED,
         Reason.ALREADY_EXECUTED,
         Reason.ALREADY_VOTED,
+        Reason.APPROVERS_REQUIRED,
         Reason.CALL_TOO_OLD,
         Reason.DEVICE_REFUSED,
         Reason.EARLY_VOTE_MISSED,

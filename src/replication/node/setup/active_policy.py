@@ -35,7 +35,7 @@ class ActivePolicy:
 
     Attributes:
         settings: The `[policy]` table.
-        approvers: The group of approvers that the voter follows, or None.
+        approvers: The approvers that the voter follows, or None.
         proposal_worker: The worker for proposals, or None if no program decides.
         permit_workers: The workers for permit requests.
         policy_set: The policy files, or None for another kind of policy.
@@ -50,7 +50,6 @@ class ActivePolicy:
         settings = config.policy
         memory_bytes = MemorySizes.of(config).worker_bytes
         self.settings = settings
-        self.approvers = ApproverPolicy.of(settings)
         self.proposal_worker: PolicyProcess | None = None
         self.permit_workers: list[PolicyProcess] = []
         if settings.runs_in_worker:
@@ -60,6 +59,7 @@ class ActivePolicy:
                 worker.sibling(config.permits.timeout_seconds) for _ in range(config.permits.workers)
             ]
         self.policy_set = None if self.proposal_worker is None else self.proposal_worker.policy_set
+        self.approvers = ApproverPolicy.of(settings, self.policy_set)
         self._inline: asyncio.Future[InlinePolicy | None] | None = None
         self.errors = PolicyErrorLog("" if self.proposal_worker is None else self.proposal_worker.name)
         self._node_dir = node_dir

@@ -6,6 +6,8 @@ import re
 from dataclasses import dataclass
 from typing import Final, Protocol
 
+from agent_consensus.formats.tools import matches
+
 IP_PATTERN: Final = re.compile(r"[0-9]{1,3}(?:\.[0-9*]++){1,3}")
 """An IPv4 address, or a `known` pattern for several."""
 
@@ -67,3 +69,11 @@ def matches_name(pattern: str, name: str) -> bool:
             return False
         position += len(part)
     return True
+
+
+def restricts(table: str, tool: str) -> bool:
+    """Return whether the rules of a table apply to a tool.
+
+    Unlike a label, a rule ignores case and a qualifier such as `mcp__files__`, because a wider match is stricter.
+    """
+    return matches(table.casefold().split("*"), tool.casefold())

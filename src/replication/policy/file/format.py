@@ -11,6 +11,7 @@ from typing import Final, Literal
 from agent_consensus.formats.names import is_agent
 from replication._util.limits import MAX_TEXT
 from replication._util.toml import reject_setting
+from replication.consensus.model import is_action
 from replication.policy.checks.judge_settings import JudgeSettings
 from replication.policy.checks.labels import IP_PATTERN, Labels, matches_name
 from replication.policy.file.tests import PolicyTest
@@ -62,6 +63,22 @@ def as_rules(rules: ToolRules) -> list[ToolRule]:
 
 
 @dataclass(frozen=True, slots=True)
+class ApproversTable:
+    """The approvers who decide on a tool's calls in review, and on its grants."""
+
+    group: str
+    """A group in the voting rules. One member's denial denies the call."""
+    count: int
+    """The minimum number of members who must approve. Their approvals must also come from f + 1 trust domains."""
+
+    def __post_init__(self) -> None:
+        if not is_action(self.group):
+            reject_setting("group", self.group, "it must be the name of a group in the cluster's voting rules")
+        if not 1 <= self.count <= 1000:
+            reject_setting("count", self.count, "it must be a number of approvers, from 1 to 1000")
+
+
+@dataclass(frozen=True, slots=True)
 class ToolTable:
     """The labels and rules for the tools whose names match the table's name."""
 
@@ -84,6 +101,8 @@ class ToolTable:
     """The arguments that may be too large or impossible to inspect. Any other such argument makes a call invalid."""
     skip: tuple[str, ...] = ()
     """The checks to silence: "origin", "secrets", "paths", "shell", "sql", "judge", or a custom check."""
+    approvers: ApproversTable | None = None
+    """The approvers who replace the node's group for this tool. The key itself sends no call to review."""
     pin: str | tuple[str, ...] = ()
     """The digest of the tool's declaration, or several. With another declaration, the tool keeps only its rules."""
     shell: str | None = None

@@ -21,7 +21,7 @@ from replication.errors import OperatorError
 from replication.policy.checks.argument_checks import ArgumentChecks
 from replication.policy.checks.budget import Budget
 from replication.policy.checks.findings import Finding
-from replication.policy.checks.labels import Labeling, Labels, matches_name
+from replication.policy.checks.labels import Labeling, Labels, matches_name, restricts
 from replication.policy.checks.origin import OriginCheck, Origins
 from replication.policy.checks.secrets import check_secrets
 from replication.policy.engine import PolicyInput, import_function, with_plain_arguments
@@ -30,7 +30,7 @@ from replication.policy.file.format import BUILT_IN_CHECKS, POLICY, RULE
 from replication.policy.file.loading import LoadedFile, PolicySet, parse_policy
 from replication.policy.file.proposal_rules import NO_MATCH, ProposalRules
 from replication.policy.file.report import Report
-from replication.policy.file.tool_rules import Rule, apply_rules, compile_rules, restricts
+from replication.policy.file.tool_rules import Rule, apply_rules, compile_rules
 
 if TYPE_CHECKING:
     from replication.policy.checks.judge import Judge

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from agent_consensus.formats.tags import ValuePath
-from agent_consensus.formats.tools import matches
 from replication.policy.cel import CALL_VARIABLES, Expression, ExpressionError, bind, short_text
 from replication.policy.checks.findings import Finding
 from replication.policy.evaluation import Diagnostic
@@ -31,14 +30,6 @@ class Rule:
     location: str
     when: Expression
     finding: Finding
-
-
-def restricts(table: str, tool: str) -> bool:
-    """Return whether the rules of a table apply to a tool.
-
-    Unlike a label, a rule ignores case and a qualifier such as `mcp__files__`, because a wider match is stricter.
-    """
-    return matches(table.casefold().split("*"), tool.casefold())
 
 
 def compile_rules(file: LoadedFile) -> Iterator[Rule]:

@@ -10,7 +10,7 @@ from replication.ui.console import views
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.context import Console, ConsoleUser
 from replication.ui.text.describe import Description
-from replication.ui.text.status import find_vote
+from replication.ui.text.status import find_vote, vote_counts
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ class Ballot:
 
 def awaits_vote(cache: ConsoleCache, user: ConsoleUser, proposal: ProposalInfo) -> bool:
     """Return whether a proposal belongs at the top of a user's Inbox. For a user without a vote, all proposals do."""
-    if user.approver and not views.vote_counts(proposal, user.approver, cache.rules, cache.approver_policies):
+    if user.approver and not vote_counts(proposal, user.approver, cache.rules, cache.approver_policies):
         return False
     return not user.identities or any(find_vote(proposal, name) is None for name in user.identities)
 

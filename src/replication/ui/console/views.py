@@ -8,9 +8,10 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from replication.activity.outcomes import Call
-from replication.api.messages import ApproverInfo, ApproverPolicyInfo, Membership, ProposalInfo
+from replication.api.messages import ApproverPolicyInfo, FollowedGroup, Membership, ProposalInfo
 from replication.client import ClusterOverview
 from replication.consensus.approval import PERMIT
+from replication.policy.approvers import groups_for
 from replication.schema.permits import VerdictValue
 from replication.schema.voting_rules import ClusterRules
 from replication.ui.console.cache import SubmittedVote
@@ -153,20 +154,6 @@ def voters_with(proposal: ProposalInfo, value: str) -> list[str]:
     return approvers + sorted(vote.voter_id for vote in proposal.votes if vote.value == value)
 
 
-def vote_counts(
-    proposal: ProposalInfo,
-    approver: ApproverInfo,
-    rules: ClusterRules,
-    approver_policies: Mapping[str, ApproverPolicyInfo],
-) -> bool:
-    """Return whether an approver's vote on a proposal counts toward a voting rule or a node's policy."""
-    groups = {rule.group for rule in rules.approval.group_rules(proposal.action)}
-    groups |= {policy.group for policy in approver_policies.values() if policy.applies_to(proposal.action)}
-    return bool(groups & {*approver.groups}) or any(
-        f"@{approver.name}" in requirement.voters for requirement in proposal.missing
-    )
-
-
 def rows(
     proposal: ProposalInfo,
     membership: Membership | None,
@@ -193,19 +180,18 @@ def rows(
             voter_rows.append(VoterRow(voter_id, "Did not vote", "faint"))
         else:
             policy = approver_policies.get(voter_id)
-            voter_rows.append(
-                _pending_row(voter_id, overview, policy if policy and policy.applies_to(proposal.action) else None)
-            )
+            voter_rows.append(_pending_row(voter_id, overview, groups_for(policy, proposal) if policy else []))
     return voter_rows
 
 
-def _pending_row(voter_id: str, overview: ClusterOverview | None, policy: ApproverPolicyInfo | None) -> VoterRow:
+def _pending_row(voter_id: str, overview: ClusterOverview | None, groups: list[FollowedGroup]) -> VoterRow:
     if overview is not None:
         if voter_id in overview.signing_disabled_reason:
             return VoterRow(voter_id, "Not signing", "odd", overview.signing_disabled_reason[voter_id])
         if any(voter.id == voter_id and not voter.reachable for voter in overview.voters):
             return VoterRow(voter_id, "Node down", "odd")
-    return VoterRow(voter_id, f"Waiting for {policy.group:.20}" if policy else label("pending"), "open")
+    awaited = f"{groups[0].group:.20}" if len(groups) == 1 else "approvers"
+    return VoterRow(voter_id, f"Waiting for {awaited}" if groups else label("pending"), "open")
 
 
 def steps(

@@ -18,6 +18,7 @@ from replication.api.messages import (
     ApproverPolicyInfo,
     Decision,
     ExecutionOutcome,
+    FollowedGroup,
     Membership,
     ProposalInfo,
     ProposalStatus,
@@ -27,8 +28,10 @@ from replication.api.messages import (
 )
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import HOLD_ACTIONS
+from replication.policy.approvers import groups_for
 from replication.schema.records import TallyCause
 from replication.schema.status_list import count_trust_domains
+from replication.schema.voting_rules import ClusterRules
 from replication.ui.text.labels import label, word_for
 
 MAX_LISTED_PROPOSALS: Final = 50
@@ -118,10 +121,11 @@ def describe_awaited_approvals(
     Each node reports its own policy, which cannot be verified. Every sentence therefore names the nodes that it applies
     to, and groups without enrolled approvers are omitted. `is_partial` means that the caller has not asked all nodes.
     """
-    nodes: dict[ApproverPolicyInfo, list[str]] = {}
-    for node, policy in sorted(approver_policies.items()):
-        if not proposal.decided and policy.applies_to(proposal.action) and proposal.vote_of(node) is None:
-            nodes.setdefault(policy, []).append(node)
+    nodes: dict[FollowedGroup, list[str]] = {}
+    for node, reported in sorted(approver_policies.items()):
+        if not proposal.decided and proposal.vote_of(node) is None:
+            for followed in groups_for(reported, proposal):
+                nodes.setdefault(followed, []).append(node)
     sentences = []
     for policy, names in nodes.items():
         group = [approver for approver in approvers if policy.group in approver.groups]
@@ -131,6 +135,20 @@ def describe_awaited_approvals(
             followers = f"{'at least ' if is_partial else ''}{', '.join(names)}"
             sentences.append(f"Group {policy.group} decides for {followers}: {shortfall}.")
     return " ".join(sentences)
+
+
+def vote_counts(
+    proposal: ProposalInfo,
+    approver: ApproverInfo,
+    rules: ClusterRules,
+    approver_policies: Mapping[str, ApproverPolicyInfo],
+) -> bool:
+    """Return whether an approver's vote on a proposal counts toward a voting rule or a node's policy."""
+    groups = {rule.group for rule in rules.approval.group_rules(proposal.action)}
+    groups |= {followed.group for policy in approver_policies.values() for followed in groups_for(policy, proposal)}
+    return bool(groups & {*approver.groups}) or any(
+        f"@{approver.name}" in requirement.voters for requirement in proposal.missing
+    )
 
 
 def _describe_veto(proposal: ProposalInfo, needed: int, group: Sequence[ApproverInfo]) -> str:
