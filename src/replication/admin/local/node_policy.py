@@ -453,7 +453,7 @@ def _require_stored_groups(source: SourceFiles, node: NodeDirectory) -> None:
     policy = validate_policy(source.texts)
     has_approvers = any(table.approvers for file in policy.files for table in file.content.tools.values())
     if has_approvers and node.ledger.exists() and running_pid(node.path) is None:
-        with closing(Store.open(node.ledger, load_genesis(node.genesis))) as store:
+        with closing(Store.open(node.ledger, load_genesis(node.path / "genesis.json"))) as store:
             require_tool_groups(policy, store.state.epoch)
 
 
