@@ -62,6 +62,7 @@ CALLS = {
     "replication.v1.PermitService/ListVerdicts": READ_ROLES,
     "replication.v1.PermitService/FindCalls": READ_ROLES,
     "replication.v1.PermitService/CountVerdicts": READ_ROLES,
+    "replication.v1.PermitService/ListLimits": READ_ROLES,
     "replication.v1.PermitService/ProveVerdicts": READ_ROLES,
     "replication.v1.PermitService/ProbePermit": READ_ROLES,
     "replication.v1.PeerService/Exchange": {"node"},

@@ -513,6 +513,9 @@ class VerdictProofs(Struct, frozen=True):
     excerpts: Annotated[tuple[bytes, ...], Meta(max_length=DEFAULT_PAGE_SIZE)]
 
 
+Amount = Annotated[str, Meta(pattern=r"\A[0-9]{1,40}(?:\.[0-9]{1,18})?\Z")]
+
+
 class QuotaUsage(Struct, frozen=True):
     """The use of one permit quota on a node. `enforcer` and `account` are empty if they do not apply."""
 
@@ -521,6 +524,40 @@ class QuotaUsage(Struct, frozen=True):
     limit: Annotated[int, Meta(ge=1)]
     enforcer: str = ""
     account: str = ""
+
+
+class LimitUsage(Struct, frozen=True):
+    """The use of one limit, or of one of its values of `per`, according to one node. Amounts are exact decimals."""
+
+    name: str
+    """The policy file and the table, as in `support.toml:refund`, with `#N` if the table has several limits."""
+    description: str
+    """The limit in words, as in `refund: 1000 of args.amount in 24h`."""
+    agents: tuple[str, ...]
+    """The agents that share the limit. "*" stands for the agents of the default file."""
+    exceeded: str
+    """The verdict on a call that does not fit: "deny" or "review"."""
+    max: Amount
+    """The greatest total in a window."""
+    used: Amount
+    """The total of the calls that were approved in the window. Approvers can take it above `max`."""
+    reserved: Amount
+    """The total of the open calls that can still be approved within the limit."""
+    left: Amount
+    """The amount that still fits."""
+    per: str = ""
+    """The expression that divides the limit, or an empty string."""
+    value: str = ""
+    """The value of `per`, which a caller chose."""
+    problem: str = ""
+    """The reason why the node does not know the totals and approves no covered call, or an empty string."""
+
+
+class LimitList(Struct, frozen=True):
+    """The limits that a node enforces."""
+
+    node_id: Name
+    limits: tuple[LimitUsage, ...] = ()
 
 
 class PermitProblem(Struct, frozen=True):
@@ -1076,6 +1113,10 @@ class FindCallsRequest(Request[FoundCalls], frozen=True):
     """A request for a voter's verdicts on tool calls, and for the reviews of those calls."""
 
     calls: Annotated[tuple[CallKey, ...], Meta(max_length=MAX_PAGE_SIZE)]
+
+
+class ListLimitsRequest(Request[LimitList], frozen=True):
+    """A request for the use of the limits in a node's policy files."""
 
 
 class CountVerdictsRequest(Request[VerdictHistogram], frozen=True):

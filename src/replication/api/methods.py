@@ -30,6 +30,7 @@ from replication.api.messages import (
     ListEpochsRequest,
     ListHeldAgentsRequest,
     ListHoldsRequest,
+    ListLimitsRequest,
     ListProposalsRequest,
     ListSeenAgentsRequest,
     ListVerdictsRequest,
@@ -109,6 +110,7 @@ _ROLES: Final[Mapping[type[Any], frozenset[Role]]] = {
     ListVerdictsRequest: READERS,
     FindCallsRequest: READERS,
     CountVerdictsRequest: READERS,
+    ListLimitsRequest: READERS,
     ProveVerdictsRequest: READERS,
     ProbePermitRequest: READERS,  # A probe authorizes nothing.
     GetStatusRequest: READERS,

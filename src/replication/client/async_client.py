@@ -937,6 +937,17 @@ class AsyncClient:
         """
         return (await self._call(messages.ListApproversRequest(), **options)).items
 
+    async def limits(self, **options: Unpack[CallOptions]) -> tuple[messages.LimitUsage, ...]:
+        """Return what is used, reserved and left of each limit, as one node reports it.
+
+        Args:
+            **options: The call options `timeout_seconds` and `node`.
+
+        Returns:
+            The limits that the node enforces. A limit with `per` has an item for each of its 10 fullest values.
+        """
+        return (await self._call(messages.ListLimitsRequest(), **options)).limits
+
     async def call_confirmed(
         self,
         request: messages.Request[Any],

@@ -152,6 +152,7 @@ class Client:
     follow_epochs = _blocking(AsyncClient.follow_epochs)
     audit_entries = _blocking(AsyncClient.audit_entries)
     list_verdicts = _blocking(AsyncClient.list_verdicts)
+    limits = _blocking(AsyncClient.limits)
     audit_head = _blocking(AsyncClient.audit_head)
     verify_chain = _blocking(AsyncClient.verify_chain)
     prepare_checkpoint = _blocking(AsyncClient.prepare_checkpoint)

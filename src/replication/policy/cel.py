@@ -155,6 +155,13 @@ class Expression:
         # would skip a rule.
         self.variables = frozenset(name for name in names if name in source)
 
+    def value(self, context: cel.Context) -> object:
+        """Return the value of the expression. It raises the errors of `is_true`."""
+        try:
+            return self._program.execute(context)
+        except BaseException as error:
+            _translate(error)
+
     def is_true(self, context: cel.Context) -> bool:
         """Return the value of the condition.
 
@@ -162,10 +169,7 @@ class Expression:
             LookupError: The input lacks a key that the condition reads.
             ExpressionError: The evaluation failed for another reason, or the value is not a boolean.
         """
-        try:
-            result = self._program.execute(context)
-        except BaseException as error:
-            _translate(error)
+        result = self.value(context)
         if not isinstance(result, bool):
             raise ExpressionError(f"the condition returned {type(result).__name__}, not true or false")
         return result
@@ -175,8 +179,16 @@ class Expression:
 
         `path` is the name of a variable, followed by the keys that lead to the value.
         """
-        selections = re.findall(rf"\b{path[0]}\b(?: \. \w+\b(?! \())*", " ".join(_tokens(self.source)))
-        return any(all(map(eq, selection.split(" . "), path)) for selection in selections)
+        return any(all(map(eq, selection, path)) for selection in self._selections.get(path[0], ()))
+
+    @cached_property
+    def _selections(self) -> dict[str, set[tuple[str, ...]]]:
+        """The paths that the expression selects, by variable. A call can have thousands of opaque values to compare."""
+        text = " ".join(_tokens(self.source))
+        return {
+            name: {tuple(found.split(" . ")) for found in re.findall(rf"\b{name}\b(?: \. \w+\b(?! \())*", text)}
+            for name in self.variables
+        }
 
     def is_broken(self, context: cel.Context) -> bool:
         """Return whether the expression may have failed for a reason other than a missing key.

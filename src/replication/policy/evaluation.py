@@ -66,6 +66,8 @@ class Evaluation:
         rules: The location of each rule that matched, as `FILE:LINE`.
         diagnostics: What could not be evaluated.
         deny_cache_seconds: The time for which a denied call stays denied without a new evaluation.
+        is_limited: Whether a limit covers the tool call. Only `LimitCounter.apply` sets this and `is_excess`.
+        is_excess: Whether the tool call goes to review although it exceeds a limit.
         is_lost: Whether the worker process or the policy server failed or timed out.
         cpu_seconds: The CPU time that the evaluation cost a worker process, including a restart that it caused.
     """
@@ -77,5 +79,7 @@ class Evaluation:
     rules: tuple[str, ...] = ()
     diagnostics: tuple[Diagnostic, ...] = ()
     deny_cache_seconds: int = DENY_CACHE_SECONDS
+    is_limited: bool = field(default=False, kw_only=True)
+    is_excess: bool = field(default=False, kw_only=True)
     is_lost: bool = field(default=False, compare=False)
     cpu_seconds: float = field(default=0.0, compare=False)

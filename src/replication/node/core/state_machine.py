@@ -40,6 +40,8 @@ from replication.ledger.application import VotingApplication
 from replication.ledger.execution import Execution
 from replication.ledger.results import Outcome, Reason, refused
 from replication.ledger.state import DAY_MS, FinishedProposal, OpenProposal, State, is_withdrawn
+from replication.node.core.limit_counter import LimitCounter
+from replication.node.core.limit_keeper import LimitKeeper
 from replication.node.core.local_voter import LocalVoter
 from replication.node.core.quarantine import QuarantinePolicy
 from replication.ordering.application import Command, CommandError
@@ -165,13 +167,16 @@ class Core:
         has_policy: bool = False,
         approver_policy: ApproverPolicy | None = None,
         quarantine: QuarantinePolicy | None = None,
+        limits: LimitKeeper | None = None,
         settings: ReplicaSettings | None = None,
     ) -> None:
         self.voter = voter
         self.genesis = genesis
         self.application = application
         self.replica: Replica[Execution] = Replica(voter, genesis.cluster, key, application, restored, settings)
-        self.local_voter = LocalVoter(voter, key, application, has_policy=has_policy, approver_policy=approver_policy)
+        self.limits = limits
+        self.limit_counter = LimitCounter() if limits is None else limits.counter
+        self.local_voter = LocalVoter(voter, key, application, has_policy=has_policy, limits=self.limit_counter, approver_policy=approver_policy)
         self.local_voter.restore(stored_votes)
         self.quarantine = quarantine or QuarantinePolicy(voter)
         self.last_contact: dict[str, tuple[int, Heartbeat | None]] = {}
@@ -688,6 +693,9 @@ class Core:
         """Advance the timers and return the pending work. The driver performs the work and then calls `written`."""
         has_voted = False
         if not self.is_full:
+            if self.limits is not None and self.limits.is_loading:
+                self.limits.load()
+                self.local_voter.vote_on_counted_calls()
             has_voted = self._submit_due(now_ms)
             for _ in range(MAX_TICKS):
                 self.replica.tick(now_ms)
@@ -748,6 +756,8 @@ class Core:
         if ready.state is not None:
             self._durable = ready.state
             self.replica.mark_durable(ready.state)
+        if self.limits is not None:
+            self.limits.written(ready.write)
         for committed in ready.write.committed:
             self._on_committed(committed, now_ms)
             self._tick_ms = now_ms  # Commands that arrived during this block may be waiting for the next.
@@ -758,6 +768,8 @@ class Core:
     def due_ms(self, now_ms: int) -> int:
         """Return the time at which the driver must call `ready` again if no input arrives."""
         if self._replies or self.local_voter.policy_requests or self.replica.out.announced:
+            return now_ms
+        if self.limits is not None and self.limits.is_loading:
             return now_ms
         times = [self._tick_ms]
         optional = (

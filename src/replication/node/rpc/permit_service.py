@@ -768,6 +768,11 @@ class PermitService:
             usage.append(QuotaUsage(quota, used, limit, *owner))
         return usage
 
+    async def list_limits(self, _: api_messages.ListLimitsRequest, _caller: Caller) -> api_messages.LimitList:
+        """Return what is used, reserved and left of each limit."""
+        usage = await self._driver.read(lambda _: self._core.limit_counter.usage(host_time_ms()))
+        return api_messages.LimitList(self._core.voter, usage)
+
     async def list_verdicts(
         self, rpc_request: api_messages.ListVerdictsRequest, _caller: Caller
     ) -> api_messages.VerdictPage:

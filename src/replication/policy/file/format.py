@@ -10,7 +10,9 @@ from typing import Final, Literal
 
 from agent_consensus.formats.names import is_agent
 from replication._util.limits import MAX_TEXT
+from replication._util.times import parse_duration_ms
 from replication._util.toml import reject_setting
+from replication.errors import UsageError
 from replication.consensus.model import is_action
 from replication.policy.checks.judge_settings import JudgeSettings
 from replication.policy.checks.labels import IP_PATTERN, Labels, matches_name
@@ -23,6 +25,9 @@ BUILT_IN_CHECKS: Final = ("origin", "secrets", "paths", "shell", "sql", "judge")
 RULE: Final = "rule"
 """The check that the finding of a rule names."""
 
+LIMIT: Final = "limit"
+"""The check that the finding of a limit names."""
+
 POLICY: Final = "policy"
 """The check that a finding names if no file applies to the agent."""
 
@@ -32,6 +37,8 @@ OTHER_WILDCARDS: Final = frozenset("?[|,^")
 DEFAULT_THRESHOLD: Final = 5
 MAX_THRESHOLD: Final = 100
 MAX_WINDOW_SECONDS: Final = 7 * 24 * 3600
+MAX_AMOUNT: Final = 10**18
+MAX_LIMIT_WINDOW: Final = "366d"
 
 _CHECK_NAME: Final = re.compile(r"[a-z][a-z0-9_-]{0,31}")
 _OPEN_HOST: Final = re.compile(r"[\w+.*-]+://(?:[^/?#]*@)?+([\w.*-]+\*)(?:[:/?#]|\Z)")
@@ -79,6 +86,39 @@ class ApproversTable:
 
 
 @dataclass(frozen=True, slots=True)
+class LimitTable:
+    """A bound on the calls of a table's tools in a sliding window, for all agents of the file on all hosts."""
+
+    max: int | float
+    """The greatest number of calls, or the greatest total of `sum`."""
+    window: str
+    """The length of the window, such as "90m", "24h" or "7d". The voting rule `max_limit_window_days` bounds it."""
+    sum: str | None = None
+    """The amount of a call as a CEL expression, such as "args.amount". By default, the limit counts calls."""
+    per: str | None = None
+    """A CEL expression, such as "context.customer", for each of whose values the limit applies separately."""
+    exceeded: Literal["deny", "review"] = "deny"
+    """The verdict on a call that does not fit: "deny" or "review"."""
+
+    def __post_init__(self) -> None:
+        if not 0 < self.max <= MAX_AMOUNT:
+            reject_setting("max", self.max, f"it must be above 0 and at most {MAX_AMOUNT:.0e}")
+        if self.sum is None and self.max % 1:
+            reject_setting("max", self.max, "a limit without sum counts calls; write a whole number, or add sum")
+        try:
+            is_valid = self.window_ms <= parse_duration_ms(MAX_LIMIT_WINDOW, "window")
+        except UsageError:
+            is_valid = False
+        if not is_valid:
+            reject_setting("window", self.window, f'it must be a duration such as "24h", up to "{MAX_LIMIT_WINDOW}"')
+
+    @property
+    def window_ms(self) -> int:
+        """The length of the window in milliseconds."""
+        return parse_duration_ms(self.window, "window")
+
+
+@dataclass(frozen=True, slots=True)
 class ToolTable:
     """The labels and rules for the tools whose names match the table's name."""
 
@@ -97,6 +137,8 @@ class ToolTable:
     """The conditions that deny a call: `true`, a CEL condition, `{ when, reason }`, or an array of the last two."""
     review: ToolRules = ()
     """The conditions that send a call to review, in the same forms as `deny`."""
+    limit: LimitTable | tuple[LimitTable, ...] = ()
+    """A limit on the number or the total amount of calls, or an array of limits. All matching tools share it."""
     opaque: tuple[str, ...] = ()
     """The arguments that may be too large or impossible to inspect. Any other such argument makes a call invalid."""
     skip: tuple[str, ...] = ()
@@ -137,6 +179,11 @@ class ToolTable:
         return (self.pin,) if isinstance(self.pin, str) else self.pin
 
     @property
+    def limits(self) -> tuple[LimitTable, ...]:
+        """The limits of `limit`."""
+        return self.limit if isinstance(self.limit, tuple) else (self.limit,)
+
+    @property
     def has_label(self) -> bool:
         """Whether the table sets `reads`, `content` or `trusted`."""
         return (self.reads, self.content, self.trusted) != (None, None, None)
@@ -174,7 +221,7 @@ class CustomCheck:
     def __post_init__(self) -> None:
         if _CHECK_NAME.fullmatch(self.name) is None:
             reject_setting("name", self.name, "it must be a lowercase letter and at most 31 of a-z, 0-9, _ and -")
-        if self.name in (RULE, POLICY, *BUILT_IN_CHECKS):
+        if self.name in (RULE, LIMIT, POLICY, *BUILT_IN_CHECKS):
             reject_setting("name", self.name, "a built-in check has this name; choose another")
         require_entry(self.entry)
 

@@ -27,6 +27,7 @@ from replication.policy.checks.secrets import check_secrets
 from replication.policy.engine import PolicyInput, import_function, with_plain_arguments
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.format import BUILT_IN_CHECKS, POLICY, RULE
+from replication.policy.file.limits import compile_limits
 from replication.policy.file.loading import LoadedFile, PolicySet, parse_policy
 from replication.policy.file.proposal_rules import NO_MATCH, ProposalRules
 from replication.policy.file.report import Report
@@ -55,6 +56,7 @@ def validate_policy(texts: Mapping[str, str]) -> PolicySet:
     policy_set = parse_policy(texts)
     for file in policy_set.files:
         list(compile_rules(file))
+        list(compile_limits(file))
         ProposalRules(file)
     return policy_set
 
@@ -173,6 +175,7 @@ class _AgentPolicy:
 
     def __init__(self, file: LoadedFile, origin: OriginCheck, paths: Sequence[str], cpu_seconds: float) -> None:
         self.rules = list(compile_rules(file))
+        list(compile_limits(file))  # The node applies them, but an invalid file must fail wherever it is loaded.
         self._file = file.content
         self._labeling = _CachedLabeling(file.content)
         self._origin = origin

@@ -74,12 +74,12 @@ def apply_rules(
                 report.findings.append(rule.finding)
                 report.rules.append(rule.location)
         except (LookupError, ExpressionError) as error:
-            problem = _explain(rule.when, error)
+            problem = explain_failure(rule.when, error)
             report.invalid.append(f"the rule at {rule.location} {problem}")
             report.diagnostics.append(Diagnostic(rule.location, f"{problem} ({short_text(error)})", summary=problem))
 
 
-def _explain(when: Expression, error: Exception) -> str:
+def explain_failure(when: Expression, error: Exception) -> str:
     """Describe a failure in the words of the rule. The engine's own message can quote an argument."""
     if isinstance(error, KeyError):
         for path in re.findall(r"\b(?:args|context|request)(?:\.\w+)+", when.source):
