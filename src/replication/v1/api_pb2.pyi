@@ -3643,6 +3643,115 @@ class VerdictHistogram(_message.Message):
 Global___VerdictHistogram: _TypeAlias = VerdictHistogram  # noqa: Y015
 
 @_typing.final
+class ListLimitsRequest(_message.Message):
+    """A request for the use of the limits in a node's policy files."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListLimitsRequest: _TypeAlias = ListLimitsRequest  # noqa: Y015
+
+@_typing.final
+class LimitList(_message.Message):
+    """The limits that a node enforces. Policy files in shadow mode are omitted."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    LIMITS_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    """The ID of the node."""
+    @_builtins.property
+    def limits(self) -> _containers.RepeatedCompositeFieldContainer[Global___LimitUsage]:
+        """The limits. A limit with `per` has an item for each of its 10 fullest values, fullest first."""
+
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        limits: _abc.Iterable[Global___LimitUsage] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limits", b"limits", "node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LimitList: _TypeAlias = LimitList  # noqa: Y015
+
+@_typing.final
+class LimitUsage(_message.Message):
+    """The use of one limit, or of one of its values of `per`. Amounts are exact decimal numbers."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    AGENTS_FIELD_NUMBER: _builtins.int
+    EXCEEDED_FIELD_NUMBER: _builtins.int
+    MAX_FIELD_NUMBER: _builtins.int
+    USED_FIELD_NUMBER: _builtins.int
+    RESERVED_FIELD_NUMBER: _builtins.int
+    LEFT_FIELD_NUMBER: _builtins.int
+    PER_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The policy file and the table, as in `support.toml:refund`, with `#N` if the table has several limits."""
+    description: _builtins.str
+    """The limit in words."""
+    exceeded: _builtins.str
+    """The verdict on a call that does not fit: `deny` or `review`."""
+    max: _builtins.str
+    """The greatest total in a window."""
+    used: _builtins.str
+    """The total of the calls that were approved in the window. Approvers can take it above `max`."""
+    reserved: _builtins.str
+    """The total of the open calls that can still be approved within the limit."""
+    left: _builtins.str
+    """The amount that still fits."""
+    per: _builtins.str
+    """The expression that divides the limit, if any."""
+    value: _builtins.str
+    """The value of `per`, which a caller chose."""
+    problem: _builtins.str
+    """The reason why the node does not know the totals and approves no covered call, if any."""
+    @_builtins.property
+    def agents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The agents that share the limit. `*` stands for the agents of the default file."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        description: _builtins.str = ...,
+        agents: _abc.Iterable[_builtins.str] | None = ...,
+        exceeded: _builtins.str = ...,
+        max: _builtins.str = ...,
+        used: _builtins.str = ...,
+        reserved: _builtins.str = ...,
+        left: _builtins.str = ...,
+        per: _builtins.str = ...,
+        value: _builtins.str = ...,
+        problem: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agents", b"agents", "description", b"description", "exceeded", b"exceeded", "left", b"left", "max", b"max", "name", b"name", "per", b"per", "problem", b"problem", "reserved", b"reserved", "used", b"used", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LimitUsage: _TypeAlias = LimitUsage  # noqa: Y015
+
+@_typing.final
 class ProveVerdictsRequest(_message.Message):
     """A request for verdicts with their proofs."""
 

@@ -17,16 +17,18 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from agent_consensus.formats.names import EVERY_TARGET, covers
+from replication._util.limits import truncate_text
 from replication.api.messages import LimitUsage
 from replication.node.core.limit_totals import CallKind, LimitTotals, OpenCall, Standing
 from replication.policy.checks.explanations import reason_for
 from replication.policy.checks.findings import Finding
+from replication.policy.checks.labels import restricts
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.format import LIMIT
 from replication.policy.file.limits import AmountError, CallValues, Charge, compile_limits, format_amount
 from replication.policy.file.loading import LoadedFile, PolicySet
-from replication.policy.file.tool_rules import restricts
 from replication.schema.permits import PermitRequest
+from replication.schema.records import MAX_REASON
 
 __all__ = ["DEFAULT_MAX_BYTES", "CallKind", "LimitCounter", "UnknownCall"]
 
@@ -109,8 +111,9 @@ class LimitCounter:
         is_denied = any(finding.deny for finding in findings)
         if failure and not is_denied:
             return Evaluation(Answer.ERROR, failure)
+        is_enforced = not covering[0].limit.file.content.is_shadow
         if not findings:
-            return replace(evaluation, is_limited=True)
+            return replace(evaluation, is_limited=is_enforced)
         findings = [*sorted(findings, key=lambda finding: not finding.deny), *evaluation.findings]
         return replace(
             evaluation,
@@ -118,8 +121,8 @@ class LimitCounter:
             reason=reason_for(findings),
             findings=tuple(findings),
             deny_cache_seconds=0,
-            is_limited=True,
-            is_excess=not is_denied,
+            is_limited=is_enforced,
+            is_excess=is_enforced and not is_denied,
         )
 
     def _is_counted(self, digest: str, totals: LimitTotals) -> bool:
@@ -146,7 +149,8 @@ class LimitCounter:
 
     def rejection(self, digest: str) -> str:
         """Return why this voter must reject the open call with a request digest, or an empty string."""
-        return next((f"{LIMIT}: {call.rejection}" for call in self._enforced(digest) if call.rejection), "")
+        reasons = (call.rejection for call in self._enforced(digest))
+        return next((truncate_text(f"{LIMIT}: {reason}", MAX_REASON) for reason in reasons if reason), "")
 
     def is_waiting(self, digest: str) -> bool:
         """Return whether this voter must not approve an open call yet, because it does not know the totals."""

@@ -72,7 +72,8 @@ class LimitKeeper:
         page = approved_calls(self._store, since_ms, self._after, STEP_CALLS)
         size = 0
         for approved in page:
-            self._count(approved, [item for item in loading if approved.approved_ms + item.limit.window_ms > state.time_ms])
+            age_ms = state.time_ms - approved.approved_ms
+            self._count(approved, [totals for totals in loading if age_ms < totals.limit.window_ms])
             self._after = approved.tally
             size += 0 if approved.disclosure is None else len(approved.disclosure.evidence)
             if size >= STEP_BYTES:
@@ -95,12 +96,15 @@ class LimitKeeper:
     def _apply(self, execution: Execution) -> None:
         """Apply a block with its own state, which is the same on all voters even if several blocks share a write."""
         state = execution.state
-        if execution.base.awaits_repair:  # Calls that left a window under the false time are in it again.
-            self._recount(state, lambda _: True)
+        for item in state.block.effects.opened:
+            if item.proposal.digest not in state.open:  # The ledger accepts a call and its votes in one block.
+                self._open(item, execution.base, is_late=True)
         for tally in state.block.effects.decided:
             ended = state.block.results[tally.proposal]
             if ended.action == PERMIT:
                 self.counter.close(ended.request_id, state.time_ms, is_approved=ended.decision is Decision.APPROVED)
+        if execution.base.awaits_repair:  # Calls that left a window under the false time are in it again.
+            self._recount(state, lambda _: True)
         self._advance(state)
         for item in state.block.effects.opened:
             if item.proposal.digest in state.open:
@@ -135,7 +139,7 @@ class LimitKeeper:
 
 def kind_of(call: PendingCall, epoch: Epoch) -> CallKind:
     """Return what a proposal asks for. Faulty voters alone cannot declare an excess."""
-    if call.automatic:
+    if call.is_automatic:
         return CallKind.AUTOMATIC
     warnings = sum(verdict.excess for voter, verdict in call.verdicts.items() if voter in epoch)
     return CallKind.EXCESS if warnings > epoch.max_faulty else CallKind.REVIEW

@@ -6,7 +6,7 @@ A request passes through these methods of `PermitEvaluator`:
 
 1. `precheck` returns a verdict if the request needs no evaluation or cannot be evaluated.
 2. `policy_input` returns the input for the policy.
-3. `verdict` turns the policy's evaluation into allow, deny, review or error.
+3. `verdict` turns the policy's evaluation, after `LimitCounter.apply`, into allow, limited, deny, review or error.
 4. `in_shadow_mode` replaces that verdict with `allow`, if the agent's policy file is in shadow mode.
 
 Denials are kept only in memory. A node that restarts loses its own denials, but the other nodes keep theirs.
@@ -98,7 +98,7 @@ def judgment_of(evaluation: Evaluation) -> Judgment:
     """Return the verdict that a policy's evaluation of a tool call gives, apart from holds and shadow mode."""
     match evaluation.answer:
         case Answer.ALLOW:
-            return Judgment(VerdictValue.ALLOW, evaluation.reason)
+            return Judgment(VerdictValue.LIMITED if evaluation.is_limited else VerdictValue.ALLOW, evaluation.reason)
         case Answer.DENY:
             return Judgment(VerdictValue.DENY, evaluation.reason or "the policy denied the call")
         case Answer.REVIEW:
@@ -204,7 +204,7 @@ class PermitEvaluator:
         if known := self._held(request, restricted) or self.remembered(request, now_ms):
             return known
         judgment = judgment_of(evaluation)
-        is_reviewed = judgment.value is VerdictValue.REVIEW or (restricted and judgment.value is VerdictValue.ALLOW)
+        is_reviewed = judgment.value is VerdictValue.REVIEW or (restricted and evaluation.answer is Answer.ALLOW)
         if is_reviewed and _hides_address(request):  # Whatever the policy, no approver could see where the call goes.
             return Judgment(VerdictValue.DENY, HIDDEN_ADDRESS)
         if judgment.value is VerdictValue.DENY and not self._is_shadow(request.account):

@@ -1,7 +1,7 @@
 """The approved amounts of one limit in a sliding window.
 
-Each value of `per` has running totals, so a query is a binary search. A query never removes an amount: verdicts ask with
-the host's clock, and only block time may end a window.
+Each value of `per` has running totals, so a query is a binary search. A query never removes an amount: verdicts ask
+with the host's clock, and only block time may end a window.
 """
 
 from __future__ import annotations

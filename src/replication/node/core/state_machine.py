@@ -176,7 +176,9 @@ class Core:
         self.replica: Replica[Execution] = Replica(voter, genesis.cluster, key, application, restored, settings)
         self.limits = limits
         self.limit_counter = LimitCounter() if limits is None else limits.counter
-        self.local_voter = LocalVoter(voter, key, application, has_policy=has_policy, limits=self.limit_counter, approver_policy=approver_policy)
+        self.local_voter = LocalVoter(
+            voter, key, application, has_policy=has_policy, limits=self.limit_counter, approver_policy=approver_policy
+        )
         self.local_voter.restore(stored_votes)
         self.quarantine = quarantine or QuarantinePolicy(voter)
         self.last_contact: dict[str, tuple[int, Heartbeat | None]] = {}

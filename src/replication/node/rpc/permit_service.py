@@ -621,7 +621,10 @@ class PermitService:
         now_ms = self._begin_turn()
         # The epoch is the committed one, because a clock repair for which this voter signed COMMIT may still fail.
         position = self._states[0].epoch.number, self._states[-1].height
-        batch = stream.ready[:MAX_ITEMS]
+        batch = [
+            (request, account, outcome if stream.prober else self._with_state(request, outcome, now_ms))
+            for request, account, outcome in stream.ready[:MAX_ITEMS]
+        ]
         del stream.ready[:MAX_ITEMS]
         excerpts: dict[str, Excerpt] = {}
         verdicts = tuple([
@@ -644,6 +647,12 @@ class PermitService:
         stream.cpu_ms += 1000 * (time.thread_time() - started)
         return signed
 
+    def _with_state(self, request: PermitRequest, outcome: Evaluation | Judgment, now_ms: int) -> Evaluation | Judgment:
+        """Apply what the policy cannot know to its evaluation: the current totals of the limits."""
+        if not isinstance(outcome, Evaluation):
+            return outcome
+        return self._core.limit_counter.apply(request, outcome, now_ms)
+
     def _verdict(
         self,
         request: PermitRequest,
@@ -662,7 +671,8 @@ class PermitService:
         if isinstance(outcome, Evaluation) and outcome.findings and (shadow or judgment.value) in _OBJECTIONS:
             excerpt = excerpt_of(request, explain(outcome.findings, outcome.user_message))
             excerpts[excerpt.digest] = excerpt
-        return PermitVerdict.to(request, number, *judgment, position, excerpt, shadow)
+        excess = isinstance(outcome, Evaluation) and outcome.is_excess and judgment.value is VerdictValue.REVIEW
+        return PermitVerdict.to(request, number, *judgment, position, excerpt, shadow, excess=excess)
 
     def _judge(self, request: PermitRequest, outcome: Evaluation | Judgment, now_ms: int) -> Judgment:
         if isinstance(outcome, Evaluation):

@@ -243,6 +243,7 @@ _REASONS: Final[Mapping[grpc.StatusCode, tuple[str, ...]]] = {
         Reason.ALREADY_EXECUTED,
         Reason.ALREADY_VOTED,
         Reason.APPROVERS_REQUIRED,
+        Reason.NOT_WITHIN_LIMIT,
         Reason.CALL_TOO_OLD,
         Reason.DEVICE_REFUSED,
         Reason.EARLY_VOTE_MISSED,

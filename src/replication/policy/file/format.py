@@ -12,8 +12,8 @@ from agent_consensus.formats.names import is_agent
 from replication._util.limits import MAX_TEXT
 from replication._util.times import parse_duration_ms
 from replication._util.toml import reject_setting
-from replication.errors import UsageError
 from replication.consensus.model import is_action
+from replication.errors import UsageError
 from replication.policy.checks.judge_settings import JudgeSettings
 from replication.policy.checks.labels import IP_PATTERN, Labels, matches_name
 from replication.policy.file.tests import PolicyTest
