@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
 
 from replication._util.codec import decode
 from replication._util.limits import DEFAULT_PAGE_SIZE
@@ -85,7 +84,7 @@ async def _prove(panel: VoterPanel, voter: str, numbers: tuple[int, ...]) -> lis
 async def _certificates(client: AsyncClient, calls: Iterable[Call], problems: dict[str, str]) -> tuple[str, ...]:
     certificates = list[str]()
     for call in calls:
-        if not call.proposal_id or call.outcome is Outcome.REVIEW:
+        if not call.proposal_id or call.outcome in (Outcome.REVIEW, Outcome.UNKNOWN):
             continue
         try:
             certificates.append((await client.certificate(call.proposal_id)).text)
@@ -110,4 +109,4 @@ def with_review(call: Call, report: CertificateReport | None) -> Call:
     """Return a call with the outcome that a decision certificate proves, if there is one."""
     if report is None:
         return call
-    return replace(call, outcome=BY_DECISION[Decision(report.decision)], proposal_id=report.proposal_id, outvoted=())
+    return call.with_proposal(report.proposal_id, BY_DECISION[Decision(report.decision)])

@@ -37,7 +37,7 @@ class Outcome(StrEnum):
     ERROR = "error"
     """Too many voters could not evaluate the call, for example because a quota was used up."""
     UNKNOWN = "unknown"
-    """Too few verdicts are available."""
+    """Too few verdicts are available, or the decision on a call that a limit covers is not."""
 
     @property
     def by_voters(self) -> Outcome:
@@ -74,6 +74,7 @@ _BY_VERDICT: Final = {
     VerdictValue.DENY: Outcome.DENIED,
     VerdictValue.REVIEW: Outcome.REVIEW,
     VerdictValue.ERROR: Outcome.ERROR,
+    VerdictValue.LIMITED: Outcome.UNKNOWN,
     None: Outcome.UNKNOWN,
 }
 BY_DECISION: Final = {
@@ -83,6 +84,13 @@ BY_DECISION: Final = {
     Decision.NO_QUORUM: Outcome.EXPIRED,
 }
 """The outcome of a call that has a proposal, by the decision on that proposal."""
+
+_AUTOMATIC_OUTCOMES: Final = {
+    Outcome.REVIEW: Outcome.UNKNOWN,
+    Outcome.ALLOWED_IN_REVIEW: Outcome.ALLOWED,
+    Outcome.DENIED_IN_REVIEW: Outcome.DENIED,
+    Outcome.EXPIRED: Outcome.ERROR,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,11 +121,12 @@ class Call:
         verdicts: One verdict for each voter that reported the call, sorted by voter.
         outvoted: The voters that objected although a quorum allowed the call.
         is_shadow: Whether the voters were in shadow mode.
-        proposal_id: The proposal in which approvers decide on the call, or an empty string.
+        proposal_id: The proposal that decides the call, or an empty string.
         is_confirmed: Whether more than f voters reported the call. Otherwise it may be invented.
         logged_ms: The median of the times at which the voters logged the call, or 0 if it is not known. Lists are
             sorted and filtered by this time, because neither the enforcement point nor one voter can move it.
         claimed_agent: The name in the request if `agent` is empty. It is not evidence about that agent.
+        is_automatic: Whether a limit covers the call and a quorum had no objection, so that no approver was needed.
     """
 
     request: str
@@ -133,6 +142,13 @@ class Call:
     is_confirmed: bool = True
     logged_ms: int = 0
     claimed_agent: str = ""
+    is_automatic: bool = False
+
+    def with_proposal(self, proposal_id: str, outcome: Outcome) -> Call:
+        """Return the call with its proposal, and with the outcome that `BY_DECISION` gives for that proposal."""
+        if self.is_automatic:
+            outcome = _AUTOMATIC_OUTCOMES[outcome]
+        return replace(self, proposal_id=proposal_id, outcome=outcome, outvoted=_outvoted(self.verdicts, outcome))
 
     @property
     def time_ms(self) -> int:
@@ -196,6 +212,10 @@ class CallFilter:
         )
 
 
+def _outvoted(verdicts: Iterable[VoterVerdict], outcome: Outcome) -> tuple[str, ...]:
+    return tuple(item.voter for item in verdicts if outcome is Outcome.ALLOWED and item.value in OBJECTIONS)
+
+
 def decide_call(verdicts: Mapping[str, tuple[PermitVerdict, Explanation | None]], epoch: Epoch) -> Call:
     """Apply the quorum rule to the verdicts on one call, which are given with their explanations by voter."""
     # Outside shadow mode, a Byzantine voter must not be able to present its `allow` as an objection.
@@ -207,12 +227,16 @@ def decide_call(verdicts: Mapping[str, tuple[PermitVerdict, Explanation | None]]
         )
         for voter, (verdict, explanation) in sorted(verdicts.items())
     )
-    values = [item.value for item in shown if item.voter in epoch.ids]
+    limited = {voter for voter, (verdict, _) in verdicts.items() if verdict.value is VerdictValue.LIMITED}
+    counted = [item for item in shown if item.voter in epoch.ids]
+    values = [VerdictValue.LIMITED if item.voter in limited else item.value for item in counted]
     outcome = _BY_VERDICT[combined_verdict(values, epoch.n, epoch.quorum)]
-    outvoted = tuple(item.voter for item in shown if outcome is Outcome.ALLOWED and item.value in OBJECTIONS)
+    outvoted = _outvoted(shown, outcome)
     request, enforcer, agent, tool, requested_ms = next(iter(verdicts.values()))[0].subject
     is_confirmed = len(shown) > epoch.max_faulty
     call = Call(request, requested_ms, enforcer, agent, tool, outcome, shown, outvoted, is_shadow, "", is_confirmed)
+    if limited and sum(item.value is VerdictValue.ALLOW for item in counted) >= epoch.quorum:
+        call = replace(call, is_automatic=True)
     # Byzantine voters alone can neither attribute a refused request to an agent, nor take a call away from its agent.
     authorized = sum(not verdict.is_unauthorized for verdict, _ in verdicts.values())
     is_attributed = authorized == len(verdicts) or authorized > epoch.max_faulty

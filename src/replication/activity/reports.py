@@ -149,7 +149,7 @@ class CallReports:
         # A voter that invents a call must not be able to attach it to the approval of another call.
         review = confirmed_review(self._reviews[request].values(), witnesses) if len(reports) >= witnesses else None
         if review is not None:
-            call = replace(call, proposal_id=review[0], outcome=review[1], outvoted=())
+            call = call.with_proposal(*review)
         # The reporters are current voters. They could otherwise date an invented call into an epoch with a smaller f.
         is_confirmed = len(reports) > self.panel.epochs.latest.max_faulty
         call = replace(call, logged_ms=time_ms, is_confirmed=is_confirmed)

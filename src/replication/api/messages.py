@@ -306,6 +306,9 @@ class ProposalInfo(Struct, frozen=True):
                 f"{self.decision.value}"
             )
 
+    is_automatic_call: bool = False
+    """Whether this is a tool call that a limit covers and that needs no approver."""
+
     @property
     def approved(self) -> bool:
         """Whether the node reports the proposal as approved. Verify the decision certificate before you act on it."""
@@ -612,6 +615,7 @@ class ApprovalStatus(Struct, frozen=True):
     decision: Decision
     certificate: str = ""
     reason: Text = ""
+    deadline_ms: Number = 0
 
 
 class ChainVerification(Struct, frozen=True):
@@ -1072,10 +1076,14 @@ class PrepareCheckpointRequest(Request[PreparedCheckpoint], frozen=True):
     height: Number
 
 
+MAX_APPROVAL_WAIT_MS: Final = 20_000
+
+
 class RequestApprovalRequest(Request[ApprovalStatus], frozen=True):
-    """A request for human approval of a tool call. `permit` contains, in canonical JSON, the verdicts that need it."""
+    """A request to decide a tool call, which waits up to `wait_ms` for the decision. `permit` has the verdicts."""
 
     permit: Annotated[bytes, Meta(max_length=256 * 1024)]
+    wait_ms: Annotated[int, Meta(ge=0, le=MAX_APPROVAL_WAIT_MS)] = 0
 
 
 class WithdrawApprovalRequest(Request[ApprovalStatus], frozen=True):

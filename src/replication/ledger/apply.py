@@ -21,7 +21,7 @@ from replication.consensus.holds import BLOCKING_ACTIONS, HOLD_ACTIONS, RELEASE,
 from replication.consensus.model import Decision, VoteValue
 from replication.crypto.merkle import merkle_root
 from replication.ledger import charges, devices, quotas
-from replication.ledger.calls import quota_keys
+from replication.ledger.calls import poll_for, quota_keys, used_slots
 from replication.ledger.governance import REMOVAL_SUBJECT, change_bytes, change_error, subjects_of
 from replication.ledger.state import (
     PER_VOTER_FIELDS,
@@ -244,7 +244,7 @@ def _apply_proposal(state: State, entry: Entry, proof: InclusionProof[Any]) -> N
         number=state.proposals,
         entry=entry.sequence,
         proposed_ms=entry.time_ms,
-        poll=epoch.poll(proposal.action, proposal.target, proposal.proposer, rules),
+        poll=poll_for(proposal, epoch, rules),
         epoch=batch.epoch,
         batch=batch.root,
         subjects=frozenset(subjects_of(proposal)),
@@ -268,7 +268,7 @@ def _count_open(state: State, item: OpenProposal, delta: int) -> None:
     if proposal.call is None:
         _count(state.open_counts, [(key, proposal.action == GOVERNANCE) for key in item.payer], delta)
     else:
-        _count(state.pending_calls, quota_keys(proposal), delta)
+        _count(used_slots(state, proposal), quota_keys(proposal), delta)
 
 
 def _count(counts: dict[Any, int], keys: Iterable[object], delta: int) -> None:
@@ -397,7 +397,7 @@ def _begin_epoch(state: State, change: Approvable | Join) -> None:
     for digest, item in state.open.items():
         _lock_target(state, item)
         proposal = item.proposal
-        poll = new.poll(proposal.action, proposal.target, proposal.proposer, state.rules_of(item.epoch))
+        poll = poll_for(proposal, new, state.rules_of(item.epoch))
         recounted = replace(item, poll=poll, votes={})
         state.open[digest] = recounted
         recounted.count_approvals(item.approvals)

@@ -7,12 +7,14 @@ withdrawal hash. The checks in this module depend only on the epoch. `validate` 
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Final
 
 from msgspec import Raw
 
 from replication._util.codec import MalformedError, encode
 from replication.consensus.approval import PERMIT
+from replication.consensus.rules import Poll
 from replication.ledger.state import FinishedProposal, OpenProposal, State
 from replication.ordering.limits import MAX_COMMAND_BYTES
 from replication.schema.epochs import Epoch
@@ -25,7 +27,8 @@ from replication.schema.permits import (
     select_excerpts,
     withdrawal_hash,
 )
-from replication.schema.records import MAX_EXCERPTS_BYTES, Disclosure, PendingCall, Proposal, SaltedDigest
+from replication.schema.records import MAX_EXCERPTS_BYTES, Disclosure, PendingCall, Proposal, SaltedDigest, is_unopposed
+from replication.schema.voting_rules import ClusterRules
 
 MAX_CALLS_PER_BATCH: Final = 8
 """The maximum number of pending calls in a batch, which bounds the signatures that one command makes a node verify."""
@@ -39,7 +42,8 @@ def proposal_for(
 ) -> tuple[Proposal, Disclosure]:
     """Build the proposal that submits a permit request to approvers, and its evidence.
 
-    The proposal carries every valid `allow` or `review` verdict of `permit`. `call_error` checks whether they suffice.
+    The proposal carries the valid verdicts of `permit` that admit a proposal, except for outvoted objections to an
+    automatic call. `call_error` checks whether they suffice.
     The evidence has as many of their excerpts as fit, so excerpts never keep a call from its approvers.
     With a `withdrawal_key`, the proposal only records that the call was withdrawn.
     """
@@ -52,6 +56,9 @@ def proposal_for(
         and proof.verdict.epoch >= epoch.repaired
         and proof.verifies(request.cluster, epoch.key(voter) or b"")
     }
+    unopposed = {voter: verdict for voter, verdict in verdicts.items() if is_unopposed(verdict.value, verdict.shadow)}
+    if len(unopposed) >= epoch.quorum and any(verdict.value == "limited" for verdict in unopposed.values()):
+        verdicts = unopposed
     evidence = encode(request.evidence)
     room = min(MAX_EXCERPTS_BYTES, MAX_COMMAND_BYTES - _RESERVED_BYTES - len(evidence) - len(encode(verdicts)))
     excerpts = select_excerpts((verdict.excerpt for verdict in verdicts.values()), permit.excerpts, room)
@@ -65,14 +72,15 @@ def proposal_for(
         withdrawal_key,
         request.transcript,
     )
+    window_ms, expiry_ms = epoch.rules.call_deadlines(is_automatic=call.is_automatic)
     proposal = Proposal(
         proposer=proposer,
         request_id=request.digest,
         action=PERMIT,
         target=request.agent,
         evidence=disclosure.salted,
-        window_ms=epoch.rules.window_ms(PERMIT),
-        expiry_ms=epoch.rules.expiry_ms(PERMIT),
+        window_ms=window_ms,
+        expiry_ms=expiry_ms,
         created_ms=now_ms,
         requested_by=request.enforcer,
         call=call,
@@ -89,7 +97,7 @@ def call_error(proposal: Proposal, epoch: Epoch, cluster: str) -> str:
         return "" if is_consistent else "a proposal must contain a pending call exactly if its action is permit"
     if not isinstance(proposal.evidence, SaltedDigest):
         return "a pending call must have its permit request as evidence"
-    if (proposal.window_ms, proposal.expiry_ms) != (epoch.rules.window_ms(PERMIT), epoch.rules.expiry_ms(PERMIT)):
+    if (proposal.window_ms, proposal.expiry_ms) != epoch.rules.call_deadlines(is_automatic=call.is_automatic):
         return "a pending call must have the voting window and the expiry that the voting rules set for permits"
     if call.withdrawal_key and not is_withdrawal_key(call, call.withdrawal_key):
         return "the withdrawal key does not match the withdrawal hash of the call"
@@ -122,8 +130,20 @@ def is_withdrawal_key(call: PendingCall, key: str) -> bool:
     return bool(key) and withdrawal_hash(key) == call.withdrawal
 
 
+def poll_for(proposal: Proposal, epoch: Epoch, rules: ClusterRules | None = None) -> Poll:
+    """Return an empty vote counter for a proposal. See `Epoch.poll`."""
+    if proposal.is_automatic_call:
+        return epoch.for_automatic_calls.poll(proposal.action, proposal.target, proposal.proposer)
+    return epoch.poll(proposal.action, proposal.target, proposal.proposer, rules)
+
+
+def used_slots(state: State, proposal: Proposal) -> Counter[tuple[str, ...]]:
+    """Return the numbers of the open calls that compete with a call for slots, by `quota_keys`."""
+    return state.automatic_calls if proposal.is_automatic_call else state.pending_calls
+
+
 def quota_keys(proposal: Proposal) -> tuple[tuple[()], tuple[str], tuple[str, str]]:
-    """Return the keys of `State.pending_calls` for a call: the cluster, its enforcement point and its account."""
+    """Return the keys of `used_slots` for a call: the cluster, its enforcement point and its account."""
     fixed_parts = 1 if proposal.call is None else proposal.call.fixed_parts
     return (), (proposal.requested_by,), (proposal.requested_by, account_of(proposal.target, fixed_parts))
 

@@ -417,7 +417,9 @@ class State:
     deposits: Annotated[Counter[str], FieldKind.OPEN_PROPOSALS] = field(default_factory=Counter)
     """The number of open proposals for whose votes and tally each key of a `Payer` keeps space free."""
     pending_calls: Annotated[Counter[tuple[str, ...]], FieldKind.OPEN_PROPOSALS] = field(default_factory=Counter)
-    """The number of open permit proposals under the keys `()`, `(enforcer,)` and `(enforcer, account)`."""
+    """The number of calls that wait for approvers, under the keys `()`, `(enforcer,)` and `(enforcer, account)`."""
+    automatic_calls: Annotated[Counter[tuple[str, ...]], FieldKind.OPEN_PROPOSALS] = field(default_factory=Counter)
+    """The number of open automatic calls, under the same keys. Calls that wait for approvers cannot starve them."""
     locks: Annotated[dict[tuple[str, ...], tuple[str, ...]], FieldKind.OPEN_PROPOSALS] = field(default_factory=dict)
     """The IDs of the open proposals by proposer, client and target, if the voting rules lock targets.
 

@@ -18,7 +18,7 @@ from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import Decision
 from replication.ledger import charges, devices, quotas
-from replication.ledger.calls import find_call, is_withdrawal_key, quota_keys
+from replication.ledger.calls import find_call, is_withdrawal_key, quota_keys, used_slots
 from replication.ledger.governance import MAX_OPEN_CHANGES, change_error, shrinking_error
 from replication.ledger.results import (
     DETERMINISTIC_ERRORS,
@@ -246,9 +246,10 @@ def _check_call(state: State, proposal: Proposal, call: PendingCall) -> CheckRes
         return _duplicate("this tool call", known.id, known.entry)
     if (rejection := _check_age(state, proposal)) is not None:
         return rejection
-    limit_ms = state.epoch.rules.call_submission_ms
+    rules = state.epoch.rules
+    limit_ms = rules.permit_ttl_ms + rules.max_clock_skew_ms if call.is_automatic else rules.call_submission_ms
     if state.time_ms > call.requested_ms + limit_ms:
-        return _reject(Reason.CALL_TOO_OLD, f"the call did not reach the approvers within {limit_ms / 1000:.0f} s")
+        return _reject(Reason.CALL_TOO_OLD, f"the call was not proposed within {limit_ms / 1000:.0f} s")
     # A call that is already withdrawn never becomes pending, so it needs no slot.
     if not call.withdrawal_key and (rejection := _check_slots(state, proposal)) is not None:
         return rejection
@@ -266,7 +267,7 @@ def _check_slots(state: State, proposal: Proposal) -> CheckResult | None:
         (enforcer, enforcer[0], rules.max_pending_calls_per_enforcer, "max_pending_calls_per_enforcer"),
         (cluster, "the cluster", rules.max_pending_calls, "max_pending_calls"),
     ):
-        if state.pending_calls[key] >= limit:
+        if used_slots(state, proposal)[key] >= limit:
             return _defer(Reason.TOO_MANY_PROPOSALS, f"{owner} has reached its limit of {limit} pending calls ({rule})")
     return None
 
@@ -275,7 +276,7 @@ def gets_early_votes(proposal: Proposal) -> bool:
     """Return whether voters may vote on a proposal before it is committed (§8).
 
     The effect of a release or a governance change depends on its position in the audit log, which voters must know. A
-    pending call waits for approvers anyway.
+    tool call is compared with its limits at that position too.
     """
     return proposal.action not in (GOVERNANCE, RELEASE, PERMIT)
 

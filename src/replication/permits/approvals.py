@@ -1,8 +1,10 @@
-"""An enforcer's requests about calls that need human approval: submitting, looking up and withdrawing them."""
+"""An enforcer's requests about calls that need a proposal: submitting, waiting for and withdrawing them."""
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
+from collections.abc import Callable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from typing import Final
@@ -19,13 +21,16 @@ from replication.errors import InvalidArgumentError, ReplicationError
 from replication.schema.epochs import Epoch, Voter
 from replication.schema.genesis import Genesis
 from replication.schema.permits import Permit
-from replication.schema.records import MAX_REASON, Approval, Vote
+from replication.schema.records import MAX_REASON
 from replication.verify.certificate import DecisionCertificate, verify_certificate
 from replication.verify.errors import require
 from replication.verify.permits import check_approval
 
 APPROVAL_REQUEST_SECONDS: Final = 5.0
-"""The time limit of one voter's RequestApproval or WithdrawApproval call."""
+"""The time limit of one voter's RequestApproval or WithdrawApproval call, apart from the requested wait."""
+
+MIN_WAIT_SECONDS: Final = 1.0
+"""The least time that a wait for a decision takes, so that a loop does not flood voters that respond early."""
 
 MAX_HEDGE_SECONDS: Final = 2.0
 """The total delay that f unresponsive voters can add to a request."""
@@ -33,7 +38,7 @@ MAX_HEDGE_SECONDS: Final = 2.0
 
 @dataclass(frozen=True, slots=True)
 class Review:
-    """The status of a call that needs human approval.
+    """The status of a call that needs a proposal.
 
     Attributes:
         decision: `PENDING`, `APPROVED`, `REJECTED`, or `NO_QUORUM` for a call that ended without a decision. None if
@@ -42,12 +47,21 @@ class Review:
         permit: The permit with its verified decision certificate, if the call is approved.
         reasons: Each voter's reason for rejecting the call, or for ending it, or the error of the request to it.
             The reasons of approvers who rejected the call are under `@NAME`.
+        deadline_ms: The time at which the call's open proposal ends at the latest, or 0 if it has none.
+        lost_race: Whether the voters rejected the call without a human, as they do if other calls used up a limit.
     """
 
     decision: Decision | None
     proposal_id: str = ""
     permit: Permit | None = None
     reasons: dict[str, str] = field(default_factory=dict)
+    deadline_ms: int = 0
+    lost_race: bool = False
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the call is known to be approved, rejected or ended without a decision."""
+        return self.decision not in (None, Decision.PENDING)
 
 
 class Approvals:
@@ -60,20 +74,51 @@ class Approvals:
     def __init__(self, transport: Transport, genesis: Genesis) -> None:
         self._transport = transport
         self._genesis = genesis
+        self._rpcs: set[asyncio.Task[ApprovalStatus]] = set()
 
-    async def request(self, permit: Permit, voters: Epoch) -> Review:
-        """Submit a call to the approvers unless it was submitted before, and return its status."""
-        return await self._ask(messages.RequestApprovalRequest(encode(permit)), permit, voters)
+    async def close(self) -> None:
+        """Cancel the RPCs whose responses are no longer needed."""
+        for rpc in self._rpcs:
+            rpc.cancel()
+        await asyncio.gather(*self._rpcs, return_exceptions=True)
+
+    async def request(self, permit: Permit, voters: Epoch, wait_seconds: float = 0) -> Review:
+        """Submit a call unless it was submitted before, and return its status.
+
+        With `wait_seconds`, the voters respond as soon as the call ends (long polling). The method can return an
+        undecided call before that time has passed, but not before `MIN_WAIT_SECONDS`.
+        """
+        clock = asyncio.get_running_loop().time
+        started = clock()
+        deadline = started + min(wait_seconds, messages.MAX_APPROVAL_WAIT_MS / 1000)
+        raw = encode(permit)
+
+        def build() -> Struct:
+            return messages.RequestApprovalRequest(raw, max(0, int(1000 * (deadline - clock()))))
+
+        review = await self._ask(build, permit, voters, max(0, deadline - started))
+        if wait_seconds > 0 and not review.has_ended:
+            await asyncio.sleep(min(deadline, started + MIN_WAIT_SECONDS) - clock())
+        return review
 
     async def withdraw(self, permit: Permit, key: str, voters: Epoch) -> Review:
-        """Withdraw a call from the approvers, and return its status."""
-        return await self._ask(messages.WithdrawApprovalRequest(encode(permit), key), permit, voters)
+        """Withdraw a call, and return its status."""
+        return await self._ask(lambda: messages.WithdrawApprovalRequest(encode(permit), key), permit, voters)
 
-    async def _ask(self, rpc_request: Struct, permit: Permit, voters: Epoch) -> Review:
+    def _forget(self, rpc: asyncio.Task[ApprovalStatus]) -> None:
+        self._rpcs.discard(rpc)
+        if not rpc.cancelled():
+            rpc.exception()  # Otherwise asyncio logs the error of an RPC whose response was no longer needed.
+
+    async def _ask(self, build: Callable[[], Struct], permit: Permit, voters: Epoch, wait_seconds: float = 0) -> Review:
         async def call_voter(voter: Voter) -> ApprovalStatus:
             endpoint = Endpoint(voter.address, voter.id)
-            status: ApprovalStatus = await self._transport.call_once(endpoint, rpc_request, APPROVAL_REQUEST_SECONDS)
-            return status
+            calling = self._transport.call_once(endpoint, build(), APPROVAL_REQUEST_SECONDS + wait_seconds)
+            rpc: asyncio.Task[ApprovalStatus] = asyncio.create_task(calling)
+            self._rpcs.add(rpc)
+            rpc.add_done_callback(self._forget)
+            # A node disconnects a client that cancels many RPCs, which would affect all agents of this host.
+            return await asyncio.shield(rpc)
 
         statuses = dict[str, ApprovalStatus]()
         errors = dict[str, str]()
@@ -107,26 +152,32 @@ class Approvals:
 
     def _agreed(self, statuses: dict[str, ApprovalStatus], voters: Epoch) -> Review | None:
         """Return the status that more than f voters reported, or None."""
-        counts = Counter((status.decision, status.proposal_id) for status in statuses.values())
-        for (decision, proposal_id), count in counts.most_common(1):
+        counts = Counter((status.decision, status.proposal_id, status.deadline_ms) for status in statuses.values())
+        for (decision, proposal_id, deadline_ms), count in counts.most_common(1):
             if count <= voters.max_faulty:
                 return None
             if decision is Decision.PENDING:
-                return Review(decision, proposal_id)
+                return Review(decision, proposal_id, deadline_ms=deadline_ms)
             if decision is Decision.REJECTED:
-                return Review(decision, proposal_id, reasons=self._rejection_reasons(proposal_id, statuses))
+                return self._rejected(proposal_id, statuses, voters)
             reasons = {voter: status.reason[:MAX_REASON] for voter, status in statuses.items() if status.reason}
             return Review(Decision.NO_QUORUM, proposal_id, reasons=reasons)
         return None
 
-    def _rejection_reasons(self, proposal_id: str, statuses: dict[str, ApprovalStatus]) -> dict[str, str]:
+    def _rejected(self, proposal_id: str, statuses: dict[str, ApprovalStatus], voters: Epoch) -> Review:
         for status in statuses.values():
             with suppress(ReplicationError):
                 if verify_certificate(status.certificate, self._genesis).proposal_id == proposal_id:
                     certificate = decode(status.certificate.strip().encode(), DecisionCertificate)
-                    votes: dict[str, Vote | Approval] = {vote.signed.signer: vote.item for vote in certificate.votes}
-                    votes |= {APPROVER + signed.record.approver: signed.record for signed in certificate.approvals}
-                    return {
-                        name: vote.reason or "no reason given" for name, vote in votes.items() if vote.value == "reject"
-                    }
-        return {}
+                    return _rejection_in(certificate, voters.max_faulty)
+        return Review(Decision.REJECTED, proposal_id)
+
+
+def _rejection_in(certificate: DecisionCertificate, max_faulty: int) -> Review:
+    votes = {vote.signed.signer: vote.item for vote in certificate.votes if vote.item.value == "reject"}
+    approvals = (signed.record for signed in certificate.approvals)
+    vetoes = {APPROVER + approval.approver: approval for approval in approvals if approval.value == "reject"}
+    reasons = {name: vote.reason or "no reason given" for name, vote in (votes | vetoes).items()}
+    # Faulty voters alone must not be able to reopen a call that operators rejected.
+    lost_race = not vetoes and sum(not vote.requested_by for vote in votes.values()) > max_faulty
+    return Review(Decision.REJECTED, certificate.tally.proposal_id, reasons=reasons, lost_race=lost_race)

@@ -249,10 +249,11 @@ class PendingCalls:
     def _settle(self, digest: str) -> None:
         collector, settled = self._calls[digest]
         # A call that is not allowed waits for the remaining voters, so that its error has every voter's reason.
+        # An automatic call needs their verdicts in case a voter of the quorum never votes.
         # In shadow mode every call waits for them, so that the slowest voter also evaluates and records the call.
         if not collector.missing or (collector.is_allowed and not collector.is_shadow):
             del self._calls[digest]
-            if collector.is_allowed:
+            if collector.is_allowed or collector.is_automatic:
                 self.outvoted.allowed(collector.request, collector.missing)
                 for voter, verdict in collector.objections.items():
                     self.outvoted.add(voter, verdict)

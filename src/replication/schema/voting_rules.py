@@ -105,7 +105,8 @@ class ClusterRules:
     permit_ttl_ms: int = 30_000
     """The time for which a permit is valid after it was requested, in milliseconds (1,000 to 600,000).
 
-    Voters must answer within two thirds of this time.
+    Voters must answer within two thirds of this time. A call within a limit must be decided within this time, and its
+    permit is valid for this time after the decision.
     """
     approved_permit_ttl_ms: int = 3_600_000
     """The time for which a permit granted by approvers is valid after the decision, in milliseconds.
@@ -115,7 +116,8 @@ class ClusterRules:
     max_pending_calls: int = 1024
     """The maximum number of tool calls that wait for approvers in the cluster, from 3 to 10,000.
 
-    Enforcement points queue further calls until a pending call ends.
+    Enforcement points queue further calls until a pending call ends. Calls within a limit have as many slots again,
+    here and in the next two keys.
     """
     max_pending_calls_per_enforcer: int = 256
     """The maximum number of pending calls of one enforcement point. It must be below `max_pending_calls`."""
@@ -244,6 +246,10 @@ class ClusterRules:
         This is the voting window of permits, or their lifetime if the window is unlimited.
         """
         return self.window_ms(PERMIT) or self.expiry_ms(PERMIT) or MAX_LIFETIME_MS
+
+    def call_deadlines(self, *, is_automatic: bool) -> tuple[int, int]:
+        """Return the voting window and the expiry that the proposal of a tool call must have, in milliseconds."""
+        return (0, self.permit_ttl_ms) if is_automatic else (self.window_ms(PERMIT), self.expiry_ms(PERMIT))
 
     def require_satisfiable(self, voters: Collection[str], pending_voters: int = 0) -> None:
         """Check that the voting rules cannot lock the cluster out of making decisions.

@@ -25,8 +25,12 @@ def check_call(proposal: Proposal, epoch: Epoch, cluster: str) -> None:
     if call is None:
         return
     require(not isinstance(proposal.evidence, Inline), "the pending call has no evidence")
+    rules = epoch.rules
+    deadlines = (
+        (0, rules.permit_ttl_ms) if call.is_automatic else (rules.window_ms("permit"), rules.expiry_ms("permit"))
+    )
     require(
-        (proposal.window_ms, proposal.expiry_ms) == (epoch.rules.window_ms("permit"), epoch.rules.expiry_ms("permit")),
+        (proposal.window_ms, proposal.expiry_ms) == deadlines,
         "the pending call does not have the deadlines that the voting rules set",
     )
     for voter, proof in carried_proofs(proposal, call).items():

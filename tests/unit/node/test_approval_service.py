@@ -34,6 +34,7 @@ class LedgerDriver:
             replica=SimpleNamespace(host_ms=lambda now_ms: now_ms),
             genesis=self.builder.genesis,
             application=self.builder.application,
+            local_voter=SimpleNamespace(vote_on=lambda _: None),
             propose=self._commit,
             can_decide=lambda _: self.has_quorum,
         )

@@ -298,6 +298,11 @@ class LocalVoter:
             verdicts.append((voting_value(carried.value, carried.shadow), carried.reason))
         return max(filter(None, verdicts), key=lambda verdict: STRICTNESS[verdict[0]], default=None)
 
+    def vote_on(self, digest: str) -> Vote | None:
+        """Return this voter's vote on an open proposal, even if the vote is not committed yet."""
+        tracked = self._known.get(digest)
+        return None if tracked is None else tracked.vote
+
     def awaits_policy(self, digest: str) -> bool:
         """Return whether the policy's result for a proposal is still needed."""
         return digest in self.awaiting_policy

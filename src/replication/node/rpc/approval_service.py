@@ -1,4 +1,4 @@
-"""The RPCs with which an enforcement point submits a tool call to approvers, looks it up, and withdraws it.
+"""The RPCs with which an enforcement point submits a tool call for a decision, waits for it, and withdraws it.
 
 The ledger defines the life cycle of a pending call (PROTOCOL.md §17.9). This module adds what only the proposing node
 can enforce: fair turns for the accounts.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from collections import Counter
 from collections.abc import Awaitable
 from contextlib import AsyncExitStack, suppress
 from functools import partial
@@ -18,14 +19,15 @@ from msgspec.structs import replace
 
 from replication._util.codec import decode
 from replication.api.messages import ApprovalStatus, RequestApprovalRequest, WithdrawApprovalRequest
-from replication.consensus.model import Decision
-from replication.ledger.calls import call_error, find_call, proposal_for, quota_keys
+from replication.consensus.model import Decision, VoteValue
+from replication.ledger.calls import MAX_CALLS_PER_BATCH, call_error, find_call, proposal_for, quota_keys, used_slots
 from replication.ledger.results import Outcome, Reason
 from replication.ledger.state import FinishedProposal, OpenProposal, State
 from replication.ledger.validate import check_proposal
 from replication.node.rpc.status import RequestRejectedError, RpcReason, field_error
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver, NoQuorumError
+from replication.node.runtime.quotas import CALLS
 from replication.ordering.application import CommandError
 from replication.ordering.mempool import MempoolFullError
 from replication.schema.permits import Permit, read_request, withdrawal_hash
@@ -42,25 +44,29 @@ MAX_WAITING_CALLS: Final = 16
 Otherwise one account could occupy all the concurrent RPCs that the node allows its enforcement point.
 """
 
+MAX_LONG_POLLS_PER_ENFORCER: Final = CALLS.per_client // 4
+MAX_LONG_POLLS: Final = CALLS.total // 4
+"""The numbers of RPCs that can wait for approvers. Further RPCs return at once, so most of the quota stays free."""
+
 _Draft = tuple[Proposal, Disclosure]
 
 
 class _Line:
-    """The calls of one account or enforcement point that wait for their turn, in order of arrival."""
+    """The calls that wait for one of `turns` turns, in order of arrival."""
 
-    def __init__(self) -> None:
+    def __init__(self, turns: int) -> None:
         self.length = 0
-        self._lock = asyncio.Lock()
+        self._turns = asyncio.Semaphore(turns)
 
     async def __aenter__(self) -> None:
         self.length += 1
         try:
-            await self._lock.acquire()
+            await self._turns.acquire()
         finally:
             self.length -= 1
 
     async def __aexit__(self, *_error: object) -> None:
-        self._lock.release()
+        self._turns.release()
 
 
 class ApprovalService:
@@ -69,13 +75,63 @@ class ApprovalService:
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
         self._core = driver.core
-        self._lines: WeakValueDictionary[tuple[str, ...], _Line] = WeakValueDictionary()
+        self._lines: WeakValueDictionary[tuple[bool, tuple[str, ...]], _Line] = WeakValueDictionary()
         self._orderings: set[asyncio.Task[ApprovalStatus]] = set()
+        self._endings: dict[str, asyncio.Task[Outcome]] = {}
+        """The wait for each open proposal. RPCs share it, because the core keeps a request until the proposal ends."""
+        self._long_polls = Counter[str]()
+        """The number of RPCs that wait for approvers, by enforcement point."""
 
     async def request_approval(self, rpc_request: RequestApprovalRequest, caller: Caller) -> ApprovalStatus:
-        """Return the status of a tool call that needs approvers, and propose the call if no voter has done so."""
+        """Propose a tool call if no voter has done so, wait for its decision if requested, and return its status."""
         permit = _read_permit(rpc_request.permit, caller)
-        return await self._in_time(permit, self._submit(permit, ""))
+        until_ms = self._driver.clock() + rpc_request.wait_ms
+        status = await self._in_time(permit, self._submit(permit, ""))
+        if status.decision is not Decision.PENDING or not status.proposal_id:
+            return status
+        item = await self._driver.read(lambda store: find_call(store.state, permit.request.digest))
+        if isinstance(item, OpenProposal):
+            await self._await_end(item.proposal, self._rejection_wait_ms(item.proposal))
+            await self._long_poll(item.proposal, until_ms - self._driver.clock())
+        return await self._look_up(permit) or status
+
+    def _rejection_wait_ms(self, proposal: Proposal) -> float:
+        """Return how long to wait for the tally of a call that this voter admitted, but has just rejected.
+
+        Such a call has usually lost the race for a limit, and its caller must not be told to wait for approvers.
+        """
+        vote = self._core.local_voter.vote_on(proposal.digest)
+        has_admitted = proposal.call is not None and self._core.voter in proposal.call.verdicts
+        if not has_admitted or vote is None or vote.value != VoteValue.REJECT or vote.requested_by:
+            return 0
+        return 1000 * SUBMISSION_SECONDS - max(0, self._next_state().time_ms - vote.voted_ms)
+
+    async def _long_poll(self, proposal: Proposal, wait_ms: int) -> None:
+        polls = self._long_polls
+        enforcer = proposal.requested_by
+        if proposal.is_automatic_call:
+            await self._await_end(proposal, wait_ms)
+        elif polls[enforcer] < MAX_LONG_POLLS_PER_ENFORCER and polls.total() < MAX_LONG_POLLS:
+            polls[enforcer] += 1
+            try:
+                await self._await_end(proposal, wait_ms)
+            finally:
+                polls -= Counter([enforcer])  # This operator also removes a count of 0.
+
+    async def _await_end(self, proposal: Proposal, wait_ms: float) -> None:
+        if wait_ms <= 0:
+            return
+        digest = proposal.digest
+        if digest not in self._endings:
+            asking = self._driver.ask(lambda ticket, _: self._core.await_decision(ticket, digest), needs_quorum=False)
+            self._endings[digest] = asyncio.create_task(asking)
+            self._endings[digest].add_done_callback(partial(self._on_ended, digest))
+        await asyncio.wait([self._endings[digest]], timeout=wait_ms / 1000)
+
+    def _on_ended(self, digest: str, ending: asyncio.Task[Outcome]) -> None:
+        del self._endings[digest]
+        if not ending.cancelled():
+            ending.exception()  # The node is stopping, which each RPC learns from its next read.
 
     async def withdraw_approval(self, rpc_request: WithdrawApprovalRequest, caller: Caller) -> ApprovalStatus:
         """Withdraw a tool call unless it has already ended, and return its status.
@@ -106,27 +162,34 @@ class ApprovalService:
         return await self._look_up(permit) or status
 
     async def _submit(self, permit: Permit, key: str) -> ApprovalStatus:
-        """Return the status of a call, after proposing the call if that is necessary and possible.
-
-        An enforcement point has one proposal in flight at a time, because a proposal cannot be taken back and many of
-        them would delay this voter's other proposals. Each account has at most one call in line for that turn, so the
-        accounts of an enforcement point alternate.
-        """
+        """Return the status of a call, after proposing the call if that is necessary and possible."""
         draft = await self._driver.read(partial(self._draft, permit, key))
         if isinstance(draft, ApprovalStatus):
             return draft
-        _, enforcer, account = quota_keys(draft[0])
-        account_line = self._lines.setdefault(account, _Line())
-        if account_line.length >= MAX_WAITING_CALLS:
-            return _queued(f"agent {account[1]} is submitting too many calls at once")
+        lines = self._lines_for(draft[0])
+        if lines[0].length >= MAX_WAITING_CALLS:
+            return _queued(f"agent {permit.request.account} is submitting too many calls at once")
         async with AsyncExitStack() as turns:
-            await turns.enter_async_context(account_line)
-            await turns.enter_async_context(self._lines.setdefault(enforcer, _Line()))
-            # The task keeps both turns even if the enforcement point disconnects.
+            for line in lines:
+                await turns.enter_async_context(line)
+            # The task keeps the turns even if the enforcement point disconnects.
             ordering = asyncio.create_task(self._order(permit, key, turns.pop_all()))
         self._orderings.add(ordering)
         ordering.add_done_callback(self._on_ordered)
         return await asyncio.shield(ordering)
+
+    def _lines_for(self, proposal: Proposal) -> list[_Line]:
+        """Return the lines in which a call must get a turn, starting with that of its account.
+
+        A proposal cannot be taken back, and many of them would delay this voter's other proposals. An enforcement point
+        therefore has one call for approvers and one batch of automatic calls in flight, and its accounts alternate.
+        """
+        node, enforcer, account = quota_keys(proposal)
+        is_automatic = proposal.is_automatic_call
+        turns: dict[tuple[str, ...], int] = {account: 1, enforcer: 1}
+        if is_automatic:
+            turns = {account: MAX_CALLS_PER_BATCH, enforcer: MAX_CALLS_PER_BATCH, node: 2 * MAX_CALLS_PER_BATCH}
+        return [self._lines.setdefault((is_automatic, key), _Line(count)) for key, count in turns.items()]
 
     def _on_ordered(self, ordering: asyncio.Task[ApprovalStatus]) -> None:
         self._orderings.discard(ordering)
@@ -199,7 +262,7 @@ def _needs_archive(state: State, proposal: Proposal) -> bool:
     The account's open calls return their deposits when they end, and another voter may have room. Up to f voters may
     never propose the call.
     """
-    if state.pending_calls[quota_keys(proposal)[-1]]:
+    if used_slots(state, proposal)[quota_keys(proposal)[-1]]:
         return False
     results = (check_proposal(state, replace(proposal, proposer=voter)) for voter in state.epoch.ids)
     return sum(result.has_effect for result in results) <= state.epoch.max_faulty
@@ -213,7 +276,7 @@ def _recorded_status(permit: Permit, store: Store) -> ApprovalStatus | None:
     """Return the status of a call according to the audit log, or None if the call has no proposal."""
     known = find_call(store.state, permit.request.digest)
     if not isinstance(known, FinishedProposal):
-        return None if known is None else ApprovalStatus(known.id, Decision.PENDING)
+        return None if known is None else ApprovalStatus(known.id, Decision.PENDING, deadline_ms=known.deadline[0])
     certificate = decision_certificate(store, known.number)
     if certificate is None:  # A checkpoint keeps an approval for as long as it can be used.
         decision = Decision.NO_QUORUM if known.decision is Decision.APPROVED else known.decision

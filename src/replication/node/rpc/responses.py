@@ -128,11 +128,13 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> messages.Propos
 def open_proposals(store: Store, after: int, count: int) -> list[tuple[int, messages.ProposalInfo]]:
     """Return up to `count` open proposals after the position `after`, each with its own position.
 
-    Pending tool calls come after all other proposals.
+    Pending tool calls come after all other proposals. Automatic calls are omitted, so that no inbox shows them.
     """
     rows = [(row.number, row) for row in store.open_rows(after, count, permits=False)]
-    calls = store.open_rows(max(after - FIRST_CALL_POSITION, 0), count - len(rows), permits=True)
-    rows += [(FIRST_CALL_POSITION + row.number, row) for row in calls]
+    automatic = {item.number for item in store.state.open.values() if item.proposal.is_automatic_call}
+    wanted = count - len(rows)
+    calls = store.open_rows(max(after - FIRST_CALL_POSITION, 0), wanted + len(automatic), permits=True)
+    rows += [(FIRST_CALL_POSITION + row.number, row) for row in calls if row.number not in automatic][:wanted]
     return [(position, proposal(store, row, listed=True)) for position, row in rows]
 
 
@@ -243,12 +245,14 @@ def awaiting_vote(state: State, voter: str) -> list[tuple[int, int]]:
     """
     if voter not in state.epoch:
         return []
-    return [(item.proposed_ms, item.deadline[0]) for item in state.open.values() if voter not in item.votes]
+    awaited = (item for item in state.open.values() if voter not in item.votes and not item.proposal.is_automatic_call)
+    return [(item.proposed_ms, item.deadline[0]) for item in awaited]
 
 
 def pending_call_age_ms(state: State, now_ms: int) -> int:
     """Return the time for which the oldest pending tool call has waited, or 0 if no call is pending."""
-    times_ms = [item.proposed_ms for item in state.open.values() if item.proposal.call is not None]
+    calls = (item for item in state.open.values() if item.proposal.call is not None)
+    times_ms = [item.proposed_ms for item in calls if not item.proposal.is_automatic_call]
     return _backlog(times_ms, now_ms).oldest_ms
 
 
