@@ -5,6 +5,7 @@ Every request to the sidecar goes through `PermitEnforcer`. A call has one life 
 ```text
 requested ─┬─ allowed
            ├─ denied
+           ├─ automatic ─── allowed, or requested again
            └─ pending ─┬─ approved ── redeemed
                        ├─ rejected
                        ├─ withdrawn
@@ -58,6 +59,7 @@ from replication.errors import (
 )
 from replication.gate.gate import Gate, GateResult
 from replication.permits.approvals import Approvals, Review
+from replication.permits.automatic import MAX_ATTEMPTS, AutomaticCalls, LostRaceError
 from replication.permits.collector import VerdictCollector
 from replication.permits.redemption import check_permit, newest_hold_height
 from replication.permits.store import STORE_FILE, CallState, CallStore, StoredCall, now_ms
@@ -121,6 +123,7 @@ class PermitEnforcer:
         self._cluster = gate.genesis.cluster
         self.transport = PermitTransport(self._connections, self._cluster)
         self._approvals = Approvals(self._connections, gate.genesis)
+        self._automatic = AutomaticCalls(self._approvals)
         self._store = CallStore(Path(directory) / STORE_FILE)
         # One thread keeps the store's operations in order, so a withdrawal finds a call whose task was just canceled.
         self._store_thread = ThreadPoolExecutor(1, "permit-store")
@@ -142,11 +145,12 @@ class PermitEnforcer:
 
     async def close(self) -> None:
         """Close the connections to the voters. Pending calls stay pending."""
-        tasks = [*self._submitters.values(), *self._lookups.values(), *self._withdrawals]
+        tasks = [*self._submitters.values(), *self._lookups.values(), *self._withdrawals, *self._automatic.tasks]
         for task in tasks:
             task.cancel()
         self.transport.close()
         await asyncio.gather(*tasks, return_exceptions=True)
+        await self._approvals.close()
         await self._connections.close()
         self._store_thread.shutdown(wait=False)
 
@@ -179,6 +183,14 @@ class PermitEnforcer:
             PermitError: The call must not run.
         """
         deadline = asyncio.get_running_loop().time() + wait_seconds
+        for _ in range(MAX_ATTEMPTS):
+            try:
+                return await self._attempt(call, deadline, on_pending)
+            except LostRaceError as error:
+                review = error.review
+        raise _undecided_error(call, review)
+
+    async def _attempt(self, call: ToolCall, deadline: float, on_pending: Callable[[], None]) -> Permit:
         with _failing_closed(call):
             while True:
                 stored = None
@@ -189,6 +201,8 @@ class PermitEnforcer:
                     evaluation = await self.evaluate(call, stored.proposal_id if stored else "")
                     if (permit := self.finish(evaluation)) is not None:
                         return permit
+                    if evaluation.collector.is_automatic:
+                        return await self._decide_automatically(evaluation)
                     if not call.is_resumable:
                         call = structs.replace(call, idempotency_key=secrets.token_hex(16))
                     stored = await self._make_pending(call, evaluation)
@@ -242,6 +256,23 @@ class PermitEnforcer:
             raise _error(PermitUnavailableError, call, "the verdicts have expired")
         is_current = newest_hold_height(self._require_running(call)) <= collector.newest_hold_height
         return permit if is_current and collector.is_allowed else None
+
+    async def _decide_automatically(self, evaluation: Evaluation) -> Permit:
+        """Return the permit for a call that only has to fit its limits, or raise `PermitError` or `LostRaceError`."""
+        call, collector, withdrawal_key = evaluation
+        review = await self._automatic.decide(collector.permit(), withdrawal_key, collector.voters)
+        status = self._require_running(call)
+        if review.permit is not None:
+            try:
+                check_permit(review.permit, self.gate.genesis, self.gate.voters(), status, now_ms())
+            except VerificationError as error:  # For example, a restriction is newer than the verdicts.
+                raise LostRaceError(replace(review, reasons={self._name: str(error)})) from error
+            return review.permit
+        if not review.has_ended:  # A second proposal could count the call twice.
+            raise _undecided_error(call, review)
+        if review.decision is Decision.REJECTED and not review.lost_race:
+            raise _rejection_error(call, review.proposal_id, review.reasons)
+        raise LostRaceError(review)
 
     def _may_be_stored(self, call: ToolCall) -> bool:
         return call.is_resumable and self._store.may_contain(call.key)
@@ -357,6 +388,9 @@ class PermitEnforcer:
 
     async def _end(self, call: ToolCall, stored: StoredCall, review: Review) -> None:
         """Raise the error for a call that was not approved, unless an identical call has already ended it."""
+        if review.lost_race:
+            await self._stored(self._store.finish, stored)
+            raise LostRaceError(review)
         if review.decision is Decision.REJECTED:
             await self._stored(self._store.finish, stored, review.reasons)
             raise _rejection_error(call, stored.proposal_id, review.reasons)
@@ -492,6 +526,12 @@ def _pending_error(call: ToolCall, stored: StoredCall, max_faulty: int) -> Permi
     )
     error.idempotency_key = call.idempotency_key
     return error
+
+
+def _undecided_error(call: ToolCall, review: Review) -> PermitError:
+    causes = summarize_reasons(review.reasons) or "no decision arrived in time"
+    detail = f"the voters could not count the call toward its limits ({causes}). Try again"
+    return _error(PermitUnavailableError, call, detail, review.reasons, review.proposal_id)
 
 
 def _rejection_error(call: ToolCall, proposal_id: str, reasons: dict[str, str]) -> PermitError:

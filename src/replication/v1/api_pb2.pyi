@@ -813,6 +813,7 @@ class ProposalInfo(_message.Message):
     RESTRICTION_FIELD_NUMBER: _builtins.int
     TOOL_FIELD_NUMBER: _builtins.int
     VERDICTS_FIELD_NUMBER: _builtins.int
+    IS_AUTOMATIC_CALL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The ID of the proposal. IDs follow the order of the audit log: prop-0001, prop-0002, and so on."""
     proposer_id: _builtins.str
@@ -851,6 +852,8 @@ class ProposalInfo(_message.Message):
     """For a proposal with a tool: the number of leading parts of the target that select the policy file."""
     tool: _builtins.str
     """For a permit proposal: the name of the tool. Unlike the evidence, it is included in lists."""
+    is_automatic_call: _builtins.bool
+    """Whether this is a tool call that a limit covers and that needs no approver. Lists of open proposals omit it."""
     @_builtins.property
     def votes(self) -> _containers.RepeatedCompositeFieldContainer[Global___VoteInfo]:
         """The committed votes. Lists include them only for open proposals."""
@@ -917,10 +920,11 @@ class ProposalInfo(_message.Message):
         restriction: Global___Restriction | None = ...,
         tool: _builtins.str = ...,
         verdicts: _abc.Iterable[Global___VerdictInfo] | None = ...,
+        is_automatic_call: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["restriction", b"restriction", "tally", b"tally"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "approvals", b"approvals", "closes_ms", b"closes_ms", "created_ms", b"created_ms", "decided_ms", b"decided_ms", "decision", b"decision", "digest", b"digest", "ends", b"ends", "entry", b"entry", "evidence_json", b"evidence_json", "expires_ms", b"expires_ms", "fixed_parts", b"fixed_parts", "id", b"id", "missing", b"missing", "proposer_id", b"proposer_id", "receipts", b"receipts", "remaining", b"remaining", "request_id", b"request_id", "requested_by", b"requested_by", "restriction", b"restriction", "seen", b"seen", "status", b"status", "tally", b"tally", "target", b"target", "tool", b"tool", "verdicts", b"verdicts", "votes", b"votes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "approvals", b"approvals", "closes_ms", b"closes_ms", "created_ms", b"created_ms", "decided_ms", b"decided_ms", "decision", b"decision", "digest", b"digest", "ends", b"ends", "entry", b"entry", "evidence_json", b"evidence_json", "expires_ms", b"expires_ms", "fixed_parts", b"fixed_parts", "id", b"id", "is_automatic_call", b"is_automatic_call", "missing", b"missing", "proposer_id", b"proposer_id", "receipts", b"receipts", "remaining", b"remaining", "request_id", b"request_id", "requested_by", b"requested_by", "restriction", b"restriction", "seen", b"seen", "status", b"status", "tally", b"tally", "target", b"target", "tool", b"tool", "verdicts", b"verdicts", "votes", b"votes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3026,21 +3030,25 @@ Global___RequestPermitsResponse: _TypeAlias = RequestPermitsResponse  # noqa: Y0
 
 @_typing.final
 class RequestApprovalRequest(_message.Message):
-    """A request for human approval of a tool call."""
+    """A request to decide a tool call that needs approvers, or that a limit covers."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     PERMIT_FIELD_NUMBER: _builtins.int
+    WAIT_MS_FIELD_NUMBER: _builtins.int
     permit: _builtins.bytes
-    """A `permit` record in canonical JSON, in which a commit quorum of the verdicts is allow or review."""
+    """A `permit` record in canonical JSON, in which a commit quorum of the verdicts is allow, limited or review."""
+    wait_ms: _builtins.int
+    """The time for which to wait until the call's proposal ends, at most 20,000. A busy node may respond earlier."""
     def __init__(
         self,
         *,
         permit: _builtins.bytes = ...,
+        wait_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["permit", b"permit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["permit", b"permit", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3074,7 +3082,7 @@ Global___WithdrawApprovalRequest: _TypeAlias = WithdrawApprovalRequest  # noqa: 
 
 @_typing.final
 class ApprovalStatus(_message.Message):
-    """The status of a tool call that needs human approval."""
+    """The status of a tool call that needs approvers, or that a limit covers."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3082,6 +3090,7 @@ class ApprovalStatus(_message.Message):
     DECISION_FIELD_NUMBER: _builtins.int
     CERTIFICATE_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    DEADLINE_MS_FIELD_NUMBER: _builtins.int
     proposal_id: _builtins.str
     """The ID of the proposal, or empty if the call has no proposal."""
     decision: Global___Decision.ValueType
@@ -3090,6 +3099,8 @@ class ApprovalStatus(_message.Message):
     """The decision certificate, or empty until a proposal has ended."""
     reason: _builtins.str
     """Why the call ended without a decision, or why a pending call has no proposal yet."""
+    deadline_ms: _builtins.int
+    """The time at which the call's open proposal ends at the latest, or 0 if the call has no open proposal."""
     def __init__(
         self,
         *,
@@ -3097,10 +3108,11 @@ class ApprovalStatus(_message.Message):
         decision: Global___Decision.ValueType = ...,
         certificate: _builtins.str = ...,
         reason: _builtins.str = ...,
+        deadline_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "decision", b"decision", "proposal_id", b"proposal_id", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "deadline_ms", b"deadline_ms", "decision", b"decision", "proposal_id", b"proposal_id", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
