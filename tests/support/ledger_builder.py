@@ -201,6 +201,10 @@ class LedgerBuilder:
                 proofs[voter] = SignedVerdicts.by(self.keys[voter], self.genesis.cluster, (verdict,)).proof(0)
         return Permit(request, proofs)
 
+    def limited(self, request: PermitRequest, **values: VerdictValue | None) -> Permit:
+        """Return a request with every voter's signed verdict: `limited`, unless `values` has another one or None."""
+        return self.reviewed(request, **(dict.fromkeys(self.epoch.ids, VerdictValue.LIMITED) | values))
+
     def pending_call(self, call: Permit | PermitRequest, *, by: str = "m1", withdrawal_key: str = "") -> Proposal:
         """Return the uncommitted proposal that submits a permit request to approvers."""
         permit = call if isinstance(call, Permit) else self.reviewed(call)
@@ -209,11 +213,12 @@ class LedgerBuilder:
         return proposal
 
     def approved_permit(self, request: PermitRequest, *, reject: bool = False) -> Permit:
-        """Commit a pending call and a unanimous vote on it, and return the permit with its decision certificate."""
+        """Commit a pending call and a unanimous manual vote on it, and return the permit with its certificate."""
         permit = self.reviewed(request)
         proposal = self.pending_call(permit)
         all_voters = " ".join(self.epoch.ids)
-        self.block(self.batch(proposal), *self.votes(proposal, **{"reject" if reject else "approve": all_voters}))
+        votes = self.votes(proposal, **{"reject" if reject else "approve": all_voters}, requested_by="operator")
+        self.block(self.batch(proposal), *votes)
         return replace(permit, certificate=self.certificate(self.application.state.proposals).decode())
 
     def withdrawal(self, proposal: Proposal, key: str = "secret", by: str = "m2") -> Signed[Any]:
