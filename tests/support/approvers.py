@@ -21,6 +21,7 @@ from replication.schema.records import (
     EnrollApprover,
     RemoveApprover,
     RemoveDevice,
+    RevokeGrant,
 )
 from replication.schema.voting_rules import ClusterRules
 
@@ -52,6 +53,9 @@ class Phone:
         return DeviceSigned.by(
             self.key, Approval(self.cluster, self.approver, digest, value, reason, 1_700_000_000_000)
         )
+
+    def revokes(self, proposal_id: str) -> DeviceSigned[RevokeGrant]:
+        return DeviceSigned.by(self.key, RevokeGrant(self.cluster, self.approver, proposal_id))
 
     def adds(self, other: Phone, sequence: int, expires_ms: int = EXPIRES_MS) -> DeviceSigned[AddDevice]:
         return DeviceSigned.by(self.key, AddDevice(self.cluster, self.approver, sequence, expires_ms, other.claim))

@@ -30,6 +30,7 @@ from replication.ledger.admission import split_evidence
 from replication.ledger.application import VotingApplication
 from replication.ledger.calls import proposal_for
 from replication.ledger.execution import Execution
+from replication.ledger.grants import grant_proposal
 from replication.ordering.application import Body
 from replication.ordering.replica import Committed
 from replication.ordering.safety_rules import SafetyState
@@ -44,6 +45,7 @@ from replication.schema.epochs import (
     prove_possession,
 )
 from replication.schema.genesis import Genesis, GenesisDocument, build_genesis, parse_genesis
+from replication.schema.grants import Grant
 from replication.schema.permits import (
     Permit,
     PermitRequest,
@@ -220,6 +222,20 @@ class LedgerBuilder:
         votes = self.votes(proposal, **{"reject" if reject else "approve": all_voters}, requested_by="operator")
         self.block(self.batch(proposal), *votes)
         return replace(permit, certificate=self.certificate(self.application.state.proposals).decode())
+
+    def grant(self, *, by: str = "m1", life_ms: int = 3_600_000, **overrides: Any) -> Proposal:
+        """Return the uncommitted proposal of a grant. `overrides` are fields of `Grant`."""
+        fields = {"agent": "agent-7", "tool": "pay", "argument": "to", "value": '"x@example.com"', **overrides}
+        grant = Grant(ends_ms=self.now_ms + life_ms, **fields)
+        request_id = f"r{next(self._requests)}"
+        proposal, disclosure = grant_proposal(grant, self.application.state, by, request_id, NONCE[:32], self.now_ms)
+        self.disclosures[disclosure.salted] = disclosure
+        return proposal
+
+    def granted(self, **more: Any) -> str:
+        """Commit a grant and a unanimous vote on it, and return its proposal ID."""
+        proposal = self.grant(**more)
+        return self.block(self.batch(proposal), *self.votes(proposal, " ".join(self.epoch.ids))).entries[-1].proposal_id
 
     def withdrawal(self, proposal: Proposal, key: str = "secret", by: str = "m2") -> Signed[Any]:
         """Return a voter's request to withdraw a pending call."""

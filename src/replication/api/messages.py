@@ -19,9 +19,11 @@ from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE, MAX_TEXT,
 from replication.consensus.model import Decision as Decision
 from replication.consensus.model import ProposalStatus as ProposalStatus
 from replication.consensus.model import VoteValue as VoteValue
+from replication.schema.grants import Grant as Grant
 from replication.schema.records import Explanation as Explanation
 from replication.schema.records import FindingRecord as FindingRecord
-from replication.schema.records import TallyCause, Text
+from replication.schema.records import ProposalId as ProposalId
+from replication.schema.records import Salt, TallyCause, Text
 from replication.schema.restrictions import Restriction as Restriction
 
 T = TypeVar("T")
@@ -32,7 +34,6 @@ MAX_DURATION_MS: Final = 10 * 365 * 24 * 3600 * 1000
 MAX_REASON_LENGTH: Final = 300
 """The number of characters of a hold's reason that a response contains. The proposal has the whole evidence."""
 
-ProposalId = Annotated[str, Meta(pattern=r"\Aprop-(?:[0-9]{4}|[1-9][0-9]{4,14})\Z")]
 PageSize = Annotated[int, Meta(ge=0, le=MAX_PAGE_SIZE)]
 AgentNames = Annotated[tuple[Annotated[str, Meta(max_length=257)], ...], Meta(max_length=MAX_PAGE_SIZE)]
 Duration = Annotated[int, Meta(ge=0, le=MAX_DURATION_MS)]
@@ -235,6 +236,27 @@ class SeenAgents(Struct, frozen=True):
     has_more: bool
 
 
+class GrantInfo(Struct, frozen=True):
+    """A grant, with the ID of its proposal."""
+
+    proposal_id: ProposalId
+    grant: Grant
+
+
+class GrantOffer(Struct, frozen=True):
+    """A grant without an end time that would remove a finding on a pending call, and the open proposals for it."""
+
+    grant: Grant
+    proposed: tuple[GrantInfo, ...] = ()
+
+
+class GrantPage(Struct, frozen=True):
+    """One page of the grants in force, oldest proposal first."""
+
+    items: tuple[GrantInfo, ...]
+    next: int
+
+
 class ProposalInfo(Struct, frozen=True):
     """A proposal and its current state, as reported by one node.
 
@@ -296,6 +318,10 @@ class ProposalInfo(Struct, frozen=True):
     """For a permit proposal: the name of the tool. Unlike the evidence, it is included in lists."""
     verdicts: tuple[VerdictInfo, ...] = ()
     """For a permit proposal: the verdicts that it carries, each with a `voter_id`, a `value` and a `reason`."""
+    grant: Grant | None = None
+    """For a grant proposal: the `agent`, `tool`, `argument`, `value` as JSON, and `ends_ms`."""
+    grant_offers: tuple[GrantOffer, ...] = ()
+    """For an open permit proposal: each `grant` that would remove a finding, and its open proposals in `proposed`."""
 
     def __post_init__(self) -> None:
         if (self.status is ProposalStatus.OPEN) != (self.decision is Decision.PENDING):
@@ -940,6 +966,27 @@ class SubmitStatementRequest(Request[StatementInfo], frozen=True):
     """
 
     statement: Annotated[bytes, Meta(max_length=8 * MAX_TEXT)]
+
+
+class ProposeGrantRequest(Request[ProposalInfo], frozen=True):
+    """A request to propose a grant."""
+
+    request_id: Name
+    salt: Salt
+    grant: Grant
+
+
+class RevokeGrantRequest(Request[ProposalInfo], frozen=True):
+    """A request that the receiving node's voter revoke a grant."""
+
+    proposal_id: ProposalId
+
+
+class ListGrantsRequest(Request[GrantPage], frozen=True):
+    """A request for one page of the grants in force."""
+
+    after: Number = 0
+    page_size: PageSize = DEFAULT_PAGE_SIZE
 
 
 class GetProposalRequest(Request[ProposalInfo], frozen=True):

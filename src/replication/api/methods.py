@@ -28,6 +28,7 @@ from replication.api.messages import (
     ListApproversRequest,
     ListEntriesRequest,
     ListEpochsRequest,
+    ListGrantsRequest,
     ListHeldAgentsRequest,
     ListHoldsRequest,
     ListLimitsRequest,
@@ -37,6 +38,7 @@ from replication.api.messages import (
     ListVotersRequest,
     PrepareCheckpointRequest,
     ProbePermitRequest,
+    ProposeGrantRequest,
     ProposeRequest,
     ProveVerdictsRequest,
     RecordExecutionRequest,
@@ -44,6 +46,7 @@ from replication.api.messages import (
     ReportExecutionRequest,
     Request,
     RequestApprovalRequest,
+    RevokeGrantRequest,
     SetLogLevelRequest,
     SubmitStatementRequest,
     VerifyChainRequest,
@@ -86,6 +89,9 @@ _ROLES: Final[Mapping[type[Any], frozenset[Role]]] = {
     RecordExecutionRequest: OPERATORS,
     ReportExecutionRequest: frozenset({Role.EXECUTOR, Role.ADMIN}),
     SubmitStatementRequest: READERS,  # The device's signature authorizes the statement.
+    ProposeGrantRequest: OPERATORS,
+    RevokeGrantRequest: OPERATORS,
+    ListGrantsRequest: READERS,
     GetProposalRequest: READERS,
     ListProposalsRequest: READERS,
     ListHoldsRequest: READERS,
@@ -121,7 +127,7 @@ _ROLES: Final[Mapping[type[Any], frozenset[Role]]] = {
 }
 
 _RESTRICTED: Final[frozenset[type[Any]]] = frozenset(
-    {CastVoteRequest, CloseProposalRequest, PrepareCheckpointRequest, ReloadPolicyRequest}
+    {CastVoteRequest, CloseProposalRequest, PrepareCheckpointRequest, ReloadPolicyRequest, RevokeGrantRequest}
 )
 """The requests that control a voter's vote. A TLS certificate from the CA is never enough to send them."""
 

@@ -402,6 +402,7 @@ class AsyncClient:
         self,
         request: messages.CastVoteRequest
         | messages.CloseProposalRequest
+        | messages.RevokeGrantRequest
         | messages.RecordExecutionRequest
         | messages.GetProposalRequest,
         **options: Unpack[CallOptions],
@@ -519,7 +520,7 @@ class AsyncClient:
         return await self._call(messages.ReportExecutionRequest(encode(receipt)), **options)
 
     async def submit_statement(self, statement: bytes, **options: Unpack[CallOptions]) -> messages.StatementInfo:
-        """Submit an approval or a device change that an approver's device has signed.
+        """Submit a statement that an approver's device has signed, such as an approval or a revocation.
 
         The call is idempotent, so any node can accept it. The `viewer` role is sufficient.
 
@@ -535,6 +536,55 @@ class AsyncClient:
             ConflictError: The voting rules do not allow the statement.
         """
         return await self._call(messages.SubmitStatementRequest(statement), **options)
+
+    async def propose_grant(self, grant: messages.Grant, **options: Unpack[CallOptions]) -> ProposalInfo:
+        """Propose a grant. It then needs the same human approvals as a call of its tool.
+
+        Args:
+            grant: The grant, such as `call.grant_offers[0].grant.until(ends_ms)` for a pending call.
+            **options: The call options `timeout_seconds` and `node`.
+
+        Returns:
+            The new proposal, or the proposal of an identical grant that is open or in force.
+
+        Raises:
+            InvalidArgumentError: The agent's name is invalid, or no grant can have the value.
+            ConflictError: The end time is not within 90 days, the value is already granted until another time, or the
+                agent has too many grants.
+        """
+        request = messages.ProposeGrantRequest(new_request_id(), secrets.token_hex(16), grant)
+        proposal = await self._call(request, **options)
+        if proposal.grant != grant:
+            raise ResponseError(f"the node returned {proposal.id}, which differs from the requested grant")
+        return proposal
+
+    async def revoke_grant(self, proposal_id: str, **options: Unpack[CallOptions]) -> None:
+        """Revoke a grant in one voter's name, and cancel the agent's open grant proposals. The call is idempotent.
+
+        The `node` option and the permission are the same as for `vote`.
+
+        Args:
+            proposal_id: The ID of the grant's proposal.
+            **options: The call options `timeout_seconds` and `node`.
+
+        Raises:
+            NotFoundError: The proposal does not exist.
+            PermissionDeniedError: The client has neither the node's local socket nor a pinned key.
+            ConflictError: The proposal is not an approved grant.
+        """
+        options["node"] = options.get("node") or self.config.single().voter_id
+        await self._call_for_proposal(messages.RevokeGrantRequest(proposal_id), **options)
+
+    def grants(self, **options: Unpack[CallOptions]) -> AsyncIterator[messages.GrantInfo]:
+        """Iterate over the grants that are in force, oldest proposal first.
+
+        Args:
+            **options: The call options `timeout_seconds` and `node`, which apply to each page.
+
+        Returns:
+            An iterator over items with a `proposal_id` and a `grant`.
+        """
+        return self._items(messages.ListGrantsRequest(), **options)
 
     async def get_proposal(self, proposal_id: str, **options: Unpack[CallOptions]) -> ProposalInfo:
         """Return a proposal with its votes, tally and receipts.

@@ -24,10 +24,12 @@ from replication.errors import CanonicalJSONError
 from replication.ledger.calls import MAX_CALLS_PER_BATCH, call_error, has_signed_excerpts, is_bound_to_evidence
 from replication.ledger.devices import statement_error
 from replication.ledger.governance import MAX_OPEN_CHANGES
+from replication.ledger.grants import grant_error
 from replication.ordering.application import Body, Command, CommandError
 from replication.ordering.equivocation import statements_conflict
 from replication.ordering.limits import MAX_COMMAND_BYTES
 from replication.schema.epochs import Epoch
+from replication.schema.grants import VALUE_FORM, value_in
 from replication.schema.records import (
     MAX_ITEMS,
     NO_EVIDENCE,
@@ -174,7 +176,7 @@ def require_valid_proposal(proposal: Proposal, proposer: str) -> None:
         raise CommandError(f"target must be * or {AGENT_FORM}, not {proposal.target!r:.80}")
     if proposal.seen and proposal.action != RELEASE:
         raise CommandError(f"only a release proposal can set `seen`, but the action is {proposal.action}")
-    if error := restriction_error(proposal.action, proposal.restriction):
+    if error := restriction_error(proposal.action, proposal.restriction) or grant_error(proposal):
         raise CommandError(error)
     if proposal.action == GOVERNANCE:  # §16: block execution reads the change but has no access to attachments.
         if not isinstance(proposal.evidence, Inline):
@@ -214,12 +216,12 @@ def attach(commands: Sequence[Command], attachments: Sequence[bytes]) -> None:
         if own != command.attachments:  # Usually the attachments were already verified when the command arrived.
             pairs = zip(command.salted, own, strict=True)
             command.disclosures = {salted: _read_disclosure(salted, line) for salted, line in pairs}
-            _require_bound_calls(command)
+            _require_matching_evidence(command)
             command.attachments = own
 
 
-def _require_bound_calls(command: Command) -> None:
-    """Raise `CommandError` unless the evidence of each pending call is the request that its verdicts name (§17.9)."""
+def _require_matching_evidence(command: Command) -> None:
+    """Raise `CommandError` unless each pending call has its request as evidence, and each grant a value."""
     batch = command.body
     if not isinstance(batch, SignedBatch):
         return
@@ -228,6 +230,8 @@ def _require_bound_calls(command: Command) -> None:
         disclosure = command.disclosures[evidence] if isinstance(evidence, SaltedDigest) else None
         if disclosure is not None and not has_signed_excerpts(proposal, disclosure):
             raise CommandError("the evidence has too many excerpts, or an excerpt that no verdict signs")
+        if proposal.grant is not None and not (disclosure and value_in(bytes(disclosure.evidence))):
+            raise CommandError(f"the evidence of a grant must have only a value, which is {VALUE_FORM}")
         if not _is_call(proposal):
             continue
         if disclosure is None or not is_bound_to_evidence(proposal, disclosure, batch.record.cluster):

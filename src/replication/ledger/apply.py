@@ -23,6 +23,7 @@ from replication.crypto.merkle import merkle_root
 from replication.ledger import charges, devices, quotas
 from replication.ledger.calls import poll_for, quota_keys, used_slots
 from replication.ledger.governance import REMOVAL_SUBJECT, change_bytes, change_error, subjects_of
+from replication.ledger.grant_table import NO_GRANTS, ApprovedGrant, GrantTable
 from replication.ledger.state import (
     PER_VOTER_FIELDS,
     FinishedProposal,
@@ -39,7 +40,9 @@ from replication.schema.epochs import (
     Join,
     apply_change,
 )
+from replication.schema.grants import GRANT
 from replication.schema.records import (
+    AddDevice,
     Approval,
     ApprovedChange,
     Batch,
@@ -57,10 +60,12 @@ from replication.schema.records import (
     Receipt,
     Rejoin,
     Relay,
+    RemoveDevice,
     Signed,
     Tally,
     VerdictRoot,
     approver_change,
+    revoked_grant,
 )
 from replication.schema.status_list import Approver, Hold, PendingAction
 
@@ -143,7 +148,7 @@ def _charge(state: State, entry: Entry) -> None:
         _charge_ballot(state, data, size)
     elif isinstance(data, Tally):
         quotas.charge(state, state.open[data.proposal].payer, min(size, charges.prepaid_tally_bytes(n)))
-    elif isinstance(data, Signed):
+    elif isinstance(data, Signed) and not revoked_grant(data.record):  # A grant has prepaid its revocation.
         quotas.charge(state, quotas.record_payer(state, data, size), size)
     elif isinstance(data, Equivocation):  # The block may store a whole ballot that has no other entry.
         quotas.charge(state, quotas.COMMON, size + MAX_COMMAND_BYTES)
@@ -179,7 +184,11 @@ def _charge_ballot(state: State, committed: CommittedBallot, size: int) -> None:
 
 def _apply_signed(state: State, entry: Entry, signed: Signed) -> None:
     record = signed.record
-    if isinstance(record, NewView):
+    if proposal_id := revoked_grant(record):
+        grant = state.grants.by_number[parse_proposal_id(proposal_id)]
+        state.grants = state.grants.without(grant.number)
+        state.block.revoked.add(grant.agent)
+    elif isinstance(record, NewView):
         state.recorded_view = record.view
         state.block.effects.views.append(record.view)
     elif isinstance(record, Receipt):
@@ -209,7 +218,7 @@ def _apply_device_statement(state: State, entry: Entry, statement: DeviceStateme
         item = state.writable(record.proposal)
         item.count_approvals({**item.approvals, name: CountedApproval(record.value, entry.sequence, statement.key)})
         state.block.touched[record.proposal] = None
-    else:
+    elif isinstance(record, AddDevice | RemoveDevice):
         _set_approver(state, name, devices.with_change(state.approvers[name], statement.key, record, entry.sequence))
 
 
@@ -280,7 +289,7 @@ def _count(counts: dict[Any, int], keys: Iterable[object], delta: int) -> None:
 def _lock_target(state: State, item: OpenProposal) -> None:
     proposal = item.proposal
     key = quotas.lock_key(proposal)
-    if state.epoch.rules.approval.lock_targets and proposal.target and proposal.action != PERMIT:
+    if state.epoch.rules.approval.lock_targets and proposal.target and proposal.action not in (PERMIT, GRANT):
         state.locks[key] = (*state.locks.get(key, ()), item.id)
 
 
@@ -299,6 +308,9 @@ def _apply_tally(state: State, entry: Entry, tally: Tally) -> None:
         state.block.effects.executed.append(tally.proposal)
     if finished.decision is Decision.APPROVED and proposal.action != GOVERNANCE:
         _apply_approval(state, proposal, entry)
+    if finished.decision is Decision.APPROVED and proposal.grant is not None:
+        approved = ApprovedGrant(item.number, proposal.target, proposal.grant)
+        state.grants = GrantTable((*state.grants.items, approved)).at(entry.time_ms)
     is_change = proposal.action == GOVERNANCE and finished.decision is Decision.APPROVED
     if is_change and (change := approver_change(proposal)) is not None:
         enrolled = (devices.listed_device(change.device),) if isinstance(change, EnrollApprover) else ()
@@ -362,6 +374,7 @@ def _repair_times(state: State, entry: Entry) -> None:
     """Lower every later time in the state to the time of a clock repair (§17.12)."""
     now_ms = entry.time_ms
     state.repairs = (*state.repairs, (entry.sequence, now_ms))
+    state.grants = NO_GRANTS  # Their end times were checked against the false time.
     state.rejoined_ms = {voter: min(time_ms, now_ms) for voter, time_ms in state.rejoined_ms.items()}
     for item in state.status_list.items():
         if not isinstance(item, Approver) and item.time_ms > now_ms:

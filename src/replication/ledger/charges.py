@@ -34,6 +34,9 @@ LONGEST_VOTE_ENTRY: Final = ENVELOPE_BYTES + VOTE_ID_BYTES + 320 + 6 * MAX_TEXT
 ROOT_ENTRY: Final = 832
 """The length of the longest entry with a verdict root."""
 
+REVOCATION_ENTRY: Final = 1280
+"""The length of the longest entry with the revocation of a grant."""
+
 _INDEX_BYTES: Final = 256
 """The index rows of one entry. For an approver's vote, which has fewer of them, this also covers its tally item."""
 
@@ -72,13 +75,15 @@ def proposal_bytes(proposal: Proposal, n: int) -> int:
     """Return the charge for what a proposal stores besides its entry: evidence, index rows, and an approval's effects.
 
     An approval adds a hold and a pending action to the status list. For a governance change, it adds another entry and
-    the proof of the epoch.
+    the proof of the epoch. A grant pays for its revocation, which therefore never needs room.
     """
     size = index_bytes(proposal.target)
     if isinstance(proposal.evidence, SaltedDigest):
         size += row_bytes(proposal.evidence.length)
     if proposal.action != PERMIT:
         size += 3 * row_bytes(len(proposal.line))
+    if proposal.grant is not None:
+        size += alone_bytes(REVOCATION_ENTRY, n)
     return size + block_bytes(n) * (proposal.action == GOVERNANCE)
 
 

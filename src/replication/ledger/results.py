@@ -69,6 +69,11 @@ class Reason(StrEnum):
 
     Release older restrictions, or propose the restriction through another node.
     """
+    GRANT_REFUSED = "GRANT_REFUSED"
+    """A grant has an invalid end time, already exists or has no room, or a revocation does not name a grant.
+
+    Correct the problem that the message names. `acp grants` lists the grants that are in force.
+    """
     SEEN_TOO_HIGH = "SEEN_TOO_HIGH"
     """The `seen` value of a release refers to a proposal that the node has not committed.
 

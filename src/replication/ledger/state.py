@@ -20,6 +20,7 @@ from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
 from replication.consensus.holds import BLOCKING_ACTIONS, HOLD_ACTIONS, SELF_EXECUTING
 from replication.consensus.model import VOTE_VALUES, Decision, VoteValue
 from replication.consensus.rules import Poll
+from replication.ledger.grant_table import NO_GRANTS, GrantTable
 from replication.schema.epochs import (
     Epoch,
 )
@@ -305,6 +306,8 @@ class BlockContext:
     """The highest `seen` value among the releases that the block approved, by target."""
     blocked: dict[str, str] = field(default_factory=dict)
     """The ID of the first quarantine or terminate that the block approved, by target."""
+    revoked: set[str] = field(default_factory=set)
+    """The agents of the grants that the block revoked."""
     owned: set[str] = field(default_factory=set)
     """The digests of the open proposals that the block created or copied, and may therefore modify in place."""
     effects: Effects = field(default_factory=Effects)
@@ -386,6 +389,8 @@ class State:
     """
     status_list: Annotated[StatusList, FieldKind.EXTERNAL] = EMPTY
     """The holds, the approvers, and the approved decisions that await an executor."""
+    grants: Annotated[GrantTable, FieldKind.VALUE] = NO_GRANTS
+    """The grants that are in force at `time_ms`. Only voters need them, so they are not on the status list."""
 
     days: Annotated[tuple[tuple[int, int], ...], FieldKind.VALUE] = ((0, 0),)
     """The block time and the number of audit entries at the start of each remembered day, oldest first."""
@@ -455,6 +460,7 @@ class State:
         view.height = self.height + 1
         view.time_ms = time_ms
         view.days = self._days_at(time_ms)
+        view.grants = self.grants.at(time_ms)
         view.block = BlockContext(results=self.block.results)  # The store may not have these results yet.
         return view
 
@@ -464,6 +470,7 @@ class State:
         draft.height = self.height + 1
         draft.time_ms = time_ms
         draft.days = self._days_at(time_ms)
+        draft.grants = self.grants.at(time_ms)
         for name in _COPIED_FIELDS:
             setattr(draft, name, copy(getattr(self, name)))
         # The store now has the proposals that the previous block finished, so their request IDs can leave memory.
@@ -587,8 +594,8 @@ class State:
         """Return why the current block cancels an open proposal, or None if the block does not cancel it.
 
         A release cancels the proposed holds that it covers, a governance change cancels conflicting governance
-        proposals, and a quarantine or terminate cancels the pending calls of its family. A canceled proposal ends
-        without a decision.
+        proposals, and a quarantine or terminate cancels the pending calls of its family. A revocation cancels the
+        agent's proposed grants, as does the last grant that fits. A canceled proposal ends without a decision.
 
         If the proposal stayed open, a faulty voter could withhold the last vote and later undo the newer decision.
         """
@@ -596,6 +603,9 @@ class State:
             return TallyCause.RELEASED  # §17.6
         if self.blocked_by(item):
             return TallyCause.BLOCKED  # §17.9
+        agent = item.proposal.target
+        if item.proposal.grant is not None and (agent in self.block.revoked or not self.grants.has_room(agent)):
+            return TallyCause.SUPERSEDED  # §17.13
         return None if self.block.changed_subjects.isdisjoint(item.subjects) else TallyCause.SUPERSEDED  # §17.7
 
 

@@ -20,6 +20,7 @@ from replication.consensus.model import Decision
 from replication.ledger import charges, devices, quotas
 from replication.ledger.calls import find_call, is_withdrawal_key, quota_keys, used_slots
 from replication.ledger.governance import MAX_OPEN_CHANGES, change_error, shrinking_error
+from replication.ledger.grants import check_grant, check_revocation
 from replication.ledger.results import (
     DETERMINISTIC_ERRORS,
     TAKES_EFFECT,
@@ -31,6 +32,7 @@ from replication.ledger.results import (
 )
 from replication.ledger.state import FinishedProposal, OpenProposal, Payer, RecordedVote, State, is_withdrawn
 from replication.ordering.application import Command
+from replication.schema.grants import GRANT
 from replication.schema.records import (
     AddDevice,
     Approval,
@@ -45,14 +47,18 @@ from replication.schema.records import (
     Rejoin,
     Relay,
     RemoveDevice,
+    Revoke,
+    RevokeGrant,
     Signed,
     SignedBallot,
     SignedBatch,
     TallyCause,
     VerdictRoot,
     Vote,
+    revoked_grant,
 )
 from replication.schema.status_list import MAX_RESTRICTIONS, Approver
+from replication.schema.voting_rules import ruled_as
 
 MAX_PROPOSAL_AGE_MS: Final = 600_000
 """The maximum age of a new proposal, measured in block time (§17.2). Ten minutes lets proposals survive a short outage.
@@ -146,7 +152,7 @@ def _check_request(state: State, proposal: Proposal, payer: Payer) -> CheckResul
         actions = ", ".join(sorted(state.epoch.rules.actions))
         return _reject(Reason.UNKNOWN_ACTION, f"unknown action {proposal.action!r}. The voting rules allow: {actions}")
     rejection = _check_age(state, proposal) or _check_seen(state, proposal) or _check_restrictions(state, proposal)
-    return rejection or _check_capacity(state, proposal, payer)
+    return rejection or check_grant(state, proposal) or _check_capacity(state, proposal, payer)
 
 
 def _check_age(state: State, proposal: Proposal) -> CheckResult | None:
@@ -227,7 +233,7 @@ def _check_capacity(state: State, proposal: Proposal, payer: Payer) -> CheckResu
         )
         return CheckResult(refused(Reason.TOO_MANY_PROPOSALS, message))
     # §17.3: locks are per client. Otherwise, one party could shield an agent by keeping a proposal about it open.
-    if lock_holders := state.locks.get(quotas.lock_key(proposal)):
+    if proposal.grant is None and (lock_holders := state.locks.get(quotas.lock_key(proposal))):
         message = (
             f"voter {proposal.proposer} already has the open proposal {lock_holders[0]} on this target. Close it, or "
             "wait until it is decided"
@@ -276,9 +282,9 @@ def gets_early_votes(proposal: Proposal) -> bool:
     """Return whether voters may vote on a proposal before it is committed (§8).
 
     The effect of a release or a governance change depends on its position in the audit log, which voters must know. A
-    tool call is compared with its limits at that position too.
+    tool call is compared with its limits at that position too. Only humans approve a grant.
     """
-    return proposal.action not in (GOVERNANCE, RELEASE, PERMIT)
+    return proposal.action not in (GOVERNANCE, RELEASE, PERMIT, GRANT)
 
 
 def check_ballot(state: State, ballot: SignedBallot) -> list[CheckResult]:
@@ -307,7 +313,7 @@ def check_vote(state: State, ballot: SignedBallot, index: int) -> CheckResult:
         return _check_late_vote(state, voter, vote)
     rules = state.rules_of(item.epoch)
     # §17.4: the ledger repeats the API's check so that the rule also binds faulty voters.
-    if vote.value != "abstain" and not vote.reason and rules.approval.needs_reason(item.proposal.action):
+    if vote.value != "abstain" and not vote.reason and rules.approval.needs_reason(ruled_as(item.proposal.action)):
         message = f"the voting rules require a reason for a vote on {item.id}. Vote again with a reason"
         return _reject(Reason.REASON_REQUIRED, message, item.id)
     last = item.votes.get(voter)
@@ -409,6 +415,8 @@ def check_record(state: State, signed: Signed) -> CheckResult:
 def _needs_no_room(state: State, signed: Signed) -> bool:
     """Return whether a record is accepted even if the audit log is full, because another rule bounds it (§17.3)."""
     record = signed.record
+    if revoked_grant(record):
+        return True
     if isinstance(record, Relay):
         return isinstance(record.statement.record, RemoveDevice)
     if isinstance(record, Rejoin):
@@ -421,6 +429,8 @@ def _check_content(state: State, signed: Signed) -> CheckResult:
     match record:
         case Close():
             return _check_close(state, signed.signer, record)
+        case Revoke():
+            return check_revocation(state, record.proposal_id)
         case Receipt():
             return _check_receipt(state, signed.signer, record)
         case Relay():
@@ -450,22 +460,24 @@ def check_device_statement(state: State, statement: DeviceStatement) -> CheckRes
     # Detect a duplicate before looking up the signer, because a device may have removed itself.
     if (
         approver
-        and not isinstance(record, Approval)
+        and isinstance(record, AddDevice | RemoveDevice)
         and record.sequence < approver.sequence
         and devices.is_applied(approver, record)
     ):
         return _duplicate("this device change", "", approver.sequence)
     if approver is None or approver.device(statement.key) is None:
-        return _defer(
-            Reason.UNKNOWN_DEVICE,
-            (
-                f"the signing key is not an enrolled device of approver {record.approver}. See `acp admin "
-                "approvers list`"
-            ),
-        )
+        return CheckResult(unknown_device(record.approver))
+    if isinstance(record, RevokeGrant):
+        return check_revocation(state, record.proposal_id)
     if isinstance(record, Approval):
         return _check_approval(state, record)
     return _check_devices(state, approver, statement.key, record)
+
+
+def unknown_device(approver: str) -> Outcome:
+    """Return the rejection of a statement whose key is not enrolled."""
+    message = f"the signing key is not an enrolled device of approver {approver}. See `acp admin approvers list`"
+    return refused(Reason.UNKNOWN_DEVICE, message)
 
 
 def _check_approval(state: State, approval: Approval) -> CheckResult:

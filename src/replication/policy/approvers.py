@@ -18,11 +18,12 @@ from replication.policy.file.format import PolicyFile
 from replication.policy.file.loading import PolicySet
 from replication.policy.settings import PolicySettings
 from replication.schema.epochs import Epoch
+from replication.schema.grants import GRANT
 from replication.schema.permits import account_of
 from replication.schema.records import CountedApproval, Proposal
 from replication.schema.status_list import Approver, count_trust_domains
 
-SAFE_TO_REJECT: Final = frozenset({PERMIT, RELEASE})
+SAFE_TO_REJECT: Final = frozenset({PERMIT, GRANT, RELEASE})
 """The actions whose rejection gives an agent nothing, so that rejections from a single trust domain suffice."""
 
 
@@ -103,7 +104,7 @@ def tool_approvers(policy: ApproverPolicyInfo, proposal: Proposal | ProposalInfo
 
 def tool_of(proposal: Proposal | ProposalInfo) -> tuple[str, int]:
     """Return the tool of a call or a grant and the number of fixed parts in its agent's name, or else `("", 0)`."""
-    subject = proposal if isinstance(proposal, ProposalInfo) else proposal.call
+    subject = proposal if isinstance(proposal, ProposalInfo) else proposal.call or proposal.grant
     return ("", 0) if subject is None else (subject.tool, subject.fixed_parts)
 
 

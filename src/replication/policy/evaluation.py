@@ -70,6 +70,7 @@ class Evaluation:
         is_excess: Whether the tool call goes to review although it exceeds a limit.
         is_lost: Whether the worker process or the policy server failed or timed out.
         cpu_seconds: The CPU time that the evaluation cost a worker process, including a restart that it caused.
+        grants: The proposal numbers of the grants that have removed findings. Only `apply_grants` sets them.
     """
 
     answer: Answer
@@ -83,3 +84,4 @@ class Evaluation:
     is_excess: bool = field(default=False, kw_only=True)
     is_lost: bool = field(default=False, compare=False)
     cpu_seconds: float = field(default=0.0, compare=False)
+    grants: tuple[int, ...] = ()

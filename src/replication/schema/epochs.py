@@ -21,7 +21,7 @@ from replication.consensus.approval import GOVERNANCE
 from replication.consensus.rules import Electorate, Poll, VotingRules, commit_quorum, max_byzantine_faults
 from replication.crypto.keys import PUBLIC_KEY_SIZE, Signer, validate_public_key, verify
 from replication.errors import CallerError, OperatorError
-from replication.schema.voting_rules import ClusterRules
+from replication.schema.voting_rules import ClusterRules, ruled_as
 
 MAX_VOTERS: Final = 100
 """The maximum number of voters, which bounds the work per block and the size of quorum certificates."""
@@ -202,7 +202,7 @@ class Epoch:
         lost fourth. If given, `rules` are the voting rules of the epoch in which the proposal was made.
         """
         voting = self.voting if rules is None or rules is self.rules else rules.voting
-        return Poll(self.electorate, voting, action, target, "" if action == GOVERNANCE else proposer)
+        return Poll(self.electorate, voting, ruled_as(action), target, "" if action == GOVERNANCE else proposer)
 
     @cached_property
     def digest(self) -> str:

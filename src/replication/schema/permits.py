@@ -42,6 +42,7 @@ from replication.crypto.keys import Signer, verify
 from replication.crypto.merkle import Tree, root_from_path
 from replication.errors import CanonicalJSONError, InvalidToolCallError
 from replication.schema.epochs import MAX_VOTERS
+from replication.schema.grants import GrantNumbers
 from replication.schema.records import (
     MAX_BATCH_PATH,
     MAX_EXCERPTS_BYTES,
@@ -311,6 +312,7 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
         shadow: In shadow mode, the value that the voter would have signed otherwise. `reason` and `excerpt` then
             explain that value. It is None outside shadow mode, and for a call that a hold denies.
         excess: Whether a `review` verdict tells the approvers that the call exceeds a limit.
+        grants: The proposal numbers of the grants that gave a value of the call its origin.
     """
 
     number: Number
@@ -326,6 +328,7 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
     excerpt: ExcerptDigest = ""
     shadow: VerdictValue | None = None
     excess: bool = False
+    grants: GrantNumbers = ()
 
     @classmethod
     def to(
@@ -339,13 +342,14 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
         shadow: VerdictValue | None = None,
         *,
         excess: bool = False,
+        grants: tuple[int, ...] = (),
     ) -> PermitVerdict:
         """Create a verdict on `request`, truncating the reason to `MAX_REASON` characters.
 
         `position` is the verdict's epoch and height.
         """
         digest = "" if excerpt is None else excerpt.digest
-        return cls(number, *request.subject, value, reason[:MAX_REASON], *position, digest, shadow, excess)
+        return cls(number, *request.subject, value, reason[:MAX_REASON], *position, digest, shadow, excess, grants)
 
     @property
     def effect(self) -> VerdictValue:
@@ -513,6 +517,7 @@ def carry(proof: VerdictProof) -> CarriedVerdict | None:
         verdict.excerpt,
         None if verdict.shadow is None else verdict.shadow.value,
         verdict.excess,
+        verdict.grants,
     )
 
 
@@ -534,6 +539,7 @@ def carried_proofs(proposal: Proposal, call: PendingCall) -> dict[str, VerdictPr
                 carried.excerpt,
                 None if carried.shadow is None else VerdictValue(carried.shadow),
                 carried.excess,
+                carried.grants,
             ),
             carried.index,
             carried.size,

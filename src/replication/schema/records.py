@@ -51,6 +51,7 @@ from replication.consensus.approval import GOVERNANCE
 from replication.crypto.keys import Signer, verify
 from replication.crypto.merkle import Tree, leaf_hash, root_from_path
 from replication.schema.epochs import MAX_VOTERS
+from replication.schema.grants import Grant, Grantable, GrantNumbers, GrantScope
 from replication.schema.restrictions import Restriction
 
 MAX_ITEMS: Final = 256
@@ -96,6 +97,7 @@ Tool = Annotated[str, Meta(min_length=1, max_length=MAX_TOOL_LENGTH)]
 TranscriptHead = Annotated[str, Meta(pattern=r"\A([0-9a-f]{64})?\Z")]
 WithdrawalHash = Annotated[str, Meta(pattern=r"\A([0-9a-f]{32})?\Z")]
 ExcerptDigest = Annotated[str, Meta(pattern=r"\A([0-9a-f]{32})?\Z")]
+ProposalId = Annotated[str, Meta(pattern=r"\Aprop-(?:[0-9]{4}|[1-9][0-9]{4,14})\Z")]
 WithdrawalKey = Annotated[str, Meta(pattern=r"\A[!-~]{0,128}\Z")]
 
 RequestedBy = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9._-]{0,64}\Z")]
@@ -140,6 +142,7 @@ class FindingRecord(CanonicalStruct, frozen=True):
         argument: The name of the argument that has the value, or an empty string.
         value: The value, or the part of it, to which the check objects, or an empty string.
         source: The untrusted source that contained the value, such as "the result of read_ticket", or an empty string.
+        grantable: "string" or "literal" if a grant can remove the finding. `value` is then a string, or JSON.
     """
 
     check: str
@@ -147,6 +150,7 @@ class FindingRecord(CanonicalStruct, frozen=True):
     argument: str
     value: str
     source: str
+    grantable: Grantable = ""
 
 
 class Explanation(CanonicalStruct, frozen=True):
@@ -284,6 +288,7 @@ class CarriedVerdict(CanonicalStruct, frozen=True):
     excerpt: ExcerptDigest = ""
     shadow: Literal["allow", "limited", "deny", "review", "error"] | None = None
     excess: bool = False
+    grants: GrantNumbers = ()
 
 
 class PendingCall(CanonicalStruct, frozen=True):
@@ -320,7 +325,8 @@ class Proposal(Leaf, frozen=True, tag="proposal"):
     `evidence` refers to a JSON object. A `window_ms` or `expiry_ms` of 0 sets no limit. Only a release sets `seen`: it
     ends the holds on its target whose proposal number is at most `seen` (see `consensus.holds`). Only a restrict
     proposal has a `restriction`, and only a permit proposal has a `call`. With `reserve`, the proposer pays from one of
-    its reserves instead of its share. `repaired` is the proposer's `Epoch.repaired`.
+    its reserves instead of its share. `repaired` is the proposer's `Epoch.repaired`. Only a grant proposal has a
+    `grant`.
     """
 
     proposer: Name
@@ -337,6 +343,7 @@ class Proposal(Leaf, frozen=True, tag="proposal"):
     call: PendingCall | None = None
     reserve: bool = False
     repaired: Number = 0
+    grant: GrantScope | None = None
 
     @property
     def length(self) -> int:
@@ -362,7 +369,7 @@ class Proposal(Leaf, frozen=True, tag="proposal"):
         It omits the proposer, the request ID and the time, so that a retry through any voter has the same digest.
         """
         limits = self.window_ms, self.expiry_ms, self.seen
-        return digest_of((self.action, self.target, self.evidence, *limits, self.restriction))
+        return digest_of((self.action, self.target, self.evidence, *limits, self.grant or self.restriction))
 
 
 class Vote(Leaf, frozen=True, tag="vote"):
@@ -444,12 +451,28 @@ class RemoveDevice(_ApproverRecord, frozen=True, tag="removedevice"):
     key: PublicKey
 
 
+class RequestGrant(_ApproverRecord, frozen=True, tag="requestgrant"):
+    """An approver's request that a voter propose a grant. It is no vote, and no node stores it.
+
+    The random `nonce` distinguishes a new request from a retry.
+    """
+
+    grant: Grant
+    nonce: Name
+
+
+class RevokeGrant(_ApproverRecord, frozen=True, tag="revokegrant"):
+    """An approver's revocation of the grant that the proposal `proposal_id` created."""
+
+    proposal_id: ProposalId
+
+
 if TYPE_CHECKING:
     import typing_extensions
 
     P = typing_extensions.TypeVar("P", bound=_ApproverRecord, default=_ApproverRecord, covariant=True)
 else:
-    P = TypeVar("P", bound=Device | Approval | AddDevice | RemoveDevice)
+    P = TypeVar("P", bound=Device | Approval | AddDevice | RemoveDevice | RequestGrant | RevokeGrant)
 
 D = TypeVar("D", bound=_ApproverRecord)
 
@@ -471,7 +494,7 @@ class DeviceSigned(TaggedStruct, Generic[P], frozen=True, tag="devicesigned"):
         return verify(self.key, self.signature, message_of(self.record))
 
 
-DeviceStatement = DeviceSigned[Approval | AddDevice | RemoveDevice]
+DeviceStatement = DeviceSigned[Approval | AddDevice | RemoveDevice | RevokeGrant]
 """A signed record that an enrolled device can submit to the audit log."""
 
 
@@ -545,6 +568,13 @@ class Close(Record, frozen=True, tag="close"):
     proposal: Digest
     requested_by: RequestedBy = ""
     withdrawal_key: WithdrawalKey = ""
+
+
+class Revoke(Record, frozen=True, tag="revoke"):
+    """A voter's revocation, for its operator, of the grant that the proposal `proposal_id` created."""
+
+    proposal_id: ProposalId
+    requested_by: RequestedBy = ""
 
 
 class Relay(Record, frozen=True, tag="relay"):
@@ -728,6 +758,7 @@ Signable = (
     Batch
     | Ballot
     | Close
+    | Revoke
     | Receipt
     | Relay
     | VerdictRoot
@@ -876,7 +907,7 @@ class SignedBallot(_SignedItems, frozen=True, tag="signedballot"):
         return self.votes
 
 
-Ordered = SignedBatch | SignedBallot | Signed[Close | Receipt | Relay | VerdictRoot | Rejoin | NewView]
+Ordered = SignedBatch | SignedBallot | Signed[Close | Revoke | Receipt | Relay | VerdictRoot | Rejoin | NewView]
 """The commands that a block can hold, apart from `Equivocation`."""
 
 
@@ -973,6 +1004,8 @@ class AuditEventType(StrEnum):
     """A new coordinator took over."""
     DEVICE = "device"
     """An approver added or removed a device."""
+    REVOCATION = "revocation"
+    """An approver or a voter revoked a grant."""
     VERDICTS = "verdicts"
     """A voter committed the Merkle root of a segment of its permit verdict log."""
     CLOCK = "clock"
@@ -993,7 +1026,7 @@ class TallyCause(StrEnum):
     RELEASED = "released"
     """An approved release canceled the proposed hold. The decision is `no_quorum`."""
     SUPERSEDED = "superseded"
-    """A conflicting governance change was approved first. The decision is `no_quorum`."""
+    """A conflicting governance change, grant or revocation came first. The decision is `no_quorum`."""
     WITHDRAWN = "withdrawn"
     """The enforcement point withdrew the pending call. The decision is `no_quorum`."""
     BLOCKED = "blocked"
@@ -1143,6 +1176,12 @@ def seconds(time_ms: int) -> int | float:
     Whole seconds become an int, because RFC 8785 writes 1.0 as 1.
     """
     return time_ms / 1000 if time_ms % 1000 else time_ms // 1000
+
+
+def revoked_grant(record: Signable) -> str:
+    """Return the proposal ID of the grant that a voter's record or a relayed statement revokes, or an empty string."""
+    inner = record.statement.record if isinstance(record, Relay) else record
+    return inner.proposal_id if isinstance(inner, Revoke | RevokeGrant) else ""
 
 
 def message_of(record: Signable | _ApproverRecord) -> bytes:

@@ -11,11 +11,12 @@ from replication._util.names import is_id
 from replication.consensus.approval import APPROVER, DEFAULT_APPROVAL_RULES, GOVERNANCE, PERMIT, ApprovalRules
 from replication.consensus.model import ProposalAction
 from replication.consensus.rules import VotingRules, commit_quorum, max_byzantine_faults
+from replication.schema.grants import GRANT
 
-KNOWN_ACTIONS: Final = frozenset({*(action.value for action in ProposalAction), GOVERNANCE, PERMIT})
+KNOWN_ACTIONS: Final = frozenset({*(action.value for action in ProposalAction), GOVERNANCE, PERMIT, GRANT})
 """The actions that every cluster accepts."""
 
-ALWAYS_CRITICAL: Final = frozenset({ProposalAction.RELEASE.value, GOVERNANCE, PERMIT})
+ALWAYS_CRITICAL: Final = frozenset({ProposalAction.RELEASE.value, GOVERNANCE, PERMIT, GRANT})
 """The actions that are critical in every cluster, in addition to terminate and escalate.
 
 Ending a hold must take at least as many approvals as imposing one, and control over governance implies control over
@@ -42,6 +43,11 @@ MIN_GOVERNANCE_WINDOW_MS: Final = 60_000
 
 A shorter one could leave too little time to approve the proposal that corrects it.
 """
+
+
+def ruled_as(action: str) -> str:
+    """Return the action whose voting rules apply to a proposal. A grant stands for calls, so it has their rules."""
+    return PERMIT if action == GRANT else action
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,6 +165,8 @@ class ClusterRules:
         self._require_retention()
         # Not capped at this release's version: old and new nodes must agree on a proposal to raise it.
         _require_range("protocol_version", self.protocol_version, 1, 65_535)
+        if GRANT in self.approval.actions:
+            raise ValueError(f"a grant has the voting rules of a call. Set approval.actions.{PERMIT}, not {GRANT}")
         _ = self.voting  # validates the per-action thresholds
 
     def _require_list_age(self) -> None:
@@ -223,7 +231,7 @@ class ClusterRules:
 
     def window_ms(self, action: str) -> int:
         """Return the default voting window of an action in milliseconds, or 0 for unlimited."""
-        override = self.approval.of(action).window_ms
+        override = self.approval.of(ruled_as(action)).window_ms
         return self.default_window_ms if override is None else override
 
     def expiry_ms(self, action: str) -> int:
@@ -231,7 +239,7 @@ class ClusterRules:
 
         A result of 0 means that the maximum, `MAX_LIFETIME_MS`, applies.
         """
-        override = self.approval.of(action).expiry_ms
+        override = self.approval.of(ruled_as(action)).expiry_ms
         return self.default_expiry_ms if override is None else override
 
     @property

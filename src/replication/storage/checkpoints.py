@@ -78,8 +78,8 @@ class _Builder:
         self._sink = sink
         self._digest = sha256()
         self._length = 0
-        self._in_force: set[int] = set()
-        """The numbers of the proposals that have a hold or a pending action on the status list."""
+        self._in_force = set(state.grants.by_number)
+        """The numbers of the proposals whose grant, hold or pending action is in force."""
         self._kept: dict[int, str] = {}
         """The part that pays for each kept entry, by sequence number."""
         self._surviving = Counter[str]()

@@ -509,7 +509,7 @@ class SubmitStatementRequest(_message.Message):
 
     STATEMENT_FIELD_NUMBER: _builtins.int
     statement: _builtins.bytes
-    """An approval or a device change with the device's signature, in canonical JSON."""
+    """A statement with the device's signature, in canonical JSON."""
     def __init__(
         self,
         *,
@@ -522,6 +522,214 @@ class SubmitStatementRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SubmitStatementRequest: _TypeAlias = SubmitStatementRequest  # noqa: Y015
+
+@_typing.final
+class Grant(_message.Message):
+    """A trusted origin for one value in one argument of one tool of one agent."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AGENT_FIELD_NUMBER: _builtins.int
+    TOOL_FIELD_NUMBER: _builtins.int
+    ARGUMENT_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    ENDS_MS_FIELD_NUMBER: _builtins.int
+    FIXED_PARTS_FIELD_NUMBER: _builtins.int
+    agent: _builtins.str
+    """The agent's whole name. The grant does not cover sub-agents."""
+    tool: _builtins.str
+    """The tool's exact name."""
+    argument: _builtins.str
+    """The name of the argument."""
+    value: _builtins.str
+    """The value as canonical JSON, or empty if the node does not have the evidence. It is untrusted text."""
+    ends_ms: _builtins.int
+    """The time at which the grant ends, at most 90 days after its proposal."""
+    fixed_parts: _builtins.int
+    """The number of parts of `agent` that form its fixed name. It is at least 1."""
+    def __init__(
+        self,
+        *,
+        agent: _builtins.str = ...,
+        tool: _builtins.str = ...,
+        argument: _builtins.str = ...,
+        value: _builtins.str = ...,
+        ends_ms: _builtins.int = ...,
+        fixed_parts: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "argument", b"argument", "ends_ms", b"ends_ms", "fixed_parts", b"fixed_parts", "tool", b"tool", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Grant: _TypeAlias = Grant  # noqa: Y015
+
+@_typing.final
+class GrantInfo(_message.Message):
+    """A grant and its proposal."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROPOSAL_ID_FIELD_NUMBER: _builtins.int
+    GRANT_FIELD_NUMBER: _builtins.int
+    proposal_id: _builtins.str
+    """The ID of the proposal."""
+    @_builtins.property
+    def grant(self) -> Global___Grant:
+        """The grant."""
+
+    def __init__(
+        self,
+        *,
+        proposal_id: _builtins.str = ...,
+        grant: Global___Grant | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant", "proposal_id", b"proposal_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GrantInfo: _TypeAlias = GrantInfo  # noqa: Y015
+
+@_typing.final
+class GrantOffer(_message.Message):
+    """A value of a pending call that approvers can grant."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GRANT_FIELD_NUMBER: _builtins.int
+    PROPOSED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def grant(self) -> Global___Grant:
+        """The grant, without an end time."""
+
+    @_builtins.property
+    def proposed(self) -> _containers.RepeatedCompositeFieldContainer[Global___GrantInfo]:
+        """The open proposals for the value, those with the most approvals first."""
+
+    def __init__(
+        self,
+        *,
+        grant: Global___Grant | None = ...,
+        proposed: _abc.Iterable[Global___GrantInfo] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant", "proposed", b"proposed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GrantOffer: _TypeAlias = GrantOffer  # noqa: Y015
+
+@_typing.final
+class ProposeGrantRequest(_message.Message):
+    """A request to propose a grant."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    SALT_FIELD_NUMBER: _builtins.int
+    GRANT_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
+    """The idempotency key."""
+    salt: _builtins.str
+    """The salt of the evidence, as 32 random hexadecimal digits. A retry needs the same salt."""
+    @_builtins.property
+    def grant(self) -> Global___Grant:
+        """The grant."""
+
+    def __init__(
+        self,
+        *,
+        request_id: _builtins.str = ...,
+        salt: _builtins.str = ...,
+        grant: Global___Grant | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant", "request_id", b"request_id", "salt", b"salt"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ProposeGrantRequest: _TypeAlias = ProposeGrantRequest  # noqa: Y015
+
+@_typing.final
+class RevokeGrantRequest(_message.Message):
+    """A request that the receiving node's voter revoke a grant."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROPOSAL_ID_FIELD_NUMBER: _builtins.int
+    proposal_id: _builtins.str
+    """The ID of the grant's proposal."""
+    def __init__(
+        self,
+        *,
+        proposal_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["proposal_id", b"proposal_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RevokeGrantRequest: _TypeAlias = RevokeGrantRequest  # noqa: Y015
+
+@_typing.final
+class ListGrantsRequest(_message.Message):
+    """A request for one page of the grants in force."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AFTER_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    after: _builtins.int
+    """The `next` of the previous page, or 0."""
+    page_size: _builtins.int
+    """The maximum number of grants, or 0 for the default."""
+    def __init__(
+        self,
+        *,
+        after: _builtins.int = ...,
+        page_size: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "page_size", b"page_size"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListGrantsRequest: _TypeAlias = ListGrantsRequest  # noqa: Y015
+
+@_typing.final
+class GrantPage(_message.Message):
+    """One page of the grants in force."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ITEMS_FIELD_NUMBER: _builtins.int
+    NEXT_FIELD_NUMBER: _builtins.int
+    next: _builtins.int
+    """The position of the next page, or 0 on the last page."""
+    @_builtins.property
+    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___GrantInfo]:
+        """The grants, oldest proposal first."""
+
+    def __init__(
+        self,
+        *,
+        items: _abc.Iterable[Global___GrantInfo] | None = ...,
+        next: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["items", b"items", "next", b"next"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GrantPage: _TypeAlias = GrantPage  # noqa: Y015
 
 @_typing.final
 class ListApproversRequest(_message.Message):
@@ -810,6 +1018,8 @@ class ProposalInfo(_message.Message):
     ENDS_FIELD_NUMBER: _builtins.int
     REMAINING_FIELD_NUMBER: _builtins.int
     FIXED_PARTS_FIELD_NUMBER: _builtins.int
+    GRANT_FIELD_NUMBER: _builtins.int
+    GRANT_OFFERS_FIELD_NUMBER: _builtins.int
     RESTRICTION_FIELD_NUMBER: _builtins.int
     TOOL_FIELD_NUMBER: _builtins.int
     VERDICTS_FIELD_NUMBER: _builtins.int
@@ -883,6 +1093,14 @@ class ProposalInfo(_message.Message):
         """For an open release: the other holds on its target, and the holds on the target's parents. Lists omit them."""
 
     @_builtins.property
+    def grant(self) -> Global___Grant:
+        """For a grant proposal: the grant."""
+
+    @_builtins.property
+    def grant_offers(self) -> _containers.RepeatedCompositeFieldContainer[Global___GrantOffer]:
+        """For an open permit proposal: the grants that would each remove a finding of f + 1 voters. Lists omit them."""
+
+    @_builtins.property
     def restriction(self) -> Global___Restriction:
         """For a restrict: the tools to deny and to review."""
 
@@ -917,14 +1135,16 @@ class ProposalInfo(_message.Message):
         ends: _abc.Iterable[Global___HoldInfo] | None = ...,
         remaining: _abc.Iterable[Global___HoldInfo] | None = ...,
         fixed_parts: _builtins.int = ...,
+        grant: Global___Grant | None = ...,
+        grant_offers: _abc.Iterable[Global___GrantOffer] | None = ...,
         restriction: Global___Restriction | None = ...,
         tool: _builtins.str = ...,
         verdicts: _abc.Iterable[Global___VerdictInfo] | None = ...,
         is_automatic_call: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["restriction", b"restriction", "tally", b"tally"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant", "restriction", b"restriction", "tally", b"tally"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "approvals", b"approvals", "closes_ms", b"closes_ms", "created_ms", b"created_ms", "decided_ms", b"decided_ms", "decision", b"decision", "digest", b"digest", "ends", b"ends", "entry", b"entry", "evidence_json", b"evidence_json", "expires_ms", b"expires_ms", "fixed_parts", b"fixed_parts", "id", b"id", "is_automatic_call", b"is_automatic_call", "missing", b"missing", "proposer_id", b"proposer_id", "receipts", b"receipts", "remaining", b"remaining", "request_id", b"request_id", "requested_by", b"requested_by", "restriction", b"restriction", "seen", b"seen", "status", b"status", "tally", b"tally", "target", b"target", "tool", b"tool", "verdicts", b"verdicts", "votes", b"votes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "approvals", b"approvals", "closes_ms", b"closes_ms", "created_ms", b"created_ms", "decided_ms", b"decided_ms", "decision", b"decision", "digest", b"digest", "ends", b"ends", "entry", b"entry", "evidence_json", b"evidence_json", "expires_ms", b"expires_ms", "fixed_parts", b"fixed_parts", "grant", b"grant", "grant_offers", b"grant_offers", "id", b"id", "is_automatic_call", b"is_automatic_call", "missing", b"missing", "proposer_id", b"proposer_id", "receipts", b"receipts", "remaining", b"remaining", "request_id", b"request_id", "requested_by", b"requested_by", "restriction", b"restriction", "seen", b"seen", "status", b"status", "tally", b"tally", "target", b"target", "tool", b"tool", "verdicts", b"verdicts", "votes", b"votes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1013,6 +1233,7 @@ class FindingRecord(_message.Message):
     ARGUMENT_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
+    GRANTABLE_FIELD_NUMBER: _builtins.int
     check: _builtins.str
     """The name of the check."""
     reason: _builtins.str
@@ -1023,6 +1244,8 @@ class FindingRecord(_message.Message):
     """The value, or the part of it, to which the check objects, or empty."""
     source: _builtins.str
     """The untrusted source that contained the value, or empty."""
+    grantable: _builtins.str
+    """If a grant can remove the finding: "string" if `value` is a string, or "literal" if it is JSON. Otherwise empty."""
     def __init__(
         self,
         *,
@@ -1031,10 +1254,11 @@ class FindingRecord(_message.Message):
         argument: _builtins.str = ...,
         value: _builtins.str = ...,
         source: _builtins.str = ...,
+        grantable: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["argument", b"argument", "check", b"check", "reason", b"reason", "source", b"source", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["argument", b"argument", "check", b"check", "grantable", b"grantable", "reason", b"reason", "source", b"source", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -23,11 +23,11 @@ from replication._util.limits import parse_proposal_id
 from replication.errors import CanonicalJSONError, VerificationError
 from replication.schema.epochs import Epoch
 from replication.schema.records import CountedApproval, Disclosure, Inline, Proposal, Tally, TallyCause, evidence_text
-from replication.schema.voting_rules import ClusterRules
+from replication.schema.voting_rules import ClusterRules, ruled_as
 from replication.verify.errors import require
 
-_CRITICAL = ("terminate", "escalate", "release", "governance", "permit")
-_ABOUT_AGENTS = ("quarantine", "terminate", "release", "restrict", "permit")
+_CRITICAL = ("terminate", "escalate", "release", "governance", "permit", "grant")
+_ABOUT_AGENTS = ("quarantine", "terminate", "release", "restrict", "permit", "grant")
 HOLDS = ("quarantine", "terminate", "restrict")
 _BAD_PART = re.compile(r"/(\.{0,2}|\*)/| /|/ ")
 _LONGEST_LIFE_MS = 7 * 24 * 3600 * 1000
@@ -109,7 +109,8 @@ def deadline(proposal: Proposal, proposed_ms: int, rules: ClusterRules) -> tuple
     closes = proposed_ms + proposal.window_ms
     if not proposal.window_ms or closes >= expires:
         return expires, TallyCause.EXPIRED
-    override = rules.approval.actions[proposal.action].window_ms if proposal.action in rules.approval.actions else None
+    action = ruled_as(proposal.action)
+    override = rules.approval.actions[action].window_ms if action in rules.approval.actions else None
     required_ms = rules.default_window_ms if override is None else override
     is_shortened = required_ms == 0 or proposal.window_ms < required_ms
     return closes, TallyCause.EXPIRED if is_shortened else TallyCause.WINDOW
@@ -138,7 +139,7 @@ class Count:
         votes = {voter: "abstain" if voter in excluded else value for voter, value in signed.items()}
         if not epoch.rules.approval.proposer_counts and proposer in epoch and action != "governance":
             votes[proposer] = "abstain"
-        return cls(epoch, action, target, votes)
+        return cls(epoch, ruled_as(action), target, votes)
 
     def with_approvers(self, approvals: Mapping[str, CountedApproval]) -> Count:
         """Return a copy of the count that includes the approvers' votes."""

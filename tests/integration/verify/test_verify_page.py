@@ -151,7 +151,7 @@ def test_verify_page_rejects_approved_calls_that_differ_from_their_request(
     page: Page, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("replication.ledger.admission.call_error", lambda *_: "")
-    monkeypatch.setattr("replication.ledger.admission._require_bound_calls", lambda _: None)
+    monkeypatch.setattr("replication.ledger.admission._require_matching_evidence", lambda _: None)
     builder = LedgerBuilder(key=real_key)
     for tamper in TAMPERINGS.values():
         request = builder.request("agent-7/child")

@@ -145,7 +145,19 @@ def test_read_and_write_rpcs_allow_expected_roles() -> None:
         if call.method == "GetStatusListFile":  # Every agent host needs the status list.
             assert call.roles == set(Role)
             continue
-        verbs = ("Propose", "Cast", "Close", "Record", "Report", "Set", "Reload", "Request", "Withdraw", "Prepare")
+        verbs = (
+            "Propose",
+            "Revoke",
+            "Cast",
+            "Close",
+            "Record",
+            "Report",
+            "Set",
+            "Reload",
+            "Request",
+            "Withdraw",
+            "Prepare",
+        )
         writes = call.method.startswith(verbs)
         assert (Role.ENFORCER in call.roles) == (call.method in ("RequestApproval", "WithdrawApproval"))
         assert writes != (call.roles == set(Role) - {Role.ENFORCER}), (

@@ -89,7 +89,7 @@ def test_pending_call_that_differs_from_its_request_is_rejected_by_ledger_and_ve
     with pytest.raises(CommandError):
         builder.block(batch)
     monkeypatch.setattr(admission, "call_error", lambda *_: "")
-    monkeypatch.setattr(admission, "_require_bound_calls", lambda _: None)
+    monkeypatch.setattr(admission, "_require_matching_evidence", lambda _: None)
     assert reason(builder, batch) == ""
     with pytest.raises(VerificationError):
         verify_export(builder.export(), builder.genesis)

@@ -292,10 +292,15 @@ class LocalVoter:
     def _own_verdict(self, item: OpenProposal, call: PendingCall) -> tuple[VerdictValue, str] | None:
         """Return this voter's strictest known verdict on a pending call, with its reason."""
         verdicts = [self.verdicts.get(item.proposal.request_id)]
+        grants = self.verdicts.grants(item.proposal.request_id)
         carried = call.verdicts.get(self._voter)
         # A verdict under a key that has since been replaced may come from the thief of that key.
         if carried is not None and item.epoch >= self._application.state.keys_since.get(self._voter, 0):
             verdicts.append((voting_value(carried.value, carried.shadow), carried.reason))
+            grants += carried.grants
+        # §17.13: an enforcement point could otherwise save verdicts, and turn them into votes after a revocation.
+        if any(number not in self._application.state.grants.by_number for number in grants):
+            verdicts.append((VerdictValue.REVIEW, "a grant has ended"))
         return max(filter(None, verdicts), key=lambda verdict: STRICTNESS[verdict[0]], default=None)
 
     def vote_on(self, digest: str) -> Vote | None:
@@ -594,7 +599,9 @@ class LocalVoter:
         if tracked is None:
             tracked = VoteState(item.proposal.proposer, item.proposal.created_ms)
             self._known[digest] = tracked
-            if self._has_policy and self._voter not in item.votes and item.proposal.call is None:
+            if item.proposal.grant is not None:  # §17.13: only humans approve a grant.
+                tracked.is_deferred = True
+            elif self._has_policy and self._voter not in item.votes and item.proposal.call is None:
                 self._request_policy(item.proposal)
         elif not tracked.is_open:
             self._release_early_vote_slot(tracked)

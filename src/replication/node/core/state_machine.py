@@ -40,6 +40,7 @@ from replication.ledger.application import VotingApplication
 from replication.ledger.execution import Execution
 from replication.ledger.results import Outcome, Reason, refused
 from replication.ledger.state import DAY_MS, FinishedProposal, OpenProposal, State, is_withdrawn
+from replication.node.core.grants import GrantIndex
 from replication.node.core.limit_counter import LimitCounter
 from replication.node.core.limit_keeper import LimitKeeper
 from replication.node.core.local_voter import LocalVoter
@@ -72,6 +73,7 @@ from replication.schema.records import (
     QuorumCertificate,
     Receipt,
     Relay,
+    Revoke,
     Signed,
     SignedBatch,
     VerdictRoot,
@@ -83,7 +85,7 @@ from replication.storage.retention import Retention
 from replication.storage.status_list_files import status_list_time_ms
 
 Ticket = Any
-Body = Close | Receipt | Relay | VerdictRoot
+Body = Close | Revoke | Receipt | Relay | VerdictRoot
 
 MAX_TICKS: Final = 4
 """The maximum number of replica ticks in one call of `Core.ready`."""
@@ -181,6 +183,8 @@ class Core:
         )
         self.local_voter.restore(stored_votes)
         self.quarantine = quarantine or QuarantinePolicy(voter)
+        self.grants = GrantIndex(disclosures.get)
+        self.grants.load(application.state.grants)
         self.last_contact: dict[str, tuple[int, Heartbeat | None]] = {}
         """The time of each peer's latest message, and the peer's latest heartbeat."""
         self._key = key
@@ -758,6 +762,7 @@ class Core:
         if ready.state is not None:
             self._durable = ready.state
             self.replica.mark_durable(ready.state)
+        self.grants.load(self.application.state.grants, has_new_evidence=bool(ready.write.disclosed))
         if self.limits is not None:
             self.limits.written(ready.write)
         for committed in ready.write.committed:

@@ -40,8 +40,8 @@ class VerdictMemory:
     def __init__(self, on_awaited: Callable[[str], None]) -> None:
         self.awaited: dict[str, str] = {}
         self._on_awaited = on_awaited
-        self._verdicts: dict[str, tuple[VerdictValue, str, str, str]] = {}
-        """The value, reason, enforcement point and account of each verdict, oldest first."""
+        self._verdicts: dict[str, tuple[VerdictValue, str, str, str, tuple[int, ...]]] = {}
+        """The value, reason, enforcement point, account and grants of each verdict, oldest first."""
 
     def record(self, request: PermitRequest, verdict: PermitVerdict) -> None:
         """Remember a verdict that this voter is signing. An `error` verdict is ignored, because it judges nothing."""
@@ -52,7 +52,7 @@ class VerdictMemory:
             return
         if len(self._verdicts) >= MAX_VERDICTS:
             self._evict()
-        self._verdicts[digest] = value, verdict.reason, request.enforcer, request.account
+        self._verdicts[digest] = value, verdict.reason, request.enforcer, request.account, verdict.grants
         if digest in self.awaited:
             self._on_awaited(self.awaited.pop(digest))
 
@@ -60,6 +60,11 @@ class VerdictMemory:
         """Return the verdict and its reason for a request digest, or None if no verdict is remembered."""
         remembered = self._verdicts.get(request)
         return None if remembered is None else remembered[:2]
+
+    def grants(self, request: str) -> tuple[int, ...]:
+        """Return the proposal numbers of the grants on which the remembered verdict rests."""
+        remembered = self._verdicts.get(request)
+        return () if remembered is None else remembered[-1]
 
     def _evict(self) -> None:
         """Keep at most half of the verdicts: the newest, within a share for each enforcement point and each account.
@@ -70,7 +75,7 @@ class VerdictMemory:
         by_account: Counter[tuple[str, str, bool]] = Counter()
         kept = []
         for digest, remembered in reversed(self._verdicts.items()):
-            value, _, enforcer, account = remembered
+            value, _, enforcer, account, _ = remembered
             share = enforcer, account, value.shown is VerdictValue.ALLOW
             if by_account[share] < MAX_VERDICTS // 32 and by_enforcer[enforcer] < MAX_VERDICTS // 4:
                 by_account[share] += 1

@@ -16,10 +16,10 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequen
 from dataclasses import dataclass
 from hashlib import sha256
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
 from agent_consensus.formats.canonical import canonical_json
-from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, is_family
+from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, is_agent, is_family
 from replication._util.codec import MalformedError, decode, encode
 from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_EVIDENCE_BYTES, parse_proposal_id
 from replication._util.logs import log_level, set_log_level
@@ -33,13 +33,15 @@ from replication.crypto.roles import Role
 from replication.errors import VerificationError
 from replication.ledger.admission import split_evidence
 from replication.ledger.devices import statement_error
+from replication.ledger.grants import grant_proposal
 from replication.ledger.quotas import from_reserve
 from replication.ledger.results import Outcome, Reason
 from replication.ledger.state import State
-from replication.ledger.validate import check_device_statement
+from replication.ledger.validate import check_device_statement, unknown_device
 from replication.node.core.quarantine import REQUEST_PREFIX
 from replication.node.metrics.exporter import not_ready_reason
 from replication.node.rpc import responses
+from replication.node.rpc.grant_responses import grants_after, grants_in_force, proposed_grants
 from replication.node.rpc.pinned_keys import PinnedKeys
 from replication.node.rpc.status import RequestRejectedError, RpcReason, field_error
 from replication.node.rpc.status_list_service import StatusListService
@@ -51,7 +53,23 @@ from replication.node.runtime.log_keeper import LogKeeper
 from replication.node.runtime.quotas import CALLER, PAGE_BYTES, READ_BATCH_SIZE, create_node_task
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
-from replication.schema.records import Close, DeviceStatement, Disclosure, Proposal, Receipt, Relay, Signed
+from replication.schema.grants import GRANT, VALUE_FORM, value_in
+from replication.schema.records import (
+    AddDevice,
+    Approval,
+    Close,
+    DeviceSigned,
+    DeviceStatement,
+    Disclosure,
+    Proposal,
+    Receipt,
+    Relay,
+    RemoveDevice,
+    RequestGrant,
+    Revoke,
+    RevokeGrant,
+    Signed,
+)
 from replication.schema.restrictions import restriction_error
 from replication.storage.database import ArchivedError, StoreDamagedError
 from replication.storage.proofs import decision_certificate, epoch_proofs, export_lines
@@ -61,6 +79,7 @@ if TYPE_CHECKING:
     from replication.storage.database import Row, Store
 
 T = TypeVar("T")
+_Submitted = DeviceSigned[Approval | AddDevice | RemoveDevice | RequestGrant | RevokeGrant]
 
 SEARCH_SPAN: Final = 20_000
 """The number of proposals that one search scans, so that its cost does not grow with the audit log."""
@@ -125,6 +144,9 @@ class ClientService:
             raise field_error(
                 "action", "cannot be permit. Request permits with PermitClient instead.", RpcReason.INVALID_ACTION
             )
+        if request.action == GRANT:
+            problem = "cannot be grant. Use `acp approve --until` or Client.propose_grant instead."
+            raise field_error("action", problem, RpcReason.INVALID_ACTION)
         if request.action in STATUS_ACTIONS and not is_family(request.target):
             problem = f"must be the name of the agent to {request.action}, or {EVERY_TARGET} for all agents"
             if request.target:
@@ -275,23 +297,30 @@ class ClientService:
         return await self._proposal(outcome.proposal_id)
 
     async def submit_statement(
-        self, request: messages.SubmitStatementRequest, _caller: Caller
+        self, request: messages.SubmitStatementRequest, caller: Caller
     ) -> messages.StatementInfo:
         """Submit a signed message from an approver's device, such as a vote, to the cluster."""
         try:
-            statement = decode(request.statement, DeviceStatement)
+            signed = decode(request.statement, _Submitted)
         except MalformedError as error:
             raise field_error(
                 "statement", f"must be signed by a device: {error}", RpcReason.INVALID_STATEMENT
             ) from error
-        if problem := statement_error(statement, self._genesis.cluster):
+        if problem := statement_error(signed, self._genesis.cluster):
             raise field_error("statement", f"is invalid: {problem}", RpcReason.INVALID_STATEMENT)
+        record = signed.record
+        if isinstance(record, RequestGrant):
+            return await self._request_grant(signed, record, caller)
+        if isinstance(record, RevokeGrant):
+            await self._approved_grant(record.proposal_id)
+        statement = cast("DeviceStatement", signed)
         # Anyone can generate a key, so this voter relays only statements that would take effect.
         outcome = await self._driver.read(
             lambda store: check_device_statement(store.state.at(now_ms()), statement).outcome
         )
         outcome = _accepted(outcome or await self._relay(statement))
-        return messages.StatementInfo(outcome.proposal_id, outcome.entry)
+        # A client compares the responses of several voters, and a retry cannot find the entry of a revocation.
+        return messages.StatementInfo(outcome.proposal_id, 0 if isinstance(record, RevokeGrant) else outcome.entry)
 
     async def _relay(self, statement: DeviceStatement) -> Outcome:
         """Submit a signed message from an approver's device to be committed to the audit log.
@@ -311,6 +340,59 @@ class ClientService:
         self._relaying[statement.key] = task
         task.add_done_callback(lambda _: self._relaying.pop(statement.key))
         return await asyncio.shield(task)
+
+    # --------------------------------------------------------------------------------------------------------- grants
+
+    async def propose_grant(self, request: messages.ProposeGrantRequest, caller: Caller) -> ProposalInfo:
+        """Propose a grant, or return the proposal of an identical grant that is open or in force."""
+        grant = request.grant
+        if not is_agent(grant.agent):
+            raise field_error("grant.agent", f"must have {AGENT_FORM}", RpcReason.INVALID_TARGET)
+        if not value_in(grant.evidence):
+            raise field_error("grant.value", f"must be {VALUE_FORM}", RpcReason.INVALID_EVIDENCE)
+        if existing := await self._driver.read(lambda store: _identical_grant(store, grant)):
+            return await self._proposal(existing)
+        state = self._core.application.state
+        proposal, disclosure = grant_proposal(
+            grant, state, self._voter, request.request_id, request.salt, now_ms(), caller.identity.name
+        )
+        return await self._propose(proposal, disclosure, waits=False)
+
+    async def _request_grant(self, signed: _Submitted, record: RequestGrant, caller: Caller) -> messages.StatementInfo:
+        """Propose a grant for an approver, whose role need not allow proposals."""
+        approver = self._core.application.state.approvers.get(record.approver)
+        if approver is None or approver.device(signed.key) is None:
+            _accepted(unknown_device(record.approver))
+        # All voters derive the same request. No node stores the signature, so the salt is as erasable as a random one.
+        digest = sha256(signed.signature).hexdigest()
+        info = await self.propose_grant(messages.ProposeGrantRequest(digest[:32], digest[32:], record.grant), caller)
+        return messages.StatementInfo(info.id, info.entry)
+
+    async def revoke_grant(self, request: messages.RevokeGrantRequest, caller: Caller) -> ProposalInfo:
+        """Revoke a grant in this voter's name. The caller needs the same permission as for voting."""
+        requested_by = self._pinned_keys.require(caller)
+        proposal = await self._approved_grant(request.proposal_id)
+
+        def revoke(epoch: int) -> Revoke:
+            return Revoke(self._genesis.cluster, epoch, proposal.id, requested_by)
+
+        await self._order(lambda ticket, now: self._core.submit_record(ticket, revoke, now))
+        return proposal
+
+    async def _approved_grant(self, proposal_id: str) -> ProposalInfo:
+        """Return the proposal of a grant. The ledger would report the revocation of a mistyped ID as a success."""
+        proposal = await self._proposal(proposal_id)
+        if proposal.grant is None or not proposal.approved:
+            message = f"{proposal_id} is not an approved grant. Run `acp grants` to see the grants."
+            raise RequestRejectedError(Reason.GRANT_REFUSED, message)
+        return proposal
+
+    async def list_grants(self, request: messages.ListGrantsRequest, _caller: Caller) -> messages.GrantPage:
+        """Return a page of the grants in force."""
+        items, next_cursor = await self._page(
+            request.after, request.page_size, lambda store, after, count: grants_after(store, now_ms(), after, count)
+        )
+        return messages.GrantPage(items, next_cursor)
 
     # ---------------------------------------------------------------------------------------------------------- reads
 
@@ -623,6 +705,22 @@ def _seen(state: State, request: messages.ProposeRequest) -> int:
     if given or request.action != RELEASE:
         return max(given, default=0)
     return max((parse_proposal_id(hold.proposal_id) for hold in state.holds_on(request.target)), default=0)
+
+
+def _identical_grant(store: Store, grant: messages.Grant) -> str:
+    """Return the ID of the proposal of an identical grant that is open or in force, or an empty string.
+
+    Raises:
+        RequestRejectedError: The value is granted until another time. A second grant would survive a revocation.
+    """
+    for info in grants_in_force(store, grant.agent, grant.tool, now_ms()):
+        if info.grant == grant:
+            return info.proposal_id
+        if info.grant.key == grant.key:
+            message = f"{info.proposal_id} already grants this value. To change its end time, revoke it first."
+            raise RequestRejectedError(Reason.GRANT_REFUSED, message, metadata={"proposal_id": info.proposal_id})
+    proposed = proposed_grants(store, grant.agent, grant.tool)
+    return next((info.proposal_id for info in proposed if info.grant == grant), "")
 
 
 def _accepted(outcome: Outcome) -> Outcome:

@@ -648,9 +648,10 @@ class PermitService:
         return signed
 
     def _with_state(self, request: PermitRequest, outcome: Evaluation | Judgment, now_ms: int) -> Evaluation | Judgment:
-        """Apply what the policy cannot know to its evaluation: the current totals of the limits."""
+        """Apply what the policy cannot know to its evaluation: the grants, and the current totals of the limits."""
         if not isinstance(outcome, Evaluation):
             return outcome
+        outcome = self._core.grants.apply(self._states, request, outcome, now_ms)
         return self._core.limit_counter.apply(request, outcome, now_ms)
 
     def _verdict(
@@ -672,7 +673,8 @@ class PermitService:
             excerpt = excerpt_of(request, explain(outcome.findings, outcome.user_message))
             excerpts[excerpt.digest] = excerpt
         excess = isinstance(outcome, Evaluation) and outcome.is_excess and judgment.value is VerdictValue.REVIEW
-        return PermitVerdict.to(request, number, *judgment, position, excerpt, shadow, excess=excess)
+        grants = outcome.grants if isinstance(outcome, Evaluation) else ()
+        return PermitVerdict.to(request, number, *judgment, position, excerpt, shadow, excess=excess, grants=grants)
 
     def _judge(self, request: PermitRequest, outcome: Evaluation | Judgment, now_ms: int) -> Judgment:
         if isinstance(outcome, Evaluation):

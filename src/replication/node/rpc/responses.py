@@ -23,6 +23,7 @@ from replication.consensus.model import Decision, ProposalStatus, VoteValue
 from replication.consensus.rules import bft_quorum
 from replication.crypto import keys
 from replication.ledger.state import HoldSummary, State
+from replication.node.rpc.grant_responses import grant_info, grant_offers
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.quotas import PAGE_BYTES
 from replication.node.setup.tls_reload import CertificateReloader
@@ -95,6 +96,10 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> messages.Propos
         details["receipts"] = tuple(_receipt(store.entry(entry)) for entry in row.reports)
     if record.call is not None and not listed:
         details["verdicts"] = _verdicts(record.call, store.disclosures.get(row.number))
+        if item is not None:
+            details["grant_offers"] = grant_offers(store, record.target, record.call, details["verdicts"])
+    if record.grant is not None:
+        details["grant"] = grant_info(store, row.number, record.target, record.grant).grant
     # A list also shows why a call ended without a decision.
     if tally is not None and (not listed or cause in (TallyCause.WITHDRAWN, TallyCause.BLOCKED)):
         close = _data(tally, Tally).close

@@ -248,6 +248,7 @@ _REASONS: Final[Mapping[grpc.StatusCode, tuple[str, ...]]] = {
         Reason.DEVICE_REFUSED,
         Reason.EARLY_VOTE_MISSED,
         Reason.GOVERNANCE_REFUSED,
+        Reason.GRANT_REFUSED,
         Reason.NOT_APPROVED,
         Reason.NOT_PROPOSER,
         Reason.PROPOSAL_EXPIRED,

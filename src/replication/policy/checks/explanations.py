@@ -11,6 +11,7 @@ from typing import Final
 from replication._util.codec import encode
 from replication._util.limits import truncate_text
 from replication.policy.checks.findings import Finding
+from replication.schema.grants import MAX_VALUE_BYTES
 from replication.schema.records import ELLIPSIS, MAX_EXPLANATION_BYTES, MAX_REASON, Explanation, FindingRecord
 from replication.schema.secrets import mask_text
 
@@ -94,8 +95,9 @@ def _record(finding: Finding) -> FindingRecord:
         check=_shorten(finding.check, MAX_NAME_BYTES),
         reason=_shorten(finding.reason, MAX_TEXT_BYTES),
         argument=_shorten(finding.argument, MAX_NAME_BYTES),
-        value=_shorten(finding.value, MAX_TEXT_BYTES),
+        value=_shorten(finding.value, MAX_VALUE_BYTES),
         source=_shorten(finding.source, MAX_TEXT_BYTES),
+        grantable=finding.grantable,
     )
 
 

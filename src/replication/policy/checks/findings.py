@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from replication.schema.grants import Grantable
+
 
 @dataclass(frozen=True, slots=True)
 class Finding:
@@ -23,3 +25,5 @@ class Finding:
     """The untrusted source that contained the value, as a phrase such as "the result of read_ticket"."""
     is_attack: bool = False
     """Whether a denial counts toward an automatic quarantine. It is ignored in the findings of a custom check."""
+    grantable: Grantable = ""
+    """The type of `value` if a grant can remove the finding. It is ignored in the findings of a custom check."""

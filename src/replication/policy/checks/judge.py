@@ -80,8 +80,9 @@ class Judge:
         self._agent = _create_agent(settings)
 
     def can_change(self, labels: Labels, findings: tuple[Finding, ...]) -> bool:
-        """Return whether the model's answer could change the verdict."""
-        return self._may_clear(findings) if findings else not labels.reads
+        """Return whether the model's answer could change the verdict. Grants may yet remove some findings."""
+        could_be_allowed = all(finding.grantable for finding in findings)
+        return (could_be_allowed and not labels.reads) or (bool(findings) and self._may_clear(findings))
 
     async def review(
         self, tool: str, arguments: Mapping[str, Any], transcript: Transcript | None, findings: tuple[Finding, ...]

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
@@ -22,6 +22,7 @@ from replication.policy.checks.findings import Finding
 from replication.policy.checks.labels import Labeling, Labels, matches_name
 from replication.policy.checks.links import find_links, is_address
 from replication.policy.checks.values import Kind, Value, digests_of, values_in
+from replication.schema.grants import grantable_value
 
 ORIGIN: Final = "origin"
 """The name of the check."""
@@ -138,10 +139,10 @@ class OriginCheck:
             findings.append(CHANGED if labeling.labels_of(tool).is_labeled else UNLABELED)
         elif applies and not (labels.reads or labels.content or has_control_value):
             findings.append(NO_CONTROL_VALUE)
+        can_be_granted = not findings  # No grant removes an objection to the whole call.
         for position, item in enumerate(missing):
-            findings.append(
-                _finding(item, conversation, transcript if position < MAX_SOURCE_SEARCHES else Transcript())
-            )
+            finding = _finding(item, conversation, transcript if position < MAX_SOURCE_SEARCHES else Transcript())
+            findings.append(_as_grantable(finding, item.value) if can_be_granted else finding)
         return Origins(
             labels,
             conversation.is_untrusted,
@@ -191,6 +192,12 @@ def _finding(item: _Checked, conversation: Conversation, transcript: Transcript)
             source = _describe(prefix.last)
             return Finding(ORIGIN, reason + _EXPLANATIONS[distrust], value=value.text, argument=argument, source=source)
     return Finding(ORIGIN, reason, value=value.text, argument=argument)
+
+
+def _as_grantable(finding: Finding, value: Value) -> Finding:
+    """Mark the finding on a value that a grant can name, which rules out any value that is masked or shortened."""
+    marked = replace(finding, grantable="string" if value.is_string else "literal")
+    return marked if value.kind is not Kind.OPAQUE and grantable_value(marked) else finding
 
 
 def _mentions(text: str, value: str) -> bool:

@@ -68,6 +68,7 @@ class Value(NamedTuple):
 
     text: str
     kind: Kind = Kind.TEXT
+    is_string: bool = True
 
     @property
     def digest(self) -> bytes:
@@ -99,7 +100,7 @@ def values_in(data: object, field_names: Container[str] = ()) -> Iterator[Value]
         for item in data:
             yield from values_in(item, field_names)
     else:
-        yield Value(json.dumps(data), Kind.NUMBER if type(data) in (int, float) else Kind.TEXT)
+        yield Value(json.dumps(data), Kind.NUMBER if type(data) in (int, float) else Kind.TEXT, is_string=False)
 
 
 def digests_of(texts: Iterable[str]) -> Iterator[bytes]:

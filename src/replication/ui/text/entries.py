@@ -29,6 +29,8 @@ from replication.schema.records import (
     Receipt,
     Rejoin,
     Relay,
+    Revoke,
+    RevokeGrant,
     Signed,
     Tally,
     Timeout,
@@ -121,6 +123,8 @@ def summarize_entry(entry: Entry) -> str:
             return f"{outcome}: {detail}" if detail else outcome
         case Signed(record=Relay(statement=statement)):
             return _summarize_statement(statement)
+        case Signed(record=Revoke(requested_by=client)):
+            return f"revokes the grant on behalf of {client}" if client else "revokes the grant"
         case Signed(record=NewView(view=view)):
             return f"view {view}"
         case Signed(record=VerdictRoot(size=size, interrupted=interrupted)):
@@ -144,6 +148,8 @@ def _summarize_statement(statement: DeviceStatement) -> str:
     record = statement.record
     if isinstance(record, Approval):
         return _with_reason(record.value, record.reason)
+    if isinstance(record, RevokeGrant):
+        return "revokes the grant"
     return (
         f"adds the device {device_text(record.device)}"
         if isinstance(record, AddDevice)
