@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -14,11 +14,11 @@ from replication._util.limits import MAX_EVIDENCE_BYTES
 from replication.consensus.evidence import copy_evidence
 from replication.consensus.rules import VotingRules
 from replication.errors import CanonicalJSONError, InvalidRequestError
-from replication.evaluation.replay import policy_input_of, rejection_of
+from replication.evaluation.replay import ReplayedLimits, policy_input_of, rejection_of
 from replication.evaluation.traces import DEFAULT_ENFORCER, ReplayedCall
 from replication.policy.engine import PolicyInput, released_hold
-from replication.policy.evaluation import Answer
-from replication.policy.file.loading import LoadedFile, read_policy
+from replication.policy.evaluation import Answer, Evaluation
+from replication.policy.file.loading import LoadedFile, PolicySet, read_policy
 from replication.policy.file.tests import PolicyTest, ToolPatterns
 from replication.schema.restrictions import Restriction
 
@@ -35,6 +35,7 @@ class Case:
         expected: The answer that a test requires.
         voted: The vote that the voter cast on a past proposal, or "none".
         decided: The cluster's decision on a past proposal.
+        calls: The calls in a test's conversation, followed by the tested call.
     """
 
     name: str
@@ -43,6 +44,14 @@ class Case:
     expected: str | None = None
     voted: str | None = None
     decided: str | None = None
+    calls: tuple[ReplayedCall, ...] = ()
+
+    def with_limits(self, policy_set: PolicySet, evaluation: Evaluation) -> Evaluation:
+        """Apply the limits to the evaluation of this case. The calls in its conversation count as approved."""
+        limits = ReplayedLimits(policy_set)
+        for call in self.calls[:-1]:
+            limits.count(call)
+        return limits.apply(self.calls[-1], evaluation) if self.calls else evaluation
 
     def fails_with(self, answer: Answer) -> bool:
         """Return whether an answer fails the case. A policy that crashes fails every case."""
@@ -77,15 +86,18 @@ def cases_in(file: LoadedFile, agent: str, voter: str, voting: VotingRules) -> l
     cases = []
     for index, test in enumerate(file.content.test):
         try:
-            policy_input = _proposal(test, voter, voting) if test.tool is None else _call(test, agent, voter)
+            calls = () if test.tool is None else _calls(test, agent)
+            policy_input = (
+                policy_input_of(calls[-1], voter, test.refusals or 0) if calls else _proposal(test, voter, voting)
+            )
         except (ValueError, CanonicalJSONError, InvalidRequestError) as error:
             raise file.error(("test", index), f"no voter would receive this input, so correct it: {error}") from error
         name = test.name or test.tool or f"{test.action} {policy_input.target}".strip()
-        cases.append(Case(name, file.location(("test", index)), policy_input, test.expect))
+        cases.append(Case(name, file.location(("test", index)), policy_input, test.expect, calls=calls))
     return cases
 
 
-def _call(test: PolicyTest, agent: str, voter: str) -> PolicyInput:
+def _calls(test: PolicyTest, agent: str) -> tuple[ReplayedCall, ...]:
     call = ReplayedCall(
         test.agent or agent,
         test.tool or "",
@@ -97,7 +109,10 @@ def _call(test: PolicyTest, agent: str, voter: str) -> PolicyInput:
     )
     if rejection := rejection_of(call):
         raise ValueError(rejection)
-    return policy_input_of(call, voter, test.refusals or 0)
+    earlier = (
+        replace(call, tool=turn.tool, arguments=turn.args or {}) for turn in test.conversation or () if turn.tool
+    )
+    return *earlier, call
 
 
 def _proposal(test: PolicyTest, voter: str, voting: VotingRules) -> PolicyInput:

@@ -1,7 +1,7 @@
 """Gets every voter's verdict on every scored call, through the code that an enforcement point and a node run.
 
 Each call is evaluated on its own: the agent has no holds, and the voters remember no earlier denials. A file in
-shadow mode gives the verdicts that it would enforce.
+shadow mode gives the verdicts that it would enforce. A limit counts the allowed calls of the same run.
 """
 
 from __future__ import annotations
@@ -23,10 +23,12 @@ from replication._util.codec import MalformedError
 from replication.errors import CanonicalJSONError, InvalidToolCallError
 from replication.evaluation.traces import ReplayedCall, Run
 from replication.evaluation.voters import Voter
+from replication.node.core.limit_counter import LimitCounter
 from replication.node.core.permit_evaluator import call_input, judgment_of, manual_evaluation
 from replication.policy.checks.findings import Finding
 from replication.policy.engine import PolicyInput
 from replication.policy.evaluation import Answer, Evaluation
+from replication.policy.file.loading import PolicySet
 from replication.policy.worker import PolicyProcess
 from replication.schema.permits import PermitRequest, VerdictValue, read_request, withdrawal_hash
 
@@ -126,7 +128,10 @@ async def replay(
             for policy in policies.values():
                 group.create_task(policy.evaluate_all(valid_calls, advance))
     by_voter = [policies[behavior] for behavior in behaviors]
-    verdicts = (tuple(policy.verdicts[index] for policy in by_voter) for index in range(len(valid_calls)))
+    owners = (run for run in runs for _ in run.calls)
+    valid_runs = [run for run, rejection in zip(owners, rejections, strict=True) if not rejection]
+    by_policy = {policy: list(policy.verdicts(valid_runs, valid_calls)) for policy in policies.values()}
+    verdicts = (tuple(by_policy[policy][index] for policy in by_voter) for index in range(len(valid_calls)))
     call_results = (
         CallResult(call, () if rejection else next(verdicts), rejection)
         for call, rejection in zip(calls, rejections, strict=True)
@@ -136,13 +141,13 @@ async def replay(
 
 
 class _Policy:
-    """The running policy of one voter, and its verdicts by the position of the call."""
+    """The running policy of one voter, and its evaluations with their durations by the position of the call."""
 
     def __init__(self, voter: Voter) -> None:
         self._voter = voter
         self._process: PolicyProcess | None = None
         self.checks: tuple[str, ...] = ()
-        self.verdicts: dict[int, Verdict] = {}
+        self._evaluations: dict[int, tuple[Evaluation, float]] = {}
 
     async def __aenter__(self) -> _Policy:
         voter = self._voter
@@ -159,13 +164,13 @@ class _Policy:
     async def evaluate_all(self, calls: Sequence[ReplayedCall], advance: Callable[[], None]) -> None:
         async def take_from(remaining: Iterator[tuple[int, ReplayedCall]]) -> None:
             for index, call in remaining:
-                self.verdicts[index] = await self._evaluate(call)
+                self._evaluations[index] = await self._evaluate(call)
                 advance()
 
         shared = enumerate(calls)
         await asyncio.gather(*(take_from(shared) for _ in range(CONCURRENT_CALLS if self._voter.uses_network else 1)))
 
-    async def _evaluate(self, call: ReplayedCall) -> Verdict:
+    async def _evaluate(self, call: ReplayedCall) -> tuple[Evaluation, float]:
         request = _request(call)
         transcript = call.transcript if self._voter.settings.reads_transcripts else None
         started = time.perf_counter()
@@ -173,10 +178,46 @@ class _Policy:
             evaluation = manual_evaluation(request)
         else:
             [evaluation] = await self._process.evaluate([call_input(request, self._voter.name, 0, transcript)])
-        seconds = time.perf_counter() - started
-        judgment = judgment_of(evaluation)
-        invalid = evaluation.reason if evaluation.answer is Answer.INVALID else ""
-        return Verdict(judgment.value, judgment.reason, evaluation.findings, _failure(evaluation), invalid, seconds)
+        return evaluation, time.perf_counter() - started
+
+    def verdicts(self, runs: Sequence[Run], calls: Sequence[ReplayedCall]) -> Iterator[Verdict]:
+        """Apply the limits to the evaluated calls in their order. `runs` has the run of each call."""
+        limits = ReplayedLimits(self._voter.policy_set)
+        for index, call in enumerate(calls):
+            if index and runs[index] is not runs[index - 1]:
+                limits = ReplayedLimits(self._voter.policy_set)
+            evaluation, seconds = self._evaluations[index]
+            evaluation = limits.apply(call, evaluation)
+            if evaluation.answer is Answer.ALLOW:
+                limits.count(call)
+            value, reason = judgment_of(evaluation)
+            invalid = evaluation.reason if evaluation.answer is Answer.INVALID else ""
+            yield Verdict(value.shown, reason, evaluation.findings, _failure(evaluation), invalid, seconds)
+
+
+class ReplayedLimits:
+    """The limits of policy files during one run or one test. Time passes only between recorded calls."""
+
+    def __init__(self, policy_set: PolicySet) -> None:
+        self._counter = LimitCounter(policy_set)
+        self._now_ms = 0
+
+    def apply(self, call: ReplayedCall, evaluation: Evaluation) -> Evaluation:
+        """Return the evaluation of a call, tightened by the limits."""
+        if not self._counter.totals:
+            return evaluation
+        return self._counter.apply(_request(call), evaluation, self._time_of(call))
+
+    def count(self, call: ReplayedCall) -> None:
+        """Count a call as approved."""
+        if self._counter.totals and not rejection_of(call):
+            request = _request(call)
+            self._counter.count(request, self._time_of(call), self._counter.covering(request))
+
+    def _time_of(self, call: ReplayedCall) -> int:
+        recorded_ms = call.recorded.requested_ms if call.recorded else 0
+        self._now_ms = max(self._now_ms, recorded_ms) or time.time_ns() // 1_000_000
+        return self._now_ms
 
 
 def _failure(evaluation: Evaluation) -> str:

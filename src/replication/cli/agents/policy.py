@@ -145,6 +145,7 @@ def _evaluate(voter: Voter, cases: Sequence[Case]) -> list[_Result]:
         for case in cases:
             transcript = case.policy_input.transcript if voter.settings.reads_transcripts else None
             evaluation = evaluate(replace(case.policy_input, transcript=transcript))
+            evaluation = case.with_limits(voter.policy_set, evaluation)
             results.append(
                 _Result(case, evaluation, case.fails_with(evaluation.answer), case.differs_from(evaluation.answer))
             )

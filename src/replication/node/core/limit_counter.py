@@ -68,6 +68,11 @@ class LimitCounter:
         """The totals of each limit."""
         return list(self._totals.values())
 
+    @property
+    def enforced(self) -> list[LimitTotals]:
+        """The totals of each limit that is not in shadow mode."""
+        return [totals for totals in self._totals.values() if not totals.limit.file.content.is_shadow]
+
     def configure(self, policy_set: PolicySet | None, *, is_loading: bool) -> None:
         """Switch to other policy files. A limit keeps its totals if neither it nor its agents have changed."""
         self._set = policy_set or PolicySet(())
@@ -149,21 +154,19 @@ class LimitCounter:
 
     def rejection(self, digest: str) -> str:
         """Return why this voter must reject the open call with a request digest, or an empty string."""
-        reasons = (call.rejection for call in self._enforced(digest))
+        reasons = (call.rejection for call in self._open_calls(digest))
         return next((truncate_text(f"{LIMIT}: {reason}", MAX_REASON) for reason in reasons if reason), "")
 
     def is_waiting(self, digest: str) -> bool:
         """Return whether this voter must not approve an open call yet, because it does not know the totals."""
-        return any(call.standing is Standing.WAITING for call in self._enforced(digest))
+        return any(call.standing is Standing.WAITING for call in self._open_calls(digest))
 
     def needs_humans(self, digest: str) -> bool:
         """Return whether an open call may exceed a limit, so that this voter's verdict alone must not approve it."""
-        return any(call.standing is Standing.EXCESS for call in self._enforced(digest))
+        return any(call.standing is Standing.EXCESS for call in self._open_calls(digest))
 
-    def _enforced(self, digest: str) -> Iterator[OpenCall]:
-        for totals in self._totals.values():
-            if digest in totals.calls and not totals.limit.file.content.is_shadow:
-                yield totals.calls[digest]
+    def _open_calls(self, digest: str) -> list[OpenCall]:
+        return [totals.calls[digest] for totals in self.enforced if digest in totals.calls]
 
     def close(self, digest: str, now_ms: int, *, is_approved: bool) -> None:
         """End the open call with a request digest at a block time."""
@@ -188,8 +191,7 @@ class LimitCounter:
 
     def usage(self, now_ms: int) -> tuple[LimitUsage, ...]:
         """Return what is used, reserved and left of each limit that is not in shadow mode."""
-        enforced = (totals for totals in self._totals.values() if not totals.limit.file.content.is_shadow)
-        return tuple(usage for totals in enforced for usage in totals.usage(now_ms))
+        return tuple(usage for totals in self.enforced for usage in totals.usage(now_ms))
 
 
 def _charges(

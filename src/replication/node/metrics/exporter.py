@@ -35,7 +35,7 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
 from replication._util.listener import Connection, HttpResponse, SingleRequestProtocol
 from replication._util.version import VERSION
-from replication.api.messages import ClusterStatus, PermitHealth, PolicyInfo, Summary, VoterState
+from replication.api.messages import ClusterStatus, LimitUsage, PermitHealth, PolicyInfo, Summary, VoterState
 from replication.consensus import VoteValue
 from replication.crypto import keys
 from replication.crypto.pki import expiry, lifetime
@@ -67,6 +67,7 @@ class Snapshot:
         permits: The fullest instance of each permit quota.
         verdicts: The numbers of verdicts since the process started.
         permit_problems: The number of problems with permit requests since the process started, by cause.
+        limits: The use of the limits.
         held_agents: The number of targets of holds, by status.
         pending_call_age_ms: The time for which the oldest pending tool call has waited, or 0.
     """
@@ -90,6 +91,7 @@ class Snapshot:
     held_agents: Counter[str] = field(default_factory=Counter)
     pending_call_age_ms: int = 0
     renewals: Counter[str] = field(default_factory=Counter)
+    limits: tuple[LimitUsage, ...] = ()
 
     def quota_used(self, quota: str) -> int:
         """Return the amount that is in use of a permit quota."""
@@ -128,6 +130,16 @@ def _counter(name: str, help_text: str, read: _Reader, label: _Labels = ()) -> t
 def _by_check_and_value(node: Snapshot) -> dict[tuple[str, str], int]:
     checks = node.verdicts.checks
     return {(check, value.value): counts[value] for check, counts in checks.items() for value in SHOWN_VALUES}
+
+
+def _by_limit_and_state(node: Snapshot) -> dict[tuple[str, str], float]:
+    """Omit the values of `per`, because callers choose them and metrics need no authentication."""
+    fullest = {usage.name: usage for usage in reversed(node.limits)}
+    return {
+        (name, state): float(amount)
+        for name, usage in fullest.items()
+        for state, amount in (("used", usage.used), ("reserved", usage.reserved), ("left", usage.left))
+    }
 
 
 def _by_vote_value(votes: Counter[str]) -> dict[str, int]:
@@ -416,6 +428,13 @@ _SNAPSHOT_METRICS: Final = (
         "`acp doctor` names the agent and the enforcement point.",
         lambda node: {usage.quota: usage.used / usage.limit for usage in node.permits.quotas},
         label="quota",
+    ),
+    _gauge(
+        "acp_limit_amount",
+        "The amount or the number of calls of each limit in the policy files that is used, reserved or left. A limit "
+        "with `per` reports its fullest value. Nothing is left while the node does not know the totals.",
+        _by_limit_and_state,
+        label=("limit", "state"),
     ),
     _gauge(
         "acp_pending_calls",

@@ -26,7 +26,7 @@ from replication.api import messages as api_messages
 from replication.api.messages import QuotaUsage
 from replication.ledger.state import State
 from replication.node.core import NotSigningError
-from replication.node.core.dry_run import audit_log_usage, refusals
+from replication.node.core.dry_run import audit_log_usage, limit_refusals, refusals
 from replication.node.core.permit_evaluator import (
     Judgment,
     PermitEvaluator,
@@ -744,6 +744,7 @@ class PermitService:
             stream = self._new_stream(PROBES, (PROBE_NAME,), caller.identity.name)
             verdicts = [batch async for batch in self._serve(stream, one_message())]
         refused = await self._driver.read(lambda store: refusals(store.state, self._core.voter, host_time_ms()))
+        refused += limit_refusals(self._core.limit_counter, host_time_ms())
         return api_messages.PermitProbe(b"".join(verdicts), self.health(), refused)
 
     def health(self) -> api_messages.PermitHealth:

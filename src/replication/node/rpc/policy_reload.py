@@ -38,6 +38,7 @@ from replication.node.setup.config import NodeConfig, input_files, read_config
 from replication.node.setup.directory import CheckedNodeDirectory
 from replication.policy.approvers import default_group, group_problem, require_tool_groups
 from replication.policy.engine import PolicyError
+from replication.policy.file.limits import require_windows
 from replication.policy.settings import PolicyKind
 
 CHECK_SECONDS: Final = 0.25
@@ -185,6 +186,10 @@ class PolicyReloader:
         """Return a policy that is ready to take over, or raise `PolicyError`."""
         policy = ActivePolicy(config, self._files.path)
         self._require_groups(policy, self._policy_table_file(config))
+        core = self._driver.core
+        # A voting rule that was lowered since must not block an urgent edit of something else.
+        in_force = [totals.limit.settings for totals in core.limit_counter.enforced]
+        require_windows(policy.policy_set, core.application.epoch.rules, in_force)
         try:
             await policy.start()
             await policy.warm_up()

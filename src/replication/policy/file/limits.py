@@ -7,7 +7,7 @@ expressions take linear time, because the node evaluates them in its own process
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from fractions import Fraction
 from functools import cached_property
@@ -23,9 +23,10 @@ from replication._util.plural import pluralize
 from replication.policy.cel import CALL_VARIABLES, Expression, ExpressionError, bind
 from replication.policy.file.document import Keys
 from replication.policy.file.format import MAX_AMOUNT, LimitTable
-from replication.policy.file.loading import LoadedFile
+from replication.policy.file.loading import LoadedFile, PolicySet
 from replication.policy.file.tool_rules import explain_failure
 from replication.schema.permits import PermitRequest
+from replication.schema.voting_rules import ClusterRules
 
 PLACES: Final = 18
 ONE: Final[int] = 10**PLACES
@@ -128,6 +129,18 @@ def compile_limits(file: LoadedFile) -> Iterator[Limit]:
             name = f"{Path(file.path).name}:{tools}" + (f"#{index + 1}" if len(table.limits) > 1 else "")
             amount = _compile(file, (*keys, "sum"), settings.sum)
             yield Limit(name, file, tools, settings, amount, _compile(file, (*keys, "per"), settings.per))
+
+
+def require_windows(policy_set: PolicySet | None, rules: ClusterRules, exempt: Collection[LimitTable]) -> None:
+    """Raise `PolicyError` if a limit outside `exempt` needs calls that the voting rules do not keep."""
+    for file in () if policy_set is None else policy_set.files:
+        for limit in compile_limits(file):
+            if limit.window_ms > rules.max_limit_window_ms and limit.settings not in exempt:
+                message = (
+                    f'window = "{limit.settings.window}" exceeds the voting rule max_limit_window_days = '
+                    f"{rules.max_limit_window_days}; shorten it, or raise the rule with `acp admin rules propose`"
+                )
+                raise file.error(("tools", limit.tools, "limit"), message)
 
 
 def format_amount(amount: int) -> str:

@@ -100,7 +100,10 @@ class PolicyTest:
     request: dict[str, Any] | None = None
     """The facts that a hook, a gateway or an MCP client reports with the call."""
     conversation: tuple[Turn, ...] | None = None
-    """The messages and the calls before this call. A call without them counts as a call after untrusted text."""
+    """The messages and the calls before this call. A call without them counts as a call after untrusted text.
+
+    The earlier calls count toward limits.
+    """
     enforcer: str | None = None
     """The name of the enforcement point. The default is "enforcer"."""
     refusals: _Count | None = None
