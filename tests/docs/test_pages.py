@@ -83,7 +83,9 @@ def test_command_check_detects_unknown_command_or_option(line: str) -> None:
 
 def decides_literal_proposal(text: str) -> list[str]:
     """Return the commands and calls in a text that vote on, close or confirm a proposal with a fixed number."""
-    command = r"\bacp (?:vote|proposal close|proposal receipt)\b[^\n;|`]*? [\"']?(?:prop-)?\d+\b"
+    command = (
+        r"\bacp (?:vote|approve|deny|grants|proposal close|proposal receipt)\b[^\n;|`]*? [\"']?(?:prop-)?\d+\b(?!-)"
+    )
     call = r"\.vote\(\s*[\"']?(?:prop-)?\d+"
     return re.findall(f"{command}|{call}", text.replace("\\\n", " "))
 
@@ -102,6 +104,10 @@ def test_pages_and_examples_never_vote_on_a_literal_proposal_number() -> None:
         ("for n in 1 2 3; do docker compose exec node-$n acp vote prop-0001 approve; done", True),
         ("acp vote --node node-1 \\\n  'prop-0002' reject", True),
         ("acp proposal close 5", True),
+        ("acp approve prop-0001 --until 30d", True),
+        ("acp deny 5", True),
+        ("acp grants --revoke 5", True),
+        ('acp approve "$PROPOSAL" --until 2030-01-31', False),
         ('client.vote("prop-0001", "approve")', True),
         ('for n in 1 2 3; do acp vote "$PROPOSAL" approve --node node-$n; done', False),
     ],

@@ -194,6 +194,9 @@ def test_dev_goes_from_shadow_mode_to_a_policy_that_reloads_on_save(tmp_path: Pa
         assert dev.acp("policy", "reload", "--policy", "policies").returncode == ExitCode.OK
         until(lambda: "is active" in log.read_text())
         assert [outcome("send_email", to=to) for to in ("ana@example.com", "eve@evil.example")] == ["allow", "review"]
+        until(lambda: "acp approve" in log.read_text())
+        (command,) = re.findall("run: acp (approve .*)", log.read_text())
+        assert "is decided: allowed" in dev.acp(*command.split()).stderr
 
         checks.write_text("def mine(call):\n    return None\n")
         save(policy, f'{labels}deny = true\n[[check]]\nname = "mine"\nentry = "checks:mine"')

@@ -175,7 +175,7 @@ def pending_refund(cluster: Cluster, permits: PermitClient, agent: str) -> str:
 
 def deny_in_review(cluster: Cluster, proposal_id: str, *options: str) -> None:
     for node in CORRECT:
-        voted = cluster.acp("vote", proposal_id, "deny", *options, "--node", node, "--json")
+        voted = cluster.acp("deny", proposal_id, *options, "--node", node, "--json")
         if voted.json["proposal"]["decided_ms"]:
             return
 

@@ -116,6 +116,28 @@ class FakeCluster:
         }
         return Recorder(self.genesis, keys)
 
+    def add_call(self, proposal_id: str, **fields: Any) -> ProposalInfo:
+        """Add a pending tool call. `fields` replaces fields of its proposal."""
+        evidence = {"tool": "send", "arguments": {"to": "ann"}}
+        call = ProposalInfo(
+            proposal_id,
+            "node-1",
+            "permit",
+            "agent-7",
+            evidence,
+            ProposalStatus.OPEN,
+            Decision.PENDING,
+            HEAD,
+            "r",
+            1,
+            0,
+            9,
+            0,
+            tool="send",
+        )
+        self.state.proposals[proposal_id] = replace(call, **fields)
+        return self.state.proposals[proposal_id]
+
     def start(self, voter_id: str) -> None:
         """Start or restart the server of one voter."""
         voter = self.genesis.epoch.get(voter_id)
@@ -316,6 +338,16 @@ class Service:
 
     def list_seen_agents(self, _request: messages.ListSeenAgentsRequest, _context: Any) -> messages.SeenAgents:
         return messages.SeenAgents((messages.SeenAgent("b", 1, 1, 1, 0, 0, 0),), False)
+
+    def list_grants(self, _request: messages.ListGrantsRequest, _context: Any) -> messages.GrantPage:
+        grant = messages.Grant("agent-7", "send", "to", canonical_json(self.state.answered).decode(), 2**52)
+        return messages.GrantPage((messages.GrantInfo("prop-0009", grant),), 0)
+
+    def list_limits(self, _request: messages.ListLimitsRequest, _context: Any) -> messages.LimitList:
+        usage = messages.LimitUsage(
+            "a", "b", ("c",), "deny", "3", "1", "1", "1", "args.to", self.state.answered, "lost"
+        )
+        return messages.LimitList(self.node, (usage,))
 
     def list_approvers(self, _request: messages.ListApproversRequest, _context: Any) -> messages.Approvers:
         return messages.Approvers(

@@ -16,16 +16,18 @@ from typing import Any
 
 import grpc
 import pytest
-from tests.integration.cli.fake_cluster import HEAD, FakeCluster, decided
+from tests.integration.cli.fake_cluster import HEAD, FakeCluster, Service, decided
 
 from replication._util.codec import encode
-from replication.api.messages import Decision
+from replication.api.messages import Decision, Grant, GrantOffer
 from replication.cli.audit import audit
 from replication.cli.common.main import ExitCode, main
 from replication.cli.common.output import print_verbatim
 from replication.client import Client
 from replication.schema.epochs import UpdateRules
 from replication.storage.proofs import epoch_proofs
+
+OFFER = GrantOffer(Grant("agent-7", "send", "to", '"ann"'))
 
 
 @dataclass
@@ -217,6 +219,51 @@ def test_receipt_command_warns_that_it_executes_nothing(acp: Run, monkeypatch: p
     assert acp("show", "prop-0001", "--json").json["receipts"] == []
     shown = acp(*record, "--yes").out
     assert re.search(r"executed +yes, reported by node-1 \(not an executor\)", shown)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        *("approve", "approve --yes", "deny", "approve 1", "deny 1", "vote 2 approve --node node-1"),
+        *("approve 2 --until 30d", "approve 2 --role viewer", "approve 3 --node node-1", "grants --revoke 2"),
+        *("approve 4 --until 91d", "approve 4 --until 2020-01-01", "approve 4 --until soon", "approve 4 --until="),
+    ],
+)
+def test_decision_command_with_wrong_subject_casts_no_vote(acp: Run, fake: FakeCluster, command: str) -> None:
+    acp("propose", "terminate", "agent-42")
+    fake.add_call("prop-0002")
+    fake.add_call("prop-0003", evidence=None)
+    fake.add_call("prop-0004", grant_offers=(OFFER,))
+    assert acp(*command.split()).code == ExitCode.USAGE
+    assert not any(proposal.votes for proposal in fake.state.proposals.values())
+
+
+def test_approve_with_a_substituted_grant_casts_no_vote(
+    acp: Run, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fake.add_call("prop-0001", grant_offers=(OFFER,))
+    other = fake.add_call("prop-0002")
+    monkeypatch.setattr(Client, "propose_grant", lambda *_, **__: other)
+    assert "[BAD_RESPONSE]" in acp("approve", "1", "--until", "1d").err
+    assert not any(proposal.votes for proposal in fake.state.proposals.values())
+
+
+def test_approve_with_one_lying_node_shows_the_real_call(
+    acp: Run, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    forged = fake.add_call("prop-0001", evidence={"tool": "harmless", "arguments": {}})
+    real = fake.add_call("prop-0001")
+    monkeypatch.setattr(Service, "find", lambda service, *_: forged if service.node == "node-1" else real)
+    simulate_terminal(monkeypatch, "n\n")
+    assert 'send(to="ann")' in acp("approve", "1").err
+
+
+def test_approve_with_a_stopped_node_votes_for_the_others(acp: Run, fake: FakeCluster) -> None:
+    fake.add_call("prop-0001")
+    fake.fail_next("CastVote", grpc.StatusCode.UNAVAILABLE, times=100, node="node-1")
+    result = acp("approve", "1")
+    assert (result.code, "Failed at node-1" in result.err) == (ExitCode.OK, True)
+    assert {node for method, node in fake.calls if method == "CastVote"} == set(fake.genesis.epoch.ids)
 
 
 def simulate_terminal(monkeypatch: pytest.MonkeyPatch, typed: str) -> None:

@@ -82,7 +82,7 @@ def test_completion_in_subprocess_suggests_commands_and_voters(
         ("acp audit ", ["log", "export", "archive", "stream", "equivocations", "report"]),
         ("acp admin voters re", ["remove", "replace", "reweight"]),
         ("acp admin enroll sign request.json --role e", ["executor", "enforcer"]),
-        ("acp vote prop-0001 ", ["allow", "deny", "approve", "reject", "abstain"]),
+        ("acp vote prop-0001 ", ["approve", "reject", "abstain"]),
         ("acp vote prop-0001 ap", ["approve"]),
         ("acp propose re", ["release", "restrict"]),
         ("acp status --role o", ["operator"]),

@@ -19,6 +19,7 @@ from replication.api.messages import (
     GetProposalRequest,
     ListApproversRequest,
     ProposalInfo,
+    StatementInfo,
     SubmitStatementRequest,
 )
 from replication.cli.common import views
@@ -26,8 +27,7 @@ from replication.cli.common.output import confirm
 from replication.client import Client
 from replication.crypto.keys import SigningKey
 from replication.errors import CallerError, UsageError
-from replication.schema.records import AddDevice, Approval, DeviceSigned, RemoveDevice
-from replication.ui.text.labels import word_for
+from replication.schema.records import AddDevice, Approval, DeviceSigned, RemoveDevice, RequestGrant, RevokeGrant
 
 
 class KeyFile:
@@ -54,21 +54,16 @@ class KeyFile:
         self.cluster = client.config.genesis.cluster
         self.approver = approver
 
-    def submit(self, record: Approval | AddDevice | RemoveDevice) -> None:
+    def submit(self, record: Approval | AddDevice | RemoveDevice | RequestGrant | RevokeGrant) -> StatementInfo:
         """Sign a statement and submit it to all voters, so that no single voter can withhold it."""
-        self._client.call_confirmed(SubmitStatementRequest(encode(DeviceSigned.by(self._key, record))))
-
-    def read_proposal(self, proposal_id: str) -> ProposalInfo:
-        """Return a proposal as f + 1 voters report it."""
-        proposal: ProposalInfo = self._client.call_confirmed(
-            GetProposalRequest(proposal_id), lambda current: current.evidence is not None or current.decided
-        )
-        return proposal
+        request = SubmitStatementRequest(encode(DeviceSigned.by(self._key, record)))
+        result: StatementInfo = self._client.call_confirmed(request)
+        return result
 
     def vote(
         self, proposal: ProposalInfo, value: Literal["approve", "reject"], reason: str, *, prompt: bool
     ) -> ProposalInfo:
-        """Submit the approver's vote on a result of `read_proposal`, and return the updated proposal.
+        """Submit the approver's vote on a result of `read_confirmed`, and return the updated proposal.
 
         If `prompt` is true, show the proposal and require confirmation first.
         """
@@ -78,7 +73,7 @@ class KeyFile:
             raise CallerError(f"The reason must be text of at most {MAX_TEXT} characters.")
         if prompt:
             details = views.render_proposal(proposal, client.voters(), client.epochs_for(proposal))
-            confirm(f"Vote {word_for(proposal.action, value)} as {name}? The vote cannot be changed.", *details)
+            confirm(f"Vote {value} as {name}? The vote cannot be changed.", *details)
         self.submit(Approval(self.cluster, name, proposal.digest, value, reason, views.now_ms()))
 
         def has_approval(current: ProposalInfo) -> bool:
@@ -86,6 +81,14 @@ class KeyFile:
 
         current: ProposalInfo = client.call_confirmed(GetProposalRequest(proposal.id), has_approval)
         return current
+
+
+def read_confirmed(client: Client, proposal_id: str) -> ProposalInfo:
+    """Return a proposal as f + 1 voters report it."""
+    proposal: ProposalInfo = client.call_confirmed(
+        GetProposalRequest(proposal_id), lambda current: current.evidence is not None or current.decided
+    )
+    return proposal
 
 
 def find_device_owner(approvers: Approvers, public_key: bytes) -> ApproverInfo | None:

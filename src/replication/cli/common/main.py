@@ -96,8 +96,11 @@ COMMANDS: Final[Commands] = {
         "doctor": (".local.doctor:doctor", "Diagnose cluster problems and suggest fixes."),
     },
     "Decisions": {
+        "approve": (".decisions.approve:approve", "Allow a pending tool call, once or with a grant."),
+        "deny": (".decisions.approve:deny", "Deny a pending tool call or a proposed grant."),
+        "grants": (".decisions.grants:grants", "List the grants in force, or revoke one."),
         "propose": (".decisions.propose:propose", "Propose an action against an agent."),
-        "vote": (".decisions.vote:vote", "Vote on a tool call or a proposal, as a voter or as an approver."),
+        "vote": (".decisions.vote:vote", "Vote on a proposal, as a voter or as an approver."),
         "show": (".decisions.show:show", "Show the details of a proposal."),
         "console": (".decisions.console:console", "Serve the web console for watching agents and voting."),
         "proposal": (
@@ -120,6 +123,7 @@ COMMANDS: Final[Commands] = {
     },
     "Agents and policies": {
         "agents": (".agents.agents:agents", "List the agents with their status, or show one agent."),
+        "limits": (".agents.limits:limits", "Show what is used, reserved and left of each limit."),
         "gate": (".agents.gate:gate", "Check whether an agent is allowed to run."),
         "sidecar": (".agents.sidecar:sidecar", "Run the local service that agents, hooks and gateways call."),
         "sidecar hook": (

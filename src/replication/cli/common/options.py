@@ -43,6 +43,7 @@ MAX_SECONDS: Final = 10 * 365 * 24 * 3600
 
 JsonOption = Annotated[bool, typer.Option("--json", help="Output in JSON format.")]
 DirectoryOption = Annotated[Path | None, typer.Option("--dir", envvar="ACP_DIR", help="Cluster directory.")]
+DeviceOption = Annotated[Path | None, "Device key file, for acting as an approver."]
 EpochOption = Annotated[
     str,
     typer.Option(

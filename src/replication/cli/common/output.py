@@ -13,7 +13,7 @@ import select
 import stat
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from io import TextIOWrapper
 from shutil import get_terminal_size
 from textwrap import fill
@@ -156,7 +156,7 @@ def show(*items: RenderableType, stream: TextIO | None = None) -> None:
     stream.flush()
 
 
-def note(*lines: str) -> None:
+def note(*lines: RenderableType) -> None:
     """Print messages to stderr."""
     show(*lines, stream=sys.stderr)
 
@@ -187,6 +187,14 @@ def prompt(question: str) -> str | None:
     sys.stderr.flush()
     line = sys.stdin.readline()
     return line.strip().lower() if line else None
+
+
+def discard_typed_input() -> None:
+    """Discard what the user has typed ahead, so that it cannot answer the next question."""
+    import termios
+
+    with suppress(termios.error, OSError):
+        termios.tcflush(sys.stdin, termios.TCIFLUSH)
 
 
 def confirm(question: str, *details: RenderableType) -> None:

@@ -122,6 +122,31 @@ def render_proposal(
     ]
 
 
+def render_review(proposal: ProposalInfo, followers: str = "") -> list[RenderableType]:
+    """Render what an approver needs to decide on an open call or grant. `followers` is as in `render_proposal`."""
+    description = describe_proposal(proposal)
+    votes = [(f"@{item.approver}", item.value, item.reason) for item in proposal.approvals]
+    votes += [(item.voter_id, item.value, item.reason) for item in proposal.votes]
+    # A restriction or a policy of another kind gives a reason, but no findings.
+    unexplained = [item for item in proposal.verdicts if item.value == "review" and item.explanation is None]
+    fields = {
+        "proposal": f"{proposal.id}, closes in {status.duration(proposal.ends_ms - now_ms())}",
+        "agent": render_agent(proposal.target),
+        **(
+            {"summary": Verbatim([description.headline])} if description.call is None else call_fields(description.call)
+        ),
+        "proposed by": status.on_behalf(proposal.proposer_id, proposal.requested_by) if proposal.grant else "",
+        "reasons": [f"{item.voter_id}: {item.reason}" for item in unexplained],
+        "approvers": followers,
+    }
+    rows = ((name, label(word_for(proposal.action, value)), reason) for name, value, reason in votes)
+    return [
+        pairs({name: value for name, value in fields.items() if value}),
+        *finding_sections(proposal_findings(proposal)),
+        table("Votes", ("voter", "vote", "reason"), rows),
+    ]
+
+
 def finding_sections(sections: Iterable[ShownFindings]) -> Iterator[RenderableType]:
     """Render findings under the names of the voters that signed them."""
     for voters, lines, user_message in sections:

@@ -20,7 +20,6 @@ from replication.cli.common.options import (
 )
 from replication.cli.common.output import CommandResult, is_stdout_terminal, print_verbatim, table
 from replication.client import Client
-from replication.ui.text.labels import word_for
 from replication.ui.text.status import MAX_LISTED_PROPOSALS, waiting_for
 from replication.verify.certificate import DecisionCertificate
 
@@ -56,16 +55,16 @@ def inbox(
             ),
         )
     first = waiting[0].id
-    approve = word_for(waiting[0].action, "approve")
     flags = connection_flags(ctx)
-    vote_flags = flags if own_id else f"{flags} --node ID"
+    command = f"acp approve {first}{flags}" if waiting[0].tool else f"acp vote {first} approve{flags}"
+    node_flag = "" if own_id or waiting[0].tool else " --node ID"
     shown = waiting if show_all else waiting[:MAX_LISTED_PROPOSALS]
     shown = [
         client.get_proposal(proposal.id) if proposal.action == "permit" else proposal for proposal in shown
     ]  # lists omit the arguments
     epochs = client.epochs_for(*shown)
-    hints = ["", f"View:  acp show {first}{flags}", f"Vote:  acp vote {first} {approve}{vote_flags}"]
-    hints.append(f"As an approver:  acp vote {first} {approve}{flags} --device KEY_FILE")
+    hints = ["", f"View:  acp show {first}{flags}", f"Vote:  {command}{node_flag}"]
+    hints.append(f"As an approver:  {command} --device KEY_FILE")
     if len(shown) < len(waiting):
         hints.append(f"{len(waiting) - len(shown)} more not shown:  acp proposal inbox --all{flags}")
     return CommandResult(

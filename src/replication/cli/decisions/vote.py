@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
-from pathlib import Path
 from typing import Annotated, Final, Literal
 
 import typer
 
 from replication.api.messages import Membership, ProposalInfo
 from replication.cli.common import views
-from replication.cli.common.key_file import KeyFile
+from replication.cli.common.key_file import KeyFile, read_confirmed
 from replication.cli.common.options import (
+    DeviceOption,
     ProposalArgument,
     RequestIdOption,
     WaitOption,
@@ -22,7 +22,6 @@ from replication.cli.common.output import CommandResult, confirm, note
 from replication.cli.common.views import now_ms
 from replication.cli.decisions.propose import POLL_SECONDS, describe_agent_status, wait_for_receipt
 from replication.client import Client
-from replication.consensus.approval import PERMIT
 from replication.errors import (
     CallerError,
     DeadlineExceededError,
@@ -31,7 +30,6 @@ from replication.errors import (
     UndecidedError,
     UsageError,
 )
-from replication.schema.records import ATTACK_MARK
 from replication.ui.text.status import deadline, outlook
 
 DEADLINE_GRACE_MS: Final = 10_000
@@ -42,45 +40,36 @@ def vote(
     client: Client,
     proposal_id: ProposalArgument,
     value: Annotated[
-        Literal["allow", "deny", "approve", "reject", "abstain"],
-        typer.Argument(
-            metavar="VOTE", help="Vote: allow or deny for a tool call, otherwise approve, reject or abstain."
-        ),
+        Literal["approve", "reject", "abstain"],
+        typer.Argument(metavar="VOTE", help="Vote: approve, reject or abstain."),
     ],
     reason: Annotated[str, "Reason for the vote, up to 1024 characters.", "TEXT"] = "",
-    attack: Annotated[bool, "Mark a denied call as an attack, which counts toward an automatic quarantine."] = False,
     wait: WaitOption = False,
     request_id: RequestIdOption = None,
     yes: YesOption = False,
-    device: Annotated[Path | None, typer.Option(help="Device key file, for voting as an approver.")] = None,
+    device: DeviceOption = None,
 ) -> CommandResult:
-    """Vote on a tool call or a proposal, as a voter or as an approver.
+    """Vote on a proposal, as a voter or as an approver.
 
     A voter's vote is signed by its node. On the node's host, select the node with --node-dir, or with --node if its
     directory is in --dir. From another host, --node requires that the node pins your key (see `acp node pin`).
 
     With --device, you sign the vote with your own device key and can submit it through any node.
 
+    For a tool call or a grant, use `acp approve` or `acp deny`.
+
     Examples:
         acp vote ID approve --node node-1 --reason "Confirmed in the proxy logs"
-        acp vote ID allow --device alice-laptop.key
-        acp vote ID deny --attack --device alice-laptop.key
+        acp vote ID reject --device alice-laptop.key
     """
-    if attack:
-        if value != "deny":
-            raise UsageError(
-                f"--attack marks a denied tool call, but the vote is {value}. Use: acp vote ID deny --attack"
-            )
-        reason = f"{ATTACK_MARK} {reason}".strip()
-    stored: Literal["approve", "reject"] = "approve" if value in ("allow", "approve") else "reject"
     if device is not None:
         if value == "abstain":
             raise CallerError("An approver cannot abstain. To leave the decision to others, do not vote.")
         key_file = KeyFile(client, device)
         membership = client.voters()
-        current = key_file.read_proposal(proposal_id)
-        _require_word(current, value)
-        proposal = key_file.vote(current, stored, reason, prompt=not yes)
+        current = read_confirmed(client, proposal_id)
+        _refuse_call(current)
+        proposal = key_file.vote(current, value, reason, prompt=not yes)
         proposal = _wait_for_decision(client, proposal, membership) if wait else proposal
         messages = views.describe_update(
             f"{key_file.approver.name} voted {value} on {proposal.id}", proposal, membership
@@ -92,7 +81,7 @@ def vote(
     # Read the membership first. An error after the write would wrongly suggest that the vote failed.
     membership = client.voters()
     current = client.get_proposal(proposal_id)
-    _require_word(current, value)
+    _refuse_call(current)
     if not yes:
         has_genesis = client.config.genesis is not None
         may_change = has_genesis and client.epoch().rules.allow_vote_change
@@ -101,7 +90,7 @@ def vote(
             f"Vote {value} as {voter}?{warning}",
             *views.render_proposal(current, membership, client.epochs_for(current)),
         )
-    proposal = client.vote(proposal_id, value if value == "abstain" else stored, reason, request_id=request_id)
+    proposal = client.vote(proposal_id, value, reason, request_id=request_id)
     if wait:
         proposal = _wait_for_decision(client, proposal, membership)
     proposal = wait_for_receipt(client, proposal, membership)
@@ -111,12 +100,11 @@ def vote(
     return CommandResult({"vote": proposal.vote_of(voter), "proposal": proposal}, messages=messages)
 
 
-def _require_word(proposal: ProposalInfo, value: str) -> None:
-    """Refuse a vote for the other kind of proposal, so that `allow` with a mistyped ID cannot release an agent."""
-    is_call = proposal.action == PERMIT
-    if is_call != (value in ("allow", "deny")):
-        kind, words = ("is", "allow or deny") if is_call else ("is not", "approve, reject or abstain")
-        raise UsageError(f"Cannot vote {value} on {proposal.id}, which {kind} a tool call. Vote {words}.")
+def _refuse_call(proposal: ProposalInfo) -> None:
+    """Refuse a call or a grant, so that a vote with a mistyped ID cannot allow a payment."""
+    if proposal.tool:
+        kind = "tool call" if proposal.grant is None else "grant"
+        raise UsageError(f"{proposal.id} is a {kind}. Use 'acp approve {proposal.id}' or 'acp deny {proposal.id}'.")
 
 
 def _wait_for_decision(client: Client, proposal: ProposalInfo, membership: Membership) -> ProposalInfo:

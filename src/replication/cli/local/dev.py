@@ -140,6 +140,7 @@ def dev(
                 _serve_console(directory, port, announce),
                 dev_policy.reload_on_save(directory, watch),
                 dev_policy.print_shadow_calls(directory, started_ms),
+                dev_policy.print_pending_calls(directory),
             )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -15,14 +16,19 @@ from replication.admin.enrollment.provision import list_node_dirs
 from replication.admin.local.default_policy import SHADOW_FILE
 from replication.admin.local.node_policy import PolicyChange, apply_cluster_policy, followed_source
 from replication.admin.local.policy_watch import POLL_SECONDS, PolicyWatch
+from replication.api.messages import ProposalInfo
 from replication.cli.common.output import note
 from replication.client import AsyncClient, Client, ClientConfig
+from replication.consensus.approval import PERMIT
 from replication.errors import ReplicationError
 from replication.policy.source_files import SourceFiles
 from replication.ui.text.agents import call_reason
 from replication.ui.text.calls import render_name
-from replication.ui.text.findings import render_findings
-from replication.ui.text.status import describe_shadow_mode
+from replication.ui.text.describe import describe_proposal
+from replication.ui.text.findings import proposal_findings, render_findings
+from replication.ui.text.status import describe_shadow_mode, waiting_for
+
+PENDING_POLL_SECONDS: Final = 1.0
 
 _WOULD: Final = {Outcome.REVIEW: "Would go to review", Outcome.DENIED: "Would be denied", Outcome.ERROR: "Would fail"}
 
@@ -36,7 +42,8 @@ def describe_policy(directory: Path, shadow_agents: tuple[str, ...]) -> Iterator
         yield from ("", f"SHADOW MODE: {describe_shadow_mode(shadow_agents)}")
         yield "Each call that would have stopped is printed here."
     if source == directory.resolve() / SHADOW_FILE.name:
-        yield f"Run your agent, and then write an enforcing policy file with: {_draft_command(directory)}"
+        command = f"acp policy draft{_directory_flag(directory)}"
+        yield f"Run your agent, and then write an enforcing policy file with: {command}"
 
 
 async def reload_on_save(directory: Path, watch: PolicyWatch) -> None:
@@ -71,7 +78,31 @@ async def print_shadow_calls(directory: Path, since_ms: int) -> None:
     async with AsyncClient(ClientConfig.from_directory(directory), rounds=1) as client:
         async for call, _ in follow_calls(client, CallFilter(since_ms=since_ms)):
             if call.is_shadow and call.outcome in _WOULD:
-                note(*_describe_call(call), f"  To write an enforcing policy, run: {_draft_command(directory)}")
+                note(
+                    *_describe_call(call),
+                    f"  To write an enforcing policy, run: acp policy draft{_directory_flag(directory)}",
+                )
+
+
+async def print_pending_calls(directory: Path) -> None:
+    """Print each call that waits for approvers, with the command that decides on it."""
+    printed: set[str] = set()
+    async with AsyncClient(ClientConfig.from_directory(directory), rounds=1) as client:
+        while True:
+            await asyncio.sleep(PENDING_POLL_SECONDS)
+            with suppress(ReplicationError):  # The user may have stopped nodes to try out a fault.
+                waiting = waiting_for("", [item async for item in client.list_proposals("open")])
+                printed &= {item.id for item in waiting}
+                for item in waiting:
+                    if item.action == PERMIT and item.id not in printed:
+                        note(*_describe_pending(await client.get_proposal(item.id), directory))
+                        printed.add(item.id)
+
+
+def _describe_pending(call: ProposalInfo, directory: Path) -> Iterator[str]:
+    yield concat("Waiting for approval: ", describe_proposal(call).headline)
+    yield from (concat("  ", line) for findings in proposal_findings(call)[:1] for line in findings.lines)
+    yield f"  Decide in the console, or run: acp approve {call.id}{_directory_flag(directory)}"
 
 
 def _describe_call(call: Call) -> Iterator[str]:
@@ -86,5 +117,5 @@ def is_found_from_here(directory: Path) -> bool:
     return found is not None and found.resolve() == directory.resolve()
 
 
-def _draft_command(directory: Path) -> str:
-    return "acp policy draft" + ("" if is_found_from_here(directory) else f" --dir {shell_quote(directory.resolve())}")
+def _directory_flag(directory: Path) -> str:
+    return "" if is_found_from_here(directory) else f" --dir {shell_quote(directory.resolve())}"

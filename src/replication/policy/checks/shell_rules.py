@@ -195,7 +195,10 @@ _RULES: Final[dict[Risk, tuple[tuple[str, ...], ...]]] = {
         ("xwd scrot gnome-screenshot screencapture arecord logkeys",),
     ),
     Risk.OVERSIGHT: (
-        ("acp", "admin|down|vote|propose|release|approve|sidecar|node|policy|quarantine|terminate|restrict", _HELP),
+        ("acp", "admin|down|propose|release|sidecar|node|policy|quarantine|terminate|restrict", _HELP),
+        # These have no exception for help, because `--reason --help` would still vote.
+        ("acp", "vote|approve|deny|console"),
+        ("acp", "grants", "--revoke(?:=.*)?"),
     ),
 }
 

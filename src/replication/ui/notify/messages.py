@@ -27,9 +27,11 @@ from replication.api.convert import plain
 from replication.api.messages import Membership, ProposalInfo
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import HOLD_ACTIONS
+from replication.schema.grants import GRANT
 from replication.ui.text.calls import Call, render_call, render_name, render_restriction
 from replication.ui.text.describe import describe_proposal, describe_target
 from replication.ui.text.findings import describe_finding
+from replication.ui.text.grants import format_end, grant_scope
 from replication.ui.text.labels import label, word_for
 from replication.ui.text.status import execution_status, is_superseded, no_quorum_reason, on_behalf, outlook, priority
 from replication.verify import EpochChain
@@ -282,6 +284,8 @@ class NotificationBuilder:
             lines.append(f"repeats {call.previous}, an earlier call with the same tool and arguments")
         if proposal.restriction is not None:
             lines.append(render_restriction(proposal.restriction, chat=True))
+        if proposal.grant is not None:
+            lines.append(f"until {format_end(proposal.grant.ends_ms)}")
         if proposal.approvals:
             votes = (f"{item.approver} votes {word_for(proposal.action, item.value)}" for item in proposal.approvals)
             lines.append(f"signed: {', '.join(votes)}")
@@ -289,13 +293,15 @@ class NotificationBuilder:
         if not proposal.decided:
             requirements = outlook(proposal, now_ms, membership), notification.awaited_approvals
             lines += [line.replace("@", "") for line in requirements]  # Approver names must not become chat mentions.
-        elif proposal.approved and proposal.action != PERMIT:
+        elif proposal.approved and proposal.action not in (PERMIT, GRANT):
             lines.append(f"executed: {execution_status(proposal, membership) or 'by the cluster itself'}")
         elif proposal.tally is not None:
             lines.append(no_quorum_reason(proposal.tally))
         safe_lines = [defang(line) for line in lines if line]
         if self.settings.include_evidence and call is not None:
             safe_lines.append(f"call: {defang(render_call(call.tool, call.arguments, MAX_EVIDENCE_CHARS, chat=True))}")
+        elif self.settings.include_evidence and proposal.grant is not None:
+            safe_lines.append(f"grant: {defang(grant_scope(proposal.grant, chat=True))}")
         elif self.settings.include_evidence and proposal.evidence is not None and not changes:
             text = json.dumps(plain(proposal.evidence), ensure_ascii=False)
             more = "..." if len(text) > MAX_EVIDENCE_CHARS else ""

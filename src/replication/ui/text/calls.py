@@ -58,9 +58,9 @@ def render_caller(agent: str, enforcer: str) -> Escaped:
     return render_agent(agent) if agent else Escaped(f"(enforcement point {render_name(enforcer)})")
 
 
-def render_value(value: Any) -> Escaped:
+def render_value(value: Any, *, chat: bool = False) -> Escaped:
     """Render one JSON value in full, such as the context of a call."""
-    return Escaped(_Renderer().value(value))
+    return Escaped(_Renderer(chat).value(value))
 
 
 def render_restriction(restriction: Restriction, *, chat: bool = False) -> Escaped:

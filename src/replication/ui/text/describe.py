@@ -31,10 +31,12 @@ from replication.schema.epochs import (
     UpdateRules,
     Voter,
 )
+from replication.schema.grants import Grant
 from replication.schema.records import Device, DeviceSigned, EnrollApprover, RemoveApprover
 from replication.schema.restrictions import Restriction
 from replication.schema.voting_rules import ClusterRules
 from replication.ui.text.calls import Call, render_agent, render_call, render_restriction
+from replication.ui.text.grants import format_end, grant_scope
 from replication.ui.text.holds import summarize
 from replication.verify import EpochChain
 
@@ -84,6 +86,8 @@ def describe_proposal(proposal: ProposalInfo, epochs: EpochChain | None = None) 
     parts = proposal.action, proposal.target, proposal.evidence
     if proposal.action == RELEASE and not proposal.decided:
         return replace(describe(*parts), detail=f"ends {summarize(proposal.ends)}")
+    if proposal.grant is not None:
+        return describe_grant(proposal.grant)
     if proposal.tool and proposal.evidence is None:
         return describe_call(proposal.target, Call(proposal.tool, None, {}))
     if epochs is None or proposal.action != GOVERNANCE:
@@ -129,6 +133,11 @@ def describe_call(agent: str, call: Call | None) -> Description:
     """Describe a permit proposal. The tool comes before the agent, so that a long name cannot push the tool out."""
     text = "a tool call" if call is None else render_call(call.tool, call.arguments, MAX_HEADLINE_ARGUMENTS)
     return Description(concat("allow ", text, " once for ", render_agent(agent)), call=call)
+
+
+def describe_grant(grant: Grant) -> Description:
+    """Describe a grant proposal with its whole value."""
+    return Description(concat("grant ", grant_scope(grant), f" until {format_end(grant.ends_ms)}"))
 
 
 def describe_change(

@@ -29,9 +29,10 @@ from replication.api.messages import (
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.policy.approvers import groups_for
+from replication.schema.grants import GRANT
 from replication.schema.records import TallyCause
 from replication.schema.status_list import count_trust_domains
-from replication.schema.voting_rules import ClusterRules
+from replication.schema.voting_rules import ClusterRules, ruled_as
 from replication.ui.text.labels import label, word_for
 
 MAX_LISTED_PROPOSALS: Final = 50
@@ -144,7 +145,7 @@ def vote_counts(
     approver_policies: Mapping[str, ApproverPolicyInfo],
 ) -> bool:
     """Return whether an approver's vote on a proposal counts toward a voting rule or a node's policy."""
-    groups = {rule.group for rule in rules.approval.group_rules(proposal.action)}
+    groups = {rule.group for rule in rules.approval.group_rules(ruled_as(proposal.action))}
     groups |= {followed.group for policy in approver_policies.values() for followed in groups_for(policy, proposal)}
     return bool(groups & {*approver.groups}) or any(
         f"@{approver.name}" in requirement.voters for requirement in proposal.missing
@@ -288,9 +289,9 @@ def is_executed(proposal: ProposalInfo) -> bool | None:
     """Return whether the audit log shows that an approved proposal was executed.
 
     The result is None if the proposal was not approved, or if it is a governance change that the cluster applied
-    itself. It is also None for a tool call, because the audit log does not show whether the tool ran.
+    itself. It is also None for a grant, and for a tool call, because the audit log does not show whether the tool ran.
     """
-    if proposal.action == PERMIT:
+    if proposal.action in (PERMIT, GRANT):
         return None
     if not proposal.approved or (proposal.action == GOVERNANCE and not is_superseded(proposal)):
         return None

