@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -13,6 +14,9 @@ from tests.integration.cli.fake_cluster import FakeCluster
 from replication.admin.enrollment.provision import provision_cluster
 from replication.cli.common.main import ExitCode, main
 from replication.consensus.approval import ApprovalRules
+from replication.evaluation.replay import replay
+from replication.evaluation.traces import ReplayedCall, Run, RunKind
+from replication.evaluation.voters import policy_voters
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.voting_rules import ClusterRules
 
@@ -67,6 +71,27 @@ def write(file: Path, text: str, *tests: str) -> Path:
     """Write a policy file with tests, each given as the content of an inline table."""
     file.write_text("\n".join(["test = [", *(f"{{ {test} }}," for test in tests), "]", text]), encoding="utf-8")
     return file
+
+
+LIMITED = """[tools.pay]
+skip = ["origin"]
+limit = { sum = "args.amount", max = 1000, window = "24h" }
+"""
+
+
+def test_policy_test_with_a_limit_counts_only_the_tests_own_conversation(run_policy: RunPolicy, tmp_path: Path) -> None:
+    earlier = 'conversation = [{ tool = "pay", args = { amount = 900 }, result = "paid" }]'
+    expected = {100: "allow", 101: "deny", 99: "allow", -1: "invalid"}
+    tests = (f'tool = "pay", args = {{ amount = {key} }}, {earlier}, expect = "{expected[key]}"' for key in expected)
+    code, output = run_policy(write(tmp_path / "p.toml", LIMITED, *tests))
+    assert (code, len(output["tests"])) == (ExitCode.OK, 4)
+
+
+def test_replay_with_a_limit_counts_the_allowed_calls_of_each_run(tmp_path: Path) -> None:
+    calls = [ReplayedCall("a", "pay", {"amount": amount}, None) for amount in (600, 600, 400)]
+    runs = [Run(name, RunKind.BENIGN, "", "", "", "", calls) for name in "ab"]
+    replayed = asyncio.run(replay(runs, policy_voters([str(write(tmp_path / "p.toml", LIMITED))], tmp_path)))
+    assert [call.values[0] for run in replayed.results for call in run.calls] == ["allow", "deny", "allow"] * 2
 
 
 def test_policy_test_with_tool_calls_passes_every_key_to_the_policy(run_policy: RunPolicy, tmp_path: Path) -> None:

@@ -157,16 +157,23 @@ def test_late_verdict_does_not_count_its_own_call_twice() -> None:
     assert counter.apply(request, ALLOWED, 0).answer is Answer.ALLOW
 
 
+def test_excess_over_a_limit_that_reviews_still_reserves_under_a_limit_that_denies() -> None:
+    counter = LimitCounter(files(f'[{SUM}, {{ sum = "args.amount", max = 9, window = "1h", exceeded = "review" }}]'))
+    assert [fits(counter, call(600), kind=CallKind.EXCESS) for _ in range(2)] == [True, False]
+
+
 def test_excess_takes_no_room_from_later_calls() -> None:
     counter = LimitCounter(files())
     assert [fits(counter, call(amount)) for amount in (600, 600, 400, 1)] == [True, False, True, False]
 
 
-def test_reload_counts_again_only_if_the_limit_or_its_agents_change() -> None:
+def test_reload_counts_again_only_if_other_calls_count() -> None:
     counter = LimitCounter(files())
     spend(counter, call(1000))
     counter.configure(files(top='user = "untrusted"'), is_loading=True)
     assert counter.apply(call(), ALLOWED, 0).answer is Answer.DENY
+    counter.configure(files(SUM.replace("1000", "1001")), is_loading=True)
+    assert [fits(counter, call()) for _ in range(2)] == [True, False]
     counter.configure(files(other='agents = ["c"]'), is_loading=True)
     assert counter.apply(call(), ALLOWED, 0).answer is Answer.ERROR
 

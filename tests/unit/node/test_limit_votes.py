@@ -226,6 +226,14 @@ def test_new_limit_counts_the_earlier_calls_and_ignores_invalid_amounts(node: No
     assert node.usage().left == "50"
 
 
+def test_changed_limit_classifies_the_open_calls_again(node: Node) -> None:
+    call = node.call(600, REVIEW)
+    node.sync()
+    node.keeper.configure(files(500))
+    node.approvers_approve(call)
+    assert node.vote(call) == "reject"
+
+
 def test_call_that_is_approved_in_its_own_block_counts(node: Node) -> None:
     node.builder.approved_permit(node.builder.request())
     assert node.usage().used == "2000"

@@ -74,15 +74,21 @@ class LimitCounter:
         return [totals for totals in self._totals.values() if not totals.limit.file.content.is_shadow]
 
     def configure(self, policy_set: PolicySet | None, *, is_loading: bool) -> None:
-        """Switch to other policy files. A limit keeps its totals if neither it nor its agents have changed."""
+        """Switch to other policy files. The caller must then open all open calls again.
+
+        A changed limit discards its classifications. It keeps its approved calls if only `max` or `exceeded` changed.
+        """
         self._set = policy_set or PolicySet(())
         previous = self._totals
         self._totals = {}
         for file in self._set.files:
             for limit in compile_limits(file):
-                key = _scope(file, self._set), limit.tools, limit.settings
+                settings = limit.settings
+                key: Hashable = _scope(file, self._set), limit.tools, settings.sum, settings.per, limit.window_ms
+                if key in self._totals:  # Two limits count the same, such as one that reviews and one that denies.
+                    key = key, limit.name
                 self._totals[key] = previous.get(key) or LimitTotals(limit, is_loading=is_loading)
-                self._totals[key].limit = limit
+                self._totals[key].change(limit)
 
     def reset(self, is_stale: Callable[[LimitTotals], bool]) -> None:
         """Discard all calls of some limits, which then wait to be loaded."""

@@ -90,6 +90,14 @@ class LimitTotals:
         """Whether fetched evidence could complete the totals."""
         return MISSING_EVIDENCE in self._gaps or any(call.charge is None for call in self._waiting.values())
 
+    def change(self, limit: Limit) -> None:
+        """Switch to a limit that counts the same amounts in the same window."""
+        if limit.settings != self.limit.settings:
+            self.calls.clear()
+            self._waiting.clear()
+            self._reserved.clear()
+        self.limit = limit
+
     def problem(self, now_ms: int) -> str:
         """Return why the totals are not known, or an empty string."""
         if self.limit.window_ms > self.max_window_ms:
