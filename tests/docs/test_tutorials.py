@@ -28,6 +28,7 @@ pytestmark = pytest.mark.cluster
 PAGES = [
     ROOT / "README.md",
     DOCS / "policy/index.md",
+    DOCS / "policy/limits.md",
     DOCS / "policy/evaluate.md",
     DOCS / "policy/shadow-mode.md",
     *sorted((DOCS / "get-started").glob("*.md")),

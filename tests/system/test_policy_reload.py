@@ -171,6 +171,31 @@ def test_reload_of_edited_source_is_reported_until_it_is_active(cluster: Cluster
     permits.permit("editor", "get_secret", {})  # The old policy's denial is no longer cached.
 
 
+def test_reload_of_a_limit_keeps_its_total_and_refuses_a_long_window(cluster: Cluster, permits: PermitClient) -> None:
+    def write_limit(keys: str) -> None:
+        table = f'[tools.wire]\ncontent = ["amount"]\nlimit = {{ sum = "args.amount", {keys} }}\n'
+        rules(cluster).write_text(table + APPROVE_ALL)
+
+    write_limit('max = 40, window = "1h"')
+    reload(cluster)
+    for _ in range(40):  # More calls than a node counts in one step.
+        permits.permit("payer", "wire", {"amount": 1})
+    with pytest.raises(PermitDeniedError):
+        permits.permit("payer", "wire", {"amount": 1})
+    write_limit('max = 41, window = "8d"')
+    assert "max_limit_window_days" in cluster.acp("policy", "reload").err
+    write_limit('max = 41, window = "2h", exceeded = "review"')
+    reload(cluster)
+    with cluster.client("viewer") as client:
+        until(lambda: all(client.limits(node=node)[0].left == "1" for node in cluster.ids))
+    with pytest.raises(PermitPendingError) as pending:
+        permits.permit("payer", "wire", {"amount": 2}, wait=0)
+    permits.permit("payer", "wire", {"amount": 1})
+    with cluster.client("viewer") as client:
+        cluster.approve(client.get_proposal(pending.value.proposal_id))
+        until(lambda: client.limits()[0].used == "43")
+
+
 def test_reload_of_unloadable_policy_keeps_old_policy_and_files(cluster: Cluster, permits: PermitClient) -> None:
     def files() -> dict[Path, bytes]:
         paths = (*cluster.directory.glob("node-*/*.*"), *cluster.directory.glob("node-*/policy/*"))

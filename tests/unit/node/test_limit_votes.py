@@ -214,7 +214,8 @@ def test_loading_in_steps_beside_new_blocks_counts_each_call_once(node: Node, mo
     during = node.call(200)
     assert node.vote(during) == "reject"
     node.decide(during)
-    assert node.usage().used == "311"
+    assert node.keeper.is_starting
+    assert (node.usage().used, node.keeper.is_starting) == ("311", False)
 
 
 def test_new_limit_counts_the_earlier_calls_and_ignores_invalid_amounts(node: Node) -> None:

@@ -33,14 +33,17 @@ class LimitKeeper:
 
     Attributes:
         counter: The totals as of the last written block.
+        is_starting: Whether the limits with which the node started are still loading.
     """
 
     def __init__(self, policy_set: PolicySet | None, store: Store, max_bytes: int = DEFAULT_MAX_BYTES) -> None:
         self.counter = LimitCounter(None, max_bytes)
+        self.is_starting = False
         self._store = store
         self._after = 0
         """The tally of the last call that the loading limits have counted."""
         self.configure(policy_set)
+        self.is_starting = self.is_loading
 
     @property
     def is_loading(self) -> bool:
@@ -66,6 +69,7 @@ class LimitKeeper:
         """Count the next approved calls of the audit log."""
         loading = [totals for totals in self.counter.totals if totals.is_loading]
         if not loading:
+            self.is_starting = False
             return
         state = self._store.state
         since_ms = state.time_ms - max(totals.limit.window_ms for totals in loading)
@@ -81,6 +85,7 @@ class LimitKeeper:
         if len(page) < STEP_CALLS:
             for totals in loading:
                 totals.is_loading = False
+            self.is_starting = False
             self._advance(state)
 
     def _count(self, approved: ApprovedCall, loading: list[LimitTotals]) -> None:
