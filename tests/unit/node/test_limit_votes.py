@@ -186,7 +186,8 @@ def test_manual_approval_does_not_replace_the_rejection_by_a_limit(node: Node) -
     ballot: Any = node.voter.ballot()
     builder.block(ballot.body)
     node.sync()
-    outcome: Any = node.voter.cast(call.digest, VoteValue.APPROVE, "fine", builder.now_ms)
+    outcome = node.voter.cast(call.digest, VoteValue.APPROVE, "fine", builder.now_ms)
+    assert outcome is not None
     assert outcome.reason == Reason.NOT_WITHIN_LIMIT
 
 
@@ -199,7 +200,8 @@ def test_voter_without_an_earlier_calls_evidence_approves_only_after_fetching_it
     reviewed, automatic = node.call(400, REVIEW), node.call(0)
     node.approvers_approve(reviewed)
     assert (node.vote(reviewed), node.vote(automatic)) == ("", "reject")
-    outcome: Any = node.voter.cast(reviewed.digest, VoteValue.APPROVE, "fine", node.builder.now_ms)
+    outcome = node.voter.cast(reviewed.digest, VoteValue.APPROVE, "fine", node.builder.now_ms)
+    assert outcome is not None
     assert outcome.reason == Reason.NOT_WITHIN_LIMIT
     node.fetch_evidence()
     assert (node.vote(reviewed), node.vote(node.call(1))) == ("approve", "reject")
