@@ -24,9 +24,18 @@ from replication.api.messages import ApprovalStatus, Decision, ProposalInfo
 from replication.api.methods import CALLS
 from replication.crypto.keys import SigningKey
 from replication.crypto.roles import Role
-from replication.errors import PermitDeniedError, PermitPendingError
+from replication.errors import (
+    ConflictError,
+    InvalidArgumentError,
+    NotFoundError,
+    PermissionDeniedError,
+    PermitDeniedError,
+    PermitPendingError,
+)
 from replication.node.setup.directory import NodeDirectory
+from replication.schema.grants import Grant
 from replication.schema.permits import Permit
+from replication.schema.records import DeviceSigned, RequestGrant
 
 POLICY = """\
 [tools."*"]
@@ -64,6 +73,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     created = run_acp("init", str(directory / "c"), *options, "--approvers", "oncall:2:1")
     assert created.code == 0, created
     (directory / "c/node-4/policy/policy.toml").write_text(POLICY + STRICTER)
+    for policy in directory.glob("c/node-*/policy"):
+        (policy / "mailer.toml").write_text('agents = ["mailer"]\n[tools.send]\ncontent = []\n')
     with running_cluster(directory / "c") as cluster:
         cluster.start_gate()
         assert "group oncall" in cluster.acp("doctor").out
@@ -245,3 +256,55 @@ def test_call_that_is_too_old_or_lacks_a_quorum_of_verdicts_is_never_proposed(cl
     for permit in old, short:
         status = rpc(cluster, permit)
         assert (status.decision, status.proposal_id) == (Decision.NO_QUORUM, "")
+
+
+def test_approvers_with_only_devices_create_and_revoke_a_grant(cluster: Cluster) -> None:
+    anna, bob = phones(cluster)
+
+    def request(phone: Phone, grant: Grant) -> messages.SubmitStatementRequest:
+        record = RequestGrant(phone.cluster, phone.approver, grant, "nonce")
+        return messages.SubmitStatementRequest(encode(DeviceSigned.by(phone.key, record)))
+
+    with cluster.permits() as permits, cluster.client("viewer") as viewer:
+        send = partial(permits.permit, "mailer", "send", {"to": "x@example.com"}, wait=False)
+        with pytest.raises(PermitPendingError) as raised:
+            send(conversation="before")
+        [offer] = get(cluster, raised.value.proposal_id).grant_offers
+        grant = offer.grant.until(time.time_ns() // 1_000_000 + 600_000)
+        with pytest.raises(PermissionDeniedError):
+            viewer.propose_grant(grant)
+        with pytest.raises(NotFoundError):
+            viewer.call(request(Phone(anna.cluster, "anna", label="stolen"), grant))
+
+        info = messages.GrantInfo(viewer.call_confirmed(request(anna, grant)).proposal_id, grant)
+        assert get(cluster, raised.value.proposal_id).grant_offers[0].proposed == (info,)
+        assert viewer.call_confirmed(request(bob, grant)).proposal_id == info.proposal_id
+        approvers_vote(cluster, get(cluster, info.proposal_id))
+        assert list(viewer.grants()) == [info]
+        verdicts = signed_form(send(conversation="during")).verdicts.values()
+        assert {proof.verdict.grants for proof in verdicts} == {(int(info.proposal_id.removeprefix("prop-")),)}
+        with pytest.raises(ConflictError):
+            viewer.call(request(bob, grant.until(grant.ends_ms + 1)))
+
+        with pytest.raises(ConflictError):
+            viewer.submit_statement(encode(bob.revokes(raised.value.proposal_id)))
+        for _ in range(2):
+            viewer.call_confirmed(messages.SubmitStatementRequest(encode(bob.revokes(info.proposal_id))))
+        with pytest.raises(PermitPendingError):
+            send(conversation="after")
+
+
+def test_operators_create_and_revoke_a_grant(cluster: Cluster) -> None:
+    ends_ms = time.time_ns() // 1_000_000 + 600_000
+    with cluster.client() as client:
+        for agent, value in (("*", "1"), ("mailer", "not JSON"), ("mailer", '1,"x":2')):
+            with pytest.raises(InvalidArgumentError):
+                client.propose_grant(Grant(agent, "send", "to", value, ends_ms))
+        proposal = client.propose_grant(Grant("mailer", "send", "to", "1", ends_ms))
+        cluster.approve(proposal)
+        cluster.settle()
+        assert proposal.id in {info.proposal_id for info in client.grants()}
+        with pytest.raises(ConflictError):
+            client.revoke_grant("prop-0001", node="node-2")
+        client.revoke_grant(proposal.id, node="node-2")
+        assert proposal.id not in {info.proposal_id for info in client.grants(node="node-2")}

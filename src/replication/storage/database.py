@@ -105,12 +105,11 @@ _ENTRY_CACHE_BYTES: Final = 4 * 1024 * 1024
 
 NEEDS_EVIDENCE: Final = (
     "status = 'open' OR EXISTS (SELECT 1 FROM status_list WHERE type = 'pendingaction' AND proposal = proposals.number)"
-    " OR is_granted(proposals.number)"
 )
 """The SQL condition that matches the proposals whose evidence is kept regardless of age (§16).
 
-Voters need the evidence of open proposals and of grants in force, and executors need that of pending actions. A
-proposal that stops matching never matches again.
+Voters need the evidence of open proposals, and executors need the evidence of pending actions. A proposal that
+stops matching never matches again. The evidence of the grants in force is kept too, but they have no table.
 """
 
 _TABLES: Final = """
@@ -358,8 +357,7 @@ class Store:
         self.commits = 0
         """The number of transactions committed since the database was opened."""
         self.state = State.initial(genesis, self)
-        connection.create_function("is_granted", 1, lambda number: number in self.state.grants.by_number)
-        self.disclosures = Disclosures(connection, self.guarded, NEEDS_EVIDENCE)
+        self.disclosures = Disclosures(connection, self.guarded, NEEDS_EVIDENCE, lambda: self.state.grants.by_number)
         self._connection = connection
         self._failure = ""
         self._recent: OrderedDict[str, FinishedProposal] = OrderedDict()

@@ -15,7 +15,7 @@ rebalancing. After a checkpoint, the remaining evidence is appended again, and t
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Any, Final
 
 from msgspec import Raw
@@ -49,13 +49,19 @@ class Disclosures:
         connection: The store's database connection.
         guarded: `Store.guarded`, which wraps every read and translates its errors.
         needed: An SQL condition on the `proposals` table that matches evidence to keep regardless of age.
+        granted: A function that returns the proposal numbers of the grants in force, whose evidence is also kept.
     """
 
     def __init__(
-        self, connection: sqlite3.Connection, guarded: Callable[[Callable[[], Any]], Any], needed: str
+        self,
+        connection: sqlite3.Connection,
+        guarded: Callable[[Callable[[], Any]], Any],
+        needed: str,
+        granted: Callable[[], Container[int]],
     ) -> None:
         self._connection = connection
         self._guarded = guarded
+        self._granted = granted
         # The first parameter of each query is the cutoff. A limit counts a call from its approval, not its proposal.
         kept = f"approved_ms >= ?1 OR {needed}"
         self._needed = f"EXISTS (SELECT 1 FROM proposals WHERE proposals.number = evidence.number AND ({kept}))"  # noqa: S608  # a constant
@@ -76,10 +82,12 @@ class Disclosures:
             missing.
         """
         query = (
-            f"SELECT height, time_ms < ?1 AND NOT {self._needed} FROM evidence INDEXED BY missing "  # noqa: S608  # constants
+            f"SELECT number, height, time_ms < ?1 AND NOT {self._needed} FROM evidence INDEXED BY missing "  # noqa: S608  # constants
             "WHERE slot IS NULL AND height > ?2 ORDER BY height LIMIT 1"
         )
-        return next(((height, bool(is_expired)) for height, is_expired in self._query(query, cutoff_ms, above)), None)
+        for number, height, is_expired in self._query(query, cutoff_ms, above):
+            return height, bool(is_expired) and number not in self._granted()
+        return None
 
     def missing_in(self, block: Block) -> dict[int, bytes]:
         """Return the evidence in a fetched block that this node lacks, by proposal number.
@@ -110,7 +118,7 @@ class Disclosures:
         for number, time_ms, is_needed, length in rows:
             if time_ms >= cutoff_ms:  # `lower_times` keeps the rows in the order of their times.
                 return numbers, 0
-            if not is_needed:
+            if not is_needed and number not in self._granted():
                 numbers.append(number)
                 size += length
             if size >= SCAN_BYTES:

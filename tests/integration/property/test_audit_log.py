@@ -20,6 +20,7 @@ from tests.support.ledger_builder import LedgerBuilder
 
 from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import decode, encode
+from replication._util.limits import format_proposal_id
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.crypto.keys import Signer
 from replication.ledger.application import VotingApplication
@@ -40,6 +41,7 @@ from replication.schema.records import (
     Relay,
     RemoveApprover,
     RemoveDevice,
+    Revoke,
     Signed,
     SignedBallot,
     Tally,
@@ -78,6 +80,7 @@ class CommandStream:
         rng = random.Random(seed)
         self.rng = rng
         self.repairs_clock = seed % 4 == 1  # A repair ends every open proposal, so most streams have none.
+        self.kinds = KINDS + 12 * ("grant",) * (seed % 4 == 2)
         self.rules = self.draw_rules({"m1", "m2"})
         voters = rng.choice((3, 4, 4, 5, 7))
         weights = [rng.choice((1, 1, 2, 5)) for _ in range(voters)]
@@ -135,7 +138,7 @@ class CommandStream:
     def draw(self) -> list[Body]:
         builder = self.builder
         rng = self.rng
-        kind = rng.choice(KINDS)
+        kind = rng.choice(self.kinds)
         voter = rng.choice((*builder.epoch.ids, *builder.epoch.ids, "x1", "x2"))
         if kind == "propose" or not self.proposals:
             proposal = builder.proposal(
@@ -163,6 +166,8 @@ class CommandStream:
             return [builder.ballot(voter, vote)]
         if kind == "decide":
             return [*builder.votes(proposal, approve=" ".join(builder.epoch.ids), reason="clear")]
+        if kind == "grant":
+            return self.grant_or_revocation(voter)
         if kind == "call":
             return self.overlapping(self.pending_call(voter))
         if kind == "close" and proposal.call is not None:
@@ -198,6 +203,18 @@ class CommandStream:
         self.requests.append(self.builder.request(agent, enforcer=rng.choice("eef"), fixed_parts=rng.choice((1, 1, 2))))
         request = rng.choice((self.requests[-1], *self.requests[-2:]))
         return self.builder.pending_call(request, by=voter, withdrawal_key=rng.choice(("", "", "", "secret")))
+
+    def grant_or_revocation(self, voter: str) -> list[Body]:
+        builder = self.builder
+        rng = self.rng
+        if rng.random() < 0.6:
+            return self.overlapping(
+                builder.grant(by=voter, agent=rng.choice("aab"), life_ms=rng.choice((500, 200_000)))
+            )
+        state = builder.store.state
+        grant = format_proposal_id(rng.choice((*state.grants.by_number, state.proposals + rng.randint(0, 1))))
+        by_device = builder.relay(rng.choice(self.phones).revokes(grant), by=voter)
+        return [rng.choice((by_device, builder.sign(voter, Revoke, proposal_id=grant)))]
 
     def status_change(self, voter: str) -> Proposal:
         action = self.rng.choice(("quarantine", "terminate", "release", "release", "restrict"))
@@ -432,6 +449,7 @@ def test_random_commands_cover_all_tally_causes_and_audit_events() -> None:
         "equivocation",
         "approval",
         "device",
+        "revocation",
         "verdicts",
         "clock",
     }

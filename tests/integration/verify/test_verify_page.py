@@ -8,6 +8,7 @@ import re
 import shutil
 import subprocess
 from collections.abc import Callable
+from fractions import Fraction
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -37,6 +38,7 @@ from replication.gate.gate import Gate
 from replication.schema.epochs import Remove, RepairClock
 from replication.schema.genesis import build_genesis, parse_genesis
 from replication.schema.permits import Permit, PermitVerdict, SignedVerdicts, VerdictValue, excerpt_of
+from replication.schema.records import Revoke
 from replication.schema.recovery import CarriedHold, Predecessor, number_holds
 from replication.schema.status_list import StatusList
 from replication.schema.voting_rules import ClusterRules
@@ -165,12 +167,26 @@ def test_verify_page_accepts_pending_call_with_withheld_excerpts_and_shadow_verd
     builder = LedgerBuilder(key=real_key)
     request = builder.request()
     excerpt = excerpt_of(request, explanation("Request: pay the rent"))
-    verdicts = (PermitVerdict.to(request, 1, VerdictValue.REVIEW, "", (0, 0), excerpt, VerdictValue.DENY),)
+    verdicts = (PermitVerdict.to(request, 1, VerdictValue.REVIEW, "", (0, 0), excerpt, VerdictValue.DENY, grants=(7,)),)
     proofs = {voter: SignedVerdicts.by(key, request.cluster, verdicts).proof(0) for voter, key in builder.keys.items()}
     proposal = builder.pending_call(Permit(request, proofs, excerpts=(excerpt,)))
     builder.block(builder.batch(proposal), *builder.votes(proposal, "m1 m2 m3 m4"))
     texts = certificates(builder)
     assert page(builder, texts)[0] == [python_decision(builder, text) for text in texts] == ["approved"]
+
+
+def test_verify_page_matches_python_verifier_on_grants(page: Page, monkeypatch: pytest.MonkeyPatch) -> None:
+    approval = ApprovalRules(actions={"permit": ActionRules(threshold=Fraction(1), window_ms=100)})
+    builder = LedgerBuilder(rules=ClusterRules(approval=approval), key=real_key)
+    slow = builder.grant(agent="other")
+    builder.block(builder.batch(builder.grant(), slow), *builder.votes(slow, "m1 m2 m3"))
+    builder.block(builder.sign("m1", Revoke, proposal_id=builder.granted()))
+    builder.block(after_ms=100)
+    monkeypatch.setattr("replication.ledger.admission.grant_error", lambda _: "")
+    builder.granted(agent="*")
+    texts = certificates(builder)
+    decisions = ["no_quorum", "approved", "approved", ""]
+    assert page(builder, texts)[0] == [python_decision(builder, text) for text in texts] == decisions
 
 
 def test_verify_page_matches_python_verifier_on_canceled_proposals(page: Page) -> None:

@@ -8,18 +8,19 @@ from dataclasses import replace
 import pytest
 from msgspec import Raw
 from tests.support import ledger_builder
+from tests.support.approvers import Phone
 from tests.support.findings import explanation, longest_message
 from tests.support.ledger_builder import OPEN_ENDED, LedgerBuilder
 
 from acp_harness.simulation.signatures import FastKey
 from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.codec import encode
-from replication._util.limits import MAX_TEXT
+from replication._util.limits import MAX_TEXT, format_proposal_id
 from replication.consensus.approval import ApprovalRules
 from replication.ledger import charges, quotas
 from replication.schema.epochs import UpdateRules
 from replication.schema.permits import Permit, PermitVerdict, SignedVerdicts, VerdictValue, excerpt_of
-from replication.schema.records import MAX_ITEMS, NewView, Proposal, VerdictRoot, Vote
+from replication.schema.records import MAX_ITEMS, NewView, Proposal, Revoke, VerdictRoot, Vote
 from replication.schema.restrictions import Restriction
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -116,6 +117,13 @@ def rule_changes(builder: LedgerBuilder, length: int) -> None:
     approve_slowly(builder, proposal(builder, "governance", evidence=change))
 
 
+def revoked_grants(builder: LedgerBuilder, _length: int) -> None:
+    voter = builder.epoch.ids[0]
+    approve_slowly(builder, builder.grant(by=voter, agent="a" * 256, argument="b" * 64, value=f'"{"c" * 298}"'))
+    grant = format_proposal_id(builder.store.state.proposals)
+    builder.block(builder.sign(voter, Revoke, proposal_id=grant, requested_by=CLIENT))
+
+
 def upkeep(builder: LedgerBuilder, _length: int) -> None:
     voter = builder.epoch.ids[1]
     builder.block(builder.sign(voter, VerdictRoot, first=builder.height, size=1, root="0" * 64))
@@ -146,6 +154,7 @@ def database_bytes(builder: LedgerBuilder) -> int:
         changed_votes,
         receipts,
         rule_changes,
+        revoked_grants,
         upkeep,
     ],
 )
@@ -169,3 +178,5 @@ def test_longest_entries_fit_the_lengths_that_admission_assumes(builder: LedgerB
     assert len(proposed.line) + digits <= len(items[0].line) + charges.ENVELOPE_BYTES + charges.PROOF_BYTES
     assert len(voted.line) + digits <= charges.ballot_length([vote]) <= charges.LONGEST_VOTE_ENTRY - digits
     assert len(rooted.line) + digits <= len(encode(root)) + charges.ENTRY_FIELDS_BYTES <= charges.ROOT_ENTRY
+    revocation = builder.relay(Phone(builder.genesis.cluster, CLIENT, key=FastKey).revokes("prop-0001"), voter)
+    assert len(encode(revocation)) + charges.ENTRY_FIELDS_BYTES + digits <= charges.REVOCATION_ENTRY

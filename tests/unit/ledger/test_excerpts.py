@@ -21,6 +21,7 @@ from replication.ordering.application import CommandError
 from replication.ordering.limits import MAX_COMMAND_BYTES
 from replication.permits.collector import MAX_VERDICTS_BYTES, VerdictCollector
 from replication.schema.epochs import MAX_VOTERS
+from replication.schema.grants import MAX_GRANTS_PER_CALL
 from replication.schema.permits import (
     Permit,
     PermitRequest,
@@ -153,7 +154,9 @@ def test_full_batch_of_largest_verdicts_and_excerpts_is_accepted_by_enforcement_
     builder = LedgerBuilder()
     request = builder.request("a" * 256, tool="\0" * 256, enforcer="e" * 64)
     excerpt = excerpt_of(request, explanation(longest_message()))
-    verdict = PermitVerdict.to(request, 2**52, REVIEW, "\0" * 200, (2**52, 2**52), excerpt, REVIEW)
+    verdict = PermitVerdict.to(
+        request, 2**52, REVIEW, "\0" * 200, (2**52, 2**52), excerpt, REVIEW, grants=(2**52,) * MAX_GRANTS_PER_CALL
+    )
     batch = SignedVerdicts((verdict,) * MAX_ITEMS, bytes(64), (excerpt,) * MAX_ITEMS)
     assert len(encode(batch)) <= MAX_VERDICTS_BYTES
 

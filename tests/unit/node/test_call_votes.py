@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from tests.support.approvers import enrolled
 from tests.support.ledger_builder import LedgerBuilder, real_key
 
+from replication._util.codec import encode
 from replication.admin.enrollment.addresses import ClusterPlanError
 from replication.admin.enrollment.provision import parse_policy
 from replication.api.messages import FollowedGroup
@@ -19,7 +20,7 @@ from replication.node.core.verdict_memory import MAX_VERDICTS, VerdictMemory
 from replication.policy.approvers import ApproverPolicy
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.epochs import Replace, Voter, prove_possession
-from replication.schema.permits import PermitRequest, PermitVerdict, VerdictValue
+from replication.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue
 from replication.schema.records import Proposal
 from replication.schema.voting_rules import ClusterRules
 
@@ -256,3 +257,36 @@ def test_change_policy_to_approvers_alone_follows_their_earlier_votes(node: Node
     node.approvers_vote(node.commits(node.builder.proposal()))
     node.voter.change_policy(has_policy=False, approver_policy=node.voter.approver_policy)
     assert (node.vote(), node.voter.policy_requests) == ("approve", [])
+
+
+@pytest.mark.parametrize("is_carried", [True, False])
+@pytest.mark.parametrize("end", ["", "revoked", "expired"])
+def test_verdict_that_rests_on_an_ended_grant_counts_as_review(node: Node, end: str, is_carried: bool) -> None:
+    builder = node.builder
+    grant = builder.granted(life_ms=20 if end == "expired" else 1000)
+    verdict = PermitVerdict.to(node.request, 1, ALLOW, "", grants=(builder.store.state.proposals,))
+    permit = builder.reviewed(node.request, m2=None)
+    if is_carried:
+        permit.verdicts["m2"] = SignedVerdicts.by(builder.keys["m2"], builder.genesis.cluster, (verdict,)).proof(0)
+    else:
+        node.voter.verdicts.record(node.request, verdict)
+    if end == "revoked":
+        builder.block(builder.relay(node.phones[0].revokes(grant)))
+    call = node.commits(builder.pending_call(permit))
+    if end:
+        assert node.vote() == ""
+        node.approvers_vote(call)
+    assert node.vote() == "approve"
+
+
+@pytest.mark.parametrize("value", ["approve", "reject"])
+def test_vote_on_a_grant_follows_approvers_and_never_the_policy(node: Node, value: str) -> None:
+    builder = node.builder
+    proposal = builder.grant()
+    node.voter.on_agenda(builder.application.admit(encode(builder.batch(proposal))), builder.now_ms)
+    node.commits(proposal)
+    assert (node.vote(), node.voter.policy_requests) == ("", [])
+    node.restart()
+    assert (node.vote(), node.voter.policy_requests) == ("", [])
+    node.approvers_vote(proposal, value)
+    assert node.vote() == value

@@ -24,7 +24,7 @@ from replication.consensus.approval import APPROVER
 from replication.crypto.pki import expiry, lifetime
 from replication.schema.epochs import Epoch
 from replication.schema.status_list import count_trust_domains
-from replication.schema.voting_rules import ClusterRules
+from replication.schema.voting_rules import ClusterRules, ruled_as
 
 MAX_CLOCK_SKEW_MS: Final = 1_000
 """The clock skew above which the doctor reports a warning. NTP keeps hosts within a few milliseconds."""
@@ -320,7 +320,7 @@ def _check_required_approvers(observed: Observations) -> Iterator[Finding]:
     if observed.rules is None or observed.approvers is None:
         return
     enrolled = {APPROVER + approver.name for approver in observed.approvers}
-    for action in sorted(observed.rules.actions):
+    for action in sorted(set(map(ruled_as, observed.rules.actions))):
         for rule in observed.rules.approval.group_rules(action):
             absent = rule.approvers - enrolled
             if len(rule.voters - absent) < rule.approvals:

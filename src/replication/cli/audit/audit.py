@@ -43,6 +43,7 @@ EntryType = Literal[
     "coordinator",
     "approval",
     "device",
+    "revocation",
     "verdicts",
 ]
 

@@ -100,7 +100,7 @@ def _list_item(proposal: ProposalInfo) -> dict[str, object]:
     Fields that list responses do not include are omitted, so that they are not mistaken for empty values.
     """
     omitted = {"evidence", "tally", "receipts", *(("votes", "approvals", "missing") if proposal.decided else ())}
-    omitted |= {"remaining", "verdicts"}
+    omitted |= {"remaining", "verdicts", "grant_offers"}
     return {name: getattr(proposal, name) for name in proposal.__struct_fields__ if name not in omitted}
 
 

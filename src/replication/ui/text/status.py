@@ -223,7 +223,7 @@ def no_quorum_reason(tally: TallyInfo) -> str:
     if tally.cause == TallyCause.RELEASED:
         return "a release ended the proposal before it was decided; propose it again if it is still needed"
     if tally.cause == TallyCause.SUPERSEDED:
-        return "another proposal on the same subject was decided first; propose it again if it is still needed"
+        return "another decision on the same subject came first; propose it again if it is still needed"
     if tally.cause == TallyCause.WITHDRAWN:
         return "the enforcement point withdrew the call, because the agent no longer waits for it"
     if tally.cause == TallyCause.CLOCK_REPAIR:
