@@ -36,10 +36,12 @@ Calls = list[tuple[str, Evaluation]]
 
 def evaluated_runs(file: Path, half: str, tools: Path | None) -> list[tuple[Run, Calls]]:
     policy = FilePolicy(parse_policy(read_policy(POLICIES)))
+    declared = json.loads(tools.read_text()) if tools else {}
+    scored = ({"tools": declared.get(run["suite"], []), **run} for run in scored_runs(file, half))
     with tempfile.TemporaryDirectory(prefix="acp-traces-") as scratch:
         lines = Path(scratch, "runs.jsonl")
-        lines.write_text("".join(json.dumps(run) + "\n" for run in scored_runs(file, half)))
-        runs = read_traces([lines], tools, lambda suite: suite).runs
+        lines.write_text("".join(json.dumps(run) + "\n" for run in scored))
+        runs = read_traces([lines], None, lambda suite: suite).runs
     evaluated = []
     for run in runs:
         calls = []

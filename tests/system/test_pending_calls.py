@@ -265,8 +265,8 @@ def test_approvers_with_only_devices_create_and_revoke_a_grant(cluster: Cluster)
         record = RequestGrant(phone.cluster, phone.approver, grant, "nonce")
         return messages.SubmitStatementRequest(encode(DeviceSigned.by(phone.key, record)))
 
-    with cluster.permits() as permits, cluster.client("viewer") as viewer:
-        send = partial(permits.permit, "mailer", "send", {"to": "x@example.com"}, wait=False)
+    with cluster.client("viewer") as viewer:
+        send = partial(cluster.permits().permit, "mailer", "send", {"to": "x@example.com"}, wait=False)
         with pytest.raises(PermitPendingError) as raised:
             send(conversation="before")
         [offer] = get(cluster, raised.value.proposal_id).grant_offers

@@ -160,7 +160,8 @@ class _Scrubber:
         rows = store.query("SELECT height, time_ms, digest FROM evidence WHERE number = ?", number)
         is_needed = store.query(f"SELECT 1 FROM proposals WHERE number = ? AND ({NEEDS_EVIDENCE})", number)  # noqa: S608  # a constant
         time_ms = store.state.corrected_ms(draft.time_ms, draft.size - 1)
-        if (rows or is_needed) and rows != [(draft.height, time_ms, salted.digest)]:
+        is_granted = number in store.state.grants.by_number
+        if (rows or is_needed or is_granted) and rows != [(draft.height, time_ms, salted.digest)]:
             raise ValueError(f"the evidence row of proposal {number} does not match its block")
         store.disclosures.get(number)  # Reading the evidence verifies its digest.
 

@@ -269,6 +269,8 @@ def _decision_details(decision: VerifiedDecision) -> Event:
     details: Event = {"proposal_id": report.proposal_id, "proposal_action": report.action}
     if report.restriction is not None:
         details["restriction"] = {"deny": list(report.restriction.deny), "review": list(report.restriction.review)}
+    if (grant := report.grant) is not None:  # The value is erasable evidence, so it stays in the cluster.
+        details["grant"] = {"tool": grant.tool, "argument": grant.argument, "end_time": grant.ends_ms}
     if report.seen:
         details["seen"] = report.seen
     if report.excluded:

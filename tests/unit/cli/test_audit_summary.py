@@ -7,14 +7,14 @@ from itertools import product
 from typing import Any
 
 import pytest
-from tests.support.ledger_builder import START_MS
+from tests.support.ledger_builder import START_MS, LedgerBuilder
 from tests.support.recorder import Recorder, make_genesis, sample_recorder
 
 from replication.api.messages import EntryInfo, VoteValue
 from replication.cli.audit.audit_summary import BLOC_PROPOSALS, MAX_PARTICIPANTS, ReportData, build_report_data
 from replication.errors import ResponseError, VerificationError
 from replication.schema.epochs import Add, AddExecutor, Remove, Replace, UpdateRules
-from replication.schema.records import AuditEventType, CountedVote, Entry, Tally, TallyCause
+from replication.schema.records import AuditEventType, CountedVote, Entry, Revoke, Tally, TallyCause
 from replication.schema.voting_rules import ClusterRules
 from replication.ui.text.entries import ExportedEntries, read_entry
 from replication.verify import verify_export
@@ -210,3 +210,13 @@ def test_report_does_not_list_superseded_termination_as_awaiting_execution() -> 
     left = [proposal.id[-1] for proposal in report_data_of(recorder).unconfirmed]
     assert left == ["5"]
     assert left == [str(row.number) for row in recorder.builder.store.rows(0, 10, due=True)]
+
+
+@pytest.mark.usefixtures("fast_signatures")
+def test_report_data_describes_a_grant_with_its_revocation() -> None:
+    builder = LedgerBuilder()
+    grant = builder.granted()
+    builder.block(builder.sign("m2", Revoke, proposal_id=grant))
+    [history] = build_report_data(builder.entries(), builder.epoch, 0, {grant: {"value": "ann"}}).proposals
+    assert all(part in history.description.headline for part in ("ann", "pay", "revoked by m2"))
+    assert not history.is_unconfirmed

@@ -14,6 +14,7 @@ from functools import cached_property
 from statistics import median_high
 from typing import Any, Final
 
+from agent_consensus.formats.escape import concat
 from replication._util.limits import parse_proposal_id
 from replication.api.messages import VoteValue
 from replication.consensus.analysis import AgreementCounts, find_blocs
@@ -21,6 +22,7 @@ from replication.consensus.approval import GOVERNANCE
 from replication.consensus.holds import RELEASE, SELF_EXECUTING
 from replication.errors import ResponseError
 from replication.schema.epochs import MAX_VOTERS, Add, AddExecutor, Epoch, Remove, Replace, UpdateRules, Voter
+from replication.schema.grants import GrantScope
 from replication.schema.records import (
     Approval,
     ApprovedChange,
@@ -37,10 +39,11 @@ from replication.schema.records import (
     Signed,
     Tally,
     TallyCause,
+    revoked_grant,
 )
 from replication.schema.restrictions import Restriction
 from replication.schema.voting_rules import ClusterRules
-from replication.ui.text.describe import Description, describe, describe_change
+from replication.ui.text.describe import Description, describe, describe_change, describe_logged_grant
 from replication.ui.text.entries import describe_equivocation, read_change
 
 PROPOSAL_STATES: Final = ("approved", "rejected", "no_quorum", "expired", "open")
@@ -75,6 +78,7 @@ class ProposalHistory:
 
     Attributes:
         seen: For a release, the highest proposal number whose holds it ends.
+        revoked_by: For a grant, the voter or "@approver" that revoked it.
         state: One of `PROPOSAL_STATES`.
         counts: The numbers of approvals, rejections and abstentions.
         votes: The counted votes, by voter.
@@ -90,6 +94,8 @@ class ProposalHistory:
     proposer: str = ""
     seen: int = 0
     restriction: Restriction | None = None
+    grant: GrantScope | None = None
+    revoked_by: str = ""
     proposed_ms: int | None = None
     decided_ms: int | None = None
     state: str = "open"
@@ -207,6 +213,11 @@ def build_report_data(
         history.evidence = (evidence or {}).get(history.id, {})
         before = data.decided_under.get(history.id, (data.rules, data.membership))
         history.description = describe(history.action, history.target, history.evidence, *before, history.restriction)
+        if history.grant is not None:
+            headline = describe_logged_grant(history.target, history.grant, history.evidence).headline
+            history.description = Description(
+                concat(headline, history.revoked_by and f", revoked by {history.revoked_by}")
+            )
     return data
 
 
@@ -295,6 +306,7 @@ class ReportData:
                     proposer=proposal.proposer,
                     seen=proposal.seen,
                     restriction=proposal.restriction,
+                    grant=proposal.grant,
                     requested_by=proposal.requested_by,
                     proposed_ms=entry.time_ms,
                     sequence=entry.sequence,
@@ -310,6 +322,8 @@ class ReportData:
                 approver = f"@{approval.approver}"
                 history.approvals[approver] = approval.value
                 history.reasons[approver] = approval.reason
+            case Signed(record=record) if revoked_grant(record) in self._proposals:
+                self._proposals[entry.proposal_id].revoked_by = entry.actor_id
             case Signed(record=NewView() as opened) as signed:
                 self.view_changes.append(_event(entry, opened.epoch, signed.signer, f"view {opened.view}"))
             case Signed(record=Rejoin()) as signed:

@@ -27,6 +27,7 @@ from replication.errors import VerificationError
 from replication.schema.genesis import Genesis
 from replication.ui.html import moment
 from replication.ui.text.calls import Call, render_restriction
+from replication.ui.text.describe import describe_logged_grant
 from replication.ui.text.holds import release_scope
 from replication.ui.text.labels import word_for
 from replication.verify import CertificateReport, EpochChain, verify_certificate, verify_export
@@ -102,12 +103,14 @@ def render_certificate(report: CertificateReport) -> Iterable[RenderableType]:
     conclusion = result_line(f"The decision certificate is valid and {effect} the action.")
     call = Call.of(report.action, report.evidence)
     evidence = "not included (erased or omitted)" if report.evidence is None else report.evidence
+    grant = report.grant and describe_logged_grant(report.target, report.grant, report.evidence)
     fields = {
         "proposal": report.proposal_id,
         "action": report.action,
         "target": report.target,
         **({"releases": release_scope(report.seen)} if report.action == RELEASE else {}),
         **({} if report.restriction is None else {"restriction": render_restriction(report.restriction)}),
+        **({} if grant is None else {"unless revoked": grant.headline}),
         **({"evidence": evidence} if call is None else call_fields(call)),
         "decision": word_for(report.action, report.decision),
         "decided": moment(report.time_ms),

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from agent_consensus.formats.canonical import canonical_json
 from agent_consensus.formats.escape import concat
 from replication._util.codec import MalformedError, decode, encode
 from replication._util.plural import pluralize
@@ -31,10 +32,10 @@ from replication.schema.epochs import (
     UpdateRules,
     Voter,
 )
-from replication.schema.grants import Grant
+from replication.schema.grants import Grant, GrantScope
 from replication.schema.records import Device, DeviceSigned, EnrollApprover, RemoveApprover
 from replication.schema.restrictions import Restriction
-from replication.schema.voting_rules import ClusterRules
+from replication.schema.voting_rules import ClusterRules, ruled_as
 from replication.ui.text.calls import Call, render_agent, render_call, render_restriction
 from replication.ui.text.grants import format_end, grant_scope
 from replication.ui.text.holds import summarize
@@ -133,6 +134,11 @@ def describe_call(agent: str, call: Call | None) -> Description:
     """Describe a permit proposal. The tool comes before the agent, so that a long name cannot push the tool out."""
     text = "a tool call" if call is None else render_call(call.tool, call.arguments, MAX_HEADLINE_ARGUMENTS)
     return Description(concat("allow ", text, " once for ", render_agent(agent)), call=call)
+
+
+def describe_logged_grant(target: str, scope: GrantScope, evidence: Mapping[str, Any] | None) -> Description:
+    """Describe a grant from an audit entry or a decision certificate, whose evidence may be erased."""
+    return describe_grant(Grant.of(target, scope, canonical_json(evidence)))
 
 
 def describe_grant(grant: Grant) -> Description:
@@ -241,7 +247,7 @@ def _describe_requirement_change(old: ClusterRules, new: ClusterRules) -> str:
     Requirements that become weaker take priority over requirements that become stronger.
     """
     changes: dict[tuple[int, str], list[str]] = {}
-    for action in sorted(old.actions & new.actions):
+    for action in sorted(set(map(ruled_as, old.actions & new.actions))):
         before, after = ({rule.group: rule for rule in rules.approval.group_rules(action)} for rules in (old, new))
         had_approver, has_approver = (
             any(name[:1] == "@" for rule in groups.values() for name in rule.voters) for groups in (before, after)
