@@ -60,6 +60,11 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         cluster.verify()
 
 
+@pytest.fixture(scope="module")
+def permits(cluster: Cluster) -> PermitClient:
+    return cluster.permits()
+
+
 def device(cluster: Cluster, name: str) -> tuple[str, ...]:
     return "--role", "viewer", "--device", str(cluster.directory.parent / name)
 

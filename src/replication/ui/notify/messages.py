@@ -337,6 +337,8 @@ def _subject(proposal: ProposalInfo, epochs: EpochChain | None) -> str:
     if proposal.action == PERMIT:
         call = description.call
         return f"allow {defang(render_call(call.tool, None, chat=True)) if call else 'a tool call'} once for {target}"
+    if proposal.grant is not None:
+        return f"grant a value in {defang(render_call(proposal.grant.tool, None, chat=True))} for {target}"
     detail = "" if proposal.restriction else description.detail  # The body has the patterns.
     return f"{defang(proposal.action)} {target}" + (f": {_shorten(detail)}" if detail else "")
 
