@@ -116,6 +116,7 @@ def test_approve_in_the_inbox_decides_only_the_confirmed_calls(cluster: Cluster,
     (grant,) = cluster.acp("grants", "--json").json
     assert cluster.acp("grants", "--revoke", grant["proposal_id"]).code == ExitCode.OK
     again = request(cluster, permits, "send", to="granted")
+    assert "revoked" in cluster.acp("show", grant["proposal_id"]).out
     converse(cluster, ("deny",), "y", "y")
     assert [decision(cluster, call) for call in (calls[1], again)] == ["rejected"] * 2
     assert cluster.acp("deny", calls[0]).code == ExitCode.CONFLICT

@@ -23,7 +23,8 @@ from replication.errors import ConflictError, ReplicationError, ResponseError, U
 from replication.schema.grants import Grant
 from replication.schema.records import ATTACK_MARK
 from replication.ui.text import status
-from replication.ui.text.describe import describe_proposal
+from replication.ui.text.calls import render_call
+from replication.ui.text.describe import MAX_HEADLINE_ARGUMENTS, describe_proposal
 from replication.ui.text.grants import GRANT_EFFECT, format_end, grant_scope, open_proposal_for, parse_end
 from replication.ui.text.labels import label, word_for
 
@@ -129,7 +130,8 @@ class _Review:
         """Ask about each call and grant that waits for the user. Calls come first, because they offer their grants."""
         waiting = status.waiting_for("", self.client.list_proposals("open"))
         documents = []
-        for listed in sorted(filter(self._is_waiting, waiting), key=lambda item: item.grant is not None):
+        mine = sorted(filter(self._is_waiting, waiting), key=lambda item: item.grant is not None)
+        for listed in mine:
             proposal = self.decider.read(listed.id)
             if not self._is_waiting(proposal):
                 continue
@@ -143,7 +145,7 @@ class _Review:
             else:
                 note(f"Skipped {proposal.id}.")
             note("")
-        messages = ["No more tool calls are waiting for you."]
+        messages = ["You have reached the end of the inbox." if mine else "No tool calls are waiting for you."]
         if others := sum(not item.tool for item in waiting):
             messages.append(f"To see {pluralize(others, 'other open proposal')}, run: acp proposal inbox")
         return CommandResult(documents, messages=messages)
@@ -204,7 +206,11 @@ class _Review:
 
     def _vote(self, proposal: ProposalInfo) -> ProposalInfo:
         """Vote, and print the result at once, so that a later error cannot hide it."""
-        headline = describe_proposal(proposal).headline
+        description = describe_proposal(proposal)
+        call = description.call
+        subject = (
+            description.headline if call is None else render_call(call.tool, call.arguments, MAX_HEADLINE_ARGUMENTS)
+        )
         proposal = self.decider.vote(proposal, self.choice, self.reason)
         awaited = ""
         with suppress(ReplicationError):  # The vote is cast, so do not report a failure.
@@ -212,7 +218,7 @@ class _Review:
             if proposal.approvals and (self.choice == "reject" or not awaited):
                 proposal = self._wait_for_voters(proposal)
         names = ", ".join(name for name in self.decider.names if has_chosen(proposal, name, self.choice))
-        note(concat(f"{names} voted {word_for(proposal.action, self.choice)} on {proposal.id}: ", headline))
+        note(concat(f"{names} voted {word_for(proposal.action, self.choice)} on {proposal.id}: ", subject))
         if proposal.decided:
             note(f"{proposal.id} is decided: {label(status.state(proposal)).lower()}.")
         else:

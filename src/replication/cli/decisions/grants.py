@@ -42,7 +42,7 @@ def grants(
     if revoke is not None:
         return _revoke(client, revoke, device)
     reject_options("only --revoke signs anything", device=device)
-    items = list(_in_force(client))
+    items = list(grants_in_force(client))
     flags = connection_flags(ctx)
     if not items:
         return CommandResult([], messages=f"No grants are in force. To create one: acp approve ID --until 30d{flags}")
@@ -53,7 +53,7 @@ def grants(
     return CommandResult(items, Verbatim(lines), messages=["", f"Revoke:  acp grants --revoke ID{flags}"])
 
 
-def _in_force(client: Client) -> Iterator[GrantInfo]:
+def grants_in_force(client: Client) -> Iterator[GrantInfo]:
     """Yield the grants that f + 1 voters report, if the client can ask them. One node could hide a grant."""
     if client.config.genesis is None or not client.config.discover_voters:
         yield from client.grants()

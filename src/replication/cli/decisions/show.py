@@ -7,6 +7,7 @@ from replication.cli.common.options import (
     ProposalArgument,
 )
 from replication.cli.common.output import CommandResult
+from replication.cli.decisions.grants import grants_in_force
 from replication.client import Client
 
 
@@ -25,4 +26,7 @@ def show(client: Client, proposal_id: ProposalArgument) -> CommandResult:
     details = views.render_proposal(
         proposal, membership, client.epochs_for(proposal), views.awaited_approvals(client, proposal)
     )
+    if proposal.grant is not None and proposal.approved:
+        is_in_force = any(item.proposal_id == proposal.id for item in grants_in_force(client))
+        details += ["", "The grant is in force." if is_in_force else "The grant has ended or was revoked."]
     return CommandResult(proposal, *details)
