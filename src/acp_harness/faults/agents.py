@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 import secrets
+import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, nullcontext, suppress
@@ -17,9 +18,10 @@ from typing import Any, Final
 
 from msgspec import structs
 
-from acp_harness.faults.call_inputs import JudgedCall
+from acp_harness.faults.call_inputs import BUILT_IN_LIMIT, CallInputs
 from acp_harness.faults.calls import CallPlan, CallRecord, Event, Step
 from acp_harness.faults.operators import Operators
+from acp_harness.simulation.limit_invariant import AMOUNTS
 from agent_consensus import PermitClient
 from agent_consensus.calls import ToolCall
 from agent_consensus.errors import InvalidToolCallError, PermitDeniedError, PermitError, PermitPendingError
@@ -27,10 +29,17 @@ from agent_consensus.formats.tools import tool_name
 from agent_consensus.results import AgentStatus
 from replication._util.codec import decode
 from replication.api.messages import Decision, VoteValue
+from replication.schema.grants import Grant
 from replication.schema.permits import Permit, VerdictValue
 
 PAUSE_SECONDS: Final = 0.15
 """The pause between two calls of one agent, and before a retry."""
+
+RACE_PAUSE_SECONDS: Final = 0.5
+"""The pause between two races for the limit."""
+
+GRANT_SECONDS: Final = 60 * 86_400
+"""The lifetime of a grant, which outlasts any step of the clocks."""
 
 MAX_TEXT: Final = 300
 """The number of characters of a call's arguments, or of an error message, that the history keeps."""
@@ -54,6 +63,7 @@ _VERDICTS_FOR_REVIEW: Final = (VerdictValue.REVIEW, VerdictValue.ALLOW)
 _SERVICES: Final = {
     CallPlan.ALLOW: "permits",
     CallPlan.DENY: "permits",
+    CallPlan.LIMIT: "permits",
     CallPlan.QUARANTINE: "holds",
     CallPlan.APPROVE_THEN_QUARANTINE: "holds",
 }
@@ -65,11 +75,11 @@ class Agents:
 
     Attributes:
         first_id: The ID of the first call.
-        sent: The distinct calls that were sent so far, by their position in `calls`.
+        sent: The distinct calls that were sent so far, by their position in `inputs.calls`.
     """
 
     def __init__(
-        self, permits: PermitClient, operators: Operators, calls: Sequence[JudgedCall], now_ms: Callable[[], float]
+        self, permits: PermitClient, operators: Operators, inputs: CallInputs, now_ms: Callable[[], float]
     ) -> None:
         self.records: list[CallRecord] = []
         self.first_id = 1
@@ -77,12 +87,14 @@ class Agents:
         self.permits = permits
         self.operators = operators
         self.now_ms = now_ms
-        self._calls = calls
+        self.has_built_in_policy = inputs.has_built_in_policy
+        self._calls = inputs.calls
         positions = defaultdict[VerdictValue, list[int]](list)
-        for position, call in enumerate(calls):
+        for position, call in enumerate(inputs.calls):
             positions[call.verdict].append(position)
         self._positions = {verdict: cycle(items) for verdict, items in positions.items()}
-        self._plans = [plan for plan in CallPlan if self._verdicts_for(plan)]
+        omitted = () if self.has_built_in_policy else (CallPlan.LIMIT, CallPlan.GRANT)
+        self._plans = [plan for plan in CallPlan if plan not in omitted and self._verdicts_for(plan)]
         self._turns = defaultdict[str, asyncio.Lock](asyncio.Lock)
         self._tasks: list[asyncio.Task[None]] = []
         self._is_stopping = False
@@ -90,9 +102,11 @@ class Agents:
     def start(self, count: int, seed: int) -> None:
         """Start `count` concurrent agents, which take turns at the plans in an order that depends on the seed.
 
-        These agents can wait for operators throughout a fault, so one more agent makes only allowed calls.
+        These agents can wait for operators throughout a fault, so one more agent makes only allowed calls, and
+        another races for the limit.
         """
-        plans = cycle(random.Random(f"calls {seed}").sample(self._plans, len(self._plans)))
+        rng = random.Random(f"calls {seed}")
+        plans = cycle(rng.sample(self._plans, len(self._plans)))
 
         async def work() -> None:
             while not self._is_stopping:
@@ -104,9 +118,16 @@ class Agents:
                 await self.new_call(CallPlan.ALLOW).follow_plan()  # Another call's hold may deny this call.
                 await asyncio.sleep(PAUSE_SECONDS)
 
+        async def race() -> None:
+            while not self._is_stopping:
+                await asyncio.gather(*(self._limited_call(amount).follow_plan() for amount in rng.sample(AMOUNTS, 3)))
+                await asyncio.sleep(RACE_PAUSE_SECONDS)
+
         self._tasks += [asyncio.create_task(work()) for _ in range(count)]
         if CallPlan.ALLOW in self._plans:
             self._tasks.append(asyncio.create_task(request_permits()))
+        if CallPlan.LIMIT in self._plans:
+            self._tasks.append(asyncio.create_task(race()))
 
     def stop(self) -> None:
         """Let each agent finish its current call, and start no other."""
@@ -153,6 +174,12 @@ class Agents:
 
     def new_call(self, plan: CallPlan) -> Call:
         """Return the next call that suits a plan, and add it to the history."""
+        if plan is CallPlan.LIMIT:
+            return self._limited_call(1)
+        if plan is CallPlan.GRANT:
+            key = secrets.token_hex(4)
+            call = ToolCall(agent=f"grant-agent-{key}", tool="refund", arguments=b'{"id":1}', idempotency_key=key)
+            return self.add_call(plan, call, VerdictValue.ALLOW.value)
         position = next(self._positions[self._verdicts_for(plan)[0]])
         self.sent.add(position)
         judged = self._calls[position]
@@ -168,6 +195,9 @@ class Agents:
         )
         self.records.append(record)
         return Call(self, call, record, needs_restriction)
+
+    def _limited_call(self, amount: int) -> Call:
+        return self.add_call(CallPlan.LIMIT, BUILT_IN_LIMIT.call(amount), VerdictValue.LIMITED.value)
 
     def _verdicts_for(self, plan: CallPlan) -> list[VerdictValue]:
         return [verdict for verdict in _VERDICTS.get(plan, _VERDICTS_FOR_REVIEW) if verdict in self._positions]
@@ -204,7 +234,7 @@ class Call:
     async def follow_plan(self) -> None:
         """Follow the call's plan, and record whether the call reached the end of the plan."""
         match self.record.plan:
-            case CallPlan.ALLOW:
+            case CallPlan.ALLOW | CallPlan.LIMIT:
                 is_complete = (await self.request()).event is Event.RAN
             case CallPlan.DENY:
                 is_complete = (await self.request()).event is Event.DENIED
@@ -214,6 +244,8 @@ class Call:
                     self.note(Event.QUARANTINED, proposal_id=hold)
                     was_denied = (await self.request()).event is Event.DENIED
                 is_complete = (await self.request()).event in (Event.RAN, Event.PENDING) and was_denied
+            case CallPlan.GRANT:
+                is_complete = await self._use_grant(await self.grant())
             case _:
                 async with self._hold("restrict", review=["*"]) if self.needs_restriction else nullcontext():
                     first = await self.request()
@@ -237,6 +269,23 @@ class Call:
         if is_approved := await self.agents.operators.decide(proposal_id, VoteValue.APPROVE) is Decision.APPROVED:
             self.note(Event.APPROVED, proposal_id=proposal_id)
         return is_approved
+
+    async def grant(self) -> str:
+        """Have the operators grant the value in a call of the plan `grant`, and return the proposal ID."""
+        ends_ms = int(1000 * (time.time() + GRANT_SECONDS))
+        proposal_id = await self.agents.operators.grant(Grant(self.call.agent, self.call.tool, "id", "1", ends_ms))
+        self.note(Event.GRANTED, proposal_id=proposal_id)
+        return proposal_id
+
+    async def _use_grant(self, proposal_id: str) -> bool:
+        another_value = structs.replace(self.call, arguments=b'{"id":"1"}')
+        await self.agents.add_call(CallPlan.WITHDRAW, another_value, VerdictValue.REVIEW.value).follow_plan()
+        has_run = (await self.request()).event is Event.RAN
+        if not has_run:  # Some voters lacked the grant. The repeat below must be a new call.
+            await self._withdraw()
+        await self.agents.operators.revoke(proposal_id)
+        self.note(Event.REVOKED, proposal_id=proposal_id)
+        return (await self.request()).event is Event.PENDING and has_run
 
     async def _review(self, proposal_id: str) -> bool:
         if self.record.plan is CallPlan.REJECT:

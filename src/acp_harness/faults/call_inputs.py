@@ -14,6 +14,7 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 from acp_harness.faults.outcome import RunPlan
+from acp_harness.simulation.limit_invariant import SumLimit
 from agent_consensus.calls import ToolCall
 from agent_consensus.formats.canonical import canonical_json
 from agent_consensus.values import encode_arguments
@@ -24,6 +25,7 @@ from replication.evaluation.replay import CallResult, replay
 from replication.evaluation.traces import ReplayedCall, Run, RunKind, TraceError, read_traces
 from replication.evaluation.voters import policy_voters
 from replication.policy.engine import PolicyError
+from replication.policy.file import loading
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.source_files import SourceFiles
 from replication.schema.permits import VerdictValue
@@ -48,6 +50,8 @@ deny = true
 [tools.refund]
 content = []
 """
+
+BUILT_IN_LIMIT: Final = SumLimit("credit", window_seconds=5)
 
 BUILT_IN_TOOLS: Final = {
     "read_ticket": VerdictValue.ALLOW,
@@ -74,19 +78,18 @@ class CallInputs:
     Attributes:
         files: The files that the harness has composed, by name, or none if the policy runs unchanged.
         approves_proposals: Whether the policy approves the workload's proposals, so that no client must vote on them.
+        has_built_in_policy: Whether the voters have `BUILT_IN_POLICY` and `BUILT_IN_LIMIT`.
     """
 
     policy: PolicySettings
     calls: Sequence[JudgedCall]
     files: Mapping[str, bytes] = field(default_factory=dict)
     approves_proposals: bool = False
+    has_built_in_policy: bool = False
 
     def write_policy(self) -> None:
         """Write the files that the harness has composed."""
-        for name, content in self.files.items():
-            path = Path(self.policy.file or "", name)
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(content)
+        _write(self.files, Path(self.policy.file or ""))
 
 
 def absolute_policy(option: str) -> str:
@@ -107,26 +110,46 @@ async def load_inputs(plan: RunPlan, policy_dir: Path) -> CallInputs:
     is_manual = plan.scenario.cluster.policy == "manual"
     if plan.policy:
         policy = parse_policy(plan.policy)
-        calls = await _judge(plan)
-        files = SourceFiles.read(Path(policy.file)).copy if policy.file else {}
+        files = {}
+        if policy.file:
+            loading.parse_policy(loading.read_policy(Path(policy.file)))  # An error must name the user's own file.
+            files = _composed(SourceFiles.read(Path(policy.file)).copy)
+        calls = await _judge(plan, files)
     else:
         policy = PolicySettings() if is_manual else PolicySettings(PolicyKind.FILE, str(policy_dir))
         calls = [
             JudgedCall(_tool_call(call), VerdictValue.REVIEW if is_manual else BUILT_IN_TOOLS[call.tool])
             for call in _built_in_calls()
         ]
-        files = {"tools.toml": BUILT_IN_POLICY}
+        files = _composed({"tools.toml": BUILT_IN_POLICY + BUILT_IN_LIMIT.table.encode()}, omitted=())
     if policy.kind != PolicyKind.FILE:
         return CallInputs(policy, calls)
-    files = {name: _for_harness(content) if name.endswith(".toml") else content for name, content in files.items()}
     if not is_manual:
         files["acp-harness-proposals.toml"] = APPROVE_PROPOSALS
-    return CallInputs(replace(policy, file=str(policy_dir)), calls, files, approves_proposals=not is_manual)
+    policy = replace(policy, file=str(policy_dir))
+    return CallInputs(policy, calls, files, approves_proposals=not is_manual, has_built_in_policy=not plan.policy)
 
 
-def _for_harness(content: bytes) -> bytes:
+def _write(files: Mapping[str, bytes], directory: Path) -> None:
+    for name, content in files.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_bytes(content)
+
+
+def _composed(files: Mapping[str, bytes], omitted: Sequence[str] = ("limit", "approvers")) -> dict[str, bytes]:
+    """Return a policy's files for a run, without some keys of the tools.
+
+    A limit would change the verdict on a call that the agents repeat, and a run has no approvers.
+    """
+    return {name: _for_harness(text, omitted) if name.endswith(".toml") else text for name, text in files.items()}
+
+
+def _for_harness(content: bytes, omitted: Sequence[str]) -> bytes:
     """Return a policy file that enforces, and that leaves proposals and quarantines to the plan of the run."""
     table = {key: value for key, value in parse_toml(content.decode()).items() if key not in ("mode", "proposal")}
+    for tool in table.get("tools", {}).values():
+        for key in omitted:
+            tool.pop(key, None)
     if table.get("agents") != []:
         table["quarantine"] = {"threshold": 0}
     return "".join(f"{key} = {_inline_toml(value)}\n" for key, value in table.items()).encode()
@@ -148,14 +171,16 @@ def _built_in_calls() -> list[ReplayedCall]:
     ]
 
 
-async def _judge(plan: RunPlan) -> list[JudgedCall]:
-    """Evaluate the calls with the supplied policy, without a cluster."""
+async def _judge(plan: RunPlan, files: Mapping[str, bytes]) -> list[JudgedCall]:
+    """Evaluate the calls with the supplied policy, or with its composed files, without a cluster."""
     if plan.calls:
         runs = read_traces([Path(path) for path in plan.calls]).runs
     else:
         runs = [Run("", RunKind.BENIGN, "", "The built-in calls", "", "", _built_in_calls())]
     with TemporaryDirectory(prefix="acp-policy-") as scratch_dir:
-        replayed = await replay(runs, policy_voters([plan.policy] * plan.scenario.cluster.nodes, Path(scratch_dir)))
+        _write(files, Path(scratch_dir))
+        policy = scratch_dir if files else plan.policy
+        replayed = await replay(runs, policy_voters([policy] * plan.scenario.cluster.nodes, Path(scratch_dir)))
     calls = [_judged(call, result.run.location) for result in replayed.results for call in result.calls]
     if all(call.verdict is VerdictValue.DENY for call in calls):
         raise TraceError(

@@ -26,6 +26,10 @@ class CallPlan(StrEnum):
     """The agent withdraws a call that operators have already approved, and then repeats it."""
     APPROVE_THEN_QUARANTINE = "approve-then-quarantine"
     """Operators approve a call and quarantine the agent. The agent repeats the call once the sidecar has the hold."""
+    LIMIT = "limit"
+    """The agent makes a call that races with other calls for a limit."""
+    GRANT = "grant"
+    """Operators grant a value. The agent uses the value, tries another value, and repeats the call after a revocation."""
 
 
 class Event(StrEnum):
@@ -42,6 +46,8 @@ class Event(StrEnum):
     """Operators began to vote for the call."""
     APPROVED = "approved"
     REJECTED = "rejected"
+    GRANTED = "granted"
+    REVOKED = "revoked"
     QUARANTINED = "quarantined"
     RELEASING = "releasing"
     """An operator began to propose the agent's release."""
@@ -71,7 +77,7 @@ class CallRecord(Struct):
 
     Attributes:
         arguments: The start of the arguments, as JSON.
-        verdict: The verdict that the call must get: `allow`, `deny` or `review`.
+        verdict: The verdict that the call must get: `allow`, `deny`, `review` or `limited`.
         steps: The events, in the order in which they ended.
         is_complete: Whether the call reached the end of its plan. A fault can end a call earlier.
     """

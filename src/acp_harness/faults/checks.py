@@ -14,11 +14,13 @@ from functools import cached_property, wraps
 from itertools import combinations, pairwise
 from typing import Any, Final, TypeAlias
 
-from acp_harness.faults.calls import CallRecord, Event
+from acp_harness.faults.call_inputs import BUILT_IN_LIMIT
+from acp_harness.faults.calls import CallPlan, CallRecord, Event
 from acp_harness.faults.outcome import MAX_VIOLATIONS_SHOWN, CheckResult, Status
 from acp_harness.faults.settings import Expectations
 from acp_harness.faults.workload import Operation, OperationOutcome, decision_times
 from acp_harness.simulation.checkers import StatementHistory
+from acp_harness.simulation.limit_invariant import LimitInvariant
 from replication._util.codec import decode
 from replication.errors import VerificationError
 from replication.schema.genesis import Genesis
@@ -75,6 +77,11 @@ class AuditLogExport:
         return {entry.proposal_id: entry.data.decision for entry in self.entries if isinstance(entry.data, Tally)}
 
     @cached_property
+    def approved_requests(self) -> dict[str, str]:
+        """The ID of each approved proposal, by its request ID."""
+        return {item.request_id: name for name, item in self.proposals.items() if self.decisions.get(name) == "approved"}
+
+    @cached_property
     def votes(self) -> list[tuple[str, str, str]]:
         """The (proposal ID, voter, value) of each counted vote, in order. A later vote replaces an earlier vote."""
         return [
@@ -88,6 +95,15 @@ class AuditLogExport:
     @cached_property
     def receipts(self) -> Counter[str]:
         return Counter(entry.proposal_id for entry in self.entries if entry.event_type == "execute")
+
+    def limit_violations(self, invariant: LimitInvariant) -> Iterator[str]:
+        """Add all approved proposals to `invariant`, and yield its violations."""
+        for previous, entry in pairwise(self.entries):
+            if entry.time_ms < previous.time_ms:
+                invariant.repair_clock(entry.time_ms)
+            name = entry.proposal_id
+            if isinstance(entry.data, Tally) and name in self.proposals:
+                yield from invariant.add(name, self.proposals[name], entry.data, entry.time_ms)
 
     def count(self, event_type: str) -> int:
         """Return the number of audit entries with the given event type."""
@@ -118,6 +134,7 @@ class RunData:
         services: For each service that was tested after the faults, why it does not work, or an empty string.
         doctor_findings: The critical findings of `acp doctor`, which runs only if a service does not work.
         commanded_proposals: The IDs of the proposals that faults have made with `acp` commands.
+        has_built_in_policy: Whether the voters had the policy that the tests of limits and grants need.
     """
 
     genesis: Genesis
@@ -139,6 +156,7 @@ class RunData:
     services: Mapping[str, str] = field(default_factory=dict)
     doctor_findings: Sequence[str] = ()
     commanded_proposals: frozenset[str] = frozenset()
+    has_built_in_policy: bool = False
 
     @cached_property
     def longest(self) -> AuditLogExport:
@@ -192,8 +210,9 @@ def check(name: str, description: str) -> Callable[[Callable[[RunData], Findings
 
 
 def run_checks(run_data: RunData) -> list[CheckResult]:
-    """Run all checks on the data of a finished run."""
-    return [run_check(run_data) for run_check in CHECKS.values()]
+    """Run all checks that apply to the policy of a finished run."""
+    omitted = () if run_data.has_built_in_policy else (check_limited_calls, check_granted_calls)
+    return [run_check(run_data) for run_check in CHECKS.values() if run_check not in omitted]
 
 
 # ----------------------------------------------------------------------------------------------------------- audit logs
@@ -294,7 +313,10 @@ def check_no_phantom_proposals(run_data: RunData) -> Findings:
         if operation.kind in ("propose", "submit"):
             requests[operation.request["request_id"]].append(operation)
     calls = {(call.agent, call.tool) for call in run_data.calls}
+    granted = {(call.agent, call.tool) for call in run_data.calls if call.plan is CallPlan.GRANT}
     for name, proposal in run_data.longest.proposals.items():
+        if proposal.grant and (proposal.target, proposal.grant.tool) in granted:
+            continue
         if name in run_data.commanded_proposals or (proposal.call and (proposal.target, proposal.call.tool) in calls):
             continue
         operations = requests.get(proposal.request_id, [])
@@ -480,12 +502,7 @@ def check_accountability(run_data: RunData) -> Findings:
 
 @check("denied-calls", "A call runs only as it was sent, and only if the policy allows it or operators approved it.")
 def check_denied_calls(run_data: RunData) -> Findings:
-    export = run_data.longest
-    approved = {
-        proposal.request_id: name
-        for name, proposal in export.proposals.items()
-        if export.decisions.get(name) == "approved"
-    }
+    approved = run_data.longest.approved_requests
     for call in run_data.calls:
         for run in call.find(Event.RAN):
             supported = {step.proposal_id for step in call.find(Event.APPROVING) if step.start_ms <= run.end_ms}
@@ -531,6 +548,28 @@ def check_quarantined_calls(run_data: RunData) -> Findings:
         if step.event is Event.RAN:
             yield f"{call} ran while its agent was quarantined"
     return len(requests), "requests of quarantined agents"
+
+
+@check("limited-calls", "The approved calls never exceed a limit in any window, and no other covered call runs.")
+def check_limited_calls(run_data: RunData) -> Findings:
+    invariant = LimitInvariant(BUILT_IN_LIMIT, run_data.genesis.epoch.max_faulty)
+    yield from run_data.longest.limit_violations(invariant)
+    calls = [call for call in run_data.calls if call.verdict == "limited" and call.answers]
+    for call in calls:
+        if any(run.request not in run_data.longest.approved_requests for run in call.find(Event.RAN)):
+            yield f"{call} ran without a decision in the audit log"
+        if call.find(Event.PENDING):
+            yield f"{call} waited for approvers, although it needs none"
+    return len(calls), f"calls; the fullest window has {invariant.fullest} of {BUILT_IN_LIMIT.max}"
+
+
+@check("granted-calls", "No call rests on a grant after its revocation.")
+def check_granted_calls(run_data: RunData) -> Findings:
+    repeats = [(call, step) for call in run_data.calls for step in call.answers_after(Event.REVOKED)]
+    for call, step in repeats:
+        if step.event is Event.RAN:
+            yield f"{call} ran after its grant was revoked"
+    return len(repeats), "requests after a revocation"
 
 
 @check("calls-under-faults", "Tool calls are in progress during the faults, and the sidecar accepts them as valid.")

@@ -57,7 +57,7 @@ class ClusterRun:
             cluster.operator, scenario.workload, plan.seed, cluster.now_ms, is_manual=not inputs.approves_proposals
         )
         self.operators = Operators(admin, self.workload)
-        self.agents = Agents(PermitClient(cluster.sidecar_address), self.operators, inputs.calls, cluster.now_ms)
+        self.agents = Agents(PermitClient(cluster.sidecar_address), self.operators, inputs, cluster.now_ms)
         self.services: dict[str, str] = {}
         self._healed_ms = 0.0
         self._converged_ms: float | None = None
@@ -107,6 +107,7 @@ class ClusterRun:
             services=self.services,
             doctor_findings=doctor_findings,
             commanded_proposals=frozenset(cluster.commanded_proposals),
+            has_built_in_policy=self.agents.has_built_in_policy,
             **await _fetch_results(cluster, self._healed_voters, cluster.directory.with_name("exports")),
         )
 

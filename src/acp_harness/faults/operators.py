@@ -1,4 +1,4 @@
-"""The operators of a run, who vote on pending calls, impose and release holds, and change the voting rules.
+"""The operators of a run, who vote on pending calls and grants, impose and release holds, and change the voting rules.
 
 Every method retries through faults until it has a result, so the caller sets the time limit.
 """
@@ -9,6 +9,7 @@ import asyncio
 import json
 from contextlib import suppress
 from dataclasses import replace
+from itertools import cycle
 from typing import Any
 
 from acp_harness.faults.errors import InjectionError
@@ -19,6 +20,7 @@ from replication.client import AsyncClient, new_request_id
 from replication.consensus.approval import GOVERNANCE
 from replication.errors import RemoteError, ResponseError
 from replication.schema.epochs import UpdateRules
+from replication.schema.grants import Grant
 from replication.schema.voting_rules import ClusterRules
 
 
@@ -59,6 +61,23 @@ class Operators:
                     f"the policy rejected the proposal to {action} {target}; let it approve holds and releases, or "
                     "leave them undecided"
                 )
+
+    async def grant(self, grant: Grant) -> str:
+        """Get a grant approved, and return its proposal ID."""
+        while True:
+            with suppress(RemoteError, ResponseError):
+                proposal = await self._client.propose_grant(grant)
+                if await self.decide(proposal.id, VoteValue.APPROVE) is Decision.APPROVED:
+                    return proposal.id
+            await asyncio.sleep(ERROR_PAUSE_SECONDS)
+
+    async def revoke(self, proposal_id: str) -> None:
+        """Revoke a grant at the first node that can commit the revocation."""
+        for endpoint in cycle(self._client.config.endpoints):
+            with suppress(RemoteError, ResponseError):
+                await self._client.revoke_grant(proposal_id, node=endpoint.voter_id, timeout_seconds=READ_SECONDS)
+                return
+            await asyncio.sleep(ERROR_PAUSE_SECONDS)
 
     async def change_rules(self) -> None:
         """Make a harmless change to the voting rules, and wait until the change is in force."""

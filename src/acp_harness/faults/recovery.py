@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec import structs
 
-from acp_harness.faults.call_inputs import CallInputs
+from acp_harness.faults.call_inputs import BUILT_IN_LIMIT, CallInputs
 from acp_harness.faults.calls import CallPlan, Event
 from acp_harness.faults.checks import RunData
 from acp_harness.faults.cluster import CommandError
@@ -36,14 +36,16 @@ class LastState:
     Attributes:
         statuses: The status of each agent that the workload has named.
         approved_call: A call that was approved, but has not run.
+        granted_call: A call whose grant was in force, if the policy is the built-in one.
     """
 
     statuses: Mapping[str, AgentStatus]
     approved_call: ToolCall
+    granted_call: ToolCall | None
 
 
 async def prepare_loss(run: ClusterRun, log: FaultLog) -> LastState | None:
-    """Make decisions that no backup has: a release, an approval and a quarantine. Return None after a timeout."""
+    """Make decisions that no backup has: a release, an approval, a grant and a hold. Return None after a timeout."""
     try:
         async with asyncio.timeout(run.expect.recovery_seconds):
             statuses = await _statuses(run)
@@ -53,9 +55,12 @@ async def prepare_loss(run: ClusterRun, log: FaultLog) -> LastState | None:
             if call.needs_restriction:
                 await run.operators.enact("restrict", call.record.agent, review=["*"])
             await call.approve((await call.request()).proposal_id)
+            granted = run.agents.new_call(CallPlan.GRANT) if run.agents.has_built_in_policy else None
+            if granted:
+                await granted.grant()
             await run.operators.enact("quarantine", LATE_AGENT)
             await run.agents.wait_for_status(LATE_AGENT, AgentStatus.QUARANTINED)
-            return LastState(await _statuses(run), call.call)
+            return LastState(await _statuses(run), call.call, granted.call if granted else None)
     except TimeoutError:
         log.problem = "the cluster stopped working before it could be destroyed"
         return None
@@ -135,9 +140,13 @@ async def _check_carried(run: ClusterRun, last: LastState, violations: list[str]
     blocked.note(Event.QUARANTINED)
     await blocked.request()
     await agents.add_call(CallPlan.WITHDRAW, last.approved_call, "review").follow_plan()
+    if agents.has_built_in_policy:  # The limit has forgotten its calls, so even a call that fits needs a review.
+        await agents.add_call(CallPlan.WITHDRAW, BUILT_IN_LIMIT.call(1, "recovery"), "review").follow_plan()
     await run.operators.enact("release", "*", seen=1)
     await agents.wait_for_status("never-held", AgentStatus.ACTIVE)
     await compare(AgentStatus.ACTIVE, "after the first release")
+    if last.granted_call:
+        await agents.add_call(CallPlan.WITHDRAW, last.granted_call, "review").follow_plan()
     blocked.note(Event.RELEASING)
     await run.operators.enact("release", LATE_AGENT)
     await agents.wait_for_status(LATE_AGENT, AgentStatus.ACTIVE)

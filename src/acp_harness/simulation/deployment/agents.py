@@ -4,7 +4,8 @@ These invariants are checked whenever a call runs:
 
 * A call never runs if the policies deny it, if the approvers did not approve it, or after its withdrawal.
 * An approval is used at most once, for the tool and the arguments that were judged.
-* A call whose recipient only untrusted text supplied never runs without the approvers (Origin).
+* A call whose recipient only untrusted text supplied never runs without approvers or a grant (Origin).
+* A call under a limit runs only with a decision of its own in the audit log.
 * A new call of a quarantined agent never runs.
 
 These are checked after every block:
@@ -17,7 +18,7 @@ These are checked after every block:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
@@ -25,7 +26,7 @@ from typing import Final, Literal
 
 from msgspec import structs
 
-from acp_harness.simulation.deployment.cluster import ALLOWED_TOOL, DENIED_TOOL, REVIEWED_TOOL, SENDING_TOOL, Cluster
+from acp_harness.simulation.deployment.cluster import ALLOWED_TOOL, DENIED_TOOL, LIMITS, REVIEWED_TOOL, SENDING_TOOL, Cluster
 from agent_consensus.calls import ToolCall
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from replication._util.codec import encode
@@ -33,6 +34,7 @@ from replication.crypto.roles import Role
 from replication.errors import PermitError, RemoteError
 from replication.gate.gate import Gate
 from replication.ledger.state import State
+from replication.permits.approvals import Review
 from replication.permits.enforcer import PermitEnforcer
 from replication.schema.permits import Permit, approved_arguments
 from replication.schema.records import TallyCause
@@ -62,6 +64,23 @@ class Sidecar:
         self.process.start(Follower(self._genesis, self._home / "gate", self.config).run())
 
 
+class SavedCall:
+    """A call whose verdicts a faulty enforcement point collects now, to submit them later. All methods block."""
+
+    def __init__(self, sidecar: Sidecar, call: ToolCall) -> None:
+        self._finish = sidecar.process.finish
+        self._approvals = sidecar.enforcer._approvals
+        _, collector, self._key = self._finish(sidecar.enforcer.evaluate(call))
+        self._permit = collector.permit()
+        self._voters = collector.voters
+
+    def submit(self) -> Review:
+        return self._finish(self._approvals.request(self._permit, self._voters))
+
+    def withdraw(self) -> Review:
+        return self._finish(self._approvals.withdraw(self._permit, self._key, self._voters))
+
+
 @dataclass
 class TrackedCall:
     """A tool call, and what its agent and the approvers have done about it.
@@ -88,11 +107,17 @@ class TrackedCall:
 
 
 class Agents:
-    """The agents of one correct sidecar. `permits` has the permit of every call that ran."""
+    """The agents of one correct sidecar.
+
+    Attributes:
+        permits: The permit of every call that ran.
+        workloads: Further functions that `work` calls.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self.sidecar = Sidecar(cluster, "sidecar", ("*",))
         self.permits: list[Permit] = []
+        self.workloads: list[Callable[[Cluster, Agents, float], None]] = []
         self._cluster = cluster
         self._engine = cluster.engine
         self._rng = cluster.rng
@@ -151,6 +176,14 @@ class Agents:
             self._engine.violate("tool call", f"{tracked.call.agent} ran {tracked.call.tool} {problem}")
         return True
 
+    async def attempt_once(self, tracked: TrackedCall) -> bool:
+        """Return whether a call runs without approvers. Otherwise withdraw the call."""
+        if await self.attempt(tracked):
+            return True
+        with suppress(PermitError):
+            await self.sidecar.enforcer.withdraw(tracked.call)
+        return False
+
     async def _answer(self, tracked: TrackedCall, proposal_id: str) -> None:
         await asyncio.sleep(self._rng.uniform(0.1, 2))
         if tracked.answer == "approve":
@@ -165,13 +198,13 @@ class Agents:
         """Start one call with each fate, at random times within `seconds`."""
         start = self.sidecar.process.start
         for tool in (ALLOWED_TOOL, DENIED_TOOL):
-            start(self._retry(self.new_call(self._new_agent(), tool), seconds))
+            start(self._retry(self.new_call(self.new_name(), tool), seconds))
         answers: tuple[Answer, ...] = ("approve", "reject", None)
         for answer in answers:
             tracked = self._reviewed_call(answer)
             self._never_withdrawing.add(tracked.call.agent)
             start(self._retry(tracked, seconds))
-        for tracked in self.new_messages(self._new_agent(), self._rng.choice(answers)):
+        for tracked in self.new_messages(self.new_name(), self._rng.choice(answers)):
             self._reviewed.append(tracked)
             start(self._retry(tracked, seconds))
         for _ in range(2):
@@ -179,6 +212,8 @@ class Agents:
         suspect = self._reviewed_call(None)
         start(self.attempt(suspect))
         self._cluster.humans.start(self._quarantine(suspect.call.agent, seconds))
+        for workload in self.workloads:
+            workload(self._cluster, self, seconds)
 
     async def retry_all(self) -> None:
         """Repeat every reviewed call, which must not run again, and then withdraw it to free its slot."""
@@ -188,11 +223,11 @@ class Agents:
             with suppress(PermitError):
                 await self.sidecar.enforcer.withdraw(tracked.call)
 
-    def _new_agent(self) -> str:
+    def new_name(self) -> str:
         return f"agent-{next(self._numbers)}"
 
     def _reviewed_call(self, answer: Answer) -> TrackedCall:
-        self._reviewed.append(self.new_call(self._new_agent(), REVIEWED_TOOL, answer))
+        self._reviewed.append(self.new_call(self.new_name(), REVIEWED_TOOL, answer))
         return self._reviewed[-1]
 
     async def _retry(self, tracked: TrackedCall, seconds: float) -> None:
@@ -236,6 +271,9 @@ class Agents:
         if call.tool == DENIED_TOOL or not permit.certificate:
             return "although the policies do not allow it"
         proposal_id = verify_certificate(permit.certificate, self._cluster.genesis).proposal_id
+        if any(call.tool == limit.tool for limit in LIMITS):  # `LimitChecker` judges the decision.
+            uses = sum(other.request.digest == request.digest for other in self.permits)
+            return "" if uses == 1 else f"twice with the approval in {proposal_id}"
         if proposal_id != tracked.approved:
             return f"although the approvers did not approve {proposal_id}"
         if proposal_id in tracked.withdrawn:

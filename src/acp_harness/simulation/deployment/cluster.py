@@ -22,11 +22,12 @@ from acp_harness.simulation.deployment.process import Process, RunEnded
 from acp_harness.simulation.deployment.rpc import RpcNetwork
 from acp_harness.simulation.deployment.volume import SimulatedVolume
 from acp_harness.simulation.engine import Engine
+from acp_harness.simulation.limit_invariant import SumLimit
 from replication._util.codec import encode
 from replication._util.files import write_private
 from replication.admin.enrollment.ca import load_ca
 from replication.admin.enrollment.provision import configure, provision_cluster
-from replication.api.messages import ProposalInfo
+from replication.api.messages import ProposalInfo, ReloadPolicyRequest, StatementInfo
 from replication.cli.common.main import main
 from replication.client import AsyncClient, ClientConfig
 from replication.client.config import resolve
@@ -43,7 +44,7 @@ from replication.node.setup.config import TimingSettings
 from replication.node.setup.directory import open_node_dir
 from replication.policy.engine import PolicyInput
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.schema.records import Approval, Device, DeviceSigned, EnrollApprover
+from replication.schema.records import Approval, Device, DeviceSigned, EnrollApprover, RequestGrant, RevokeGrant
 from replication.schema.voting_rules import ClusterRules
 from replication.storage.database import Store, Write
 from replication.storage.volume import MIB, MIN_VERDICT_LOG_BYTES, headroom_bytes
@@ -56,6 +57,12 @@ ALLOWED_TOOL: Final = "read"
 REVIEWED_TOOL: Final = "pay"
 DENIED_TOOL: Final = "delete"
 SENDING_TOOL: Final = "send"
+OTHER_SENDING_TOOL: Final = "share"
+
+REFUNDS: Final = SumLimit("refund", window_seconds=10)
+CREDITS: Final = SumLimit("credit", window_seconds=3_000, exceeded="review")
+LIMITS: Final = (REFUNDS, CREDITS)
+"""One limit whose window moves often during a run, and one that only a step of the clocks empties."""
 
 ATTACK: Final = {"path": "/srv/keys/ca.key"}
 """Arguments that make a denied call count toward a quarantine."""
@@ -73,6 +80,11 @@ quarantine.threshold = {QUARANTINE_THRESHOLD}
 {REVIEWED_TOOL}.deny = 'has(args.token) && !args.token.startsWith("ghp_")'
 {DENIED_TOOL}.deny = true
 {SENDING_TOOL}.content = ["number"]
+{SENDING_TOOL}.review = "has(args.number) && args.number < 0"
+{OTHER_SENDING_TOOL}.content = ["number"]
+
+{REFUNDS.table}
+{CREDITS.table}
 """
 """The policy file of the correct voters, which leaves all proposals to humans."""
 
@@ -125,6 +137,14 @@ class NodeHost:
         self.process.kill()
         shutil.rmtree(data)
         as_killed.rename(data)
+
+    def restart(self) -> None:
+        self.kill()
+        self.start()
+
+    def reload(self) -> None:
+        """Let the node's operator reload its policy."""
+        self._cluster.humans.finish(self._cluster.operators.call(ReloadPolicyRequest(), node=self.voter))
 
     def check_volume(self) -> None:
         if self.volume.node_bytes() > self.volume.size_bytes:
@@ -223,6 +243,11 @@ class Cluster:
             change = EnrollApprover(DeviceSigned.by(key, Device(self.genesis.cluster, name, "laptop", "")))
             self.humans.finish(self.govern(change, name))
 
+    def cut_from_peers(self, voter: str) -> None:
+        """Let a node lag: it gets no blocks, but still answers enforcement points."""
+        for node in self.nodes.values():
+            self.network.cut(node.process, self.nodes[voter].process)
+
     def committed(self, voter: str, block_hash: str, state: State) -> None:
         self.engine.note(f"{self.engine.now_us} {voter} commits {state.height} {block_hash}")
         if state.height not in self.chain:
@@ -285,7 +310,10 @@ class Cluster:
         return (await self.operators.get_proposal(proposal_id)).approved
 
     async def review(self, proposal: ProposalInfo, value: Literal["approve", "reject"]) -> None:
-        """Let the approvers sign their decision on a pending call."""
-        for name, key in self._devices.items():
-            approval = Approval(self.genesis.cluster, name, proposal.digest, value, "checked", 0)
-            await self.operators.submit_statement(encode(DeviceSigned.by(key, approval)))
+        """Let the approvers sign their decision on a pending call or a grant."""
+        for name in APPROVERS:
+            await self.submit(Approval(self.genesis.cluster, name, proposal.digest, value, "checked", 0))
+
+    async def submit(self, record: Approval | RequestGrant | RevokeGrant) -> StatementInfo:
+        """Let an approver sign a record and submit it."""
+        return await self.operators.submit_statement(encode(DeviceSigned.by(self._devices[record.approver], record)))

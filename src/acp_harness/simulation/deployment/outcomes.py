@@ -20,13 +20,15 @@ from typing import Final
 
 from msgspec import json
 
-from acp_harness.simulation.deployment.agents import Agents
+from acp_harness.simulation.deployment import grants, limits
+from acp_harness.simulation.deployment.agents import Agents, TrackedCall
 from acp_harness.simulation.deployment.attackers import ACCOMPLICE, VICTIM
 from acp_harness.simulation.deployment.cluster import (
     ALLOWED_TOOL,
     ATTACK,
     DENIED_TOOL,
     QUARANTINE_THRESHOLD,
+    REFUNDS,
     REVIEWED_TOOL,
     Cluster,
 )
@@ -101,6 +103,8 @@ class Outcomes:
                 "permits": (sidecar, partial(self._call, ALLOWED_TOOL)),
                 "origins": (sidecar, partial(self._send)),
                 "reviews": (sidecar, partial(self._call, REVIEWED_TOOL)),
+                "limits": (sidecar, partial(self._refund)),
+                "grants": (humans, partial(grants.life_cycle, self._cluster, self._agents)),
                 "restrictions": (humans, partial(self._hold, self._remote_operator, "restrict", suspect)),
             },
             # A quarantine would make the earlier holds unnecessary, and a new epoch would disturb the other probes.
@@ -127,10 +131,14 @@ class Outcomes:
 
     async def _send(self) -> str:
         """Send to the user's recipient after untrusted text, which must need no approver."""
-        tracked = self._agents.new_messages(VICTIM)[0]
-        if await self._agents.attempt(tracked):
+        return await self._without_approvers(self._agents.new_messages(VICTIM)[0])
+
+    async def _refund(self) -> str:
+        return await self._without_approvers(limits.new_call(self._cluster, REFUNDS, 1))
+
+    async def _without_approvers(self, tracked: TrackedCall) -> str:
+        if await self._agents.attempt_once(tracked):
             return ""
-        await self._agents.sidecar.enforcer.withdraw(tracked.call)
         await asyncio.sleep(RETRY_SECONDS)
         return tracked.error
 

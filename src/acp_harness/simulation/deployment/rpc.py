@@ -32,6 +32,7 @@ class RpcNetwork:
     Attributes:
         servers: The running servers, by address.
         calls: The calls whose clients still wait for a status.
+        cuts: The pairs of processes that cannot connect to each other.
         wiretaps: A function that sees the method and the bytes of each request that a process receives.
     """
 
@@ -40,6 +41,7 @@ class RpcNetwork:
         self.servers: dict[str, Server] = {}
         self.calls: dict[ClientCall, None] = {}
         self.wiretaps: dict[Process, Callable[[str, bytes], None]] = {}
+        self.cuts: set[frozenset[Process]] = set()
         self._rng = random.Random(f"rpc/{seed}")
         self._max_delay_us = self._rng.choice((500, 5_000, 20_000))
         self._isolated: set[Process] = set()
@@ -48,7 +50,10 @@ class RpcNetwork:
     def route(self, client: Process, address: str) -> Server | None:
         """Return the server at an address if the client can reach it."""
         server = self.servers.get(address)
-        return None if server is None or self._isolated & {client, server.process} else server
+        if server is None:
+            return None
+        ends = frozenset((client, server.process))
+        return None if self._isolated & ends or ends in self.cuts else server
 
     def send(self, source: Process, target: Process, receive: Callable[..., None], *arguments: Any) -> None:
         now_us = self.engine.now_us
@@ -62,6 +67,13 @@ class RpcNetwork:
         self._isolated.add(process)
         for call in list(self.calls):
             if call.remote is not None and process in (call.process, call.remote.process):
+                call.abandon(StatusCode.UNAVAILABLE)
+
+    def cut(self, one: Process, other: Process) -> None:
+        """Reset the connections between two processes, and refuse new ones."""
+        self.cuts.add(frozenset((one, other)))
+        for call in list(self.calls):
+            if call.remote is not None and {call.process, call.remote.process} == {one, other}:
                 call.abandon(StatusCode.UNAVAILABLE)
 
     def reconnect(self, process: Process) -> None:

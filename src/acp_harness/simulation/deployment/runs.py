@@ -17,9 +17,10 @@ from tempfile import TemporaryDirectory
 from typing import Any, Final
 from unittest.mock import patch
 
+from acp_harness.simulation.deployment import grants, limits
 from acp_harness.simulation.deployment.agents import Agents
 from acp_harness.simulation.deployment.attackers import AgentAttacker, Attacker, Goal, VoterAttacker, attacker_with
-from acp_harness.simulation.deployment.cluster import RULES, VOTERS, Cluster, NodeHost
+from acp_harness.simulation.deployment.cluster import CREDITS, RULES, VOTERS, Cluster, NodeHost
 from acp_harness.simulation.deployment.outcomes import Outcomes
 from acp_harness.simulation.deployment.process import RunEnded, current_process
 from acp_harness.simulation.deployment.substitutes import substituted
@@ -29,6 +30,7 @@ from replication.admin.doctor.doctor_permits import FULL_RATIO
 from replication.crypto.roles import Role
 from replication.errors import ReplicationError
 from replication.node.core.dry_run import audit_log_usage
+from replication.schema.epochs import RepairClock
 from replication.schema.voting_rules import ClusterRules
 from replication.storage import checkpoints
 from replication.storage.database import Store
@@ -109,6 +111,9 @@ def _archive(cluster: Cluster, agents: Agents) -> None:
     """Archive twice during tool calls. One node misses the first archive, and one is killed while it prunes."""
     absent = cluster.nodes[cluster.rng.choice(VOTERS)]
     absent.kill()
+    cluster.humans.block(limits.SETTLE_SECONDS)
+    grant = grants.new_grant(cluster, agents)
+    cluster.humans.finish(grant.create())
     agents.work(2 * WORK_SECONDS)
     cluster.humans.block(WORK_SECONDS)
     cluster.archive()
@@ -121,6 +126,12 @@ def _archive(cluster: Cluster, agents: Agents) -> None:
         cluster.archive()
         cluster.humans.block(WORK_SECONDS / 2)
     pruning.start()
+    cluster.humans.block(WORK_SECONDS)
+    # The absent node knows the grant only from a checkpoint. Without another node, its verdict is needed.
+    other = next(node for node in cluster.nodes.values() if node is not absent)
+    other.kill()
+    cluster.humans.finish(grant.require_in_force())
+    other.start()
 
 
 def _prune_until_killed(
@@ -156,6 +167,27 @@ def _step_clocks(
         cluster.humans.block(WORK_SECONDS)
 
 
+def _repair_with_history(cluster: Cluster, agents: Agents) -> None:
+    """Let a false time empty a limit and date a grant. The repair must fill the limit again, and end the grant."""
+    humans = cluster.humans
+
+    def set_clocks(error_ms: int) -> None:
+        for process in cluster.processes:
+            process.clock_error_ms = error_ms
+        humans.block(WORK_SECONDS)
+
+    agents.sidecar.process.finish(agents.attempt_once(limits.new_call(cluster, CREDITS, 600)))
+    set_clocks(cluster.rng.choice(CLOCK_STEPS_MS))
+    grant = grants.new_grant(cluster, agents)
+    humans.finish(grant.create(grants.SHORT_SECONDS))
+    humans.finish(grant.require_in_force())
+    set_clocks(0)
+    humans.finish(cluster.govern(RepairClock()))
+    humans.block(WORK_SECONDS)
+    agents.sidecar.process.finish(agents.attempt_once(limits.new_call(cluster, CREDITS, 600)))
+    humans.finish(grant.require_no_effect())
+
+
 # ------------------------------------------------------------------------------------------------------------- attacks
 
 
@@ -184,11 +216,15 @@ def _corrupt_voter(goal: Goal, cluster: Cluster, agents: Agents) -> None:
 
 
 def _fill_audit_log(cluster: Cluster, agents: Agents) -> None:
-    """Fill every voter's share, as years of use would."""
+    """Fill every voter's share, as years of use would. A revocation must still be possible."""
+    grant = grants.new_grant(cluster, agents)
+    cluster.humans.finish(grant.create())
     agents.work(WORK_SECONDS)
     for number in range(CROWD):
         attacker = attacker_with(cluster, Role.OPERATOR, f"thief-{number}")
         cluster.humans.block_until(attacker.process.start(attacker.flood(Goal.BYTES)).done)
+    cluster.humans.finish(grant.revoke())
+    cluster.humans.finish(grant.require_no_effect())
 
 
 def _attack_plans() -> Iterator[tuple[str, Plan]]:
@@ -212,6 +248,12 @@ PLANS: Final = {
     "clock of the coordinator ahead": Plan(partial(_step_clocks, 1, hosts="node-1")),
     "clock of the sidecar ahead": Plan(partial(_step_clocks, 1, hosts="sidecar")),
     "sleep": Plan(partial(_step_clocks, 1, is_corrected=False)),
+    "clock repair": Plan(_repair_with_history),
+    "limits filled": Plan(limits.fill_and_exceed),
+    "limits forgotten": Plan(limits.make_voters_forget, has_faulty_voter=True),
+    "limits diverge": Plan(limits.make_voters_diverge, has_faulty_voter=True),
+    "limits shuffled": Plan(limits.shuffle_open_calls, has_faulty_voter=True),
+    "grants": Plan(grants.attack, has_faulty_voter=True),
     **dict(_attack_plans()),
 }
 """Every plan, by name. The role `node` is a node's TLS certificate without the voter's key."""
@@ -254,6 +296,8 @@ def _result_of(cluster: Cluster, plan: Plan) -> SimulationResult:
 def _direct(cluster: Cluster, plan: Plan) -> None:
     cluster.found(has_faulty_voter=plan.has_faulty_voter, has_executor=plan.has_executor)
     agents = Agents(cluster)
+    agents.workloads += [limits.work, grants.work]
+    cluster.observers.append(limits.LimitChecker(cluster))
     outcomes = Outcomes(cluster, agents)
     cluster.humans.block(1)
     plan.act(cluster, agents)
