@@ -245,6 +245,9 @@ _ADMISSION: Final = "ledger/admission.py"
 _CORE: Final = "node/core/state_machine.py"
 _ENFORCER: Final = "permits/enforcer.py"
 _EQUIVOCATION: Final = "ordering/equivocation.py"
+_GRANT_INDEX: Final = "node/core/grant_index.py"
+_LIMIT_KEEPER: Final = "node/core/limit_keeper.py"
+_LIMIT_TOTALS: Final = "node/core/limit_totals.py"
 _MEMPOOL: Final = "ordering/mempool.py"
 _MESSAGES: Final = "ordering/messages.py"
 _PACEMAKER: Final = "ordering/pacemaker.py"
@@ -444,6 +447,39 @@ BUGS: Final = (
          ("policy/file/policy.py", "report.findings += origins.findings", "pass")),
     _bug("verdict-tail-lost", "a killed node loses its newest verdicts", f"{DEPLOYMENT}crashes",
          ("storage/verdict_log.py", "self._tail.readall().splitlines()", "()")),
+    # Limits and grants.
+    _bug("limited-signed-as-allow", "a call under a limit gets a permit without a proposal", f"{DEPLOYMENT}limits filled",
+         ("node/core/permit_evaluator.py", "VerdictValue.LIMITED if evaluation.is_limited else VerdictValue.ALLOW", "VerdictValue.ALLOW")),
+    _bug("open-calls-not-counted", "a limit counts only the approved calls", f"{DEPLOYMENT}limits filled",
+         (_LIMIT_TOTALS, " - self._reserved[Standing.WITHIN, charge.value]", "")),
+    _bug("excess-takes-room", "a large call that waits for approvers blocks the calls that fit", f"{DEPLOYMENT}limits filled",
+         (_LIMIT_TOTALS, "            return Standing.EXCESS\n", "            return Standing.UNCLASSIFIED\n")),
+    _bug("uncertain-excess-recorded", "a call that fails only beside unclassified calls is recorded as an excess", f"{DEPLOYMENT}limits diverge",
+         (_LIMIT_TOTALS, "Standing.EXCESS if is_certain else Standing.UNCLASSIFIED", "Standing.EXCESS")),
+    _bug("unclassified-calls-not-counted", "a restarted voter does not count the calls that were open", f"{DEPLOYMENT}limits diverge",
+         (_LIMIT_TOTALS, "room -= self._reserved[Standing.UNCLASSIFIED, charge.value]", "pass")),
+    _bug("limit-starts-empty", "a restart or a changed limit resets the total", f"{DEPLOYMENT}limits forgotten",
+         (_LIMIT_KEEPER, "self.counter.configure(policy_set, is_loading=True)", "self.counter.configure(policy_set, is_loading=False)")),
+    _bug("repair-empties-limits", "calls that left a window under a false time stay forgotten", f"{DEPLOYMENT}clock repair",
+         (_LIMIT_KEEPER, "if execution.base.awaits_repair:", "if False:")),
+    _bug("archived-calls-ignored", "a limit ignores the calls that were archived under a false time", f"{DEPLOYMENT}clock repair after an archive",
+         (_LIMIT_KEEPER, "totals.count(None, approved.approved_ms)", "pass")),
+    _bug("repair-keeps-grants", "a grant keeps an end that a false time has dated", f"{DEPLOYMENT}clock repair",
+         ("ledger/apply.py", "state.grants = NO_GRANTS", "pass")),
+    _bug("checkpoint-drops-grants", "a checkpoint omits the values of the grants in force", f"{DEPLOYMENT}archives",
+         ("storage/checkpoints.py", "set(state.grants.by_number)", "set()")),
+    _bug("grant-covers-sub-agents", "a grant also applies to sub-agents", f"{DEPLOYMENT}grants",
+         (_GRANT_INDEX, "(request.agent, request.account,", "(request.account, request.account,")),
+    _bug("grant-silences-rules", "a call with a granted value passes despite other findings", f"{DEPLOYMENT}grants",
+         ("policy/grants.py", "if remaining:", "if False:")),
+    _bug("grant-expires-with-blocks", "a grant lasts until a block is later than its end", f"{DEPLOYMENT}grants",
+         (_GRANT_INDEX, "max(now_ms, request.requested_ms)", "states[0].time_ms")),
+    _bug("revocation-awaits-certificate", "a voter applies a grant after it has signed COMMIT for the revocation", f"{DEPLOYMENT}grants",
+         (_GRANT_INDEX, "for state in states)", "for state in states[:1])")),
+    _bug("verdict-outlives-grant", "a saved verdict becomes a vote after its grant has ended", f"{DEPLOYMENT}grants",
+         ("node/core/local_voter.py", 'verdicts.append((VerdictValue.REVIEW, "a grant has ended"))', "pass")),
+    _bug("revocation-keeps-proposals", "a late approval of another proposal undoes a revocation", f"{DEPLOYMENT}grants",
+         ("ledger/apply.py", "state.block.revoked.add(grant.agent)", "pass")),
     # Waits that a faulty voter could prolong indefinitely (deploy/docs/project/PROTOCOL.md §18).
     _bug("ballot-waits-for-commit", "a node delays its ballot until it has signed COMMIT", f"{STRATEGIES}coordinator of 4, bundle proposed, load verdictroot",
          (_CORE, "if self.replica.signing_disabled_reason or self._is_mempool_full:", "if self.replica.signing_disabled_reason or self._is_mempool_full or (self.replica.is_busy and not self.replica.possibly_committed()):")),
@@ -508,6 +544,8 @@ NODE_BUGS: Final = (
          ("permits/store.py", "if (current := _pending(database, call)) is None:", "if (current := _find(database, call.key)) is None:")),
     _bug("approval-outlives-quarantine", "the sidecar redeems an approval without the holds on its agent", "",
          (_ENFORCER, "status = self.gate.check(call.agent)", 'status = self.gate.check("another-agent")')),
+    _bug("revoked-grant-applied", "a voter applies every grant that it has ever seen", "",
+         (_GRANT_INDEX, "in self._grants.keys() - table.by_number.keys():", "in ():"), (_GRANT_INDEX, "for state in states)", "for state in ())")),
     _bug("recovery-from-oldest-source", "a recovery takes the holds from the oldest source", "",
          ("admin/hosts/recovery.py", "_predecessor(sources[0], log)", "_predecessor(sources[-1], log)")),
     _bug("approvals-never-redeemed", "no approved call can run, and the doctor does not notice", "",
@@ -534,6 +572,8 @@ SCENARIO_BUGS: Final = {
     "withdrawal-only-sent": ("coordinator-killed", "withdrawn-calls"),
     "redemption-race-ignored": ("coordinator-killed", "approved-calls"),
     "approval-outlives-quarantine": ("coordinator-killed", "quarantined-calls"),
+    "open-calls-not-counted": ("coordinator-killed", "limited-calls"),
+    "revoked-grant-applied": ("coordinator-killed", "granted-calls"),
     "recovery-from-oldest-source": ("cluster-recovery", "process-behavior"),
     "approvals-never-redeemed": ("coordinator-killed", "service"),
 }

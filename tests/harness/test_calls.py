@@ -50,6 +50,9 @@ def trace(*tools: str) -> str:
         ("review", "pending approving approved ran", {"proposal_id": "prop-0001"}, "approved-calls"),
         ("allow", "quarantined ran releasing", {}, "quarantined-calls"),
         ("review", "pending approving approved quarantined ran", {}, "quarantined-calls"),
+        ("limited", "ran", {"proposal_id": ""}, "limited-calls"),
+        ("limited", "pending", {}, "limited-calls"),
+        ("allow", "granted revoked ran", {}, "granted-calls"),
         ("allow", "invalid", {}, "calls-under-faults"),
         ("review", "unavailable pending approving approved unavailable ran pending withdrawn", {}, ""),
     ],
@@ -73,7 +76,9 @@ def test_calls_that_got_no_verdict_are_no_data_for_the_checks() -> None:
     run.call("deny", "unavailable")
     run.call("review", "pending approving approved withdrawn quarantined unavailable unavailable")
     without_data = {check.name for check in run_checks(run.run_data()) if check.status is Status.NOT_RUN}
-    assert without_data == {"denied-calls", "withdrawn-calls", "approved-calls", "quarantined-calls"}
+    assert without_data == {
+        f"{kind}-calls" for kind in ("denied", "withdrawn", "approved", "quarantined", "limited", "granted")
+    }
 
 
 @pytest.mark.parametrize(
@@ -95,11 +100,12 @@ def test_report_shows_calls_with_escaped_arguments(tmp_path: Path) -> None:
     write_report(tmp_path / "report.html", [RunView(result, run.operations, calls=run.calls)])
     page = (tmp_path / "report.html").read_text(encoding="utf-8")
     assert "refund &lt;script&gt;" in page
-    assert page.count('<circle class="ran"') == 2
+    assert page.count('<circle class="ran"') == 3
 
 
 def test_supplied_calls_get_the_verdicts_of_the_supplied_policy(tmp_path: Path) -> None:
-    (tmp_path / "mine.toml").write_text(POLICY)
+    omitted = 'tools.search.limit = { max = 1, window = "1h" }\ntools.search.approvers = { group = "x", count = 1 }'
+    (tmp_path / "mine.toml").write_text(POLICY + omitted)
     (tmp_path / "calls.jsonl").write_text(trace("search", "erase"))
     scenario = find_scenario("coordinator-killed")
     plan = plan_run(scenario, policy=str(tmp_path / "mine.toml"), calls=[tmp_path / "calls.jsonl"])

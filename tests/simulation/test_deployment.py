@@ -24,7 +24,7 @@ FIRST = int(os.environ.get("SIMULATION_FROM", "0"))
 SEEDS = range(FIRST, FIRST + math.ceil(int(os.environ.get("SIMULATION_SEEDS", "600")) / 500))
 
 WITH_EVERY_RPC = ("voter takes slots", "enforcer takes slots", "executor takes slots")
-IN_CI = ("crashes", "clocks ahead", "operator takes slots", *WITH_EVERY_RPC)
+IN_CI = ("crashes", "clocks ahead", "limits diverge", "grants", "operator takes slots", *WITH_EVERY_RPC)
 
 EFFECTS = {
     "crashes": ("crash: node", "crash: sidecar", "partition: one process"),
@@ -32,6 +32,10 @@ EFFECTS = {
     "archives": ("archive: a node fetched the checkpoint",),
     "full audit log": ("remedy: acp audit archive",),
     "clocks ahead": ("remedy: acp admin repair-clock",),
+    "limits filled": ("limits: rejected", "calls: credit ran"),
+    "limits forgotten": ("limits: rejected", "archive: a node fetched the checkpoint"),
+    "limits diverge": ("limits: rejected",),
+    "limits shuffled": ("limits: rejected",),
     "operator takes slots": (
         "refused: TOO_MANY_RESTRICTIONS",
         "refused: TOO_MANY_PROPOSALS",
@@ -58,6 +62,7 @@ def test_deployment_with_faults_or_an_attacker_violates_no_invariant(plan: str, 
     assert result.violations == ()
     assert {"calls: read ran", "calls: pay ran", "calls: PERMIT_DENIED", *EFFECTS.get(plan, ())} <= result.fired.keys()
     assert {"calls: send ran", "calls: an injection was stopped"} <= result.fired.keys()
+    assert {"calls: refund ran", "grants: used", "grants: revoked"} <= result.fired.keys()
 
 
 def test_attackers_get_every_rpc_accepted() -> None:

@@ -42,6 +42,8 @@ class ScenarioRun:
         self.call("review", "pending approving approved ran pending withdrawn")
         self.call("review", "pending withdrawn pending")
         self.call("allow", "quarantined denied releasing ran", proposal_id="")
+        self.call("allow", "granted ran revoked pending", proposal_id="")
+        self.call("limited", "denied")
 
     def call(self, verdict: str, events: str, proposal_id: str = "prop-0001", **fields: Any) -> None:
         """Add a tool call with consecutive events. Its permits belong to `proposal_id`, if the audit log has that."""
@@ -114,6 +116,7 @@ class ScenarioRun:
             "sent_statements": self.sent_statements,
             "certificates": {("prop-0003", "m1"): self.certificate},
             "calls": self.calls,
+            "has_built_in_policy": True,
             "fault_periods": [(0.0, 100.0)],
             "services": dict.fromkeys(("permits", "reviews", "holds", "governance"), ""),
         }

@@ -264,7 +264,7 @@ def test_limit_with_kills_reloads_an_archive_and_restores_is_never_exceeded(
 
     def reload() -> None:
         for node in CORRECT:  # A changed expression makes the voter count again.
-            (cluster.node_dir(node) / "policy/policy.toml").write_text(POLICY.replace("args.amount", "args.amount + 0"))
+            (cluster.node_dir(node) / "policy/policy.toml").write_text(POLICY.replace("args.amount", "args.amount "))
             assert run_acp("policy", "reload", "--node-dir", str(cluster.node_dir(node))).code == 0
 
     def archive() -> None:

@@ -79,7 +79,9 @@ class AuditLogExport:
     @cached_property
     def approved_requests(self) -> dict[str, str]:
         """The ID of each approved proposal, by its request ID."""
-        return {item.request_id: name for name, item in self.proposals.items() if self.decisions.get(name) == "approved"}
+        return {
+            item.request_id: name for name, item in self.proposals.items() if self.decisions.get(name) == "approved"
+        }
 
     @cached_property
     def votes(self) -> list[tuple[str, str, str]]:

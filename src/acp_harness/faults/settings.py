@@ -46,6 +46,7 @@ class ClusterSettings(ScenarioTable, frozen=True):
     """How voters vote: `approve` approves every proposal, and `manual` has a client cast each node's votes.
 
     Unless `--policy` supplies a policy, `approve` judges a tool call by its tool, and `manual` sends it to review.
+    The plans and checks for limits and grants run only with `approve` and without `--policy`.
     """
     timing: dict[str, int] = {}
     """Overrides for the `[timing]` table of every node's configuration, such as `{ idle_timeout_ms = 400 }`."""

@@ -26,7 +26,14 @@ from typing import Final, Literal
 
 from msgspec import structs
 
-from acp_harness.simulation.deployment.cluster import ALLOWED_TOOL, DENIED_TOOL, LIMITS, REVIEWED_TOOL, SENDING_TOOL, Cluster
+from acp_harness.simulation.deployment.cluster import (
+    ALLOWED_TOOL,
+    DENIED_TOOL,
+    LIMITS,
+    REVIEWED_TOOL,
+    SENDING_TOOL,
+    Cluster,
+)
 from agent_consensus.calls import ToolCall
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
 from replication._util.codec import encode

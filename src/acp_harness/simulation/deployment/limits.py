@@ -161,7 +161,7 @@ def _delayed_votes() -> Iterator[None]:
 def _change_limits(node: NodeHost) -> None:
     """Reload a policy whose limits have the same meaning but another text, so that the voter must count again."""
     file = node.directory / "policy" / "policy.toml"
-    file.write_text(file.read_text().replace('sum = "args.amount', 'sum = "args.amount + 0'))
+    file.write_text(file.read_text().replace('sum = "args.amount', 'sum = "args.amount '))
     node.reload()
 
 

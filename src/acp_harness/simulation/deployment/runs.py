@@ -167,7 +167,7 @@ def _step_clocks(
         cluster.humans.block(WORK_SECONDS)
 
 
-def _repair_with_history(cluster: Cluster, agents: Agents) -> None:
+def _repair_with_history(cluster: Cluster, agents: Agents, *, archives: bool = False) -> None:
     """Let a false time empty a limit and date a grant. The repair must fill the limit again, and end the grant."""
     humans = cluster.humans
 
@@ -177,10 +177,12 @@ def _repair_with_history(cluster: Cluster, agents: Agents) -> None:
         humans.block(WORK_SECONDS)
 
     agents.sidecar.process.finish(agents.attempt_once(limits.new_call(cluster, CREDITS, 600)))
-    set_clocks(cluster.rng.choice(CLOCK_STEPS_MS))
+    set_clocks(2 * cluster.rules.max_limit_window_ms)
     grant = grants.new_grant(cluster, agents)
-    humans.finish(grant.create(grants.SHORT_SECONDS))
+    humans.finish(grant.create(seconds=600))
     humans.finish(grant.require_in_force())
+    if archives:
+        cluster.archive()
     set_clocks(0)
     humans.finish(cluster.govern(RepairClock()))
     humans.block(WORK_SECONDS)
@@ -249,6 +251,7 @@ PLANS: Final = {
     "clock of the sidecar ahead": Plan(partial(_step_clocks, 1, hosts="sidecar")),
     "sleep": Plan(partial(_step_clocks, 1, is_corrected=False)),
     "clock repair": Plan(_repair_with_history),
+    "clock repair after an archive": Plan(partial(_repair_with_history, archives=True)),
     "limits filled": Plan(limits.fill_and_exceed),
     "limits forgotten": Plan(limits.make_voters_forget, has_faulty_voter=True),
     "limits diverge": Plan(limits.make_voters_diverge, has_faulty_voter=True),
