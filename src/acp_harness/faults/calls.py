@@ -29,7 +29,7 @@ class CallPlan(StrEnum):
     LIMIT = "limit"
     """The agent makes a call that races with other calls for a limit."""
     GRANT = "grant"
-    """Operators grant a value. The agent uses the value, tries another value, and repeats the call after a revocation."""
+    """Operators grant a value. The agent tries another value, uses the grant, and tries again after a revocation."""
 
 
 class Event(StrEnum):

@@ -123,6 +123,7 @@ class NodeHost:
         self.directory = cluster.directory / voter
         self.volume = SimulatedVolume(self.directory / "data", _smallest_volume(cluster.rules.audit_log_mib))
         self.driver: Driver | None = None
+        self.disk_replaced_ms = 0
         self._cluster = cluster
 
     def start(self) -> None:
@@ -140,6 +141,14 @@ class NodeHost:
 
     def restart(self) -> None:
         self.kill()
+        self.start()
+
+    def replace_disk(self) -> None:
+        """Restart the node without its audit log and its verdict log."""
+        self.kill()
+        for file in self.volume.directory.iterdir():
+            file.unlink()
+        self.disk_replaced_ms = self.process.wall_ns() // 1_000_000
         self.start()
 
     def reload(self) -> None:

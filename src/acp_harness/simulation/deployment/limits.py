@@ -89,7 +89,7 @@ def make_voters_forget(cluster: Cluster, agents: Agents) -> None:
     """Try each way to reset the totals of the correct voters, and submit a saved call after each."""
     thief = _thief(cluster)
     agents.sidecar.process.finish(agents.attempt_once(new_call(cluster, CREDITS, 600)))
-    for forget in cluster.rng.sample((NodeHost.restart, _change_limits, _lose_disk), 3):
+    for forget in cluster.rng.sample((NodeHost.restart, _change_limits, NodeHost.replace_disk), 3):
         cluster.archive()
         agents.work(SETTLE_SECONDS)
         for voter in cluster.correct:
@@ -163,10 +163,3 @@ def _change_limits(node: NodeHost) -> None:
     file = node.directory / "policy" / "policy.toml"
     file.write_text(file.read_text().replace('sum = "args.amount', 'sum = "args.amount '))
     node.reload()
-
-
-def _lose_disk(node: NodeHost) -> None:
-    node.kill()
-    for file in node.volume.directory.iterdir():
-        file.unlink()
-    node.start()

@@ -5,7 +5,7 @@
 | `doctor` | If an outcome is impossible, `acp doctor` reports a critical problem |
 | `isolation` | One attacker makes no outcome impossible for anyone else |
 | `recovery` | All outcomes work after the commands that the doctor names |
-| `verdict log` | The voters still have their verdicts on every call that ran |
+| `verdict log` | The voters still have their verdicts on every call that ran, unless they lost their disks |
 | `audit log` | Each correct node has caught up, and its audit log passes the offline verifier |
 """
 
@@ -82,7 +82,9 @@ class Outcomes:
             log = await operators.verify_chain(node=voter)
             if log.problem or log.height < height:
                 self._engine.violate("audit log", f"{voter} is at block {log.height} of {height}. {log.problem}")
-            permits = [permit for permit in self._agents.permits if voter in permit.verdicts]
+            since_ms = self._cluster.nodes[voter].disk_replaced_ms
+            signed = (permit for permit in self._agents.permits if voter in permit.verdicts)
+            permits = [permit for permit in signed if permit.request.requested_ms > since_ms]
             requests = [permit.request for permit in permits]
             keys = tuple(CallKey(request.digest, request.enforcer, request.requested_ms) for request in requests)
             logged = {item.verdict for item in (await operators.call(FindCallsRequest(keys), node=voter)).verdicts}
