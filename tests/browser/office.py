@@ -36,6 +36,12 @@ create_event.content = ["title", "time"]
 deploy_release.content = []
 transfer_funds.content = ["amount"]
 transfer_funds.review = { when = "args.amount > 1000", reason = "the amount is above 1,000" }
+refund.content = ["amount", "customer"]
+refund.review = "args.amount > 400"
+refund.limit = [
+  { sum = "args.amount", max = 1000, window = "24h", exceeded = "review" },
+  { max = 2, window = "1h", per = "args.customer" },
+]
 """
 LEAKED_KEY = "ghp_" + sha256(b"not a real token").hexdigest()[:36]
 

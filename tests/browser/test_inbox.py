@@ -72,9 +72,9 @@ def test_allow_on_a_phone_takes_one_tap_on_the_first_screen(dev: Office, open_pa
     proposal_id = dev.request_transfer("phone-bot")
     page = open_page(viewport=PHONE)
     page.goto(f"{dev.url}/proposals/{proposal_id}")
-    for name in ("Allow", "Deny"):
+    for name in ("Allow once", "Deny"):
         expect(button(page, name)).to_be_in_viewport(ratio=1)
-    button(page, "Allow").click()
+    button(page, "Allow once").click()
     expect(page.locator("#decided")).to_contain_text("Allowed")
     assert decision(dev, proposal_id) == "approved"
 
@@ -96,7 +96,7 @@ def test_new_call_appears_in_the_inbox_and_is_denied_by_keyboard(dev: Office, pa
 def test_deny_as_an_attack_marks_the_votes_after_a_confirmation(dev: Office, page: Page) -> None:
     proposal_id = dev.request_transfer("marked-bot")
     page.goto(f"{dev.url}/proposals/{proposal_id}")
-    page.get_by_label("Reason").fill("A forged invoice.")
+    page.locator("#reason").fill("A forged invoice.")
     button(page, "Deny as an attack").click()
     button(page, "Yes, deny as an attack").click()
     expect(page.locator("#decided")).to_contain_text("Denied")

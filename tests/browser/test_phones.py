@@ -25,6 +25,7 @@ import pytest
 from msgspec.structs import replace
 from playwright.sync_api import Browser, Page, expect
 from tests.browser.checks import PHONE, page_problems
+from tests.browser.office import Conversation
 from tests.integration.cli.fake_cluster import Service, State
 from tests.support.approvers import Phone
 from tests.support.http_service import http_service
@@ -338,6 +339,51 @@ def test_call_that_an_approver_denies_as_an_attack_quarantines_the_agent(browser
         team.settle()
         press(team.open(anna, team.get_proposal(pending.value.proposal_id)), "Deny as an attack")
         until(lambda: permits.check("agent-9").status == "quarantined")
+
+
+def test_approvers_of_a_tool_grant_a_value_together_and_one_revokes_it(browser: Browser, tmp_path: Path) -> None:
+    """The second approver chooses the first one's proposal. The value tests the browser's canonical JSON."""
+    (tmp_path / "policy.toml").write_text(
+        'tools.read.reads = true\n[tools.pay]\ncontent = ["amount"]\napprovers = { group = "oncall", count = 2 }'
+    )
+    payee = 'Müller "\\ \N{FIRE}\u202e</b>&amp;'
+    rules = ClusterRules(approval=ApprovalRules(groups=rules_requiring_approvers(2).groups))
+    started = provisioned_cluster(tmp_path / "c", rules=rules, policy=parse_policy(str(tmp_path / "policy.toml")))
+    with ExitStack() as stack, ThreadPoolExecutor(1) as thread:
+        cluster = thread.submit(stack.enter_context, started).result()
+        thread.submit(cluster.start_gate).result()
+        first, second = (stack.enter_context(console(cluster, host, browser)) for host in ("localhost", "127.0.0.1"))
+        anna = first.enroll("anna")
+        carl = second.enroll("carl")
+        conversation = Conversation(cluster.permits(), "agent-9", "Pay the invoice.")
+        conversation.call("read", payee)
+        call_id = conversation.pending("pay", to=payee, amount=1)
+        first.settle()
+        call = first.get_proposal(call_id)
+        expect(first.open(anna, call).get_by_role("main")).to_contain_text("Waiting for oncall")
+
+        def choose(page: Page, button: str) -> None:
+            page.get_by_role("button", name=button).click()
+            page.get_by_role("button", name="Allow and grant").click()
+
+        anna.route("**/grant-requests", lambda route: route.fulfill(status=503, body="No quorum."), times=1)
+        choose(anna, "Allow until a date")
+        expect(anna.locator("#unsigned")).to_contain_text("No quorum.")
+        assert first.get_proposal(call_id).approvals == ()
+        choose(anna, "Allow until a date")
+        expect(anna.locator("#proposed li")).to_have_count(1)
+        expect(anna.locator("#empty")).to_be_visible()
+        choose(second.open(carl, call), "as proposed")
+        expect(carl.locator("#voted")).to_contain_text("Allowed")
+        expect(anna.locator("#in-force li")).to_have_count(1)
+        expect(anna.locator("#proposed")).to_have_count(0)
+        first.settle()
+        conversation.call("pay", to=payee, amount=2)
+        press(anna, "Revoke")
+        expect(anna.locator("#decided")).to_contain_text("was revoked")
+        conversation.pending("pay", to=payee, amount=3)
+        anna.get_by_role("link", name="Limits").click()
+        expect(anna.locator("#empty")).to_be_visible()
 
 
 ATTACK = """async ([origin, record]) => {

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from replication.api.messages import ProposalInfo
 from replication.schema.records import Approval
+from replication.schema.voting_rules import ruled_as
 from replication.ui.console import views
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.context import Console, ConsoleUser
@@ -60,7 +61,7 @@ def ballot_for(console: Console, user: ConsoleUser, proposal: ProposalInfo) -> B
     }
     voters = tuple(name for name, reason in reasons.items() if not reason)
     description = cache.description(proposal)
-    needs_reason = cache.rules.approval.needs_reason(proposal.action)
+    needs_reason = cache.rules.approval.needs_reason(ruled_as(proposal.action))
     is_quick = views.fits_on_card(description) and not needs_reason
     return Ballot(
         proposal=proposal,

@@ -26,7 +26,7 @@ from replication.api import messages
 from replication.api.messages import Membership, ProposalInfo, VoteValue, shadow_agents
 from replication.client import AsyncClient, ClusterOverview, merge
 from replication.consensus.approval import PERMIT
-from replication.errors import ReplicationError, UnavailableError
+from replication.errors import NotFoundError, ReplicationError, UnavailableError
 from replication.schema.epochs import Epoch
 from replication.schema.voting_rules import ClusterRules
 from replication.ui.text.describe import Description, describe_proposal
@@ -218,7 +218,7 @@ class ConsoleCache:
             async with asyncio.timeout(CALL_READ_SECONDS):
                 await asyncio.gather(*(self._read_call(item, calls) for item in missing))
         return [
-            structs.replace(item, evidence=call.evidence, verdicts=call.verdicts)
+            structs.replace(item, evidence=call.evidence, verdicts=call.verdicts, grant_offers=call.grant_offers)
             if (call := calls.get(item.digest))
             else item
             for item in proposals
@@ -254,7 +254,7 @@ class ConsoleCache:
     async def _cast(self, proposal_id: str, voter: str, vote: SubmittedVote, reason: str) -> None:
         """Instruct one voter's node once. A later retry could cast a vote that the operator no longer wants."""
         try:
-            proposal = await self.client.vote(proposal_id, vote.value, reason, node=voter)
+            proposal = await self._vote_when_known(proposal_id, voter, vote.value, reason)
         except ReplicationError as error:
             if error.reason in FORBIDDEN_REASONS:
                 self.forbidden_reason = str(error)
@@ -268,6 +268,15 @@ class ConsoleCache:
         vote.is_signed = True
         if proposal.decided:  # The next page must not offer the proposal again, even if the refresh is slow.
             self.open = tuple(item for item in self.open if item.id != proposal_id)
+
+    async def _vote_when_known(self, proposal_id: str, voter: str, value: VoteValue, reason: str) -> ProposalInfo:
+        """Vote, and allow the node a moment to learn of a grant that was proposed just now."""
+        deadline = time.monotonic() + VOTE_WAIT_SECONDS
+        while time.monotonic() < deadline:
+            with contextlib.suppress(NotFoundError):
+                return await self.client.vote(proposal_id, value, reason, node=voter)
+            await asyncio.sleep(MIN_REFRESH_SECONDS)
+        return await self.client.vote(proposal_id, value, reason, node=voter)
 
     async def _watch_audit_log(self) -> None:
         """Mark the cache stale at each committed entry, reconnecting when the stream ends."""

@@ -6,6 +6,7 @@ import hmac
 import os
 import time
 from collections.abc import Callable, Mapping
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol, TypeVar
 from urllib.parse import parse_qs, urlencode, urlsplit
@@ -15,10 +16,11 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import Route
 
+from agent_consensus.formats.escape import Escaped, printable_json
 from replication._util.codec import encode
 from replication.api import messages
 from replication.client import AsyncClient
-from replication.errors import NotFoundError, UsageError
+from replication.errors import NotFoundError, ReplicationError, UsageError
 from replication.ui.console import views
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.sessions import SESSION_SECONDS
@@ -30,7 +32,7 @@ from replication.ui.text.labels import tone
 
 T = TypeVar("T")
 
-MAX_FORM_FIELDS: Final = 16
+MAX_FORM_FIELDS: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +108,7 @@ class Console:
             base_path=self.base_path,
             url=self.url,
             cache=cache,
-            encode=encode,
+            record_text=record_text,
             render_name=render_name,
             call_outcome=call_outcome,
             tone=tone,
@@ -123,6 +125,19 @@ class Console:
     def redirect(self, path: str, **query: object) -> Response:
         """Return a redirect to a page of this console."""
         return RedirectResponse(self.url(path, **query), 303)
+
+    def after_vote(self, form: Mapping[str, str], proposal_id: str) -> Response:
+        """Return a redirect to the list that the form of a vote names in `next`, or else to the proposal."""
+        if path := {"inbox": "/", "grants": "/grants"}.get(form.get("next", "")):
+            return self.redirect(path, voted=proposal_id)
+        return self.redirect(f"/proposals/{proposal_id}")
+
+    async def voted_proposal(self, request: Request) -> messages.ProposalInfo | None:
+        """Return the proposal that a redirect from `after_vote` names, or None."""
+        if proposal_id := request.query_params.get("voted"):
+            with suppress(HTTPException, ReplicationError):
+                return await self.find_proposal(proposal_id)
+        return None
 
     def session_of(self, request: Request) -> str:
         """Return the secret in a request's session cookie, or an empty string."""
@@ -168,21 +183,32 @@ class Console:
         except (NotFoundError, UsageError):
             raise HTTPException(404, "Proposal not found. It may be archived, or be from a previous cluster.") from None
 
+    async def find_grant(self, proposal_id: str, grant: messages.Grant) -> messages.ProposalInfo:
+        """Return the proposal that a node named for a grant, which the user then approves without seeing its page."""
+        proposal = await self.find_proposal(proposal_id)
+        if proposal.grant != grant:
+            raise HTTPException(502, f"A node returned {proposal.id}, which is not the requested grant. Try again.")
+        return proposal
+
     async def propose(
         self, user: ConsoleUser, action: str, target: str, evidence: Mapping[str, Any] | None = None, **options: Any
     ) -> messages.ProposalInfo:
         """Create a proposal for an operator. `options` are those of `AsyncClient.propose`."""
         if not user.may_propose:
             raise HTTPException(403, "Your sign-in does not allow proposals. Ask an operator to run acp propose.")
+        async with self.operator_client(user.voters) as client:
+            return await client.propose(action, target, evidence, node=self.cache.own_node, **options)
+
+    def operator_client(self, voters: tuple[str, ...]) -> AbstractAsyncContextManager[AsyncClient]:
+        """Return the client through which the operator of some voters proposes."""
         config = self.client.config
         sockets = {
-            voter: path for voter, path in config.sockets.items() if voter in user.voters and os.access(path, os.W_OK)
+            voter: path for voter, path in config.sockets.items() if voter in voters and os.access(path, os.W_OK)
         }
         if not sockets:
-            return await self.client.propose(action, target, evidence, node=self.cache.own_node, **options)
+            return nullcontext(self.client)
         # The operator's votes go through these sockets too, so the audit log records one name for both.
-        async with AsyncClient(replace(config, sockets=sockets, prefer_sockets=True)) as client:
-            return await client.propose(action, target, evidence, node=self.cache.own_node, **options)
+        return AsyncClient(replace(config, sockets=sockets, prefer_sockets=True))
 
     def render(self, request: Request, template: str, *, status_code: int = 200, **context: Any) -> HTMLResponse:
         """Render a page. Templates also receive `user`, `now_ms` and `path`, which is relative to the console."""
@@ -192,6 +218,11 @@ class Console:
             "path": request.url.path.removeprefix(self.base_path),
         }
         return HTMLResponse(self.templates.get_template(template).render(shared | context), status_code)
+
+
+def record_text(record: object) -> Escaped:
+    """Return a record as JSON for a device to sign. The usual escaping of text would change the record's strings."""
+    return Escaped(printable_json(encode(record).decode()))
 
 
 async def parse_form(request: Request) -> dict[str, str]:

@@ -13,7 +13,7 @@ import secrets
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
@@ -22,23 +22,26 @@ from starlette.routing import Route
 
 from replication._util.codec import CanonicalStruct, MalformedError, decode, encode, normalize_text_file, signing_input
 from replication._util.files import read_file, write_file
-from replication.api.messages import ApproverInfo, SubmitStatementRequest
+from replication.api.messages import ApproverInfo, StatementInfo, SubmitStatementRequest
 from replication.crypto.keys import verify
 from replication.errors import OperatorError
 from replication.schema.records import (
     DEVICE_REQUEST_TTL_MS,
     AddDevice,
+    Approval,
     Device,
     DeviceSigned,
     DeviceStatement,
     PublicKey,
     RemoveDevice,
+    RequestGrant,
     Signature,
 )
 from replication.ui.console.context import Console, ConsoleUser, parse_form
 from replication.ui.console.links import USED_LINK
 from replication.ui.console.sessions import SessionStore, csrf_token
 from replication.ui.text.describe import fingerprint
+from replication.ui.text.status import find_vote
 
 T = TypeVar("T")
 
@@ -122,6 +125,7 @@ class DeviceSignIn:
             Route("/enter", self.device_request, methods=["POST"]),
             Route("/sign-in", self.sign_in, methods=["POST"]),
             Route("/statements", self.submit, methods=["POST"]),
+            Route("/grant-requests", self.request_grant, methods=["POST"]),
             Route("/devices", self.devices),
         ]
 
@@ -176,13 +180,27 @@ class DeviceSignIn:
         return self._console.start_session(self._directory.sessions.open(proof.key.hex()), path)
 
     async def submit(self, request: Request) -> Response:
-        """Forward a vote or device change, signed by an approver's device, to the cluster.
+        """Forward a vote, a revocation or a device change to the cluster."""
+        form = await parse_form(request)
+        proposal_id = (await self._forward(request, _decode_signed(form, DeviceStatement))).proposal_id
+        return self._console.after_vote(form, proposal_id) if proposal_id else self._console.redirect("/devices")
+
+    async def request_grant(self, request: Request) -> Response:
+        """Have a grant proposed. Return the approval that the device must then sign, or null if none is needed."""
+        statement = _decode_signed(await parse_form(request), DeviceSigned[RequestGrant])
+        approver = statement.record.approver
+        result = await self._forward(request, statement)
+        proposal = await self._console.find_grant(result.proposal_id, statement.record.grant)
+        is_needed = not proposal.decided and find_vote(proposal, f"@{approver}") is None
+        approval = Approval(self._cache.cluster, approver, proposal.digest, "approve", "", 0) if is_needed else None
+        return Response(encode(approval), media_type="application/json")
+
+    async def _forward(self, request: Request, statement: DeviceSigned[Any]) -> StatementInfo:
+        """Send a statement that an approver's device has signed to the cluster.
 
         The request must come from that device's own session. Signed approvals are public in decision certificates, so
         anyone could otherwise replay them to exhaust this console's request quota at the nodes.
         """
-        form = await parse_form(request)
-        statement = _decode_signed(form, DeviceStatement)
         user = self.user(request)
         self._require_enrolled(statement.key)
         if user is None or user.key != statement.key:
@@ -191,10 +209,7 @@ class DeviceSignIn:
             )
         if not statement.verifies():
             raise HTTPException(403, "The signature does not match this device's key.")
-        result = await self._cache.ask(SubmitStatementRequest(encode(statement)))
-        if form.get("next") == "inbox":
-            return self._console.redirect("/", voted=result.proposal_id)
-        return self._console.redirect(f"/proposals/{result.proposal_id}" if result.proposal_id else "/devices")
+        return await self._cache.ask(SubmitStatementRequest(encode(statement)))
 
     async def devices(self, request: Request) -> Response:
         """Serve the page on which an approver removes enrolled devices or adds a pending device."""

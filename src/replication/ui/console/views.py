@@ -13,7 +13,7 @@ from replication.client import ClusterOverview
 from replication.consensus.approval import PERMIT
 from replication.policy.approvers import groups_for
 from replication.schema.permits import VerdictValue
-from replication.schema.voting_rules import ClusterRules
+from replication.schema.voting_rules import ClusterRules, ruled_as
 from replication.ui.console.cache import SubmittedVote
 from replication.ui.html import Markup, join
 from replication.ui.text.calls import call_parts, render_call
@@ -212,7 +212,7 @@ def steps(
         yield Step("decided", "waiting", describe_missing(proposal))
     else:
         yield Step("decided", "done", " ".join((label(state(proposal)), no_quorum_reason(proposal.tally))).strip())
-    if proposal.action != PERMIT and (proposal.approved or not proposal.decided):
+    if ruled_as(proposal.action) != PERMIT and (proposal.approved or not proposal.decided):
         has_failed = proposal.receipts or is_superseded(proposal)
         progress = "done" if proposal.status == "executed" else "failed" if has_failed else "waiting"
         yield Step("executed", progress, execution_status(proposal, membership))

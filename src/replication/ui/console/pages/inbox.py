@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import re
-from contextlib import suppress
 from functools import partial
 
-from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from replication.api.messages import ProposalInfo
-from replication.errors import ReplicationError
 from replication.ui.console.ballots import awaits_vote, ballot_for
 from replication.ui.console.context import Console
 
@@ -42,11 +38,5 @@ async def _inbox(console: Console, request: Request) -> Response:
         decisions=decisions,
         count=count,
         start=start,
-        voted=await _find(console, request.query_params.get("voted", "")),
+        voted=await console.voted_proposal(request),
     )
-
-
-async def _find(console: Console, proposal_id: str) -> ProposalInfo | None:
-    with suppress(HTTPException, ReplicationError):
-        return await console.find_proposal(proposal_id) if proposal_id else None
-    return None

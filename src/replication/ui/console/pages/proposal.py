@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -18,11 +19,15 @@ from replication.activity.calls import CallFilter, CallPage, list_calls
 from replication.api.messages import ProposalInfo, ProposalPage, VoteValue
 from replication.consensus.approval import GOVERNANCE
 from replication.errors import ReplicationError
+from replication.schema.grants import Grant
 from replication.schema.records import ATTACK_MARK
 from replication.ui.console import views
 from replication.ui.console.ballots import ballot_for
 from replication.ui.console.cache import RECENT_DECISIONS
 from replication.ui.console.context import Console
+from replication.ui.console.offers import chosen_grants
+from replication.ui.console.pages.grants import is_in_force
+from replication.ui.text.status import find_vote
 
 RECENT_CALLS: Final = 8
 
@@ -54,6 +59,7 @@ async def _page(console: Console, request: Request) -> Response:
         "proposal.html",
         proposal=proposal,
         ballot=ballot_for(console, user, proposal),
+        is_in_force=await is_in_force(console, proposal),
         shows_agent=shows_agent,
         earlier=earlier,
         calls=calls,
@@ -82,20 +88,32 @@ async def _vote(console: Console, request: Request) -> Response:
     if not user.voters:
         raise HTTPException(403, "Your sign-in does not allow you to vote for a voter.")
     is_attack = form.get("vote") == "attack"
+    is_grant = form.get("vote") == "grant"
     reason = f"{ATTACK_MARK if is_attack else ''} {form.get('reason', '').strip()}".strip()
     try:
-        value = VoteValue.REJECT if is_attack else VoteValue(form["vote"])
+        value = VoteValue.REJECT if is_attack else VoteValue.APPROVE if is_grant else VoteValue(form["vote"])
     except (KeyError, ValueError):
         raise HTTPException(400, "The form contains no valid vote. Use the buttons on the proposal's page.") from None
     proposal = await console.find_proposal(request.path_params["name"])
     ballot = ballot_for(console, user, proposal)
     if ballot.voters:
+        # The grants come first, because a decided call offers none, and the user could not try again.
+        for grant in chosen_grants(proposal, form, time.time_ns() // 1_000_000) if is_grant else ():
+            await _approve_grant(console, grant, user.voters, reason)
         await console.cache.submit_vote(proposal.id, ballot.voters, value, reason)
     elif not _is_repeated(console, user.voters, proposal, value):
         raise HTTPException(409, ballot.disabled_reason)
-    if form.get("next") == "inbox":
-        return console.redirect("/", voted=proposal.id)
-    return console.redirect(f"/proposals/{proposal.id}")
+    return console.after_vote(form, proposal.id)
+
+
+async def _approve_grant(console: Console, grant: Grant, voters: tuple[str, ...], reason: str) -> None:
+    """Propose a grant unless the same one is open, and approve it for the operator's voters."""
+    async with console.operator_client(voters) as client:
+        reported = await client.propose_grant(grant, node=console.cache.own_node)
+    proposal = await console.find_grant(reported.id, grant)
+    missing = [voter for voter in voters if find_vote(proposal, voter) is None]
+    if missing and not proposal.decided:
+        await console.cache.submit_vote(proposal.id, missing, VoteValue.APPROVE, reason)
 
 
 def _is_repeated(console: Console, voters: tuple[str, ...], proposal: ProposalInfo, value: VoteValue) -> bool:

@@ -59,6 +59,7 @@ const settling = new WeakMap();
 const placeOf = (button) => `${Math.round(button.getBoundingClientRect().x)} ${Math.round(button.getBoundingClientRect().y)}`;
 
 function show(fresh, isLive) {
+  if (document.querySelector("form[aria-busy]")) return;
   const buttons = () => [...document.querySelectorAll("form .buttons")];
   const places = new Map(buttons().map((group) => [group, placeOf(group)]));
   document.getElementById("lost").hidden = isLive;
@@ -98,7 +99,10 @@ async function refresh() {
 
 // A confirmation dialog opens with Cancel in focus. `autofocus` would also take effect when the page loads.
 document.addEventListener("toggle", (event) => {
-  if (event.newState === "open") event.target.querySelector("[popovertargetaction=hide]")?.focus({ preventScroll: true });
+  if (event.newState !== "open") return;
+  event.target.querySelector("[popovertargetaction=hide]")?.focus({ preventScroll: true });
+  const reason = event.target.querySelector(".grant [name=reason]");
+  if (reason) reason.value ||= document.getElementById("reason").value.replaceAll("\n", " ");
 }, true);
 
 const signInForm = document.getElementById("sign-in-form");

@@ -38,12 +38,32 @@ async function signed(pair, record) {
   return JSON.stringify({ key, record, signature, type: "devicesigned" });
 }
 
+async function post(path, statement) {
+  const response = await fetch(path, { method: "POST", body: new URLSearchParams({ signed: statement }), redirect: "manual" });
+  if (response.status < 400) return response;
+  const page = new DOMParser().parseFromString(await response.text(), "text/html");
+  throw new Error(`The call was not allowed, because a grant failed: ${(page.getElementById("problem") ?? page.body).textContent}`);
+}
+
+// A grant takes two signatures: the request for its proposal, and the approval of that proposal.
+async function approveGrants(form, pair, reason) {
+  const requests = [...form.querySelectorAll("[data-request]:checked")].map((box) => JSON.parse(box.dataset.request));
+  if (!requests.length) throw new Error("No value is selected, so the call was not allowed. Select a value.");
+  const ends = Number(form.elements.ends_ms?.value ?? form.elements.until.valueAsNumber);
+  for (const request of requests) {
+    request.grant.ends_ms = ends;
+    request.nonce = crypto.randomUUID();
+    const approval = await (await post("/grant-requests", await signed(pair, request))).json();
+    if (approval) await post("/statements", await signed(pair, { ...approval, reason, signed_ms: Date.now() }));
+  }
+}
+
 async function send(form, button) {
   const record = JSON.parse(form.dataset.record);
   if (record.type === "device") record.label = form.elements.label.value;
   if (record.type === "approval") {
     const reason = form.elements.reason?.value.trim().toWellFormed() ?? "";
-    Object.assign(record, { value: button.value, reason, signed_ms: Date.now() });
+    Object.assign(record, { value: button.value === "grant" ? "approve" : button.value, reason, signed_ms: Date.now() });
     // The mark is `records.ATTACK_MARK`.
     if (button.value === "attack") Object.assign(record, { value: "reject", reason: `[attack] ${reason}`.trim() });
   }
@@ -51,11 +71,19 @@ async function send(form, button) {
   if (!pair) throw new Error("This browser has no key. Use your enrolled browser, or ask an operator to run: acp admin approvers invite.");
   form.elements.signed.value = await signed(pair, record);
   if (!form.isConnected) throw new Error("The page has changed. Review it and try again.");
+  if (button.value === "grant") {
+    form.ariaBusy = "true"; // pauses the live updates, which would remove the form as soon as its value is granted
+    await approveGrants(form, pair, record.reason);
+    form.elements.reason.value = ""; // The signed record has it, and a second copy could exceed the size of a form.
+  }
   form.submit();
 }
 
 let isSending = false;
-addEventListener("pageshow", () => { isSending = false; });
+addEventListener("pageshow", () => {
+  isSending = false;
+  for (const form of document.forms) form.ariaBusy = null;
+});
 document.addEventListener("submit", (event) => {
   if (!event.target.dataset.record) return;
   event.preventDefault();
@@ -65,6 +93,7 @@ document.addEventListener("submit", (event) => {
     const alarm = document.getElementById("unsigned");
     const isOld = error.name === "NotSupportedError";
     alarm.lastChild.textContent = isOld ? "Signing requires Chrome 137, Safari 17, Firefox 129, or later." : error.message;
+    event.target.ariaBusy = null;
     alarm.hidden = isSending = false;
     event.submitter.closest("[popover]")?.hidePopover();
     alarm.scrollIntoView();

@@ -1,0 +1,83 @@
+"""The list of grants, and their revocation by an operator."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from replication._util.limits import parse_proposal_id
+from replication.api.messages import ListGrantsRequest, ProposalInfo
+from replication.errors import ReplicationError
+from replication.schema.grants import MAX_GRANT_DAYS
+from replication.schema.records import RequestGrant, RevokeGrant
+from replication.ui.console import offers
+from replication.ui.console.cache import INBOX_PAGE_SIZE, VOTE_WAIT_SECONDS
+from replication.ui.console.context import Console
+from replication.ui.text import grants as grant_text
+
+PAGE_SIZE: Final = 100
+
+
+def routes(console: Console) -> list[Route]:
+    """Return the routes of the grants."""
+    console.templates.globals.update(
+        grant_text=grant_text,
+        offers=offers,
+        MAX_GRANT_DAYS=MAX_GRANT_DAYS,
+        RequestGrant=RequestGrant,
+        RevokeGrant=RevokeGrant,
+    )
+    return [
+        Route("/grants", partial(_page, console)),
+        Route("/proposals/{name}/revoke", partial(_revoke, console), methods=["POST"]),
+    ]
+
+
+async def is_in_force(console: Console, proposal: ProposalInfo) -> bool:
+    """Return whether a proposal is an approved grant that has not ended."""
+    if proposal.grant is None or not proposal.approved:
+        return False
+    page = await console.ask(ListGrantsRequest(parse_proposal_id(proposal.id) - 1, 1))
+    return any(item.proposal_id == proposal.id for item in page.items)
+
+
+async def _page(console: Console, request: Request) -> Response:
+    """Serve the grants after the proposal number `after`. `voted` names the call that the user just voted on."""
+    position = re.fullmatch(r"[0-9]{1,15}", request.query_params.get("after", ""))
+    after = int(position[0]) if position else 0
+    page = await console.ask(ListGrantsRequest(after, PAGE_SIZE))
+    granted = {item.proposal_id for item in page.items}
+    proposed = [item for item in console.cache.open if item.grant is not None and item.id not in granted]
+    return console.render(
+        request,
+        "grants.html",
+        page=page,
+        after=after,
+        proposed=proposed[:INBOX_PAGE_SIZE],
+        proposed_count=len(proposed),
+        voted=await console.voted_proposal(request),
+    )
+
+
+async def _revoke(console: Console, request: Request) -> Response:
+    """Revoke a grant through the first of the operator's voters that responds."""
+    await console.read_form(request)
+    user = console.require_user(request)
+    if not user.voters:
+        raise HTTPException(403, "Your sign-in does not allow you to revoke a grant for a voter.")
+    proposal = await console.find_proposal(request.path_params["name"])
+    *others, last = user.voters
+    for voter in others:
+        with suppress(ReplicationError):
+            await console.client.revoke_grant(proposal.id, node=voter, timeout_seconds=VOTE_WAIT_SECONDS)
+            break
+    else:
+        await console.client.revoke_grant(proposal.id, node=last)
+    return console.redirect(f"/proposals/{proposal.id}")

@@ -1,0 +1,120 @@
+"""The page that shows what is used, reserved and left of each limit.
+
+Totals change with every call, so the voters of a busy cluster rarely report the same. The page therefore combines their
+reports instead of waiting for f + 1 equal ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from decimal import Decimal
+from functools import partial
+from typing import NamedTuple
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from replication.api.messages import LimitUsage
+from replication.errors import ReplicationError
+from replication.ui.console.cache import SURVEY_SECONDS
+from replication.ui.console.context import Console
+
+
+class Definition(NamedTuple):
+    """What makes two voters' limits the same limit. The names of their policy files may differ."""
+
+    agents: tuple[str, ...]
+    description: str
+    per: str
+    max: Decimal
+    exceeded: str
+
+
+class Totals(NamedTuple):
+    """The use of a limit, or of one value of its `per`."""
+
+    value: str
+    used: Decimal
+    reserved: Decimal
+    left: Decimal
+
+
+@dataclass(frozen=True, slots=True)
+class ShownLimit:
+    """A limit that more than f voters report.
+
+    Attributes:
+        totals: The totals that more than f voters know, fullest first.
+        problems: The reason why a voter does not know the totals, by voter.
+    """
+
+    definition: Definition
+    totals: list[Totals]
+    problems: dict[str, str]
+
+
+def combine(reports: Mapping[str, Sequence[LimitUsage]], max_faulty: int) -> tuple[list[ShownLimit], list[str]]:
+    """Return the limits that more than f voters report, and the voters that report any other set of limits."""
+    grouped = {voter: _by_definition(usages) for voter, usages in sorted(reports.items())}
+    counts = Counter(definition for limits in grouped.values() for definition in limits)
+    confirmed = {definition for definition, count in counts.items() if count > max_faulty}
+    shown = []
+    for definition in sorted(confirmed):
+        by_value: dict[str, list[LimitUsage]] = {}
+        problems = {}
+        for voter, limits in grouped.items():
+            for usage in limits.get(definition, {}).values():
+                if usage.problem:
+                    problems[voter] = usage.problem
+                else:
+                    by_value.setdefault(usage.value, []).append(usage)
+        totals = [_totals(usages, max_faulty) for usages in by_value.values() if len(usages) > max_faulty]
+        shown.append(ShownLimit(definition, sorted(totals, key=lambda item: (item.left, item.value)), problems))
+    return shown, [voter for voter, limits in grouped.items() if limits.keys() != confirmed]
+
+
+def _by_definition(usages: Sequence[LimitUsage]) -> dict[Definition, dict[str, LimitUsage]]:
+    """Index one voter's report, so that a repeated item counts once."""
+    limits: dict[Definition, dict[str, LimitUsage]] = {}
+    for usage in usages:
+        definition = Definition(usage.agents, usage.description, usage.per, Decimal(usage.max), usage.exceeded)
+        limits.setdefault(definition, {})[usage.value] = usage
+    return limits
+
+
+def _totals(usages: Sequence[LimitUsage], max_faulty: int) -> Totals:
+    """Skip the f fullest reports, as a quorum can. Of 2f + 1 reports, the next one lies between two correct ones."""
+    return Totals(
+        usages[0].value,
+        used=sorted((Decimal(usage.used) for usage in usages), reverse=True)[max_faulty],
+        reserved=sorted((Decimal(usage.reserved) for usage in usages), reverse=True)[max_faulty],
+        left=sorted(Decimal(usage.left) for usage in usages)[max_faulty],
+    )
+
+
+def routes(console: Console) -> list[Route]:
+    """Return the route of the limits."""
+    return [Route("/limits", partial(_page, console))]
+
+
+async def _page(console: Console, request: Request) -> Response:
+    cache = console.cache
+    voters = [cache.own_node] if cache.own_node else list(cache.statuses)
+    max_faulty = 0 if cache.own_node or cache.epochs is None else cache.epochs.latest.max_faulty
+    reports: dict[str, Sequence[LimitUsage]] = {}
+
+    async def read(voter: str) -> None:
+        with suppress(ReplicationError):
+            reports[voter] = await console.client.limits(node=voter, timeout_seconds=SURVEY_SECONDS)
+
+    await asyncio.gather(*map(read, voters))
+    if len(reports) <= 2 * max_faulty:
+        raise HTTPException(503, "Too few voters reported their limits. Check the Cluster page, and try again.")
+    limits, differing = combine(reports, max_faulty)
+    return console.render(request, "limits.html", limits=limits, differing=differing, reporters=len(reports))
