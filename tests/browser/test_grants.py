@@ -32,6 +32,7 @@ def test_granted_value_needs_no_review_until_it_is_revoked(dev: Office, page: Pa
     conversation = after_ticket(dev, "mail-bot")
     call = conversation.pending("send_email", to="lee@example.org", body="One")
     page.locator(f"#case-{call}").get_by_role("link", name="Allow until a date").click()
+    page.get_by_role("dialog").get_by_role("button", name="Cancel").click()
     page.locator("#reason").fill("A customer.")
     page.get_by_role("button", name="Allow until a date").click()
     dialog = page.get_by_role("dialog")

@@ -109,6 +109,7 @@ const signInForm = document.getElementById("sign-in-form");
 if (signInForm) {
   signInForm.submit();
 } else {
+  if (location.hash === "#until") document.querySelector("#until > :only-child")?.click();
   readClock(document);
   countDown();
   setInterval(countDown, 1000);

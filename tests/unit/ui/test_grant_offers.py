@@ -1,0 +1,41 @@
+"""Tests that the console votes only for the grant that its user saw."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from starlette.exceptions import HTTPException
+
+from replication.api.messages import Grant, GrantInfo, GrantOffer, ProposalInfo
+from replication.ui.console.context import Console
+from replication.ui.console.offers import choices, chosen_grants
+
+ANN, EVE = (Grant("support", "send_email", "to", f'"{name}@example.com"') for name in ("ann", "eve"))
+
+
+def call_with(*offers: GrantOffer) -> ProposalInfo:
+    return Mock(grant_offers=offers)
+
+
+def test_chosen_grants_after_the_offers_changed_never_returns_another_value() -> None:
+    (choice,) = choices(call_with(GrantOffer(ANN), GrantOffer(EVE)))
+    form = {next(iter(choice.grants)): "on", "ends_ms": "5"}
+    assert chosen_grants(call_with(GrantOffer(EVE), GrantOffer(ANN)), form, 0) == [ANN.until(5)]
+    with pytest.raises(HTTPException):
+        chosen_grants(call_with(GrantOffer(EVE)), form, 0)
+
+
+def test_choices_with_a_new_proposal_leave_every_open_dialog_unchanged() -> None:
+    (free,) = choices(call_with(GrantOffer(ANN)))
+    short, long = (choices(call_with(GrantOffer(ANN, (GrantInfo("prop-0002", ANN.until(end)),)))) for end in (5, 9))
+    assert short[1] == long[1] == free
+    assert len({short[0].id, long[0].id, free.id}) == 3
+
+
+@pytest.mark.parametrize("confirmed", [None, EVE.until(5), ANN.until(9)])
+def test_find_grant_with_the_id_of_another_proposal_fails(confirmed: Grant | None) -> None:
+    console = Console(Mock(ask=AsyncMock(return_value=Mock(grant=confirmed))), "http://localhost", Mock())
+    with pytest.raises(HTTPException):
+        asyncio.run(console.find_grant("prop-0002", ANN.until(5)))
