@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from replication.api.messages import ClusterStatus, Counters, PermitHealth, QuotaUsage, Summary, VoterState
+from replication.api.messages import ClusterStatus, Counters, LimitUsage, PermitHealth, QuotaUsage, Summary, VoterState
 from replication.crypto.pki import create_ca
 from replication.node.metrics.exporter import Snapshot
 from replication.node.runtime.counters import RpcMetrics, Totals
@@ -62,4 +62,8 @@ def snapshot(own: Summary | None = None, **changes: Any) -> Snapshot:
         disk_free_bytes=10**11,
         awaiting_vote=[(60_000, 120_000), (10_000, 140_000)],
         permits=PermitHealth((QuotaUsage("verdict_log", 300, 1000),)),
+        limits=(
+            LimitUsage("p.toml:pay", "", ("*",), "deny", "10", "7.5", "2", "0.5", "args.to", "fullest"),
+            LimitUsage("p.toml:pay", "", ("*",), "deny", "10", "1", "0", "9", "args.to", "second"),
+        ),
     )

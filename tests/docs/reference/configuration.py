@@ -78,6 +78,8 @@ def _keys(settings: Any, prefix: str) -> Iterator[tuple[str, str, str, str]]:
             yield from _keys(kind.item_type, f"{key}[].")
         else:
             yield f"`{key}`", _type_name(field.type), _default(field), describe(settings.cls, field.name)
+            if isinstance(kinds[0], inspect.DataclassType):  # One table, or an array of such tables.
+                yield from _keys(kinds[0], f"{key}.")
 
 
 def _options(kind: Any) -> list[Any]:

@@ -44,6 +44,7 @@ def value(state: Snapshot, name: str, **labels: str) -> float:
 def test_node_metrics_report_the_values_of_the_snapshot() -> None:
     state = snapshot()
     assert value(state, "acp_view") == 3
+    assert value(state, "acp_limit_amount", limit="p.toml:pay", state="left") == 0.5
     assert value(state, "acp_is_coordinator") == 0
     assert value(state, "acp_decisions_total", decision="approved") == 5
     assert value(state, "acp_executions_pending") == 1
