@@ -31,7 +31,7 @@ from replication.node.metrics.hold_counts import HoldCounts
 from replication.schema.status_list import Hold, PendingAction, StatusList
 
 
-def value(state: Snapshot, name: str, **labels: str) -> float:
+def value(state: Snapshot, name: str, /, **labels: str) -> float:
     (sample,) = [
         sample
         for metric in node_metrics(state)
