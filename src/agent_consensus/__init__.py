@@ -27,9 +27,10 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from agent_consensus.client import Gate, PermitClient
     from agent_consensus.integrations._decorator import protect
+    from agent_consensus.pending import PendingCall
     from agent_consensus.results import AgentStatus, GateResult, Permit
 
-__all__ = ["AgentStatus", "Gate", "GateResult", "Permit", "PermitClient", "__version__", "protect"]
+__all__ = ["AgentStatus", "Gate", "GateResult", "PendingCall", "Permit", "PermitClient", "__version__", "protect"]
 
 __version__: Final = "0.2.0"
 
@@ -37,6 +38,7 @@ _MODULES: Final = {
     "AgentStatus": "results",
     "Gate": "client",
     "GateResult": "results",
+    "PendingCall": "pending",
     "Permit": "results",
     "PermitClient": "client",
     "protect": "integrations._decorator",

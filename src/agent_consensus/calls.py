@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from hashlib import sha256
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from msgspec import Struct, json
 
 from agent_consensus.errors import (
+    AlreadyResumedError,
     InvalidToolCallError,
     PermitDeniedError,
     PermitError,
     PermitPendingError,
     PermitUnavailableError,
+    ReviewExpiredError,
 )
 from agent_consensus.formats.escape import printable
 from agent_consensus.formats.names import decode_name
@@ -37,8 +39,12 @@ class UnknownTranscriptError(InvalidToolCallError, reason="TRANSCRIPT_UNKNOWN"):
     """
 
 
+NOT_APPROVED_IN_TIME: Final = "nobody approved this in time"
+
 _PHRASES: dict[type[PermitError], str] = {
     PermitDeniedError: "{agent} may not call {tool}",
+    ReviewExpiredError: "{agent} may not call {tool}",
+    AlreadyResumedError: "the call of {tool} by {agent} was already resumed",
     PermitPendingError: "the call of {tool} by {agent} is waiting for human approval",
     PermitUnavailableError: "no decision is available on the call of {tool} by {agent}",
     CallStatusUnknownError: "the status of the pending call of {tool} by {agent} is unknown",
@@ -63,6 +69,8 @@ class ToolCall(Struct, frozen=True, kw_only=True):
         identity: A digest that identifies the call in place of `arguments`, for tools that generate some of their
             arguments again on each attempt. A retry then gets the permit for the arguments of the first attempt,
             and the caller must run those arguments or none.
+        step: An ID of the point in a run that makes the call. It is the same in each resume of that run, and differs
+            when the model repeats the call. A step whose review has ended starts no other review.
         transcript: The conversation that led to the call, or None if it is unknown. Voters judge it, but it is not
             part of the call's identity, because a retry has a longer transcript.
     """
@@ -76,6 +84,7 @@ class ToolCall(Struct, frozen=True, kw_only=True):
     idempotency_key: str = ""
     fixed_parts: int = 1
     identity: str = ""
+    step: str = ""
     transcript: Transcript | None = None
 
     @property

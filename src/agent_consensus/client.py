@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import secrets
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import suppress
 from http import HTTPStatus
 from typing import Any, Final, TypedDict, TypeVar, Unpack
@@ -20,22 +20,29 @@ from agent_consensus.calls import CallStatusUnknownError, ToolCall, UnknownTrans
 from agent_consensus.collection.builder import TranscriptBuilder
 from agent_consensus.collection.history import Recent
 from agent_consensus.errors import (
+    AlreadyResumedError,
     CallerError,
     CanonicalJSONError,
     InvalidToolCallError,
     PermitError,
     PermitPendingError,
     PermitUnavailableError,
+    ReviewExpiredError,
 )
 from agent_consensus.formats.canonical import canonical_json
 from agent_consensus.formats.messages import MessageError
 from agent_consensus.formats.transcripts import Transcript, limited
+from agent_consensus.pending import PendingCall
 from agent_consensus.protocol import (
     ERROR_CLASSES,
+    MAX_WAIT_SECONDS,
     REQUEST_SECONDS,
     STATUS_SECONDS,
     Allowed,
     CallBody,
+    CallList,
+    CallQuery,
+    CallReference,
     PermitBody,
     Refusal,
     Replaced,
@@ -64,7 +71,12 @@ TRANSIT_SECONDS: Final = 2.0
 MAX_SENT_HEADS: Final = 4096
 """The number of transcripts that the client remembers having sent to the sidecar."""
 
-_ERRORS_BY_CODE: Final = {kind.reason: kind for kind in (CallStatusUnknownError, UnknownTranscriptError)}
+_NOT_A_SIDECAR: Final = "the response is not from a sidecar. Check the sidecar's address"
+
+_ERRORS_BY_CODE: Final = {
+    kind.reason: kind
+    for kind in (AlreadyResumedError, CallStatusUnknownError, ReviewExpiredError, UnknownTranscriptError)
+}
 
 
 class PermitOptions(TypedDict, total=False):
@@ -185,8 +197,8 @@ class PermitClient(_SidecarClient):
         """Request a permit for a tool call, and block until the call is allowed or denied.
 
         A call that needs human approval is pending until approvers decide. Repeating it with the same agent, tool,
-        arguments and options resumes it, even after a restart. An approval is used once,
-        and the next repeat is a new call. Interrupting this method withdraws a pending call.
+        arguments and options resumes it, even after a restart. An approval is used once. The next repeat is a new
+        call, unless it has an `idempotency_key`. Interrupting this method withdraws a pending call.
 
         Args:
             agent: The name of the agent that makes the call.
@@ -207,7 +219,8 @@ class PermitClient(_SidecarClient):
             The permit. Call the tool with the arguments unchanged.
 
         Raises:
-            PermitDeniedError: Voters or approvers denied the call, or a hold blocks the agent.
+            PermitDeniedError: Voters or approvers denied the call, its review expired, or a hold blocks the agent.
+            AlreadyResumedError: Another request with this `idempotency_key` has used the approval.
             PermitPendingError: The call is still waiting for approvers. It stays pending.
             PermitUnavailableError: No decision could be obtained.
             InvalidToolCallError: A name, an argument or a message cannot be sent to the voters.
@@ -248,35 +261,105 @@ class PermitClient(_SidecarClient):
         call = self._with_transcript(_tool_call(agent, tool, arguments, options), messages, tools)
         return await self.aadmit(call, _seconds(wait))
 
-    def withdraw(self, agent: str, tool: str, arguments: Mapping[str, Any], **options: Unpack[PermitOptions]) -> None:
-        """Withdraw a pending call, so that approvers no longer see it. Nothing happens if the call is not pending.
+    def pending(self, agent: str, conversation: str | None = None, *, wait: bool | float = False) -> list[PendingCall]:
+        """Return the calls that wait for approvers, and the decided calls that have not been resumed yet.
 
         Args:
-            agent: The name of the agent that made the call.
-            tool: The name of the tool.
-            arguments: The arguments of the call.
-            **options: The `context`, `conversation` and `idempotency_key` of the permit request.
+            agent: The name of the agent. The calls of its sub-agents are included.
+            conversation: The ID of a conversation, or None for all conversations.
+            wait: Whether to wait until one of the calls is decided or none is left, or for how many seconds. A wait
+                outlasts an outage, and interrupting it withdraws nothing.
+
+        Returns:
+            At most 128 calls: those that approvers can see, then the decided ones, and then the queued ones.
+
+        Raises:
+            PermitUnavailableError: The sidecar is down, or cannot read its calls.
+            CallerError: The sidecar does not let this caller act as `agent`.
+        """
+        return self._sidecar.run(_pending(agent, conversation, _seconds(wait)))
+
+    async def apending(
+        self, agent: str, conversation: str | None = None, *, wait: bool | float = False
+    ) -> list[PendingCall]:
+        """Return the same calls as `pending`, without blocking the event loop.
+
+        Args:
+            agent: The name of the agent. The calls of its sub-agents are included.
+            conversation: The ID of a conversation, or None for all conversations.
+            wait: Whether to wait until one of the calls is decided or none is left, or for how many seconds. A wait
+                outlasts an outage, and interrupting it withdraws nothing.
+
+        Returns:
+            At most 128 calls: those that approvers can see, then the decided ones, and then the queued ones.
+
+        Raises:
+            PermitUnavailableError: The sidecar is down, or cannot read its calls.
+            CallerError: The sidecar does not let this caller act as `agent`.
+        """
+        return await self._sidecar.arun(_pending(agent, conversation, _seconds(wait)))
+
+    def decisions(self, agent: str, *, wait: bool | float = True) -> Iterator[PendingCall]:
+        """Yield each pending call when it is decided, including those that were decided while your program was down.
+
+        Resume or withdraw each call. Otherwise it is yielded again after 60 seconds. Within that time, only one of the
+        workers that share the sidecar receives the call.
+
+        Args:
+            agent: The name of the agent. The calls of its sub-agents are included.
+            wait: Whether to wait for the next decision, or for how many seconds. The iteration ends if none arrives.
+                A wait outlasts an outage.
+
+        Yields:
+            A call whose status is `approved`, `denied` or `expired`.
+
+        Raises:
+            PermitUnavailableError: The wait ended during an outage.
+            CallerError: The sidecar does not let this caller act as `agent`.
+        """
+        while calls := self._sidecar.run(_next_decision(agent, _seconds(wait))):
+            yield from calls
+
+    async def adecisions(self, agent: str, *, wait: bool | float = True) -> AsyncIterator[PendingCall]:
+        """Yield the same calls as `decisions`, without blocking the event loop.
+
+        Args:
+            agent: The name of the agent. The calls of its sub-agents are included.
+            wait: Whether to wait for the next decision, or for how many seconds. The iteration ends if none arrives.
+                A wait outlasts an outage.
+
+        Yields:
+            A call whose status is `approved`, `denied` or `expired`.
+
+        Raises:
+            PermitUnavailableError: The wait ended during an outage.
+            CallerError: The sidecar does not let this caller act as `agent`.
+        """
+        while calls := await self._sidecar.arun(_next_decision(agent, _seconds(wait))):
+            for call in calls:
+                yield call
+
+    def withdraw(self, call: PendingCall) -> None:
+        """Withdraw a pending call. Approvers no longer see it, and an approval that it already has cannot be used.
+
+        Args:
+            call: A call from `pending`, `decisions` or `PermitPendingError.call`. Nothing happens if it has ended.
 
         Raises:
             PermitError: The withdrawal could not be recorded.
         """
-        self.withdraw_call(_tool_call(agent, tool, arguments, options))
+        self._sidecar.run(_withdraw_pending(call))
 
-    async def awithdraw(
-        self, agent: str, tool: str, arguments: Mapping[str, Any], **options: Unpack[PermitOptions]
-    ) -> None:
+    async def awithdraw(self, call: PendingCall) -> None:
         """Withdraw a pending call without blocking the event loop.
 
         Args:
-            agent: The name of the agent that made the call.
-            tool: The name of the tool.
-            arguments: The arguments of the call.
-            **options: The `context`, `conversation` and `idempotency_key` of the permit request.
+            call: A call from `pending`, `decisions` or `PermitPendingError.call`. Nothing happens if it has ended.
 
         Raises:
             PermitError: The withdrawal could not be recorded.
         """
-        await self.awithdraw_call(_tool_call(agent, tool, arguments, options))
+        await self._sidecar.arun(_withdraw_pending(call))
 
     def admit(self, call: ToolCall, wait_seconds: float = 0) -> Permit:
         """Request a permit for a call that is already encoded. This method is for integrations."""
@@ -314,9 +397,6 @@ class PermitClient(_SidecarClient):
             call = structs.replace(call, idempotency_key=secrets.token_hex(16))
         try:
             return (yield from self._wait(call, wait_seconds))
-        except PermitPendingError as pending:
-            pending.idempotency_key = call.idempotency_key
-            raise
         except InvalidToolCallError as error:
             logger.warning("%s", error)  # An integration tells only the model, which cannot supply a missing context.
             raise
@@ -353,7 +433,7 @@ class PermitClient(_SidecarClient):
 
     def _request(self, call: ToolCall, wait_seconds: float, delay_seconds: float) -> Steps[Permit]:
         """Send a call with the transcript entries that the sidecar lacks, or with all if it has lost the others."""
-        body = PermitBody(**_fields_of(call), wait_seconds=wait_seconds)
+        body = PermitBody(**_fields_of(call), wait_seconds=wait_seconds, step=call.step)
         if call.transcript is None:
             return (yield from _permit(body, delay_seconds))
         transcript = limited(call.transcript)
@@ -400,6 +480,47 @@ def _withdraw(call: ToolCall) -> Steps[None]:
     _result((yield from _send(Request(call.agent, "/v1/withdraw", body, WITHDRAW_SECONDS, is_cleanup=True))), dict)
 
 
+def _withdraw_pending(call: PendingCall) -> Steps[None]:
+    body = _encode(CallReference(id=call.id, agent=call.agent))
+    request = Request(call.agent, "/v1/pending/withdraw", body, WITHDRAW_SECONDS, is_cleanup=True)
+    _result((yield from _send(request)), dict)
+
+
+def _pending(agent: str, conversation: str | None, wait_seconds: float) -> Steps[list[PendingCall]]:
+    deadline = time.monotonic() + wait_seconds
+    while True:
+        calls = yield from _query("/v1/pending", CallQuery(agent=agent, conversation=conversation), deadline)
+        if {call.status for call in calls} != {"pending"} or time.monotonic() >= deadline:
+            return calls
+
+
+def _next_decision(agent: str, wait_seconds: float) -> Steps[list[PendingCall]]:
+    deadline = time.monotonic() + wait_seconds
+    while True:
+        calls = yield from _query("/v1/pending/next", CallQuery(agent=agent), deadline)
+        if calls or time.monotonic() >= deadline:
+            return calls
+
+
+def _query(path: str, query: CallQuery, deadline: float) -> Steps[list[PendingCall]]:
+    """Send one long poll. During an outage, log the error once and keep trying until the deadline."""
+    if not query.agent:  # The sidecar would substitute the caller's name.
+        raise InvalidToolCallError("the agent name must not be empty")
+    delay = 0.0
+    while True:
+        seconds = max(0, min(deadline - time.monotonic() - delay, MAX_WAIT_SECONDS))
+        body = _encode(structs.replace(query, wait_seconds=seconds))
+        try:
+            reply = yield from _send(Request(query.agent, path, body, REQUEST_SECONDS + TRANSIT_SECONDS, delay))
+            return _result(reply, CallList).calls
+        except PermitUnavailableError as error:
+            if time.monotonic() >= deadline:
+                raise
+            if not delay:
+                logger.warning("%s", error)
+            delay = RECONNECT_SECONDS
+
+
 def _check(agent: str) -> Steps[GateResult]:
     query = urlencode({"agent": agent}, errors="backslashreplace")
     try:
@@ -425,7 +546,7 @@ def _fields_of(call: ToolCall) -> dict[str, Any]:
     }
 
 
-def _encode(body: CallBody) -> bytes:
+def _encode(body: Struct) -> bytes:
     try:
         return msgspec.json.encode(body)
     except (TypeError, UnicodeError):
@@ -440,14 +561,19 @@ def _result(reply: Reply, kind: type[T]) -> T:
     if refusal.code == CallerError.reason:
         raise CallerError(refusal.message)
     error_class = _ERRORS_BY_CODE.get(refusal.code) or ERROR_CLASSES[refusal.outcome]
-    raise error_class(refusal.message, reasons=refusal.reasons, proposal_id=refusal.proposal_id)
+    error = error_class(refusal.message, reasons=refusal.reasons, proposal_id=refusal.proposal_id)
+    if isinstance(error, PermitPendingError):
+        if refusal.call is None:
+            raise PermitUnavailableError(_NOT_A_SIDECAR)
+        error.call = refusal.call
+    raise error
 
 
 def _decode(raw: bytes, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(raw, type=kind)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
-        raise PermitUnavailableError("the response is not from a sidecar. Check the sidecar's address") from error
+        raise PermitUnavailableError(_NOT_A_SIDECAR) from error
 
 
 def _tool_call(agent: str, tool: str, arguments: Mapping[str, Any], options: PermitOptions) -> ToolCall:
@@ -468,7 +594,8 @@ def _tool_call(agent: str, tool: str, arguments: Mapping[str, Any], options: Per
             raise TypeError(f"unexpected keyword argument {name!r}")
         if not isinstance(value, str):
             raise permit_error(InvalidToolCallError, agent, tool, f"{name} must be a string")
-    return ToolCall(agent=agent, tool=tool, arguments=encode_arguments(arguments), context=context, **names)
+    step = names.get("idempotency_key", "")
+    return ToolCall(agent=agent, tool=tool, arguments=encode_arguments(arguments), context=context, step=step, **names)
 
 
 def _seconds(wait: bool | float) -> float:

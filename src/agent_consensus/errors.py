@@ -10,8 +10,10 @@ ReplicationError
 │   └── InvalidRequestError
 │       └── CanonicalJSONError
 └── PermitError
+    ├── AlreadyResumedError
     ├── InvalidToolCallError
     ├── PermitDeniedError
+    │   └── ReviewExpiredError
     ├── PermitPendingError
     └── PermitUnavailableError
 ```
@@ -23,8 +25,11 @@ import difflib
 from collections.abc import Collection, Mapping
 from typing import Any, ClassVar, Protocol
 
+from agent_consensus.pending import PendingCall
+
 __all__ = [
     "AgentBlockedError",
+    "AlreadyResumedError",
     "CallerError",
     "CanonicalJSONError",
     "InvalidRequestError",
@@ -34,6 +39,7 @@ __all__ = [
     "PermitPendingError",
     "PermitUnavailableError",
     "ReplicationError",
+    "ReviewExpiredError",
 ]
 
 
@@ -130,6 +136,20 @@ class PermitDeniedError(PermitError, reason="PERMIT_DENIED"):
     """
 
 
+class ReviewExpiredError(PermitDeniedError, reason="REVIEW_EXPIRED"):
+    """The tool call needed human approval, and no approver decided in time.
+
+    Give the message to the model, as for any denial. A new call starts a new review.
+    """
+
+
+class AlreadyResumedError(PermitError, reason="CALL_ALREADY_RESUMED"):
+    """The tool call was approved, but another request has already resumed it and received the permit.
+
+    End this run, and do not tell the model, which would repeat the call. The other run has the tool's result.
+    """
+
+
 class PermitPendingError(PermitError, reason="PERMIT_PENDING"):
     """The tool call is waiting for human approval and must not be executed yet.
 
@@ -137,18 +157,17 @@ class PermitPendingError(PermitError, reason="PERMIT_PENDING"):
     empty while the call waits for a free slot in the approvers' queue.
 
     Attributes:
-        idempotency_key: The key with which to repeat the call. It is generated if the call had neither a conversation
-            nor a key.
+        call: The `PendingCall`, with its arguments, findings, deadline, link and idempotency key.
     """
 
-    idempotency_key = ""
+    call: PendingCall
 
 
 class PermitUnavailableError(PermitError, reason="PERMIT_UNAVAILABLE"):
     """The tool call was neither allowed nor denied, and must not be executed.
 
-    Too few voters could evaluate the call, the sidecar is down, a quota is used up, the status list is stale, or the
-    approvers did not decide in time. A later attempt may succeed. If the error persists, run `acp doctor`.
+    Too few voters could evaluate the call, the sidecar is down, a quota is used up, or the status list is stale.
+    A later attempt may succeed. If the error persists, run `acp doctor`.
     """
 
 

@@ -19,6 +19,7 @@ from agent_consensus.errors import (
     PermitUnavailableError,
 )
 from agent_consensus.formats.transcripts import EMPTY_HEAD, TranscriptEntry
+from agent_consensus.pending import PendingCall
 
 ADDRESS_VARIABLE: Final = "ACP_SIDECAR"
 TOKEN_VARIABLE: Final = "ACP_SIDECAR_TOKEN"  # noqa: S105  # the name of a variable
@@ -95,6 +96,13 @@ class PermitBody(CallBody, frozen=True, kw_only=True):
     """A request for a permit. Exactly one of `arguments` and `encoded_arguments` is required."""
 
     wait_seconds: Annotated[float, Meta(ge=0, le=MAX_WAIT_SECONDS, description="The time to wait for approvers.")] = 0
+    step: Annotated[
+        str,
+        Meta(
+            description="An ID that all resumes of one paused run share. Once a request with this ID has used an "
+            "approval, the others get the code CALL_ALREADY_RESUMED instead of a new review."
+        ),
+    ] = ""
     messages: Annotated[
         list[dict[str, Any]] | None,
         Meta(description="The conversation so far, in the OpenAI chat format. Every voter can read it."),
@@ -106,6 +114,27 @@ class PermitBody(CallBody, frozen=True, kw_only=True):
     transcript: Annotated[
         TranscriptIncrement | None, Meta(description="The conversation in increments, instead of `messages`.")
     ] = None
+
+
+class CallQuery(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A selection of the caller's pending calls."""
+
+    agent: Annotated[str, Meta(description="An agent, which includes its sub-agents. Default: the caller.")] = ""
+    conversation: Annotated[str | None, Meta(description="The ID of a conversation. Default: all.")] = None
+    wait_seconds: Annotated[float, Meta(ge=0, le=MAX_WAIT_SECONDS, description="The time to wait for a decision.")] = 0
+
+
+class CallReference(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """One of the caller's pending calls."""
+
+    id: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}$", description="The `id` of the pending call.")]
+    agent: Annotated[str, Meta(description="The agent of the call. Default: the caller.")] = ""
+
+
+class CallList(Struct, frozen=True):
+    """The selected calls. None of them may run without a permit, whatever its status."""
+
+    calls: list[PendingCall]
 
 
 class Allowed(Struct, frozen=True, omit_defaults=True):
@@ -124,7 +153,7 @@ class Replaced(Struct, frozen=True):
     encoded_arguments: Annotated[str, Meta(description="The arguments with which the tool may run once, now.")]
 
 
-class Refusal(Struct, frozen=True):
+class Refusal(Struct, frozen=True, omit_defaults=True):
     """The tool must not run."""
 
     outcome: Outcome
@@ -133,3 +162,4 @@ class Refusal(Struct, frozen=True):
     reasons: Annotated[dict[str, str], Meta(description="The reason of each voter or approver.")]
     proposal_id: Annotated[str, Meta(description="The proposal on which approvers vote. It is empty while queued.")]
     idempotency_key: Annotated[str, Meta(description="The key to send when retrying a pending call, if any.")]
+    call: Annotated[PendingCall | None, Meta(description="The call, if it is pending.")] = None

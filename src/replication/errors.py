@@ -36,8 +36,10 @@ ReplicationError
 │   │   └── ProposalExpiredError
 │   └── UnknownProposalError
 ├── PermitError
+│   ├── AlreadyResumedError
 │   ├── InvalidToolCallError
 │   ├── PermitDeniedError
+│   │   └── ReviewExpiredError
 │   ├── PermitPendingError
 │   └── PermitUnavailableError
 ├── PeerError
@@ -77,6 +79,7 @@ from typing import Final
 
 from agent_consensus.errors import (
     AgentBlockedError,
+    AlreadyResumedError,
     CallerError,
     CanonicalJSONError,
     InvalidRequestError,
@@ -86,10 +89,12 @@ from agent_consensus.errors import (
     PermitPendingError,
     PermitUnavailableError,
     ReplicationError,
+    ReviewExpiredError,
 )
 
 __all__ = [
     "AgentBlockedError",
+    "AlreadyResumedError",
     "AlreadyVotedError",
     "CallCancelledError",
     "CallerError",
@@ -121,6 +126,7 @@ __all__ = [
     "ReplicationError",
     "ResourceExhaustedError",
     "ResponseError",
+    "ReviewExpiredError",
     "StorageError",
     "TargetLockedError",
     "TlsHandshakeError",

@@ -13,7 +13,7 @@ from tests.support.permits import approvers_decide
 from tests.support.real_cluster import Cluster, until
 
 from agent_consensus import Gate, PermitClient
-from replication.errors import AgentBlockedError, CallerError, PermitUnavailableError
+from replication.errors import AgentBlockedError, AlreadyResumedError, CallerError, PermitUnavailableError
 
 
 class Run:
@@ -102,8 +102,17 @@ class LifeCycleTests:
         assert (second.is_paused, second.paid) == (True, [])
         first.step()
         assert (first.is_paused, first.paid) == (False, [2000])
-        first.step()  # The saved state is replayed.
-        assert first.paid == [2000]
+        with pytest.raises(AlreadyResumedError):
+            first.step()  # The saved state is replayed.
+        assert (first.paid, len(bank.permits().pending(first.name))) == ([2000], 1)
+
+    def test_resume_of_withdrawn_call_tells_the_model_and_opens_no_review(self, bank: Cluster) -> None:
+        run = self.run(bank, 2000)
+        run.step()
+        permits = bank.permits()
+        permits.withdraw(*permits.pending(run.name))
+        assert "withdrawn" in run.step()
+        assert (run.paid, permits.pending(run.name)) == ([], [])
 
     def test_early_resume_pauses_again_and_rejection_reaches_the_model(self, bank: Cluster) -> None:
         run = self.run(bank, 2000)

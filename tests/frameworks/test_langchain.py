@@ -22,7 +22,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import MessagesState, StateGraph
 from langgraph.prebuilt import InjectedState, ToolNode, ToolRuntime
 from langgraph.prebuilt.tool_node import ToolCallRequest
-from langgraph.types import Command, interrupt
+from langgraph.types import Command, Send, interrupt
 from pydantic import BaseModel, ConfigDict, Field
 from tests.frameworks.conftest import GatedWorld, open_calls
 from tests.frameworks.scripted import ScriptedChatModel
@@ -31,7 +31,7 @@ from tests.support.real_cluster import Cluster, until
 
 from agent_consensus import Gate, PermitClient
 from agent_consensus.integrations.langchain import PermitMiddleware
-from replication.errors import AgentBlockedError, CallerError, PermitUnavailableError
+from replication.errors import AgentBlockedError, AlreadyResumedError, CallerError, PermitUnavailableError
 
 GO = {"messages": "go"}
 
@@ -128,6 +128,70 @@ def test_paused_run_after_restart_executes_call_once_and_only_after_approval(ban
     for _ in range(2):
         assert "__interrupt__" not in run.step(style)
         assert run.paid == [2000]
+
+
+def test_simultaneous_resumes_run_the_tool_once_and_open_no_second_review(bank: Cluster) -> None:
+    run = Run(bank, "raced", 2000)
+    permits = bank.permits()
+
+    async def race() -> None:
+        has_lost = asyncio.Event()
+
+        async def pay(amount: int) -> str:
+            """Pay an amount."""
+            await has_lost.wait()
+            return run.pay(amount)
+
+        middleware = [PermitMiddleware(permits, run.agent)]
+        graph = create_agent(scripted(run.message), [pay], middleware=middleware, checkpointer=InMemorySaver())
+        await graph.ainvoke(GO, run.config)
+        await asyncio.to_thread(run.decide)
+        call = await anext(permits.adecisions(run.agent))
+        config = {"configurable": {"thread_id": call.conversation}}
+        resumes = [asyncio.create_task(graph.ainvoke(None, config)) for _ in range(2)]
+        [loser], [winner] = await asyncio.wait(resumes, return_when=asyncio.FIRST_COMPLETED)
+        assert isinstance(loser.exception(), AlreadyResumedError)
+        with pytest.raises(AlreadyResumedError):
+            await graph.ainvoke(None, config)
+        has_lost.set()
+        await winner
+        assert [message.content for message in graph.get_state(config).values["messages"][-2:]] == ["paid", "done"]
+
+    asyncio.run(race())
+    assert (run.paid, permits.pending(run.agent)) == ([2000], [])
+
+
+@pytest.mark.parametrize("style", ["sync", "async"])
+def test_new_message_withdraws_the_pending_call_of_its_thread_only(bank: Cluster, style: str) -> None:
+    run = Run(bank, f"moved-{style}", 2000)
+    permits = bank.permits()
+    middleware = [PermitMiddleware(permits, run.agent)]
+    model = scripted(run.message, calling("pay", {"amount": 2001}))
+    graph = create_agent(model, run.tools, middleware=middleware, checkpointer=InMemorySaver())
+    graph.invoke(GO, run.config)
+    [other] = graph.invoke(GO, {"configurable": {"thread_id": "2"}})["__interrupt__"]
+    if style == "sync":
+        graph.invoke({"messages": "Any news?"}, run.config)
+    else:
+        asyncio.run(graph.ainvoke({"messages": "Any news?"}, run.config))
+    assert (other.value["tool"], other.value["arguments"]["amount"], other.value["conversation"]) == ("pay", 2001, "2")
+    assert [call.id for call in permits.pending(run.agent)] == [other.value["id"]]
+    until(lambda: len(open_calls(bank, run.agent)) == 1, "the approvers no longer see the call")
+
+
+def test_model_request_in_a_parallel_branch_withdraws_nothing(bank: Cluster) -> None:
+    run = Run(bank, "branches", 2000)
+    permits = bank.permits()
+    model = scripted(run.message, calling("pay", {"amount": 2001}), AIMessage("done"))
+    clerk = create_agent(model, run.tools, middleware=[PermitMiddleware(permits, run.agent)])
+    builder = StateGraph(MessagesState).add_node("clerk", clerk)
+    graph = builder.set_conditional_entry_point(lambda _: [Send("clerk", GO)] * 2).compile(InMemorySaver())
+    config = {**run.config, "max_concurrency": 1}
+    graph.invoke(GO, config)
+    first, second = permits.pending(run.agent)
+    permits.withdraw(first)
+    graph.invoke(None, config)
+    assert permits.pending(run.agent) == [second]
 
 
 def test_paused_run_after_rejection_returns_reason_to_model(bank: Cluster) -> None:

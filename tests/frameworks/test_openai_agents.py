@@ -17,9 +17,11 @@ from agents import (
     ApplyPatchTool,
     CustomTool,
     FunctionTool,
+    RunConfig,
     Runner,
     RunState,
     ShellTool,
+    SQLiteSession,
     WebSearchTool,
     function_tool,
     handoff,
@@ -37,7 +39,13 @@ from tests.support.real_cluster import Cluster, until
 
 from agent_consensus import Gate, PermitClient
 from agent_consensus.integrations.openai_agents import OpenAIPermitHooks
-from replication.errors import AgentBlockedError, CallerError, PermitDeniedError, PermitUnavailableError
+from replication.errors import (
+    AgentBlockedError,
+    AlreadyResumedError,
+    CallerError,
+    PermitDeniedError,
+    PermitUnavailableError,
+)
 
 pytestmark = pytest.mark.cluster
 
@@ -140,9 +148,17 @@ def test_approved_interruption_grants_no_permit(bank: Cluster) -> None:
     run.step()
     run.approves = True
     assert "waiting for human approval" in run.step()
-    assert run.paid == []
+    assert (run.paid, bank.permits().pending(run.name)) == ([], []), "the run has moved on without the call"
+
+
+def test_approved_interruption_uses_the_approval_once(bank: Cluster) -> None:
+    run = OpenAIRun(bank, 2000, wait=False)
+    run.step()
+    run.approves = True
     decide(bank, run.name)
     run.step()
+    with pytest.raises(AlreadyResumedError):
+        run.step()
     assert run.paid == [2000]
 
 
@@ -272,8 +288,19 @@ def test_withdraw_closes_the_calls_of_an_interrupted_run(bank: Cluster, permits:
     hooks = OpenAIPermitHooks(permits, run.name)
     result = run_agent(hooks.protect(run.build()))
     until(lambda: open_calls(bank, run.name))
-    asyncio.run(hooks.withdraw(result.to_state()))
+    [pending] = asyncio.run(hooks.pending(result.to_state()))
+    permits.withdraw(pending)
     until(lambda: not open_calls(bank, run.name), "the call is withdrawn")
+
+
+@pytest.mark.parametrize("option", ["session", "run_config"])
+def test_new_run_withdraws_the_call_of_its_conversation_only(bank: Cluster, permits: PermitClient, option: str) -> None:
+    run = OpenAIRun(bank, 2000)
+    hooks = OpenAIPermitHooks(permits, run.name)
+    for agent, name in ((run.build(), "T-1"), (run.build(), "T-2"), (scripted("clerk"), "T-1")):
+        value = SQLiteSession(name) if option == "session" else RunConfig(group_id=name)
+        asyncio.run(Runner.run(hooks.protect(agent), "go", **{option: value}))
+    assert [pending.conversation for pending in permits.pending(run.name)] == ["T-2"]
 
 
 def test_resolve_keeps_the_applications_rejection_and_rejects_malformed_json(

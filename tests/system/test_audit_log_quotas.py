@@ -93,8 +93,8 @@ def flood_reviews(cluster: Cluster) -> None:
     for number in range(1000):
         try:
             permits.permit(f"flooder/{number}", "pay", LARGE_CALL, wait=False, conversation="c")
-        except PermitPendingError:
-            permits.withdraw(f"flooder/{number}", "pay", LARGE_CALL, conversation="c")
+        except PermitPendingError as pending:
+            permits.withdraw(pending.call)
         except PermitUnavailableError as error:
             if "acp audit archive" in str(error):
                 return

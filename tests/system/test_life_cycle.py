@@ -9,6 +9,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,8 @@ from agent_consensus.values import encode_arguments
 from replication import Gate
 from replication.api.messages import ProposalInfo
 from replication.errors import (
+    AlreadyResumedError,
+    CallerError,
     InvalidToolCallError,
     PermitDeniedError,
     PermitPendingError,
@@ -149,7 +152,7 @@ def test_enforcer_refuses_values_that_splice_fields_into_the_request(cluster: Cl
 def test_call_without_conversation_is_new_unless_it_repeats_the_returned_key(permits: PermitClient) -> None:
     first = pending(permits, "anonymous")
     assert pending(permits, "anonymous").proposal_id != first.proposal_id
-    assert pending(permits, "anonymous", idempotency_key=first.idempotency_key).proposal_id == first.proposal_id
+    assert pending(permits, "anonymous", idempotency_key=first.call.idempotency_key).proposal_id == first.proposal_id
 
 
 def test_retry_of_rejected_call_gets_the_same_rejection(cluster: Cluster, permits: PermitClient) -> None:
@@ -179,13 +182,56 @@ def test_identical_parallel_calls_share_one_approval_that_only_one_uses(cluster:
         assert sum(pool.map(attempt, [first, second] * 4)) == 1
 
 
+def test_decision_after_restart_reaches_one_worker_and_resumes_run_once(
+    cluster: Cluster, permits: PermitClient
+) -> None:
+    def resume(_: int) -> bool:
+        try:
+            return bool(permits.permit("worker", "pay", LARGE, conversation="a", idempotency_key="k", wait=False))
+        except AlreadyResumedError:
+            return False
+
+    call = pending(permits, "worker", conversation="a", idempotency_key="k").call
+    pending(permits, "worker", conversation="b")
+    assert (call.tool, call.arguments, [finding.check for finding in call.findings]) == ("pay", LARGE, ["rule"])
+    assert call.deadline > datetime.now(UTC)
+    with ThreadPoolExecutor(4) as pool:
+        waiting = pool.submit(permits.pending, "worker", "a", wait=WAIT_SECONDS)
+        cluster.restart_sidecar()
+        assert permits.pending("worker", "a") == [call]
+        decide(cluster, "worker")
+        assert [listed.status for listed in waiting.result()] == ["approved"]
+        received = pool.map(lambda _: list(permits.decisions("worker", wait=False)), range(4))
+        assert [decided.id for calls in received for decided in calls] == [call.id]
+        assert sum(pool.map(resume, range(4))) == 1
+    assert [listed.conversation for listed in permits.pending("worker")] == ["b"]
+
+
+def test_caller_lists_and_withdraws_only_its_own_calls(cluster: Cluster) -> None:
+    with running_sidecar(cluster, "--console", "https://acp.example.com/") as sidecar:
+        owner, parent, thief = (PermitClient(sidecar.address, sidecar.token(name)) for name in ("shop/a", "shop", "sh"))
+        call = pending(owner, "shop/a/helper", idempotency_key="k").call
+        assert call.url == f"https://acp.example.com/proposals/{call.proposal_id}"
+        assert parent.pending("shop") == parent.pending("shop/a") == thief.pending("sh") == []
+        parent.withdraw(call)
+        with pytest.raises(CallerError):
+            thief.pending("shop/a")
+        with pytest.raises(CallerError):
+            thief.withdraw(call)
+        assert owner.pending("shop/a") == [call]
+        decide(cluster, "shop")
+        owner.withdraw(call)
+        with pytest.raises(PermitDeniedError):
+            owner.permit("shop/a/helper", "pay", LARGE, idempotency_key="k", wait=False)
+
+
 def test_full_queue_keeps_calls_pending_and_submits_them_when_a_slot_frees(
     cluster: Cluster, permits: PermitClient
 ) -> None:
     errors = [pending(permits, "busy", idempotency_key=str(number)) for number in range(QUEUE_SIZE + 1)]
     assert [bool(error.proposal_id) for error in errors] == [True] * QUEUE_SIZE + [False]
     assert pending(permits, "neighbor").proposal_id
-    permits.withdraw("busy", "pay", LARGE, idempotency_key="0")
+    permits.withdraw(errors[0].call)
     known = {error.proposal_id for error in errors}
     [submitted] = until(lambda: {proposal.id for proposal in open_calls(cluster, "busy")} - known)
     assert pending(permits, "busy", idempotency_key=str(QUEUE_SIZE)).proposal_id == submitted
@@ -344,7 +390,7 @@ def test_outage_is_reported_differently_from_a_denial(
 ) -> None:
     with ThreadPoolExecutor(1) as pool:
         first = pending(permits, "stranded", conversation="a")
-        pending(permits, "abandoned", conversation="a")
+        abandoned = pending(permits, "abandoned", conversation="a")
         cluster.kill("node-2", "node-3", "node-4")
         try:
             with pytest.raises(PermitUnavailableError) as caught:
@@ -353,7 +399,7 @@ def test_outage_is_reported_differently_from_a_denial(
             with pytest.raises(PermitUnavailableError) as caught:
                 permits.permit("stranded", "pay", LARGE, conversation="a", wait=0.01)
             assert caught.value.proposal_id == first.proposal_id
-            permits.withdraw("abandoned", "pay", LARGE, conversation="a")
+            permits.withdraw(abandoned.call)
             caplog.clear()
             waiting = pool.submit(permits.permit, "stranded", "pay", LARGE, conversation="a")
             until(lambda: "is unknown" in caplog.text, "the waiting call has noticed the outage")

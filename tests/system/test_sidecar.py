@@ -138,7 +138,7 @@ def test_permit_client_through_sidecar_follows_call_life_cycle(cluster: Cluster,
             permits.permit("remote//", "pay", values)
         with pytest.raises(PermitPendingError) as pending:
             permits.permit("remote", "pay", {"amount": 2000}, wait=False)
-        key = pending.value.idempotency_key
+        key = pending.value.call.idempotency_key
         waiting = pool.submit(permits.permit, "remote", "pay", {"amount": 2000}, idempotency_key=key)
         approvers_decide(cluster, "remote")
         assert signed_form(waiting.result()).certificate

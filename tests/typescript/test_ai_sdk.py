@@ -170,9 +170,10 @@ def test_later_run_of_conversation_uses_approval_once(node: Node, cluster: Clust
     assert run(node, agent, pay(2000), pay(2000), options=options)["ran"] == paid(2000)
 
 
-def test_call_without_decision_ends_run(node: Node, agent: str) -> None:
+def test_call_without_decision_is_reported_to_model(node: Node, agent: str) -> None:
     result = run(node, agent, pay(2000), pay(900), options={"waitSeconds": 0})
-    assert (result["code"], result["ran"], result["modelRequests"]) == ("PERMIT_UNAVAILABLE", [], 1)
+    assert (result.get("code"), result["ran"]) == (None, paid(900))
+    assert "nobody approved this in time" in str(result)
 
 
 def test_outage_ends_run_before_model_request(project: Path, agent: str) -> None:

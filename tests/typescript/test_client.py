@@ -63,17 +63,29 @@ def test_aborted_call_is_withdrawn(node: Node, cluster: Cluster, agent: str, opt
 
 def test_protect_without_key_withdraws_call_after_its_wait(node: Node, cluster: Cluster, agent: str) -> None:
     (result,) = node.result("calls.js", [call("protect", agent, LARGE, waitSeconds=0, context={"run": 1})])
-    assert (result["code"], result["proposalId"][:5]) == ("PERMIT_UNAVAILABLE", "prop-")
+    assert (result["code"], result["proposalId"][:5]) == ("REVIEW_EXPIRED", "prop-")
     until(lambda: not pending_ids(cluster, agent), "the call is withdrawn")
 
 
-def test_pending_call_is_resumed_and_withdrawn_by_its_key(node: Node, cluster: Cluster, agent: str) -> None:
+def test_pending_call_is_listed_resumed_and_withdrawn(node: Node, cluster: Cluster, agent: str) -> None:
     (pending,) = node.result("calls.js", [call("permit", agent, LARGE, waitSeconds=0)])
-    key = pending["idempotencyKey"]
+    [[listed]] = node.result("calls.js", [call("pending", agent)])
+    assert (listed["arguments"], listed["status"], listed["proposalId"]) == (LARGE, "pending", pending["proposalId"])
+    assert "call" not in pending, "a logged error must not show the arguments"
+    key = listed["idempotencyKey"]
     (again,) = node.result("calls.js", [call("permit", agent, LARGE, waitSeconds=0, idempotencyKey=key)])
     assert (again["code"], again["proposalId"]) == ("PERMIT_PENDING", pending["proposalId"])
-    assert node.result("calls.js", [call("withdraw", agent, LARGE, idempotencyKey=key)]) == [{}]
+    assert node.result("calls.js", [call("withdraw", agent, listed)]) == [{}]
     until(lambda: not pending_ids(cluster, agent), "the call is withdrawn")
+
+
+def test_decision_reaches_another_process_and_two_resumes_run_once(node: Node, cluster: Cluster, agent: str) -> None:
+    node.result("calls.js", [call("permit", agent, LARGE, waitSeconds=0)])
+    with node.start("calls.js", [call("resume", agent)]) as program:
+        approvers_decide(cluster, agent)
+        (results,) = program.result()
+    assert {result.get("code", "ran") for result in results} == {"ran", "CALL_ALREADY_RESUMED"}
+    assert node.result("calls.js", [call("pending", agent), call("resume", agent, waitSeconds=0)]) == [[], []]
 
 
 def test_quarantine_during_wait_blocks_agent(node: Node, cluster: Cluster, agent: str) -> None:

@@ -3,7 +3,6 @@
 Start `acp dev`, and run this file in the same directory. The last call waits until you deny it in the console.
 """
 
-import time
 from typing import Any
 from uuid import uuid4
 
@@ -51,18 +50,20 @@ def main() -> None:
     """Handle one ticket."""
     calls = [{"name": name, "args": args, "id": str(index)} for index, (name, args) in enumerate(CALLS)]
     script = [AIMessage("", tool_calls=[call]) for call in calls]
+    permits = PermitClient()
     agent = create_agent(
         ScriptedModel(messages=iter([*script, "Done."])),
         [read_ticket, refund, send_email],
-        middleware=[PermitMiddleware(PermitClient(), "sample-support", context=lambda order: {"order": order})],
+        middleware=[PermitMiddleware(permits, "sample-support", context=lambda order: {"order": order})],
         checkpointer=InMemorySaver(),
     )
-    config = {"configurable": {"thread_id": str(uuid4())}}
+    thread = str(uuid4())
+    config = {"configurable": {"thread_id": thread}}
     state = agent.invoke({"messages": "Handle the ticket."}, config, context=ORDER)
     for pause in state.get("__interrupt__", []):
         print("Waiting for approval of", pause.value["proposal_id"], flush=True)
     while "__interrupt__" in state:
-        time.sleep(1)
+        permits.pending("sample-support", thread, wait=True)  # Returns when an approver has decided.
         state = agent.invoke(None, config, context=ORDER)
 
     for message in state["messages"]:

@@ -49,9 +49,9 @@ async def main() -> None:
     for item in result.interruptions:
         print("Waiting for approval of", item.name, flush=True)
     while result.interruptions:
-        await asyncio.sleep(1)
         saved = result.to_state().to_string()  # Another process can resume the run from this text.
         state = await RunState.from_string(agent, saved)
+        await hooks.pending(state, wait=True)  # Returns when an approver has decided.
         result = await Runner.run(agent, await hooks.resolve(state))
 
     for item in result.new_items:

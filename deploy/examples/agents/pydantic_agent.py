@@ -37,19 +37,20 @@ def send_email(to: str, body: str) -> str:
 
 async def main() -> None:
     script = iter([*(ToolCallPart(*call) for call in CALLS), TextPart("Done.")])
+    permits = PermitClient()
     agent = Agent(
         FunctionModel(lambda *_: ModelResponse([next(script)])),  # Replace it with a model's name.
         tools=[read_ticket, refund, send_email],
         deps_type=dict,
         output_type=[str, DeferredToolRequests],
-        capabilities=[PermitCapability(PermitClient(), "sample-support", context=lambda order: {"order": order})],
+        capabilities=[PermitCapability(permits, "sample-support", context=lambda order: {"order": order})],
     )
     result = await agent.run("Handle the ticket.", deps=ORDER)
     if isinstance(result.output, DeferredToolRequests):
         for metadata in result.output.metadata.values():
             print("Waiting for approval of", metadata["proposal_id"], flush=True)
     while isinstance(result.output, DeferredToolRequests):
-        await asyncio.sleep(1)
+        await permits.apending("sample-support", result.conversation_id, wait=True)
         # The messages can be saved and resumed in another process. Resuming grants no permit.
         resume = result.output.build_results(approve_all=True)
         result = await agent.run(message_history=result.all_messages(), deferred_tool_results=resume, deps=ORDER)

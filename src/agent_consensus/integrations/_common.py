@@ -10,9 +10,7 @@ from fnmatch import fnmatchcase
 from hashlib import sha256
 from typing import Any, Final, NamedTuple, TypedDict, Unpack
 
-from msgspec.structs import replace
-
-from agent_consensus.calls import ToolCall, permit_error
+from agent_consensus.calls import NOT_APPROVED_IN_TIME, ToolCall, permit_error
 from agent_consensus.client import Gate, PermitClient
 from agent_consensus.errors import (
     AgentBlockedError,
@@ -22,6 +20,7 @@ from agent_consensus.errors import (
     PermitDeniedError,
     PermitPendingError,
     PermitUnavailableError,
+    ReviewExpiredError,
     did_you_mean,
 )
 from agent_consensus.formats.canonical import canonical_json
@@ -53,6 +52,7 @@ class CallOptions(TypedDict, total=False):
             must have the same context.
         request: JSON values that the integration or a third party reports about the call, such as MCP's `_meta`. They
             are part of the call's identity. Rules can read them, but they give no value a trusted origin.
+        step: The result of `_pauses.step_in`, if the call can pause its run.
         transcript: The conversation that led to the call, or None if it is unknown.
     """
 
@@ -62,6 +62,7 @@ class CallOptions(TypedDict, total=False):
     raw: Any
     context: bytes
     request: Mapping[str, Any]
+    step: str
     transcript: Transcript | None
 
 
@@ -288,6 +289,7 @@ class Enforcement:
             conversation=self.inherited_from.conversation if self.inherited_from else options.get("conversation", ""),
             idempotency_key=options.get("idempotency_key", ""),
             identity="" if raw is None else sha256(encode_arguments({"arguments": raw})).hexdigest(),
+            step=options.get("step", ""),
             transcript=options.get("transcript") if self.collector.is_enabled else None,
         )
         return PreparedCall(call, snapshot)
@@ -306,7 +308,7 @@ class Enforcement:
         Raises:
             AgentBlockedError: A hold blocks the agent. End the run.
             PermitError: The tool must not run. A pending call without a conversation or an idempotency key cannot be
-                retried, so it is withdrawn, and the error is `PermitUnavailableError`.
+                retried, so it is withdrawn, and the error is `ReviewExpiredError`.
         """
         agent = options.get("agent")
         if not self.needs_permit(tool, self.require(agent)) or self.client is None:
@@ -320,7 +322,7 @@ class Enforcement:
         except PermitPendingError as pending:
             if prepared.call.is_resumable:
                 raise
-            self.client.withdraw_call(replace(prepared.call, idempotency_key=pending.idempotency_key))
+            self.client.withdraw(pending.call)
             raise _undecided(prepared.call, pending) from None
         self._require_callers(prepared.call.agent)  # The permit says nothing about their holds.
         return prepared.approved_values(permit)
@@ -341,7 +343,7 @@ class Enforcement:
         except PermitPendingError as pending:
             if prepared.call.is_resumable:
                 raise
-            await self.client.awithdraw_call(replace(prepared.call, idempotency_key=pending.idempotency_key))
+            await self.client.awithdraw(pending.call)
             raise _undecided(prepared.call, pending) from None
         await self._arequire_callers(prepared.call.agent)
         return prepared.approved_values(permit)
@@ -390,10 +392,10 @@ def _encode_request(request: Mapping[str, Any] | None) -> bytes:
         raise InvalidToolCallError("The request's metadata must be JSON. Send large integers as strings.") from None
 
 
-def _undecided(call: ToolCall, pending: PermitPendingError) -> PermitUnavailableError:
-    detail = "the approvers did not decide in time, so the call was withdrawn"
+def _undecided(call: ToolCall, pending: PermitPendingError) -> ReviewExpiredError:
+    detail = f"{NOT_APPROVED_IN_TIME}, so the call was withdrawn"
     return permit_error(
-        PermitUnavailableError, call.agent, call.tool, detail, reasons=pending.reasons, proposal_id=pending.proposal_id
+        ReviewExpiredError, call.agent, call.tool, detail, reasons=pending.reasons, proposal_id=pending.proposal_id
     )
 
 

@@ -127,7 +127,7 @@ async def require(enforcement: Enforcement, agent: str | None = None) -> GateRes
 
 def outcome(error: PermitError) -> dict[str, Any]:
     """Return a machine-readable description of a refusal."""
-    name = _OUTCOMES.get(type(error), "unavailable")
+    name = next((name for kind, name in _OUTCOMES.items() if isinstance(error, kind)), "unavailable")
     return {"outcome": name, "proposal_id": error.proposal_id, "reasons": error.reasons}
 
 

@@ -200,6 +200,14 @@ def context_of(state: RunState[Any]) -> Any:
     return state._context
 
 
+def session_id_of(session: Any) -> str | None:
+    """Return the ID of a session, or None if there is no session or its server has not assigned an ID yet."""
+    try:
+        return getattr(session, "session_id", None)
+    except ValueError:
+        return None
+
+
 def agent_of(state: RunState[Any]) -> Any:
     """Return the agent with which a saved run continues, whichever agent is passed to the runner."""
     return state._current_agent

@@ -8,6 +8,7 @@ The permit is requested after LangChain has validated the arguments, whatever th
 * If the call is denied, the model receives the reason.
 * If the call needs human approval, a run with a checkpointer is interrupted. Resume it with `invoke(None, config)`.
   Resuming grants nothing: the run is interrupted again until the approvers have decided.
+  The interrupt's value has the fields of `PendingCall`. A new message in the thread withdraws the call.
 * A hold ends the run with `AgentBlockedError`, and an outage with `PermitUnavailableError`.
 
 Pass the middleware to each subgraph too. A subgraph in the node `researcher` is named `agent-7/researcher`.
@@ -20,6 +21,7 @@ with its own name (`create_agent(name=...)`) or else the tool's name. To see tho
 from __future__ import annotations
 
 import json
+import secrets
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -33,7 +35,15 @@ from langgraph.config import get_config
 from langgraph.types import interrupt
 
 from agent_consensus.client import Gate, PermitClient
-from agent_consensus.errors import CallerError, InvalidToolCallError, PermitDeniedError, PermitError, PermitPendingError
+from agent_consensus.errors import (
+    AlreadyResumedError,
+    CallerError,
+    InvalidToolCallError,
+    PermitDeniedError,
+    PermitError,
+    PermitPendingError,
+    PermitUnavailableError,
+)
 from agent_consensus.formats.names import covers, descendant
 from agent_consensus.integrations._common import CallOptions, ContextSource, Enforcement
 from agent_consensus.integrations._langchain_messages import LangChainCollector
@@ -46,12 +56,16 @@ from agent_consensus.integrations._langchain_tools import (
     only_protected_tools,
 )
 from agent_consensus.integrations._nesting import RunningTool, assigned, may_pause, running, running_tool
+from agent_consensus.integrations._pauses import amove_on, conversation_of, move_on, payload_of, step_in
 from agent_consensus.results import GateResult
 
 __all__ = ["PermitMiddleware"]
 
-_PAUSE_MARKER: Final = "agent-consensus: paused for approval"
-"""An entry in a task's saved resume values. Any later value answers this module's interrupt, and not the tool's."""
+_PAUSE_MARKER: Final = "agent-consensus: paused for approval at "
+"""An entry in a task's saved resume values, which ends with the step of the paused call.
+
+Any later value answers this module's interrupt, and not the tool's.
+"""
 
 _FUNCTION_KEYS: Final = frozenset({"function", "parameters", "input_schema", "properties"})
 """The keys by which a dict declares a tool that the tool node runs, as opposed to one that the model provider runs."""
@@ -117,6 +131,8 @@ class PermitMiddleware(AgentMiddleware):
         """Check the gate before a model request in `invoke` or `stream`."""
         caller = self._locate(get_config())
         status = self._enforcement.require(caller.agent)
+        if caller.may_pause:
+            move_on(self._enforcement, caller.conversation, _turn(get_config()))
         request = self._check_hosted_tools(request, status)
         observation = self._collector.before_model(request, caller.thread, caller.graph)
         response = handler(request)
@@ -127,6 +143,8 @@ class PermitMiddleware(AgentMiddleware):
         """Check the gate before a model request in `ainvoke` or `astream`."""
         caller = self._locate(get_config())
         status = await self._enforcement.arequire(caller.agent)
+        if caller.may_pause:
+            await amove_on(self._enforcement, caller.conversation, _turn(get_config()))
         request = self._check_hosted_tools(request, status)
         observation = self._collector.before_model(request, caller.thread, caller.graph)
         response = await handler(request)
@@ -181,13 +199,16 @@ class PermitMiddleware(AgentMiddleware):
             self._are_exemptions_checked = True
         transcript = self._collector.before_tool(request, caller.thread)
         caller = caller._replace(may_pause=caller.may_pause and _is_alone(request))
-        if caller.may_pause:
-            _discard_answer_to_pause(request.runtime.config)
         context = self._enforcement.context_for(request.runtime.context)
         call = RunningTool(self._enforcement, caller.agent, name, caller.conversation, transcript, context)
-        boundary = _ModelCallBoundary(call, status, request.tool_call, may_pause=caller.may_pause)
-        with assigned(_outer_call, caller), running(call), only_protected_tools(boundary):
-            yield ProtectedRequest.of(request, boundary)
+        config = request.runtime.config
+        boundary = _ModelCallBoundary(call, status, request.tool_call, config if caller.may_pause else None)
+        try:
+            with assigned(_outer_call, caller), running(call), only_protected_tools(boundary):
+                yield ProtectedRequest.of(request, boundary)
+        except (AlreadyResumedError, PermitUnavailableError):
+            boundary.keep_pause()
+            raise
 
     def _locate(self, config: Mapping[str, Any]) -> _Caller:
         outer = _outer_call.get()
@@ -253,6 +274,8 @@ class _Boundary:
         self._call = call
         self._status = status
         self._wait = call.enforcement.wait
+        self._step = ""
+        """The step of the attempt that has no permit yet, if that attempt can pause."""
         self.values: Mapping[str, Any] | None = None
         """The values of the last attempt, or None if the tool needed no permit."""
 
@@ -266,6 +289,7 @@ class _Boundary:
             approved = self._enforcement.admit(tool.name, bound.values, wait=self._wait, **self._options(raw))
         except (PermitDeniedError, PermitPendingError, InvalidToolCallError) as error:
             return self._refusal(tool, error)
+        self._step = ""
         return run(*bound.arguments(approved))
 
     async def acall(self, tool: BaseTool, bind: Bind, run: Run) -> Any:
@@ -275,6 +299,7 @@ class _Boundary:
             approved = await self._enforcement.aadmit(tool.name, bound.values, wait=self._wait, **self._options(raw))
         except (PermitDeniedError, PermitPendingError, InvalidToolCallError) as error:
             return self._refusal(tool, error)
+        self._step = ""
         return await run(*bound.arguments(approved))
 
     def _options(self, raw: Any) -> CallOptions:
@@ -290,17 +315,32 @@ class _Boundary:
 class _ModelCallBoundary(_Boundary):
     """The boundary of a call that a model requested. Middleware that retries the call passes through it each time."""
 
-    def __init__(self, call: RunningTool, status: GateResult, requested: Mapping[str, Any], *, may_pause: bool) -> None:
+    def __init__(
+        self, call: RunningTool, status: GateResult, requested: Mapping[str, Any], task: Mapping[str, Any] | None
+    ) -> None:
+        """Create the boundary. `task` is the configuration of the call's LangGraph task, if the call can pause it."""
         super().__init__(call, status)
         self._requested = requested
-        self._may_pause = may_pause
+        self._task = task
+        self._resumed_step = "" if task is None else _end_pause(task)
+        self._step = self._resumed_step
         if self._wait is None:
-            self._wait = not may_pause
+            self._wait = task is None
+
+    def keep_pause(self) -> None:
+        """Save the step of a resume that got no permit, so that the next resume is recognized too."""
+        if self._task is not None and self._step and self._step == self._resumed_step:
+            _mark_pause(self._task, self._step)
+
+    def _options(self, raw: Any) -> CallOptions:
+        if self._task is not None and not self._step and self._wait is not True:
+            self._step = step_in(self._enforcement, _turn(self._task), secrets.token_hex(16))
+        return super()._options(raw) | CallOptions(step=self._step)
 
     def _refusal(self, tool: BaseTool, error: PermitError) -> Any:
         """Pause the run, or return the tool's result. An exception would make retry middleware repeat a denied call."""
-        if isinstance(error, PermitPendingError) and self._may_pause:
-            _pause(error)
+        if isinstance(error, PermitPendingError) and self._task is not None:
+            _pause(error, self._step)
         message = _error_message(self._requested, error)
         return (message, None) if tool.response_format == "content_and_artifact" else message
 
@@ -311,7 +351,14 @@ def _conversation(thread: object, outer: _Caller | None) -> str:
         return ""
     if thread is None:
         return outer.conversation if outer else ""
-    return sha256(json.dumps([outer and outer.conversation, str(thread)]).encode()).hexdigest()
+    if outer is None:
+        return conversation_of(thread)
+    return sha256(json.dumps([outer.conversation, str(thread)]).encode()).hexdigest()
+
+
+def _turn(config: Mapping[str, Any]) -> str:
+    """Return the checkpoint from which the outermost graph's running tasks began. Parallel branches share it."""
+    return str(config["configurable"].get("checkpoint_map", {}).get("", ""))
 
 
 def _declared_name(tool: Any) -> str:
@@ -334,24 +381,34 @@ def _is_alone(request: Any) -> bool:
     return bool(calls) and [call["id"] for call in calls[-1]] == [request.tool_call["id"]]
 
 
-def _pause(pending: PermitPendingError) -> NoReturn:
+def _pause(pending: PermitPendingError, step: str) -> NoReturn:
     """Interrupt the run. Resume values that answer the tool's own interrupts are saved for its next attempt."""
-    settings = get_config()["configurable"]
     try:
         while True:
-            interrupt({"proposal_id": pending.proposal_id, "message": str(pending)})
+            interrupt(payload_of(pending))
     finally:
-        settings["__pregel_send"]([("__resume__", [*settings["__pregel_scratchpad"].resume, _PAUSE_MARKER])])
+        _mark_pause(get_config(), step)
 
 
-def _discard_answer_to_pause(config: Mapping[str, Any]) -> None:
-    """Discard the value that resumed `_pause`. LangGraph would pass it to the tool's own `interrupt()` instead."""
+def _mark_pause(config: Mapping[str, Any], step: str) -> None:
+    settings = config["configurable"]
+    settings["__pregel_send"]([("__resume__", [*settings["__pregel_scratchpad"].resume, _PAUSE_MARKER + step])])
+
+
+def _end_pause(config: Mapping[str, Any]) -> str:
+    """Return the step at which a task paused, or an empty string.
+
+    The value that resumed `_pause` is discarded. LangGraph would pass it to the tool's own `interrupt()` instead.
+    """
     settings = config["configurable"]
     scratchpad = settings["__pregel_scratchpad"]
-    if _PAUSE_MARKER in scratchpad.resume:
-        del scratchpad.resume[scratchpad.resume.index(_PAUSE_MARKER) :]
-        scratchpad.get_null_resume(True)
-        settings["__pregel_send"]([("__resume__", list(scratchpad.resume))])
+    for index, value in enumerate(scratchpad.resume):
+        if isinstance(value, str) and value.startswith(_PAUSE_MARKER):
+            del scratchpad.resume[index:]
+            scratchpad.get_null_resume(True)
+            settings["__pregel_send"]([("__resume__", list(scratchpad.resume))])
+            return value.removeprefix(_PAUSE_MARKER)
+    return ""
 
 
 def _error_message(call: Mapping[str, Any], error: PermitError) -> ToolMessage:

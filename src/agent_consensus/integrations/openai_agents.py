@@ -19,9 +19,9 @@ from contextvars import ContextVar
 from copy import copy
 from dataclasses import asdict
 from functools import wraps
-from inspect import isawaitable
+from inspect import isawaitable, iscoroutinefunction
 from types import SimpleNamespace
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from agents import (
     Agent,
@@ -44,6 +44,7 @@ from agents.util._approvals import evaluate_function_tool_approval
 from agent_consensus.client import Gate, PermitClient
 from agent_consensus.errors import (
     AgentBlockedError,
+    AlreadyResumedError,
     CallerError,
     InvalidToolCallError,
     PermitDeniedError,
@@ -54,8 +55,10 @@ from agent_consensus.formats.names import descendant
 from agent_consensus.formats.transcripts import Transcript
 from agent_consensus.integrations import _openai_tools as tools
 from agent_consensus.integrations._common import ContextSource, Enforcement, HeldError, HeldPermit
-from agent_consensus.integrations._nesting import RunningTool, may_pause, running, running_tool
+from agent_consensus.integrations._nesting import RunningTool, assigned, may_pause, running, running_tool
 from agent_consensus.integrations._openai_messages import OpenAICollector
+from agent_consensus.integrations._pauses import amove_on, conversation_of, step_in
+from agent_consensus.pending import PendingCall
 from agent_consensus.results import GateResult
 from agent_consensus.values import parse_json
 
@@ -66,14 +69,29 @@ AnyAgent = TypeVar("AnyAgent", bound=Agent[Any])
 MAX_HANDOVERS: Final = 1024
 """The number of an agent's permits that can await their invocation. A forgotten call requests another permit."""
 
-CONVERSATION_KEY: Final = "acp_conversation"
-"""The key in `RunContextWrapper.tool_input` that holds the ID of a run. The SDK saves that attribute in `RunState`."""
+POSITION_KEY: Final = "acp_position"
+"""The key in `RunContextWrapper.tool_input` that holds a `_Position`. The SDK saves that attribute in `RunState`."""
 
 _REFUSALS: Final = (PermitDeniedError, InvalidToolCallError, PermitPendingError)
 """The errors that are returned to the model. A pending call is among them only if it cannot interrupt the run."""
 
-_outer_conversation: Final[ContextVar[str]] = ContextVar("outer_conversation", default="")
-"""The ID of the run that is calling an agent as a tool."""
+
+class _Position(NamedTuple):
+    """Where a run stands. All fields are empty if the run cannot be resumed."""
+
+    run: str = ""
+    """A random ID, which selects the run's transcript and keeps other runs from using its approvals."""
+    conversation: str = ""
+    """The application's ID for the conversation, or else `run`."""
+    turn: str = ""
+    """A random ID of the last model request."""
+
+
+_outer_position: Final[ContextVar[_Position | None]] = ContextVar("outer_position", default=None)
+"""The position of the run that is calling an agent as a tool."""
+
+_named_conversation: Final[ContextVar[str]] = ContextVar("named_conversation", default="")
+"""The conversation that the application named when it started the current run."""
 
 
 class OpenAIPermitHooks:
@@ -148,6 +166,7 @@ class OpenAIPermitHooks:
 
         Raises:
             AgentBlockedError: A hold blocks an agent whose call was interrupted.
+            AlreadyResumedError: Another copy of the state has used an approval. Discard this copy.
             PermitUnavailableError: The status of that agent cannot be verified, or the voters cannot decide. The call
                 stays interrupted, so you can call `resolve` again.
         """
@@ -163,14 +182,21 @@ class OpenAIPermitHooks:
                 state.approve(item)
         return state
 
-    async def withdraw(self, state: RunState[Any]) -> None:
-        """Withdraw the pending calls of an interrupted run that you will reject or abandon.
+    async def pending(self, state: RunState[Any], *, wait: bool | float = False) -> list[PendingCall]:
+        """Return the pending calls in the conversation of an interrupted run.
 
         Args:
             state: The state of the interrupted run.
+            wait: Whether to wait until one of the calls is decided, or for how many seconds.
+
+        Returns:
+            The calls, as from `PermitClient.pending`.
         """
-        for _, invoker, arguments in await _interrupted_calls(state):
-            await invoker.withdraw(tools.context_of(state), arguments)
+        client = self._enforcement.client
+        conversation = _position(tools.context_of(state)).conversation
+        if client is None or not conversation:
+            return []
+        return await client.apending(self._enforcement.agent, conversation, wait=wait)
 
 
 async def _interrupted_calls(state: RunState[Any]) -> list[tuple[Any, _FunctionInvoker, Any]]:
@@ -256,7 +282,7 @@ class _Protection:
         self.collector = OpenAICollector(enforcement.collector)
         self._inventory = inventory
         self.handovers: dict[tuple[str, bytes, str, str, str], HeldPermit | HeldError] = {}
-        """The outcomes that await an invocation, by conversation, context, tool, call ID and arguments."""
+        """The outcomes that await an invocation, by run, context, tool, call ID and arguments."""
 
     def install(self, agent: Agent[Any]) -> None:
         """Replace the agent's tools, handoffs and hooks. A second call affects only new ones."""
@@ -272,7 +298,7 @@ class _Protection:
 
         async def get_all_tools(instance: Agent[Any], run_context: Any) -> list[Any]:
             offered = await self._offer(instance, await base.get_all_tools(instance, run_context))
-            self.collector.before_turn(_conversation(run_context), run_context, instance, offered)
+            self.collector.before_turn(_position(run_context).run, run_context, instance, offered)
             return offered
 
         # A subclass also covers the clones of the agent, which the SDK creates for sandboxes.
@@ -285,7 +311,7 @@ class _Protection:
         return await self.enforcement.arequire(self.name)
 
     def transcript(self, context: Any) -> Transcript | None:
-        return self.enforcement.collector.transcript(_conversation(context)) if context else None
+        return self.enforcement.collector.transcript(_position(context).run) if context else None
 
     def facts(self, context: Any) -> bytes:
         """Return the context for the policy. The SDK's `context` wraps the object that the application passed."""
@@ -457,8 +483,31 @@ def _inheriting(start: Callable[..., Any]) -> Callable[..., Any]:
     return start_protected
 
 
-AgentRunner.run = _inheriting(AgentRunner.run)
-AgentRunner.run_streamed = _inheriting(AgentRunner.run_streamed)
+def _naming(start: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a method with which runs begin, so that hooks know the conversation. The SDK does not pass it to them."""
+
+    @wraps(start)
+    def start_named(*arguments: Any, **options: Any) -> Any:
+        with assigned(_named_conversation, _conversation_in(options)):
+            return start(*arguments, **options)
+
+    @wraps(start)
+    async def astart_named(*arguments: Any, **options: Any) -> Any:
+        with assigned(_named_conversation, _conversation_in(options)):
+            return await start(*arguments, **options)
+
+    return astart_named if iscoroutinefunction(start) else start_named
+
+
+def _conversation_in(options: Mapping[str, Any]) -> str:
+    config = options.get("run_config")
+    group = config.get("group_id") if isinstance(config, Mapping) else getattr(config, "group_id", None)
+    name = options.get("conversation_id") or tools.session_id_of(options.get("session")) or group
+    return conversation_of(name) if name else ""
+
+
+AgentRunner.run = _inheriting(_naming(AgentRunner.run))
+AgentRunner.run_streamed = _inheriting(_naming(AgentRunner.run_streamed))
 
 
 class _FunctionInvoker:
@@ -486,62 +535,55 @@ class _FunctionInvoker:
         own = await evaluate_function_tool_approval(self._adapter.tool, context, text, call_id)
         if own.outcome != "invoke":
             return True  # The application decides before the approvers are asked.
-        conversation = _conversation(context)
+        position = _position(context)
         outcome: HeldPermit | HeldError
         with _ending_the_run():
             status = await self._protection.require()
-        can_resume = bool(conversation) and may_pause()
+        can_resume = bool(position.run) and may_pause()
         if not can_resume or self._enforcement.client is None or self._enforcement.is_exempt(self._name):
             return False
         call = self._call(context, transcript)
         try:
-            values = await self._admit(call, _parse(text), self._enforcement.wait or False)
+            values = await self._admit(call, _parse(text), self._enforcement.wait or False, position, call_id)
             outcome = HeldPermit(self._name, values, status)
         except PermitPendingError:
             return True
-        except (AgentBlockedError, PermitUnavailableError):  # Neither is a decision, so the call stays interrupted.
+        except (AgentBlockedError, AlreadyResumedError, PermitUnavailableError):  # The call stays interrupted.
             with _ending_the_run():
                 raise
         except Exception as error:  # The invocation reports the error.
             outcome = HeldError(error)
-        self._handovers[conversation, call.context, self._name, call_id, text] = outcome
+        self._handovers[position.run, call.context, self._name, call_id, text] = outcome
         if len(self._handovers) > MAX_HANDOVERS:
             del self._handovers[next(iter(self._handovers))]
         return False
-
-    async def withdraw(self, context: Any, arguments: Any) -> None:
-        if self._enforcement.client is not None:
-            call = self._call(context, None)
-            prepared = self._enforcement.prepare(
-                self._name, {}, agent=call.agent, conversation=call.conversation, context=call.context, raw=arguments
-            )
-            await self._enforcement.client.awithdraw_call(prepared.call)
 
     def _call(self, context: Any, transcript: Transcript | None) -> RunningTool:
         agent = self._protection.name
         facts = self._protection.facts(context)
         is_agent = tools.sub_agent_of(self._adapter.tool) is not None
         return RunningTool(
-            self._enforcement, agent, self._name, _conversation(context), transcript, facts, is_resumable=is_agent
+            self._enforcement, agent, self._name, _position(context).run, transcript, facts, is_resumable=is_agent
         )
 
     async def __call__(self, context: ToolContext[Any], text: str) -> Any:
         call = self._call(context, self._protection.transcript(context))
-        token = _outer_conversation.set(call.conversation if call.is_resumable else "")
+        position = _position(context)
+        token = _outer_position.set(position if call.is_resumable and position.run else None)
         try:
             with _ending_the_run(), running(call):
-                return await self._invoke(context, text, call)
+                return await self._invoke(context, text, call, position)
         except _REFUSALS as error:
             return tools.error_result(context, str(error))
         finally:
-            _outer_conversation.reset(token)
+            _outer_position.reset(token)
 
-    async def _invoke(self, context: ToolContext[Any], text: str, call: RunningTool) -> Any:
+    async def _invoke(self, context: ToolContext[Any], text: str, call: RunningTool, position: _Position) -> Any:
         status = await self._protection.require()
         if not self._enforcement.needs_permit(self._name, status) or self._adapter.is_continuation(context):
             return await self._adapter.invoke(context, text)
         arguments = _parse(text)
-        key = call.conversation, call.context, self._name, context.tool_call_id, json.dumps(arguments)
+        key = position.run, call.context, self._name, context.tool_call_id, json.dumps(arguments)
         handover = self._handovers.pop(key, None)
         try:
             if isinstance(handover, HeldError):
@@ -549,12 +591,21 @@ class _FunctionInvoker:
             if isinstance(handover, HeldPermit) and handover.covers(self._name, handover.values, status):
                 values = handover.values
             else:
-                values = await self._admit(call, arguments, None)
+                # A permit that has lapsed was issued to this step, which may therefore ask again.
+                call_id = context.tool_call_id if handover is None else None
+                values = await self._admit(call, arguments, None, position, call_id)
         except _ValidationFailedError as failure:
             return await self._adapter.report(context, failure.error)
         return await self._adapter.run(context, arguments, values)
 
-    async def _admit(self, call: RunningTool, arguments: dict[str, Any], wait: bool | float | None) -> dict[str, Any]:
+    async def _admit(
+        self,
+        call: RunningTool,
+        arguments: dict[str, Any],
+        wait: bool | float | None,
+        position: _Position,
+        call_id: str | None,
+    ) -> dict[str, Any]:
         try:
             values = self._adapter.validate(arguments)
         except Exception as error:
@@ -564,7 +615,9 @@ class _FunctionInvoker:
             values,
             wait=wait,
             agent=call.agent,
-            conversation=call.conversation,
+            conversation=position.conversation,
+            idempotency_key="" if self._enforcement.inherited_from else position.run,
+            step=step_in(self._enforcement, position.turn, call_id) if call_id and position.run else "",
             raw=arguments,
             transcript=call.transcript,
             context=call.context,
@@ -590,13 +643,20 @@ class _GateHooks(AgentHooks[Any]):
 
     async def on_llm_start(self, context: Any, agent: Any, *arguments: Any) -> None:
         await self._protection.require()
-        if context.tool_input is None and not _outer_conversation.get():
-            context.tool_input = {CONVERSATION_KEY: secrets.token_hex(16)}
-        self._protection.collector.before_model(_conversation(context), context, agent, *arguments)
+        if _outer_position.get() is None and (context.tool_input is None or _position(context).run):
+            await self._begin_turn(context)
+        self._protection.collector.before_model(_position(context).run, context, agent, *arguments)
         await self._own.on_llm_start(context, agent, *arguments)
 
+    async def _begin_turn(self, context: Any) -> None:
+        last = _position(context)
+        run = last.run or secrets.token_hex(16)
+        conversation = last.conversation or _named_conversation.get()
+        context.tool_input = {POSITION_KEY: [run, conversation or run, secrets.token_hex(16)]}
+        await amove_on(self._protection.enforcement, conversation)
+
     async def on_llm_end(self, context: Any, agent: Any, response: Any) -> None:
-        self._protection.collector.after_model(_conversation(context), context, response)
+        self._protection.collector.after_model(_position(context).run, context, response)
         await self._own.on_llm_end(context, agent, response)
 
 
@@ -612,20 +672,25 @@ class _UnavailableError(PermitUnavailableError, AgentsException):
     """See `_BlockedError`."""
 
 
+class _ResumedError(AlreadyResumedError, AgentsException):
+    """See `_BlockedError`."""
+
+
 @contextmanager
 def _ending_the_run() -> Iterator[None]:
     try:
         yield
     except AgentBlockedError as error:
         raise _BlockedError(error.result) from None
+    except AlreadyResumedError as error:
+        raise _ResumedError(str(error)) from None
     except PermitUnavailableError as error:
         raise _UnavailableError(str(error), reasons=error.reasons, proposal_id=error.proposal_id) from None
 
 
-def _conversation(context: Any) -> str:
-    """Return the ID of a run, or an empty string if it has none. A call in such a run cannot be resumed."""
-    saved = context.tool_input.get(CONVERSATION_KEY, "") if isinstance(context.tool_input, dict) else ""
-    return _outer_conversation.get() or saved
+def _position(context: Any) -> _Position:
+    saved = context.tool_input.get(POSITION_KEY, ()) if isinstance(context.tool_input, dict) else ()
+    return _outer_position.get() or _Position(*saved)
 
 
 def _name_of(item: Any) -> str:

@@ -23,7 +23,7 @@ from pydantic_ai import Agent, RunContext
 from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
 from pydantic_ai.capabilities.abstract import leaf_capabilities
 from pydantic_ai.exceptions import ApprovalRequired, ModelRetry, ToolFailed
-from pydantic_ai.messages import ModelRequest, ModelResponse, ToolCallPart, ToolReturnPart
+from pydantic_ai.messages import ModelResponse, ToolCallPart
 from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, WrapperToolset
 
 from agent_consensus.client import Gate, PermitClient
@@ -32,6 +32,7 @@ from agent_consensus.formats.names import descendant
 from agent_consensus.formats.transcripts import Transcript
 from agent_consensus.integrations._common import CallOptions, ContextSource, Enforcement, HeldPermit, have_same_encoding
 from agent_consensus.integrations._nesting import RunningTool, assigned, may_pause, running, running_tool
+from agent_consensus.integrations._pauses import amove_on, payload_of, step_in
 from agent_consensus.integrations._pydantic_messages import PydanticCollector
 from agent_consensus.values import replace_attributes, split_record
 
@@ -94,8 +95,9 @@ class PermitCapability(AbstractCapability[Any]):
     """A Pydantic AI capability that runs a tool or an output function only with a permit.
 
     A denial is returned to the model as a failed tool result. A call that needs human approval is deferred: the run
-    ends with `DeferredToolRequests`, whose metadata contains the `proposal_id`. Approving the deferred call resumes
-    it, but grants no permit. A hold ends the run with `AgentBlockedError`, and an outage with `PermitUnavailableError`.
+    ends with `DeferredToolRequests`, whose metadata has the fields of `PendingCall`. Approving the deferred call
+    resumes it, but grants no permit. A hold ends the run with `AgentBlockedError`, and an outage with
+    `PermitUnavailableError`.
 
     Native and external tools do not run in this process, so they are an error unless they are exempt.
 
@@ -156,7 +158,7 @@ class PermitCapability(AbstractCapability[Any]):
             offered = [tool.name for tool in (*parameters.function_tools, *parameters.output_tools)]
             enforcement.check_exemptions([*offered, *native, *_registered_tools(ctx), OUTPUT_TOOL])
             self._are_exemptions_checked = True
-        await self._withdraw_denied_calls(ctx)
+        await amove_on(enforcement, ctx.conversation_id or "")
         self._collector.before_model(ctx, request_context)
         hidden = {name for name in (*native, *external) if not enforcement.may_offer(name, status)}
         if not hidden:
@@ -194,6 +196,8 @@ class PermitCapability(AbstractCapability[Any]):
             if not (isinstance(validator, _Validator) and validator.has_produced(args, call)):
                 del options["raw"]  # Restoring the approved values would undo another capability's change.
             wait = not may_defer if enforcement.wait is None else enforcement.wait
+            if may_defer and wait is not True:
+                options["step"] = step_in(enforcement, _turn(ctx), call.tool_call_id)
             values = await _admit(enforcement, name, args, tool, wait, **options)
             if execution is not None:
                 execution.permit = HeldPermit(name, values, status)
@@ -230,23 +234,6 @@ class PermitCapability(AbstractCapability[Any]):
             return await _admit_object(enforcement, name, output, None, **options)
         except (PermitDeniedError, InvalidToolCallError) as error:
             raise ModelRetry(str(error)) from error
-
-    async def _withdraw_denied_calls(self, ctx: RunContext[Any]) -> None:
-        """Withdraw the deferred calls of the last response that the application denied when it resumed the run."""
-        client = self._enforcement.client
-        denied = set[str]()
-        for message in reversed(ctx.messages):
-            if isinstance(message, ModelRequest):
-                results = (part for part in message.parts if isinstance(part, ToolReturnPart))
-                denied.update(result.tool_call_id for result in results if result.outcome == "denied")
-            elif isinstance(message, ModelResponse):
-                for call in message.tool_calls:
-                    if client is not None and call.tool_call_id in denied:
-                        options = _identity(self._enforcement, ctx, call)
-                        options["request"] = _request_of_deferred(ctx, call)
-                        prepared = self._enforcement.prepare(call.tool_name, {}, **options)
-                        await client.awithdraw_call(prepared.call)
-                return
 
 
 class _InheritedCapability(PermitCapability):
@@ -404,20 +391,6 @@ async def _admit_object(
     return (await enforcement.aadmit(name, {"value": value}, wait=wait, **options))["value"]
 
 
-def _request_of_deferred(ctx: RunContext[Any], call: ToolCallPart) -> dict[str, Any]:
-    """Return the `request` that `_admit_object` added to a deferred call, which is part of the call's identity."""
-    tool = (ctx.tool_manager.tools or {}).get(call.tool_name) if ctx.tool_manager else None
-    if tool is None or (parameter := _flattened_parameter(tool)) is None:
-        return {}
-    validator = tool.args_validator
-    validate: Any = validator.validate_json if isinstance(call.args, str) else validator.validate_python
-    try:
-        record = split_record(validate(call.args or {}, context=ctx.validation_context)[parameter])
-    except (ValueError, ModelRetry, InvalidToolCallError):
-        return {}
-    return {"unset": record[1]} if record and record[1] else {}
-
-
 def _flattened_parameter(tool: Any) -> str | None:
     """Return the only parameter of a function tool if the tool declares that parameter's fields as its arguments."""
     while hasattr(tool, "source_tool"):
@@ -430,6 +403,12 @@ def _identity(enforcement: Enforcement, ctx: RunContext[Any], call: ToolCallPart
     """Return the values that identify a call when its run is resumed. The provider's call ID is not among them."""
     context = enforcement.context_for(ctx.deps)
     return {"conversation": ctx.conversation_id or "", "context": context, "raw": call.args or {}}
+
+
+def _turn(ctx: RunContext[Any]) -> str:
+    """Return an ID of the last model response that survives saving the messages."""
+    times = [message.timestamp.timestamp() for message in ctx.messages if isinstance(message, ModelResponse)]
+    return f"{len(times)} {times[-1:]}"
 
 
 def _registered_tools(ctx: RunContext[Any]) -> list[str]:
@@ -454,6 +433,6 @@ def _reporting_to_model(*, may_defer: bool) -> Iterator[None]:
     except PermitPendingError as error:
         if not may_defer:
             raise ToolFailed(str(error)) from error
-        raise ApprovalRequired({"proposal_id": error.proposal_id}) from error
+        raise ApprovalRequired(payload_of(error)) from error
     except (PermitDeniedError, InvalidToolCallError) as error:
         raise ToolFailed(str(error)) from error

@@ -14,7 +14,7 @@ requested ─┬─ allowed
 
 Each evaluation uses a new random nonce. An allowed or denied call leaves no state behind. A pending call is stored with
 its nonce (`permits.store`), so a retry is a lookup, even in another process. Once the call has been redeemed or
-withdrawn or has expired, a repeat is a new call.
+withdrawn or has expired, a repeat is a new call, unless it comes from the same step of a run.
 """
 
 from __future__ import annotations
@@ -34,10 +34,11 @@ from typing import Final, NamedTuple, TypeVar
 
 from msgspec import Raw, structs
 
-from agent_consensus.calls import CallStatusUnknownError, ToolCall, permit_error
+from agent_consensus.calls import NOT_APPROVED_IN_TIME, CallStatusUnknownError, ToolCall, permit_error
 from agent_consensus.formats.names import AGENT_FORM, is_agent
 from agent_consensus.formats.tools import tool_name
 from agent_consensus.formats.transcripts import limited
+from agent_consensus.pending import CallStatus
 from agent_consensus.results import AgentStatus
 from replication._util.codec import MalformedError
 from replication.api.messages import Decision
@@ -46,6 +47,7 @@ from replication.client.transport import Transport
 from replication.consensus.approval import APPROVER
 from replication.crypto.pki import identity_from_certificate
 from replication.errors import (
+    AlreadyResumedError,
     CanonicalJSONError,
     InvalidToolCallError,
     OperatorError,
@@ -54,6 +56,7 @@ from replication.errors import (
     PermitPendingError,
     PermitUnavailableError,
     ReplicationError,
+    ReviewExpiredError,
     StorageError,
     VerificationError,
 )
@@ -61,8 +64,18 @@ from replication.gate.gate import Gate, GateResult
 from replication.permits.approvals import Approvals, Review
 from replication.permits.automatic import MAX_ATTEMPTS, AutomaticCalls, LostRaceError
 from replication.permits.collector import VerdictCollector
+from replication.permits.pending import PendingCallFeed
 from replication.permits.redemption import check_permit, newest_hold_height
-from replication.permits.store import STORE_FILE, CallState, CallStore, StoredCall, now_ms
+from replication.permits.store import (
+    KEEP_FINISHED_MS,
+    STORE_FILE,
+    CallState,
+    CallStore,
+    Ending,
+    Scope,
+    StoredCall,
+    now_ms,
+)
 from replication.permits.transport import PermitTransport
 from replication.schema.permits import (
     Permit,
@@ -77,10 +90,10 @@ from replication.schema.voting_rules import ClusterRules
 T = TypeVar("T")
 
 POLL_SECONDS: Final = 1.0
-"""The longest interval between two lookups of a pending call."""
+"""The longest interval between two checks of a pending call's agent and slot."""
 
-FIRST_POLL_SECONDS: Final = 0.125
-"""The first interval between two lookups. It doubles up to `POLL_SECONDS`."""
+CATCH_UP_SECONDS: Final = 3.0
+"""The time that voters get to learn a decision which the application already knows."""
 
 MAX_WITHDRAWAL_DELAY_SECONDS: Final = 10.0
 """The longest interval between two attempts to deliver a withdrawal."""
@@ -89,6 +102,14 @@ STORE_CHECK_SECONDS: Final = 1.0
 """The shortest interval between two integrity checks of the store."""
 
 _STOPPED: Final = (AgentStatus.QUARANTINED, AgentStatus.TERMINATED)
+
+_ALREADY_RESUMED: Final = "another request has received its permit"
+
+_STATUSES: Final[dict[Decision | None, CallStatus]] = {
+    Decision.APPROVED: "approved",
+    Decision.REJECTED: "denied",
+    Decision.NO_QUORUM: "expired",
+}
 
 logger = logging.getLogger(__name__)
 
@@ -109,13 +130,14 @@ class PermitEnforcer:
     Args:
         directory: A cluster directory that contains a TLS certificate with the `enforcer` role.
         gate: The gate that provides agent statuses and the current voters.
+        console: The base URL of the approvers' console, for the links of pending calls.
 
     Raises:
         OperatorError: The TLS certificate or key is missing or invalid.
         StorageError: The directory is not writable.
     """
 
-    def __init__(self, directory: str | Path, gate: Gate) -> None:
+    def __init__(self, directory: str | Path, gate: Gate, *, console: str = "") -> None:
         """Load the enforcer's TLS credentials, and open its store."""
         self._name, self._connections = self._connect(directory)
         self.gate = gate
@@ -125,6 +147,7 @@ class PermitEnforcer:
         self._approvals = Approvals(self._connections, gate.genesis)
         self._automatic = AutomaticCalls(self._approvals)
         self._store = CallStore(Path(directory) / STORE_FILE)
+        self.pending = PendingCallFeed(self, self._store, console)
         # One thread keeps the store's operations in order, so a withdrawal finds a call whose task was just canceled.
         self._store_thread = ThreadPoolExecutor(1, "permit-store")
         self._store_check: asyncio.Future[str] | None = None
@@ -145,6 +168,7 @@ class PermitEnforcer:
 
     async def close(self) -> None:
         """Close the connections to the voters. Pending calls stay pending."""
+        await self.pending.close()
         tasks = [*self._submitters.values(), *self._lookups.values(), *self._withdrawals, *self._automatic.tasks]
         for task in tasks:
             task.cancel()
@@ -191,25 +215,31 @@ class PermitEnforcer:
         raise _undecided_error(call, review)
 
     async def _attempt(self, call: ToolCall, deadline: float, on_pending: Callable[[], None]) -> Permit:
+        is_waiting = deadline > asyncio.get_running_loop().time()
         with _failing_closed(call):
             while True:
                 stored = None
                 if self._may_be_stored(call):
                     self._require_running(call)
-                    stored = await self._stored(self._store.find, call.key)
+                    stored = await self.in_store(self._store.find, call.key)
+                    _require_new_step(call, stored)
                 if stored is None or stored.state is CallState.FINISHED:
                     evaluation = await self.evaluate(call, stored.proposal_id if stored else "")
-                    if (permit := self.finish(evaluation)) is not None:
+                    permit = self.finish(evaluation)
+                    if permit is None and evaluation.collector.is_automatic:
+                        permit = await self._decide_automatically(evaluation)
+                    if permit is not None:
+                        if stored is not None:
+                            await self._end_step(call, stored)
                         return permit
-                    if evaluation.collector.is_automatic:
-                        return await self._decide_automatically(evaluation)
                     if not call.is_resumable:
                         call = structs.replace(call, idempotency_key=secrets.token_hex(16))
                     stored = await self._make_pending(call, evaluation)
                 if stored is not None:
                     on_pending()
-                    if (permit := await self._await_approval(call, stored, deadline)) is not None:
-                        return permit
+                    with self.pending.attending(stored.key, is_waiting=is_waiting):
+                        if (permit := await self._await_approval(call, stored, deadline)) is not None:
+                            return permit
 
     async def withdraw(self, call: ToolCall) -> None:
         """Withdraw a call if it is pending. The call can then never be redeemed, even if no voter is reachable.
@@ -218,14 +248,33 @@ class PermitEnforcer:
             PermitUnavailableError: The store cannot be written.
         """
         with _failing_closed(call):
-            stored = await self._stored(self._store.find, call.key) if call.is_resumable else None
-            if stored is None or stored.permit is None:
-                return
-            # The voters cannot withdraw a proposal that is still on its way to them.
-            if (lookup := self._lookups.get(stored.request)) is not None:
-                await asyncio.wait([lookup])
-            if await self._stored(self._store.finish, stored):
-                await self._withdraw(stored.permit, stored)
+            stored = await self.in_store(self._store.find, call.key) if call.is_resumable else None
+            if stored is not None:
+                await self._withdraw_stored(stored)
+
+    async def abandon(self, scope: Scope) -> None:
+        """Withdraw the pending call with the ID `scope.request`. A resume of its run then gets a denial.
+
+        Raises:
+            StorageError: The store cannot be written.
+        """
+        for found in await self.in_store(self._store.open_calls, scope):
+            stored = await self.in_store(self._store.find, found.key)
+            if stored is not None and stored.request == scope.request:
+                await self._withdraw_stored(stored, stored.step)
+
+    async def refresh(self, key: str, wait_seconds: float) -> bool:
+        """Ask the voters about a call in review, store its status, and return whether the call is still undecided."""
+        stored = await self.in_store(self._store.find, key)
+        if stored is None or stored.permit is None or stored.status != "pending":
+            return False
+        if wait_seconds and stored.proposal_id:
+            review = await self._approvals.request(stored.permit, self.gate.voters(), wait_seconds)
+        else:
+            review = await self._look_up(stored, stored.permit)
+        if (status := _STATUSES.get(review.decision)) is not None:
+            await self.in_store(self._store.set_status, stored, status)
+        return status is None
 
     # ------------------------------------------------------------------------------------------------------ evaluation
 
@@ -328,7 +377,7 @@ class PermitEnforcer:
         if collector.is_allowed or newest_hold_height(self._require_running(call)) > collector.newest_hold_height:
             return None
         request = collector.request
-        keep_until_ms = request.requested_ms + _lifetime_ms(collector.voters.rules)
+        keep_until_ms = request.requested_ms + _lifetime_ms(collector.voters.rules) + KEEP_FINISHED_MS
         pending = StoredCall(
             call.key,
             request.digest,
@@ -336,20 +385,34 @@ class PermitEnforcer:
             evaluation.withdrawal_key,
             keep_until_ms,
             reasons=collector.reasons,
+            conversation=call.conversation,
+            idempotency_key=call.idempotency_key,
+            step=call.step or call.idempotency_key,
+            deadline_ms=request.requested_ms + collector.voters.rules.call_submission_ms,
         )
-        stored = await self._stored(self._store.add, pending, collector.voters.repaired)
+        stored = await self.in_store(self._store.add, pending, collector.voters.repaired)
         if stored is None:
-            self._submit_later(request.account)
+            self.submit_later(request.account)
             raise _error(PermitUnavailableError, call, f"too many calls of {request.account} are waiting for approvers")
         return stored
 
     async def _await_approval(self, call: ToolCall, stored: StoredCall, deadline: float) -> Permit | None:
         """Wait for the approvers' decision. Return None if the stored call is over and a new call must be made."""
         clock = asyncio.get_running_loop().time
-        interval = FIRST_POLL_SECONDS
-        while stored.permit is not None:
-            review = await self._look_up(stored, stored.permit)
-            stored = structs.replace(stored, proposal_id=review.proposal_id or stored.proposal_id)
+        while (permit := stored.permit) is not None:
+            _require_new_step(call, stored)
+            if stored.status == "expired" and not stored.proposal_id and not self._is_overdue(stored):
+                await self.in_store(self._store.finish, stored)  # A hold or a quota ended the call in the queue.
+                return None
+            review = await self._look_up(stored, permit)
+            if stored.status != "pending" and review.decision is Decision.PENDING:
+                # These voters lag behind the one that reported the decision. The run must not pause again for that.
+                review = await self._approvals.request(permit, self.gate.voters(), CATCH_UP_SECONDS)
+            stored = structs.replace(
+                stored,
+                proposal_id=review.proposal_id or stored.proposal_id,
+                deadline_ms=review.deadline_ms or stored.deadline_ms,
+            )
             if review.permit is not None:
                 return await self._use_approval(call, stored, review.permit)
             if review.decision in (Decision.REJECTED, Decision.NO_QUORUM):
@@ -360,15 +423,29 @@ class PermitEnforcer:
                 detail = summarize_reasons(review.reasons) or "the voters disagree on its status"
                 raise _error(CallStatusUnknownError, call, detail, review.reasons, stored.proposal_id)
             if is_late:
-                raise _pending_error(call, stored, self.gate.voters().max_faulty)
-            await asyncio.sleep(min(interval, deadline - clock()))
-            interval = min(2 * interval, POLL_SECONDS)
-            self._require_running(call)
-            current = await self._stored(self._store.find, stored.key)
+                error = _pending_error(call, stored, self.gate.voters().max_faulty)
+                error.call = self.pending.describe(stored, permit)
+                raise error
+            current = await self._await_change(call, stored, deadline)
             if current is None or current.state is CallState.FINISHED:
                 return None  # An identical call used or withdrew the approval.
             stored = current
         raise _rejection_error(call, stored.proposal_id, stored.reasons)
+
+    async def _await_change(self, call: ToolCall, stored: StoredCall, deadline: float) -> StoredCall | None:
+        """Wait until another lookup of a call is worthwhile, and return what the store then has under its key."""
+        clock = asyncio.get_running_loop().time
+        is_in_review = bool(stored.proposal_id) and stored.status == "pending"
+        while True:
+            seconds = min(POLL_SECONDS, deadline - clock())
+            if is_in_review:
+                await asyncio.wait([self.pending.watcher(stored.key)], timeout=seconds)
+            else:
+                await asyncio.sleep(seconds)
+            self._require_running(call)
+            current = await self.in_store(self._store.find, stored.key)
+            if current != stored or not is_in_review or clock() >= deadline:
+                return current
 
     async def _use_approval(self, call: ToolCall, stored: StoredCall, permit: Permit) -> Permit | None:
         """Redeem an approval, or return None if it is used up, has expired or is older than a hold."""
@@ -377,28 +454,43 @@ class PermitEnforcer:
         try:
             approved_ms, _ = check_permit(permit, genesis, voters, self._require_running(call), now_ms())
             await _sleep_until(approved_ms)
-            if not await self._stored(partial(self._store.finish, stored, approved_ms=approved_ms)):
+            if not await self.in_store(partial(self._store.finish, stored, approved_ms=approved_ms, step=call.step)):
                 return None
             check_permit(permit, genesis, voters, self._require_running(call), now_ms())  # The write takes time.
         except VerificationError as error:
             logger.warning("the approval in %s can no longer be used: %s", stored.proposal_id, error)
-            await self._stored(self._store.finish, stored)
+            await self.in_store(self._store.finish, stored)
             return None
         return permit
+
+    async def _end_step(self, call: ToolCall, earlier: StoredCall) -> None:
+        """Let only one resume run a call that needs no review anymore, for example after its approval has lapsed."""
+        if call.step and call.step == earlier.step:
+            if not await self.in_store(self._store.use_step, call.key, call.step):
+                raise _error(AlreadyResumedError, call, _ALREADY_RESUMED)
+            self._require_running(call)  # The write takes time.
 
     async def _end(self, call: ToolCall, stored: StoredCall, review: Review) -> None:
         """Raise the error for a call that was not approved, unless an identical call has already ended it."""
         if review.lost_race:
-            await self._stored(self._store.finish, stored)
+            await self.in_store(self._store.finish, stored)
             raise LostRaceError(review)
         if review.decision is Decision.REJECTED:
-            await self._stored(self._store.finish, stored, review.reasons)
+            await self.in_store(self._store.finish, stored, review.reasons)
             raise _rejection_error(call, stored.proposal_id, review.reasons)
-        if await self._stored(self._store.finish, stored):
+        is_overdue = self._is_overdue(stored)
+        step = call.step if is_overdue else ""
+        if await self.in_store(partial(self._store.finish, stored, step=step, ending=Ending.EXPIRED)):
             self._require_running(call)
-            causes = "; ".join(sorted(set(review.reasons.values()))) or "the approvers did not decide in time"
+            if is_overdue:
+                raise _error(ReviewExpiredError, call, NOT_APPROVED_IN_TIME, review.reasons, stored.proposal_id)
+            causes = "; ".join(sorted(set(review.reasons.values()))) or "no reason given"
             detail = f"{stored.proposal_id or 'the call'} ended without a decision ({causes}). A repeat is a new call"
             raise _error(PermitUnavailableError, call, detail, review.reasons, stored.proposal_id)
+
+    def _is_overdue(self, stored: StoredCall) -> bool:
+        """Return whether a call that ended without a decision has had its time, unlike one that a fault cut short."""
+        return now_ms() + self.gate.voters().rules.max_clock_skew_ms >= stored.deadline_ms
 
     async def _look_up(self, stored: StoredCall, permit: Permit) -> Review:
         """Submit or look up a pending call. Concurrent callers share one request, which outlives their cancellation."""
@@ -419,11 +511,20 @@ class PermitEnforcer:
         if stored.proposal_id:
             return review
         if review.proposal_id:
-            if not await self._stored(self._store.set_proposal, stored, review.proposal_id):
+            if not await self.in_store(self._store.set_proposal, stored, review.proposal_id, review.deadline_ms):
                 await self._withdraw(permit, stored)  # The call was withdrawn while it was queued.
         elif review.decision is not Decision.NO_QUORUM:
-            self._submit_later(permit.request.account)
+            self.submit_later(permit.request.account)
         return review
+
+    async def _withdraw_stored(self, stored: StoredCall, step: str = "") -> None:
+        if stored.permit is None:
+            return
+        # The voters cannot withdraw a proposal that is still on its way to them.
+        if (lookup := self._lookups.get(stored.request)) is not None:
+            await asyncio.wait([lookup])
+        if await self.in_store(partial(self._store.finish, stored, step=step, ending=Ending.WITHDRAWN)):
+            await self._withdraw(stored.permit, stored)
 
     async def _withdraw(self, permit: Permit, stored: StoredCall) -> None:
         """Withdraw a call from the approvers. During an outage, keep trying in the background."""
@@ -435,7 +536,7 @@ class PermitEnforcer:
 
     async def _retry_withdrawal(self, permit: Permit, stored: StoredCall) -> None:
         delay = POLL_SECONDS
-        while now_ms() < stored.keep_until_ms:
+        while now_ms() < stored.keep_until_ms - KEEP_FINISHED_MS:
             await asyncio.sleep(delay)
             if await self._try_withdrawal(permit, stored):
                 return
@@ -448,7 +549,8 @@ class PermitEnforcer:
             return False
         return review.decision not in (None, Decision.PENDING)
 
-    def _submit_later(self, account: str) -> None:
+    def submit_later(self, account: str) -> None:
+        """Make sure that an account's queued calls are submitted when slots become free."""
         if account not in self._submitters:
             self._submitters[account] = asyncio.create_task(self._submit_queued(account))
 
@@ -458,7 +560,7 @@ class PermitEnforcer:
             while True:
                 await asyncio.sleep(POLL_SECONDS)
                 with suppress(ReplicationError):  # The callers get the same error when they retry.
-                    if not (queued := await self._stored(self._store.queued, account)):
+                    if not (queued := await self.in_store(self._store.queued, account)):
                         return
                     for stored in queued:
                         if not await self._leaves_queue(stored):
@@ -472,10 +574,11 @@ class PermitEnforcer:
             review = await self._look_up(stored, stored.permit)
             if review.proposal_id or review.decision is not Decision.NO_QUORUM:
                 return bool(review.proposal_id)
-        await self._stored(self._store.finish, stored)
+        await self.in_store(self._store.set_status, stored, "expired")
         return True
 
-    async def _stored(self, operation: Callable[..., T], *arguments: object) -> T:
+    async def in_store(self, operation: Callable[..., T], *arguments: object) -> T:
+        """Run a method of the store on the store's thread."""
         return await asyncio.get_running_loop().run_in_executor(self._store_thread, operation, *arguments)
 
 
@@ -515,17 +618,26 @@ def _error(
     return permit_error(kind, call.agent, call.tool, detail, reasons=reasons, proposal_id=proposal_id)
 
 
+def _require_new_step(call: ToolCall, stored: StoredCall | None) -> None:
+    """Raise the result of the review that the call's step has already had, so that a second resume starts no other."""
+    if stored is None or (ending := stored.endings.get(call.step)) is None:
+        return
+    if ending is Ending.REDEEMED:
+        raise _error(AlreadyResumedError, call, _ALREADY_RESUMED)
+    if ending is Ending.EXPIRED:
+        raise _error(ReviewExpiredError, call, NOT_APPROVED_IN_TIME)
+    raise _error(PermitDeniedError, call, "the call was withdrawn from review")
+
+
 def _pending_error(call: ToolCall, stored: StoredCall, max_faulty: int) -> PermitPendingError:
     """Create the error for a pending call. The model reads its message, so no faulty voter may choose the text."""
     detail = f"pending as {stored.proposal_id}" if stored.proposal_id else "queued until the approvers have room for it"
     counts = Counter(stored.reasons.values())
     if shared := {voter: reason for voter, reason in stored.reasons.items() if counts[reason] > max_faulty}:
         detail += f" ({summarize_reasons(shared)})"
-    error = permit_error(
+    return permit_error(
         PermitPendingError, call.agent, call.tool, detail, reasons=stored.reasons, proposal_id=stored.proposal_id
     )
-    error.idempotency_key = call.idempotency_key
-    return error
 
 
 def _undecided_error(call: ToolCall, review: Review) -> PermitError:

@@ -11,15 +11,16 @@ import fcntl
 import os
 import sqlite3
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import closing, contextmanager
 from enum import StrEnum
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, NamedTuple
 
 import msgspec
 from msgspec import Struct, structs
 
+from agent_consensus.pending import CallStatus
 from replication._util.times import host_time_ns
 from replication.errors import StorageError
 from replication.gate.cache import file_version
@@ -28,10 +29,22 @@ from replication.schema.permits import Permit
 STORE_FILE: Final = "calls.db"
 
 KEEP_FINISHED_MS: Final = 24 * 3600 * 1000
-"""How long a rejected call stays rejected, and how long a repeated call refers to the earlier one."""
+"""How long a decision waits for its application, a rejected call stays rejected, and a repeat refers to a call."""
 
 MAX_QUEUED_CALLS: Final = 256
 """The maximum number of one account's calls that wait for a slot in the approvers' queue."""
+
+MAX_ABANDONED_CALLS: Final = 1024
+"""The number of one account's calls that are kept after their deadline, until their application resumes them."""
+
+MAX_LISTED_CALLS: Final = 128
+"""The length of the longest list of calls. With the largest arguments, it still fits into a client's response limit."""
+
+MAX_ENDED_STEPS: Final = 16
+"""The number of earlier reviews of an identical call whose steps are remembered."""
+
+LEASE_MS: Final = 60_000
+"""The time that a worker has to resume a decided call, before another worker receives the call."""
 
 LOCK_SECONDS: Final = 20.0
 """The time to wait for another process that is using the store."""
@@ -42,7 +55,9 @@ REPAIR_ADVICE: Final = (
 )
 
 _SCHEMA: Final = (
-    "CREATE TABLE IF NOT EXISTS calls (key TEXT PRIMARY KEY, queue TEXT, keep_until_ms INTEGER, call BLOB)",
+    "CREATE TABLE IF NOT EXISTS calls (key TEXT PRIMARY KEY, queue TEXT, keep_until_ms INTEGER, account TEXT, "
+    "agent TEXT, conversation TEXT, request TEXT, status TEXT, deadline_ms INTEGER, leased_ms INTEGER, call BLOB)",
+    "CREATE INDEX IF NOT EXISTS calls_by_account ON calls (account, conversation) WHERE account NOT NULL",
     "CREATE INDEX IF NOT EXISTS calls_by_queue ON calls (queue) WHERE queue NOT NULL",
     "CREATE INDEX IF NOT EXISTS calls_by_age ON calls (keep_until_ms)",
     "CREATE TABLE IF NOT EXISTS horizon AS SELECT 0 AS replaced_ms, 0 AS repaired",
@@ -60,6 +75,33 @@ class CallState(StrEnum):
     """The call was redeemed or withdrawn, or it expired. A repeat is a new call."""
 
 
+class Ending(StrEnum):
+    """How the review that one step of a run waited for has ended."""
+
+    REDEEMED = "redeemed"
+    WITHDRAWN = "withdrawn"
+    EXPIRED = "expired"
+
+
+class Scope(NamedTuple):
+    """The calls of one account, by an agent or its sub-agents, and optionally in one conversation or with one ID."""
+
+    account: str
+    agent: str
+    conversation: str | None = None
+    request: str | None = None
+
+
+class OpenCall(NamedTuple):
+    """The part of a pending call that is cheap to read."""
+
+    key: str
+    status: CallStatus
+    is_queued: bool
+    conversation: str
+    leased_ms: int
+
+
 class StoredCall(Struct, frozen=True):
     """A call that went to approvers.
 
@@ -70,6 +112,11 @@ class StoredCall(Struct, frozen=True):
         withdrawal_key: The secret that withdraws the call.
         proposal_id: The call's proposal, or an empty string while the call is queued.
         reasons: The voters' reasons for requesting review, or for rejecting the call.
+        step: The `ToolCall.step` of the request that started the review, or else its idempotency key.
+        deadline_ms: The time at which the review, or the wait for a slot, expires.
+        status: The last known result of the review. It only informs the application, and authorizes nothing.
+        leased_ms: The time at which a worker last received the decision.
+        endings: The steps that have ended this review or an earlier one with the same key, oldest first.
     """
 
     key: str
@@ -80,6 +127,13 @@ class StoredCall(Struct, frozen=True):
     proposal_id: str = ""
     state: CallState = CallState.PENDING
     reasons: dict[str, str] = {}
+    conversation: str = ""
+    idempotency_key: str = ""
+    step: str = ""
+    deadline_ms: int = 0
+    status: CallStatus = "pending"
+    leased_ms: int = 0
+    endings: dict[str, Ending] = {}
 
 
 class CallStore:
@@ -130,7 +184,7 @@ class CallStore:
         """
         with self._transaction() as database:
             _lower_times(database, repaired)
-            if database.execute("DELETE FROM calls WHERE keep_until_ms < ?", (now_ms(),)).rowcount:
+            if _delete_old(database, _queue_of(call)):
                 self._keys = _keys(database)
             existing = _find(database, call.key)
             if existing is not None and existing.state is not CallState.FINISHED:
@@ -138,6 +192,8 @@ class CallStore:
             (queued,) = database.execute("SELECT count(*) FROM calls WHERE queue = ?", (_queue_of(call),)).fetchone()
             if queued >= MAX_QUEUED_CALLS:
                 return None
+            if existing is not None:
+                call = structs.replace(call, endings=existing.endings)
             self._keys.add(call.key)
             _save(database, call)
         return call
@@ -148,20 +204,60 @@ class CallStore:
             rows = database.execute("SELECT call FROM calls WHERE queue = ? ORDER BY keep_until_ms", (account,))
             return [msgspec.json.decode(raw, type=StoredCall) for (raw,) in rows]
 
-    def set_proposal(self, call: StoredCall, proposal_id: str) -> bool:
-        """Record the proposal of a call. Return False instead if the call is no longer pending."""
+    def open_calls(self, scope: Scope) -> list[OpenCall]:
+        """Return the first `MAX_LISTED_CALLS` pending calls in a scope: those in review, the decided and the queued."""
         with self._transaction() as database:
-            if is_pending := _pending(database, call) is not None:
-                _save(database, structs.replace(call, proposal_id=proposal_id))
-            return is_pending
+            return _open_calls(database, scope, MAX_LISTED_CALLS)
 
-    def finish(self, call: StoredCall, rejection: dict[str, str] | None = None, *, approved_ms: int = 0) -> bool:
+    def lease(self, scope: Scope, excluded: Collection[str]) -> StoredCall | None:
+        """Return a decided call whose key is not `excluded`, and withhold its conversation from other workers.
+
+        The lease ends with the call, or after `LEASE_MS`.
+        """
+        with self._transaction() as database:
+            now = now_ms()
+            decided = [call for call in _open_calls(database, scope) if call.status != "pending"]
+            busy = {call.conversation or call.key for call in decided if 0 <= now - call.leased_ms < LEASE_MS}
+            # A call that its application always fails to resume must not keep the others waiting.
+            for call in sorted(decided, key=lambda call: call.leased_ms):
+                is_free = call.key not in excluded and (call.conversation or call.key) not in busy
+                if is_free and (stored := _find(database, call.key)) is not None:
+                    _save(database, structs.replace(stored, leased_ms=now))
+                    return stored
+        return None
+
+    def set_proposal(self, call: StoredCall, proposal_id: str, deadline_ms: int = 0) -> bool:
+        """Record the proposal of a call, and its deadline if known. Return False if the call is no longer pending."""
+        return self._update(call, proposal_id=proposal_id, deadline_ms=deadline_ms or call.deadline_ms)
+
+    def set_status(self, call: StoredCall, status: CallStatus) -> None:
+        """Record the result of a call's review, if the call is still pending."""
+        self._update(call, status=status)
+
+    def _update(self, call: StoredCall, **changes: object) -> bool:
+        with self._transaction() as database:
+            current = _pending(database, call)
+            if current is not None:
+                _save(database, structs.replace(current, **changes))
+            return current is not None
+
+    def finish(
+        self,
+        call: StoredCall,
+        rejection: dict[str, str] | None = None,
+        *,
+        approved_ms: int = 0,
+        step: str = "",
+        ending: Ending = Ending.REDEEMED,
+    ) -> bool:
         """End a pending call. Of all threads and processes that try, exactly one succeeds.
 
         Args:
             call: The call.
             rejection: The voters' reasons if the call was rejected.
             approved_ms: The time of the call's approval, if the caller is about to use that approval.
+            step: The step of a run that must not start another review if this method succeeds.
+            ending: What later requests of that step are told.
 
         Returns:
             Whether the call was still pending and its approval, if any, is certainly unused.
@@ -173,13 +269,24 @@ class CallStore:
             proposal_id = current.proposal_id or call.proposal_id
             keep_until_ms = now_ms() + KEEP_FINISHED_MS
             ended = StoredCall(call.key, call.request, None, "", keep_until_ms, proposal_id, state, rejection or {})
-            if proposal_id:
-                _save(database, ended)
+            (replaced_ms,) = database.execute("SELECT replaced_ms FROM horizon").fetchone()
+            is_unused = not approved_ms or approved_ms > replaced_ms
+            ended = structs.replace(ended, step=current.step, endings=current.endings)
+            if proposal_id or current.endings:
+                _save(database, _with_ending(ended, step, ending) if step and is_unused else ended)
             else:  # Approvers never saw the call, and an agent could create any number of such calls.
                 database.execute("DELETE FROM calls WHERE key = ?", (call.key,))
                 self._keys.discard(call.key)
-            (replaced_ms,) = database.execute("SELECT replaced_ms FROM horizon").fetchone()
-            return not approved_ms or approved_ms > replaced_ms
+            return is_unused
+
+    def use_step(self, key: str, step: str) -> bool:
+        """Record that a step of a stored call has received a permit. Return False if the step has already ended."""
+        with self._transaction() as database:
+            if (call := _find(database, key)) is not None:
+                if step in call.endings:
+                    return False
+                _save(database, _with_ending(call, step, Ending.REDEEMED))
+            return True
 
     @contextmanager
     def _transaction(self) -> Iterator[sqlite3.Connection]:
@@ -294,13 +401,40 @@ def _pending(database: sqlite3.Connection, call: StoredCall) -> StoredCall | Non
     return current if current and (current.request, current.state) == (call.request, CallState.PENDING) else None
 
 
+def _with_ending(call: StoredCall, step: str, ending: Ending) -> StoredCall:
+    return structs.replace(call, endings=dict([*call.endings.items(), (step, ending)][-MAX_ENDED_STEPS:]))
+
+
+def _open_calls(database: sqlite3.Connection, scope: Scope, limit: int = -1) -> list[OpenCall]:
+    query = """
+        SELECT key, status, queue NOT NULL, conversation, leased_ms FROM calls
+        WHERE account = :account AND instr(agent || '/', :agent || '/') = 1 AND keep_until_ms >= :now
+            AND conversation = coalesce(:conversation, conversation) AND request = coalesce(:request, request)
+        ORDER BY queue NOT NULL, status <> 'pending', keep_until_ms LIMIT :limit
+    """
+    return [OpenCall(*row) for row in database.execute(query, scope._asdict() | {"now": now_ms(), "limit": limit})]
+
+
+def _delete_old(database: sqlite3.Connection, account: str | None) -> int:
+    """Delete all calls that are too old, and the surplus of one account's abandoned calls. Return their number."""
+    query = """
+        DELETE FROM calls WHERE keep_until_ms < :now OR key IN (
+            SELECT key FROM calls WHERE account = :account AND (deadline_ms < :now OR status = 'expired')
+            ORDER BY keep_until_ms DESC LIMIT -1 OFFSET :kept
+        )
+    """
+    return database.execute(query, {"now": now_ms(), "account": account, "kept": MAX_ABANDONED_CALLS}).rowcount
+
+
 def _queue_of(call: StoredCall) -> str | None:
-    return None if call.permit is None or call.proposal_id else call.permit.request.account
+    return None if call.permit is None or call.proposal_id or call.status != "pending" else call.permit.request.account
 
 
 def _save(database: sqlite3.Connection, call: StoredCall) -> None:
-    row = call.key, _queue_of(call), call.keep_until_ms, msgspec.json.encode(call)
-    database.execute("INSERT OR REPLACE INTO calls VALUES (?, ?, ?, ?)", row)
+    owner = (None, None) if call.permit is None else (call.permit.request.account, call.permit.request.agent)
+    review = call.conversation, call.request, call.status, call.deadline_ms, call.leased_ms
+    row = call.key, _queue_of(call), call.keep_until_ms, *owner, *review, msgspec.json.encode(call)
+    database.execute("INSERT OR REPLACE INTO calls VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", row)
 
 
 def now_ms() -> int:

@@ -21,7 +21,8 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -33,17 +34,21 @@ from agent_consensus.calls import ToolCall, UnknownTranscriptError
 from agent_consensus.formats.escape import printable
 from agent_consensus.formats.messages import MessageError, from_messages
 from agent_consensus.formats.transcripts import Transcript, TranscriptEntry, limited
-from agent_consensus.protocol import ERROR_CLASSES, Outcome, Refusal
+from agent_consensus.pending import PendingCall
+from agent_consensus.protocol import ERROR_CLASSES, CallQuery, CallReference, Outcome, Refusal
 from agent_consensus.values import parse_json
 from replication.errors import (
+    AlreadyResumedError,
     InvalidToolCallError,
     PermitDeniedError,
     PermitError,
     PermitPendingError,
     PermitUnavailableError,
+    ReplicationError,
     StorageError,
 )
-from replication.schema.permits import VerdictValue, summarize_reasons
+from replication.permits.store import Scope
+from replication.schema.permits import VerdictValue, account_of, summarize_reasons
 from replication.schema.transcript_cache import TranscriptCache, TranscriptQuotaError
 from replication.sidecar.accounts import Account, metered
 from replication.sidecar.callers import Caller, NotAuthenticatedError
@@ -78,6 +83,9 @@ Arguments that are slow for the enforcer to validate are just as slow for each v
 PROPOSAL_SECONDS: Final = 0.01
 """The CPU time that an account pays for a pending or withdrawn call, which can cost the voters a consensus round."""
 
+LOOKUP_SECONDS: Final = 0.002
+"""The CPU time that an account pays for each call in a list, whose status the sidecar requests from the voters."""
+
 RESPONSE_SECONDS: Final = 0.5
 """The part of a route's timeout that is reserved for responding after a wait for approvers."""
 
@@ -105,6 +113,8 @@ def json_response(document: object, status: int = HTTPStatus.OK, headers: Mappin
 
 def outcome_of(error: PermitError) -> Outcome:
     """Return which of the four outcomes other than a permit an error reports."""
+    if isinstance(error, AlreadyResumedError):
+        return Outcome.DENIED
     return next((outcome for outcome, kind in ERROR_CLASSES.items() if isinstance(error, kind)), Outcome.UNAVAILABLE)
 
 
@@ -115,9 +125,9 @@ def describe(error: PermitError, idempotency_key: str = "") -> Refusal:
     return Refusal(outcome, error.reason, printable(str(error)), dict(error.reasons), error.proposal_id, key)
 
 
-def error_response(error: PermitError, idempotency_key: str = "") -> Response:
-    """Return an error in the format of the native API."""
-    refusal = describe(error, idempotency_key)
+def error_response(error: PermitError, idempotency_key: str = "", call: PendingCall | None = None) -> Response:
+    """Return an error in the format of the native API. Pass `call` only if an application reads it, and no model."""
+    refusal = structs.replace(describe(error, idempotency_key), call=call)
     if isinstance(error, NotAuthenticatedError):
         return json_response(refusal, HTTPStatus.UNAUTHORIZED, {"WWW-Authenticate": "Bearer"})
     headers = {"Retry-After": "1"} if refusal.outcome in (Outcome.PENDING, Outcome.UNAVAILABLE) else {}
@@ -304,6 +314,38 @@ class Request:
             self._account.charge(PROPOSAL_SECONDS)
             await self._enforcer().withdraw(call)
 
+    async def pending_calls(self, query: CallQuery) -> list[PendingCall]:
+        """Return the caller's pending calls that a query selects, or raise `PermitError`."""
+        scope = self._scope(query.agent, query.conversation)
+        with _as_outage():
+            calls = await self._enforcer().pending.calls(scope, self._wait_for(query), self._account.turn)
+        self._account.charge(LOOKUP_SECONDS * len(calls))
+        return calls
+
+    async def next_decision(self, query: CallQuery) -> PendingCall | None:
+        """Return one of the caller's decided calls that no other worker is resuming, or raise `PermitError`."""
+        scope = self._scope(query.agent, query.conversation)
+        self._account.charge(PROPOSAL_SECONDS)
+        with _as_outage():
+            return await self._enforcer().pending.next_decision(scope, self._wait_for(query), self._account.turn)
+
+    async def withdraw_pending(self, call: CallReference) -> None:
+        """Withdraw one of the caller's pending calls by its ID, or raise `PermitError`."""
+        scope = self._scope(call.agent, request=call.id)
+        async with self._account.slot():
+            self._account.charge(PROPOSAL_SECONDS)
+            with _as_outage():
+                await self._enforcer().abandon(scope)
+
+    def _scope(self, name: str, conversation: str | None = None, request: str | None = None) -> Scope:
+        if len(conversation or "") > MAX_KEY_LENGTH:
+            raise InvalidToolCallError(f"a conversation must have at most {MAX_KEY_LENGTH} characters")
+        agent = self.caller.agent(name)
+        return Scope(account_of(agent, self.caller.fixed_parts), agent, conversation, request)
+
+    def _wait_for(self, query: CallQuery) -> float:
+        return max(0, min(query.wait_seconds, self.deadline - asyncio.get_running_loop().time() - RESPONSE_SECONDS))
+
     def _keep(self, transcript: Transcript) -> Transcript:
         """Return the cache's copy of a transcript, and charge the caller for the entries that are new.
 
@@ -325,8 +367,10 @@ class Request:
 
     def _bind(self, call: ToolCall) -> ToolCall:
         """Return the call with the agent name and account that the caller has proved."""
-        if max(map(len, (call.conversation, call.idempotency_key, call.identity))) > MAX_KEY_LENGTH:
-            raise InvalidToolCallError(f"a conversation, key or identity must have at most {MAX_KEY_LENGTH} characters")
+        if max(map(len, (call.conversation, call.idempotency_key, call.identity, call.step))) > MAX_KEY_LENGTH:
+            raise InvalidToolCallError(
+                f"a conversation, key, identity or step must have at most {MAX_KEY_LENGTH} characters"
+            )
         agent = self.caller.agent(call.agent)
         return structs.replace(call, agent=agent, fixed_parts=min(self.caller.fixed_parts, agent.count("/") + 1))
 
@@ -334,6 +378,14 @@ class Request:
         if self._backend.enforcer is None:
             raise PermitUnavailableError("the call needs a permit, but the sidecar was started with --gate-only")
         return self._backend.enforcer
+
+
+@contextmanager
+def _as_outage() -> Iterator[None]:
+    try:
+        yield
+    except ReplicationError as error:
+        raise PermitUnavailableError(f"the pending calls are unavailable: {error}") from error
 
 
 def require_allowed(result: GateResult, tool: str) -> None:

@@ -21,6 +21,9 @@ from agent_consensus.protocol import (
     STATUS_SECONDS,
     Allowed,
     CallBody,
+    CallList,
+    CallQuery,
+    CallReference,
     PermitBody,
     Refusal,
     Replaced,
@@ -98,7 +101,7 @@ def _read_permit_body(raw: bytes) -> tuple[ToolCall, TranscriptIncrement | None,
         raise InvalidToolCallError("the request must not have both messages and transcript")
     if body.transcript is not None and len(body.transcript.entries) > MAX_TRANSCRIPT_BYTES // ENTRY_OVERHEAD_BYTES:
         raise InvalidToolCallError(f"the transcript has too many entries: {len(body.transcript.entries)}")
-    call = structs.replace(_call_in(body), transcript=transcript_of(body.messages, body.tools))
+    call = structs.replace(_call_in(body), step=body.step, transcript=transcript_of(body.messages, body.tools))
     return call, body.transcript, body.wait_seconds
 
 
@@ -114,7 +117,7 @@ async def _permit(request: Request) -> Response:
     try:
         permit = await request.decide(call, wait_seconds)
     except PermitPendingError as error:
-        return error_response(error, error.idempotency_key or call.idempotency_key)
+        return error_response(error, error.call.idempotency_key, error.call)
     if (approved := approved_arguments(permit, call.arguments)) != call.arguments:
         return json_response(Replaced("replaced", permit.text, approved.decode()), HTTPStatus.UNPROCESSABLE_ENTITY)
     return json_response(Allowed("allowed", permit.text, request.shadow_warning(permit)))
@@ -126,6 +129,23 @@ async def _withdraw(request: Request) -> Response:
     if not call.conversation and not call.idempotency_key:
         raise InvalidToolCallError("a withdrawal needs the conversation or the idempotency_key of the pending call")
     await request.withdraw(call)
+    return json_response(Done(ok=True))
+
+
+async def _pending(request: Request) -> Response:
+    """List up to 128 pending calls. `wait_seconds` ends when one of them is decided or none is left."""
+    return json_response(CallList(await request.pending_calls(await request.parse(read_body, CallQuery))))
+
+
+async def _next_decision(request: Request) -> Response:
+    """Return at most one decided call. Unless it is resumed or withdrawn, it is returned again after 60 seconds."""
+    call = await request.next_decision(await request.parse(read_body, CallQuery))
+    return json_response(CallList([] if call is None else [call]))
+
+
+async def _withdraw_pending(request: Request) -> Response:
+    """Withdraw a pending call by its ID. The request also succeeds if the caller has no such call."""
+    await request.withdraw_pending(await request.parse(read_body, CallReference))
     return json_response(Done(ok=True))
 
 
@@ -156,6 +176,9 @@ async def _openapi(_request: Request) -> Response:
 _OPERATIONS: Final[dict[Route, tuple[str, type | None, type]]] = {
     Route("POST", "/v1/permit", _permit, timeout_seconds=REQUEST_SECONDS): ("permit", PermitBody, Allowed),
     Route("POST", "/v1/withdraw", _withdraw, timeout_seconds=REQUEST_SECONDS): ("withdraw", CallBody, Done),
+    Route("POST", "/v1/pending", _pending, timeout_seconds=REQUEST_SECONDS): ("pending", CallQuery, CallList),
+    Route("POST", "/v1/pending/next", _next_decision, timeout_seconds=REQUEST_SECONDS): ("next", CallQuery, CallList),
+    Route("POST", "/v1/pending/withdraw", _withdraw_pending): ("withdrawPending", CallReference, Done),
     Route("GET", "/v1/status", _status, timeout_seconds=STATUS_SECONDS): ("status", None, Status),
     Route("GET", "/healthz", _health, timeout_seconds=STATUS_SECONDS, is_public=True): ("health", None, Done),
 }
@@ -166,7 +189,7 @@ ROUTES: Final = (*_OPERATIONS, Route("GET", "/openapi.json", _openapi, is_public
 _REFUSALS: Final = {
     "400": "The request is malformed or ambiguous, continues an unknown transcript, or names another caller's agent.",
     "401": "The token is missing, unknown or revoked.",
-    "403": "The call is denied.",
+    "403": "The call is denied, its review has expired, or another request has already resumed it.",
     "409": "The call is waiting for approvers. Repeat the request with the `idempotency_key` of the response.",
     "503": "The call was neither allowed nor denied, because of an outage or a quota.",
 }
@@ -175,7 +198,7 @@ _REFUSALS: Final = {
 @cache
 def _openapi_text() -> bytes:
     """Return the OpenAPI document. Its schemas are generated from the types that the handlers use."""
-    kinds = (PermitBody, CallBody, Allowed, Replaced, Refusal, Status, Done)
+    kinds = (PermitBody, CallBody, CallQuery, CallReference, CallList, Allowed, Replaced, Refusal, Status, Done)
     _, schemas = msgspec.json.schema_components(kinds, ref_template="#/components/schemas/{name}")
     paths = {route.path: {route.method.lower(): _operation(route, *details)} for route, details in _OPERATIONS.items()}
     paths["/v1/status"]["get"]["parameters"] = [

@@ -4,6 +4,7 @@ import { randomUUID } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import {
+  AlreadyResumedError,
   CallerError,
   CallStatusUnknownError,
   InvalidToolCallError,
@@ -11,7 +12,9 @@ import {
   PermitError,
   PermitPendingError,
   PermitUnavailableError,
+  ReviewExpiredError,
 } from "./errors.js";
+import { readPendingCall, type PendingCall } from "./pending.js";
 import { malformedResponse, parseObject, Sidecar, SidecarUnreachableError, type Reply } from "./sidecar.js";
 import { isGateResult, type GateResult } from "./status.js";
 import { canonicalJson, exactJson, isObject, requireKnownOptions, wellFormedJson } from "./values.js";
@@ -49,7 +52,7 @@ export interface CallOptions {
   context?: object | undefined;
   /** The ID of the conversation. A retry in the same conversation finds the pending call. */
   conversation?: string | undefined;
-  /** The ID of the call. A retry with the same key finds the pending call. */
+  /** The ID of the call. A retry with the same key finds the pending call, and only one retry can use its approval. */
   idempotencyKey?: string | undefined;
 }
 
@@ -62,6 +65,14 @@ export interface PermitOptions extends CallOptions {
   /** The time to wait for approvers, in seconds. Default: no limit. */
   waitSeconds?: number | undefined;
   /** A signal that cancels the request and withdraws a pending call. */
+  signal?: AbortSignal | undefined;
+}
+
+/** The options of a wait for a decision. A wait outlasts an outage. */
+export interface WaitOptions {
+  /** The time to wait, in seconds, or `Infinity`. */
+  waitSeconds?: number | undefined;
+  /** A signal that ends the wait with its reason. No call is withdrawn. */
   signal?: AbortSignal | undefined;
 }
 
@@ -110,7 +121,7 @@ export class PermitClient {
     const canResume = isResumable(options);
     const idempotencyKey = canResume ? (options.idempotencyKey ?? "") : randomUUID();
     const call = callFields(agent, tool, args, { ...options, idempotencyKey });
-    const fields = { ...call, ...transcriptFields(options) };
+    const fields = { ...call, step: JSON.stringify(options.idempotencyKey ?? ""), ...transcriptFields(options) };
     signal?.throwIfAborted();
     try {
       const text = await this.#wait(fields, waitSeconds, signal);
@@ -125,22 +136,55 @@ export class PermitClient {
         // A framework tells only the model, which cannot supply a missing context.
         this.#warn(error.message);
       }
-      if (error instanceof PermitPendingError) {
-        error.idempotencyKey = idempotencyKey;
-      }
       throw error;
     }
   }
 
   /**
-   * Withdraw a call if it is pending. Pass the values of its request, with its `conversation` or `idempotencyKey`.
+   * Return up to 128 calls of an agent and its sub-agents that wait for approvers, or are decided but not yet resumed.
    *
-   * @throws PermitError if the sidecar did not confirm the withdrawal.
+   * With `waitSeconds`, wait until one of the calls is decided or none is left.
+   *
+   * @throws PermitUnavailableError if the sidecar is down.
    * @throws CallerError if the caller may not act as the agent, or an option is invalid.
    */
-  async withdraw(agent: string, tool: string, args: object, options: CallOptions): Promise<void> {
-    requireKnownOptions(options, CALL_OPTIONS);
-    await this.#withdraw(callFields(agent, tool, args, options));
+  async pending(agent: string, options: WaitOptions & Pick<CallOptions, "conversation"> = {}): Promise<PendingCall[]> {
+    requireKnownOptions(options, ["conversation", "waitSeconds", "signal"]);
+    const { conversation, waitSeconds = 0, signal } = options;
+    const isReady = (calls: PendingCall[]) => calls.length === 0 || calls.some((call) => call.status !== "pending");
+    return await this.#longPoll("/v1/pending", { agent, conversation }, isReady, waitSeconds, signal);
+  }
+
+  /**
+   * Yield each pending call when it is decided, including those that were decided while your program was down.
+   *
+   * Resume or withdraw each call. Otherwise it is yielded again after 60 seconds. Within that time, only one of the
+   * workers that share the sidecar receives the call. The iteration ends only if `waitSeconds` pass without a decision.
+   *
+   * @throws PermitUnavailableError if the wait ends during an outage.
+   * @throws CallerError if the caller may not act as the agent, or an option is invalid.
+   */
+  async *decisions(agent: string, options: WaitOptions = {}): AsyncGenerator<PendingCall, void> {
+    requireKnownOptions(options, ["waitSeconds", "signal"]);
+    const { waitSeconds = Infinity, signal } = options;
+    for (;;) {
+      const [call] = await this.#longPoll("/v1/pending/next", { agent }, (calls) => calls.length > 0, waitSeconds, signal);
+      if (call === undefined) {
+        return;
+      }
+      yield call;
+    }
+  }
+
+  /**
+   * Withdraw a pending call. Approvers no longer see it, and an approval that it already has cannot be used.
+   *
+   * @throws PermitError if the sidecar did not confirm the withdrawal.
+   * @throws CallerError if the caller may not act as the call's agent.
+   */
+  async withdraw({ agent, id }: Pick<PendingCall, "agent" | "id">): Promise<void> {
+    requireAgent(agent);
+    await this.#withdraw({ agent: JSON.stringify(agent), id: JSON.stringify(id) }, "/v1/pending/withdraw");
   }
 
   /**
@@ -210,9 +254,48 @@ export class PermitClient {
     return permit;
   }
 
-  async #withdraw(call: Fields): Promise<void> {
+  /** Repeat a query until its result is ready or the time is up. An outage is logged once. */
+  async #longPoll(
+    target: string,
+    query: { agent: string; conversation?: string | undefined },
+    isReady: (calls: PendingCall[]) => boolean,
+    waitSeconds: number,
+    signal: AbortSignal | undefined,
+  ): Promise<PendingCall[]> {
+    requireAgent(query.agent);
+    requireWaitSeconds(waitSeconds);
+    const deadline = performance.now() / 1000 + waitSeconds;
+    const secondsLeft = () => Math.max(0, deadline - performance.now() / 1000);
+    let isDown = false;
+    for (;;) {
+      const body = JSON.stringify({ ...query, wait_seconds: Math.min(secondsLeft(), WAIT_STEP_SECONDS) });
+      try {
+        const request = { agent: query.agent, target, body, timeoutSeconds: REQUEST_SECONDS, signal };
+        const listed = bodyOf(await this.#sidecar.send(request)).calls;
+        if (!Array.isArray(listed)) {
+          throw malformedResponse();
+        }
+        const calls = listed.map(readPendingCall);
+        if (isReady(calls) || secondsLeft() === 0) {
+          return calls;
+        }
+        isDown = false;
+      } catch (error) {
+        if (!(error instanceof PermitUnavailableError) || signal?.aborted || secondsLeft() === 0) {
+          throw error;
+        }
+        if (!isDown) {
+          this.#warn(error.message);
+        }
+        isDown = true;
+        await sleep(RETRY_MS);
+      }
+    }
+  }
+
+  async #withdraw(call: Fields, target = "/v1/withdraw"): Promise<void> {
     const agent = agentOf(call);
-    const request = { agent, target: "/v1/withdraw", body: join(call), timeoutSeconds: SHORT_REQUEST_SECONDS };
+    const request = { agent, target, body: join(call), timeoutSeconds: SHORT_REQUEST_SECONDS };
     if (bodyOf(await this.#sidecar.send(request)).ok !== true) {
       throw malformedResponse();
     }
@@ -288,16 +371,24 @@ function bodyOf({ status, body }: Reply): Record<string, unknown> {
   if (code === "BAD_REQUEST") {
     throw new CallerError(message);
   }
-  const errorClass = code === "CALL_STATUS_UNKNOWN" ? CallStatusUnknownError : errorClassOf(outcome);
-  throw new errorClass(message, { reasons: reasons as Record<string, string>, proposalId });
+  const details = { reasons: reasons as Record<string, string>, proposalId };
+  if (outcome === "pending") {
+    throw new PermitPendingError(message, readPendingCall(body.call), details);
+  }
+  const errorClass = ERRORS_BY_CODE.get(code) ?? errorClassOf(outcome);
+  throw new errorClass(message, details);
 }
+
+const ERRORS_BY_CODE = new Map<unknown, typeof PermitError>([
+  ["CALL_ALREADY_RESUMED", AlreadyResumedError],
+  ["CALL_STATUS_UNKNOWN", CallStatusUnknownError],
+  ["REVIEW_EXPIRED", ReviewExpiredError],
+]);
 
 function errorClassOf(outcome: unknown): typeof PermitError {
   switch (outcome) {
     case "denied":
       return PermitDeniedError;
-    case "pending":
-      return PermitPendingError;
     case "invalid":
       return InvalidToolCallError;
     default:

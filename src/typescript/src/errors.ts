@@ -1,5 +1,6 @@
 /** The errors of the client. They have the names and the codes of the errors of the Python client. */
 
+import type { PendingCall } from "./pending.js";
 import type { GateResult } from "./status.js";
 
 /** The base class of all errors that Agent Consensus throws. */
@@ -57,12 +58,31 @@ export class PermitDeniedError extends PermitError {
   override readonly code: string = "PERMIT_DENIED";
 }
 
+/** No approver decided in time. Give the message to the model, as for any denial. */
+export class ReviewExpiredError extends PermitDeniedError {
+  override name = "ReviewExpiredError";
+  override readonly code: string = "REVIEW_EXPIRED";
+}
+
+/** Another request with the same `idempotencyKey` has used the approval. End this run, and do not tell the model. */
+export class AlreadyResumedError extends PermitError {
+  override name = "AlreadyResumedError";
+  override readonly code: string = "CALL_ALREADY_RESUMED";
+}
+
 /** The call is waiting for approvers. Repeat it with the same arguments, `conversation` and `idempotencyKey`. */
 export class PermitPendingError extends PermitError {
   override name = "PermitPendingError";
   override readonly code: string = "PERMIT_PENDING";
-  /** The key with which to repeat the call. The client generates it for a call without a conversation or a key. */
-  idempotencyKey = "";
+  /** The call, with its arguments, findings, deadline, link and idempotency key. */
+  readonly call: PendingCall;
+
+  constructor(message: string, call: PendingCall, options: PermitErrorOptions = {}) {
+    super(message, options);
+    this.call = call;
+    // Loggers and frameworks print an error's properties, and the call has argument values and untrusted text.
+    Object.defineProperty(this, "call", { enumerable: false });
+  }
 }
 
 /** The call was neither allowed nor denied, because of an outage or a quota. A later attempt may succeed. */

@@ -2,16 +2,16 @@
 
 import { isResumable, PERMIT_OPTIONS, type PermitClient, type PermitOptions } from "./client.js";
 import { inherit, runningTool } from "./delegation.js";
-import { AgentBlockedError, PermitDeniedError, PermitPendingError, PermitUnavailableError } from "./errors.js";
+import { AgentBlockedError, PermitDeniedError, PermitPendingError, PermitUnavailableError, ReviewExpiredError } from "./errors.js";
 import type { GateResult } from "./status.js";
-import { exactJson, requireKnownOptions } from "./values.js";
+import { requireKnownOptions } from "./values.js";
 
 /**
  * Return a function that needs a permit for each call. A protected function that it calls needs its own permit.
  *
  * The returned function throws the errors of `PermitClient.permit`, and `AgentBlockedError` after a quarantine. If
  * `waitSeconds` passes for a call without a `conversation` or an `idempotencyKey`, the call is withdrawn, and the error
- * is `PermitUnavailableError`.
+ * is `ReviewExpiredError`.
  *
  * @param permits - The client that requests the permits.
  * @param agent - The agent's name.
@@ -41,19 +41,16 @@ export async function admit<Arguments extends object>(
   args: Arguments,
   options: PermitOptions,
 ): Promise<Arguments> {
-  // A withdrawal must name the values of the request, even if the caller changes its objects during the wait.
-  const values = JSON.parse(exactJson(args, "arguments")) as Arguments;
-  const context = JSON.parse(exactJson(options.context ?? {}, "context")) as object;
   try {
-    return (await permits.permit(agent, tool, values, options)).arguments;
+    return (await permits.permit(agent, tool, args, options)).arguments;
   } catch (error) {
     if (error instanceof PermitDeniedError) {
       throwIfBlocked(await permits.check(agent, { signal: options.signal }));
     }
     if (error instanceof PermitPendingError && !isResumable(options)) {
-      await permits.withdraw(agent, tool, values, { context, idempotencyKey: error.idempotencyKey });
-      const problem = "the approvers did not decide in time, so the call was withdrawn";
-      throw new PermitUnavailableError(`no decision is available on the call of ${tool} by ${agent}: ${problem}`, {
+      await permits.withdraw(error.call);
+      const problem = "nobody approved this in time, so the call was withdrawn";
+      throw new ReviewExpiredError(`${agent} may not call ${tool}: ${problem}`, {
         reasons: error.reasons,
         proposalId: error.proposalId,
       });

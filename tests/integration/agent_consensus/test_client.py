@@ -34,14 +34,22 @@ def response(status: int, document: object) -> bytes:
     return b"HTTP/1.1 %d X\r\nContent-Length: %d\r\n\r\n%s" % (status, len(body), body)
 
 
-def refusal(status: int, outcome: str, code: str = "CODE") -> bytes:
+def refusal(status: int, outcome: str, code: str = "CODE", **more: object) -> bytes:
     fields = {"message": "no", "reasons": {}, "proposal_id": "prop-0001", "idempotency_key": ""}
-    return response(status, {"outcome": outcome, "code": code, **fields})
+    return response(status, {"outcome": outcome, "code": code, **fields, **more})
 
 
 PERMIT = '{"request":{"arguments":{"amount":1}}}'
 ALLOWED = response(200, {"outcome": "allowed", "permit": PERMIT})
-PENDING = refusal(409, "pending")
+CALL = {
+    **dict.fromkeys(("id", "agent", "tool", "conversation", "idempotency_key", "step", "proposal_id", "url"), "text"),
+    "status": "pending",
+    "arguments": {},
+    "context": {},
+    "findings": [],
+    "deadline": "2030-01-01T00:00:00Z",
+}
+PENDING = refusal(409, "pending", call=CALL)
 DONE = response(200, {"ok": True})
 CLOSED = b""
 
@@ -345,3 +353,13 @@ def test_protect_refuses_object_that_only_resembles_a_client() -> None:
 
     with pytest.raises(CallerError):
         protect(Lookalike(), "agent-7")(lambda: None)  # type: ignore[arg-type]
+
+
+def test_decisions_outlast_an_outage_and_an_empty_long_poll(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agent_consensus.client.RECONNECT_SECONDS", 0.001)
+    decided = response(200, {"calls": [CALL | {"status": "expired"}]})
+    script = Script(CLOSED, refusal(503, "unavailable"), response(200, {"calls": []}), decided, CLOSED)
+    with serving(script, Path("s")) as address:
+        assert next(PermitClient(address).decisions("agent-7")).status == "expired"
+        with pytest.raises(PermitUnavailableError):
+            next(PermitClient(address).decisions("agent-7", wait=False))

@@ -4,7 +4,7 @@ import { PermitClient, protect } from "agent-consensus-client";
 import { describe, request, signal } from "./report.js";
 
 interface Call {
-  method: "permit" | "protect" | "nested" | "withdraw" | "check";
+  method: "permit" | "protect" | "nested" | "pending" | "resume" | "withdraw" | "check";
   agent: string;
   /** The arguments, as JSON text. */
   text: string;
@@ -26,8 +26,16 @@ async function perform({ method, agent, text, options }: Call): Promise<object> 
     }
     case "nested":
       return await protect(permits, agent, "delegate", () => pay(args))({}, options);
+    case "pending":
+      return await permits.pending(agent, options);
+    case "resume":
+      for await (const call of permits.decisions(agent, options)) {
+        const resume = () => pay(call.arguments, { idempotencyKey: call.idempotencyKey }).catch(describe);
+        return await Promise.all([resume(), resume()]);
+      }
+      return [];
     case "withdraw":
-      await permits.withdraw(agent, "pay", args, options);
+      await permits.withdraw(args);
       return {};
     case "check":
       return await permits.check(agent);

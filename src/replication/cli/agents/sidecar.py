@@ -59,6 +59,7 @@ def sidecar(
     forward_auth: Annotated[
         str | None, "Address for the forward authentication of gateways, such as Traefik.", "ADDRESS"
     ] = None,
+    console: Annotated[str | None, "URL of the approvers' console, for the link of each pending call.", "URL"] = None,
     gate_only: Annotated[bool, "Serve status checks only, and refuse all permits. Needs no TLS certificate."] = False,
     max_open_requests: Annotated[
         int | None,
@@ -100,6 +101,10 @@ def sidecar(
         raise CallerError("--gate-only has no effect without an address. Specify --listen or --forward-auth.")
     if max_open_requests is not None and not listeners:
         raise CallerError("--max-open-requests has no effect without an address. Specify --listen or --forward-auth.")
+    if console is not None and (gate_only or not listeners):
+        raise CallerError("--console has no effect without permits. Specify --listen, and omit --gate-only.")
+    if console is not None and not re.fullmatch(r"https?://[^\s/?#@]+(/[^\s?#]*)?", console):
+        raise CallerError(f"{console!r:.200} is not valid for --console. Use a URL such as https://acp.example.com.")
     gate = open_gate(gate_dir or (directory and directory / "gate"), genesis, directory)
     tokens = _tokens(directory, listeners)
     epoch = trusted_epoch(epoch, directory, gate.genesis)
@@ -107,7 +112,7 @@ def sidecar(
 
     async def work() -> None:
         steps = [_limit_log(follower.directory / "node.log")]
-        enforcer = _enforcer(directory, gate) if listeners and not gate_only else None
+        enforcer = _enforcer(directory, gate, console or "") if listeners and not gate_only else None
         if listeners:
             from replication.sidecar.service import serve  # imported here so that a mere follower stays small
 
@@ -212,7 +217,7 @@ def _nodes(directory: Path | None) -> ClientConfig:
     )
 
 
-def _enforcer(directory: Path | None, gate: Gate) -> PermitEnforcer:
+def _enforcer(directory: Path | None, gate: Gate, console: str) -> PermitEnforcer:
     from replication.permits.enforcer import PermitEnforcer
 
     if directory is None or not (directory / "clients" / "enforcer.crt").exists():
@@ -220,7 +225,7 @@ def _enforcer(directory: Path | None, gate: Gate) -> PermitEnforcer:
             "Permits need an enforcer certificate, and --dir has no clients/enforcer.crt. Create one with acp admin "
             "enroll, or specify --gate-only to serve status checks without permits."
         )
-    return PermitEnforcer(directory, gate)
+    return PermitEnforcer(directory, gate, console=console.rstrip("/"))
 
 
 def _advise(listeners: list[ListenerSettings], directory: Path | None, tokens: TokenStore | None) -> None:

@@ -1,0 +1,57 @@
+"""A tool call that went to review, as its application sees it."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Any, Literal
+
+from msgspec import Struct
+
+CallStatus = Literal["pending", "approved", "denied", "expired"]
+
+
+class CallFinding(Struct, frozen=True):
+    """One objection to a pending call. An attacker may have written its `value`."""
+
+    check: str
+    reason: str
+    argument: str
+    value: str
+    source: str
+
+
+class PendingCall(Struct, frozen=True, kw_only=True):
+    """A tool call that went to review, and that its application has not yet resumed to its end or withdrawn.
+
+    This record authorizes nothing, whatever its status. Only a repeated request for the permit lets the tool run.
+    """
+
+    id: str
+    """The digest of the call's permit request."""
+    status: CallStatus
+    """The last known result of the review: `pending`, `approved`, `denied`, or `expired` if it had no decision."""
+    agent: str
+    """The agent that made the call."""
+    tool: str
+    """The name of the tool."""
+    arguments: dict[str, Any]
+    """The arguments as approvers see them. Secrets are masked, and values that JSON lacks are in their tagged form."""
+    context: dict[str, Any]
+    """The context of the call, with its secrets masked."""
+    conversation: str
+    """The conversation of the call, such as LangGraph's `thread_id`, or an empty string."""
+    idempotency_key: str
+    """The key of the call, or an empty string. It is generated if the call had neither a conversation nor a key."""
+    step: str
+    """The integration's ID for the point at which the run paused."""
+    findings: tuple[CallFinding, ...]
+    """The findings that at least f + 1 voters signed. Each has a `check`, `reason`, `argument`, `value` and `source`.
+
+    They can quote untrusted text, so do not pass them to a model.
+    """
+    deadline: datetime
+    """The time at which the review expires, in UTC. A queued call gets a later deadline when approvers receive it."""
+    proposal_id: str
+    """The ID for `acp approve`, or an empty string while the call is queued."""
+    url: str
+    """The call's page in the console. It is empty while the call is queued, and without `acp sidecar --console`."""

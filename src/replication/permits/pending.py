@@ -1,0 +1,177 @@
+"""Shows an application its pending calls, and tells it about their decisions.
+
+Nothing here authorizes a call. An application that learns of a decision repeats its request for the permit, and only
+that request ends the call. A decision therefore needs no acknowledgment, and survives a crash of either process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+
+from agent_consensus.pending import CallFinding, PendingCall
+from replication.errors import ReplicationError
+from replication.permits.store import CallStore, OpenCall, Scope, StoredCall
+from replication.schema.permits import Permit, read_object
+
+if TYPE_CHECKING:
+    from replication.gate.gate import Gate
+
+T = TypeVar("T")
+
+RECHECK_SECONDS: Final = 1.0
+"""The interval at which a waiting request reads the store again, in which other processes also add and end calls."""
+
+LONG_POLL_SECONDS: Final = 10.0
+"""The time for which the voters may hold one request for a decision."""
+
+RETRY_SECONDS: Final = 0.25
+"""The pause after a long poll that brought no decision."""
+
+Turn = Callable[[], Awaitable[None]]
+"""A function that returns when the caller's quota allows more work."""
+
+
+class _Enforcer(Protocol):
+    gate: Gate
+
+    async def in_store(self, operation: Callable[..., T], *arguments: object) -> T: ...
+    async def refresh(self, key: str, wait_seconds: float) -> bool: ...
+    def submit_later(self, account: str) -> None: ...
+
+
+class PendingCallFeed:
+    """The pending calls of one enforcement point. `console` is the base URL for their links, or an empty string."""
+
+    def __init__(self, enforcer: _Enforcer, store: CallStore, console: str) -> None:
+        self._enforcer = enforcer
+        self._store = store
+        self._console = console
+        self._watchers: dict[str, asyncio.Task[None]] = {}
+        """The task that awaits the decision on each call, by the call's key. All requests share it."""
+        self._attended = Counter[str]()
+
+    async def close(self) -> None:
+        """Stop waiting for decisions."""
+        watchers = list(self._watchers.values())
+        for watcher in watchers:
+            watcher.cancel()
+        await asyncio.gather(*watchers, return_exceptions=True)
+
+    @contextmanager
+    def attending(self, key: str, *, is_waiting: bool) -> Iterator[None]:
+        """Withhold the decision on a call while a request for its permit is open, because its run has not paused."""
+        self._attended[key] += 1
+        try:
+            yield
+        finally:
+            if is_waiting:  # A long wait consists of several requests.
+                asyncio.get_running_loop().call_later(RECHECK_SECONDS, self._leave, key)
+            else:
+                self._leave(key)
+
+    def _leave(self, key: str) -> None:
+        self._attended[key] -= 1
+        if not self._attended[key]:
+            del self._attended[key]
+
+    async def calls(self, scope: Scope, wait_seconds: float, turn: Turn) -> list[PendingCall]:
+        """Return the calls in a scope. Wait for up to `wait_seconds` while there are calls and none is decided."""
+        deadline = asyncio.get_running_loop().time() + wait_seconds
+        calls = await self._refreshed(scope)
+        while calls and all(call.status == "pending" for call in calls) and await self._wait(scope, calls, deadline):
+            await turn()
+            calls = await self._enforcer.in_store(self._store.open_calls, scope)
+        described = []
+        for call in calls:  # One at a time, so that a long list does not delay other callers.
+            await turn()
+            stored = await self._enforcer.in_store(self._store.find, call.key)
+            if stored is not None and stored.permit is not None:
+                described.append(self.describe(stored, stored.permit))
+        return described
+
+    async def next_decision(self, scope: Scope, wait_seconds: float, turn: Turn) -> PendingCall | None:
+        """Return a decided call that no other worker is resuming, or None if there is none within `wait_seconds`."""
+        deadline = asyncio.get_running_loop().time() + wait_seconds
+        if not wait_seconds:
+            await self._refreshed(scope)
+        while True:
+            stored = await self._enforcer.in_store(self._store.lease, scope, set(self._attended))
+            if stored is not None and stored.permit is not None:
+                return self.describe(stored, stored.permit)
+            if not await self._wait(scope, await self._enforcer.in_store(self._store.open_calls, scope), deadline):
+                return None
+            await turn()
+
+    def describe(self, stored: StoredCall, permit: Permit) -> PendingCall:
+        """Return a stored call as its application sees it."""
+        request = permit.request
+        return PendingCall(
+            id=stored.request,
+            status=stored.status,
+            agent=request.agent,
+            tool=request.tool,
+            arguments=permit.arguments,
+            context=read_object(bytes(request.context)),
+            conversation=stored.conversation,
+            idempotency_key=stored.idempotency_key,
+            step=stored.step,
+            findings=shared_findings(permit, self._enforcer.gate.voters().max_faulty),
+            deadline=datetime.fromtimestamp(stored.deadline_ms // 1000, UTC),
+            proposal_id=stored.proposal_id,
+            url=f"{self._console}/proposals/{stored.proposal_id}" if self._console and stored.proposal_id else "",
+        )
+
+    async def _refreshed(self, scope: Scope) -> list[OpenCall]:
+        calls = await self._enforcer.in_store(self._store.open_calls, scope)
+        if not (keys := self._in_review(scope, calls)):
+            return calls
+        await asyncio.gather(*(self._enforcer.refresh(key, 0) for key in keys))
+        return await self._enforcer.in_store(self._store.open_calls, scope)
+
+    def _in_review(self, scope: Scope, calls: list[OpenCall]) -> list[str]:
+        """Return the keys of the calls that approvers can see, and see to it that the queued calls get there."""
+        if any(call.is_queued for call in calls):
+            self._enforcer.submit_later(scope.account)
+        return [call.key for call in calls if call.status == "pending" and not call.is_queued]
+
+    async def _wait(self, scope: Scope, calls: list[OpenCall], deadline: float) -> bool:
+        """Wait until the store is worth reading again. Return False at once if the deadline has passed."""
+        seconds = min(RECHECK_SECONDS, deadline - asyncio.get_running_loop().time())
+        if seconds <= 0:
+            return False
+        if watchers := [self.watcher(key) for key in self._in_review(scope, calls)]:
+            await asyncio.wait(watchers, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+        else:
+            await asyncio.sleep(seconds)
+        return True
+
+    def watcher(self, key: str) -> asyncio.Task[None]:
+        """Return a shared task that ends when a call's decision is in the store, or else after one long poll."""
+        if key not in self._watchers:
+            self._watchers[key] = asyncio.create_task(self._watch(key))
+        return self._watchers[key]
+
+    async def _watch(self, key: str) -> None:
+        try:
+            with suppress(ReplicationError):  # A call outlasts an outage.
+                if not await self._enforcer.refresh(key, LONG_POLL_SECONDS):
+                    return
+            await asyncio.sleep(RETRY_SECONDS)
+        finally:
+            del self._watchers[key]
+
+
+def shared_findings(permit: Permit, max_faulty: int) -> tuple[CallFinding, ...]:
+    """Return the findings that more than `max_faulty` voters signed, so that no faulty voter chooses their text."""
+    by_digest = {excerpt.digest: excerpt.explanation.findings for excerpt in permit.excerpts}
+    signers = Counter[CallFinding]()
+    for _, proof in sorted(permit.verdicts.items()):
+        records = by_digest.get(proof.verdict.excerpt, ())
+        findings = (CallFinding(item.check, item.reason, item.argument, item.value, item.source) for item in records)
+        signers.update(dict.fromkeys(findings, 1))
+    return tuple(finding for finding, count in signers.items() if count > max_faulty)

@@ -1,0 +1,52 @@
+/** A tool call that went to review, as its application sees it. */
+
+import { malformedResponse } from "./sidecar.js";
+import { isObject } from "./values.js";
+
+/** One objection to a pending call. An attacker may have written its `value`, so do not pass it to a model. */
+export interface CallFinding {
+  readonly check: string;
+  readonly reason: string;
+  readonly argument: string;
+  readonly value: string;
+  readonly source: string;
+}
+
+/** A call that went to review, and has not been resumed to its end or withdrawn. It authorizes nothing. */
+export interface PendingCall {
+  /** The digest of the call's permit request. */
+  readonly id: string;
+  /** The last known result of the review. */
+  readonly status: "pending" | "approved" | "denied" | "expired";
+  readonly agent: string;
+  readonly tool: string;
+  /** The arguments as approvers see them, with their secrets masked. */
+  readonly arguments: Record<string, unknown>;
+  /** The context of the call, with its secrets masked. */
+  readonly context: Record<string, unknown>;
+  readonly conversation: string;
+  /** The key with which to repeat the call. The client generates it for a call without a conversation or a key. */
+  readonly idempotencyKey: string;
+  /** The findings that at least f + 1 voters signed. */
+  readonly findings: readonly CallFinding[];
+  /** The time at which the review expires. A queued call gets a later deadline when approvers receive it. */
+  readonly deadline: Date;
+  /** The ID for `acp approve`, or an empty string while the call is queued. */
+  readonly proposalId: string;
+  /** The call's page in the console. It is empty while the call is queued, and without `acp sidecar --console`. */
+  readonly url: string;
+}
+
+const TEXT_FIELDS = ["id", "status", "agent", "tool", "conversation", "idempotency_key", "deadline", "proposal_id", "url"];
+
+/** Convert a call in a response, or throw `PermitUnavailableError`. */
+export function readPendingCall(body: unknown): PendingCall {
+  if (!isObject(body) || TEXT_FIELDS.some((name) => typeof body[name] !== "string")) {
+    throw malformedResponse();
+  }
+  if (!isObject(body.arguments) || !isObject(body.context) || !Array.isArray(body.findings)) {
+    throw malformedResponse();
+  }
+  const { idempotency_key: idempotencyKey, proposal_id: proposalId, deadline, ...fields } = body;
+  return { ...fields, idempotencyKey, proposalId, deadline: new Date(deadline as string) } as PendingCall;
+}
