@@ -18,7 +18,7 @@ from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import Decision
 from replication.ledger import charges, devices, quotas
-from replication.ledger.calls import find_call, is_withdrawal_key, quota_keys, used_slots
+from replication.ledger.calls import find_call, is_withdrawal_key, quota_keys
 from replication.ledger.governance import MAX_OPEN_CHANGES, change_error, shrinking_error
 from replication.ledger.grants import check_grant, check_revocation
 from replication.ledger.results import (
@@ -58,7 +58,7 @@ from replication.schema.records import (
     revoked_grant,
 )
 from replication.schema.status_list import MAX_RESTRICTIONS, Approver
-from replication.schema.voting_rules import ruled_as
+from replication.schema.voting_rules import AUTOMATIC_CALL_SLOTS, ruled_as
 
 MAX_PROPOSAL_AGE_MS: Final = 600_000
 """The maximum age of a new proposal, measured in block time (§17.2). Ten minutes lets proposals survive a short outage.
@@ -267,13 +267,16 @@ def _check_slots(state: State, proposal: Proposal) -> CheckResult | None:
     if (hold := state.blocking_hold(proposal.target)) is not None:
         return _defer(Reason.AGENT_BLOCKED, f"{hold.proposal_id} decided to {hold.action} {hold.target}")
     rules = state.epoch.rules
-    cluster, enforcer, account = quota_keys(proposal)
+    cluster, enforcer, account = keys = quota_keys(proposal)
+    if proposal.is_automatic_call:
+        is_full = any(state.automatic_calls[key] >= size for key, size in zip(keys, AUTOMATIC_CALL_SLOTS, strict=True))
+        return _defer(Reason.TOO_MANY_PROPOSALS, "too many calls under a limit are open") if is_full else None
     for key, owner, limit, rule in (
         (account, f"agent {account[1]}", rules.max_pending_calls_per_account, "max_pending_calls_per_account"),
         (enforcer, enforcer[0], rules.max_pending_calls_per_enforcer, "max_pending_calls_per_enforcer"),
         (cluster, "the cluster", rules.max_pending_calls, "max_pending_calls"),
     ):
-        if used_slots(state, proposal)[key] >= limit:
+        if state.pending_calls[key] >= limit:
             return _defer(Reason.TOO_MANY_PROPOSALS, f"{owner} has reached its limit of {limit} pending calls ({rule})")
     return None
 

@@ -14,6 +14,7 @@ from weakref import WeakValueDictionary
 from replication.permits.approvals import Approvals, Review
 from replication.schema.epochs import Epoch
 from replication.schema.permits import Permit
+from replication.schema.voting_rules import AUTOMATIC_CALL_SLOTS
 
 DECISION_SECONDS: Final = 6.0
 """The time for which a call waits for a slot, and then for its decision. It leaves time to replace a coordinator."""
@@ -35,7 +36,7 @@ class AutomaticCalls:
 
     def __init__(self, approvals: Approvals) -> None:
         self._approvals = approvals
-        self._slots = WeakValueDictionary[tuple[str, int], asyncio.Semaphore]()
+        self._slots = WeakValueDictionary[str, asyncio.Semaphore]()
         self.tasks: set[asyncio.Task[Review]] = set()
         """The calls that the voters are deciding."""
 
@@ -45,13 +46,12 @@ class AutomaticCalls:
         The call first waits here for its slots in the ledger, because a node can only refuse a call that has none.
         """
         request = permit.request
-        rules = voters.rules
-        quotas = (request.account, rules.max_pending_calls_per_account), ("", rules.max_pending_calls_per_enforcer)
+        _, per_enforcer, per_account = AUTOMATIC_CALL_SLOTS
         async with AsyncExitStack() as slots:
             try:
                 async with asyncio.timeout(DECISION_SECONDS):
-                    for owner, size in quotas:
-                        await slots.enter_async_context(self._slots.setdefault((owner, size), asyncio.Semaphore(size)))
+                    for owner, size in (request.account, per_account), ("", per_enforcer):
+                        await slots.enter_async_context(self._slots.setdefault(owner, asyncio.Semaphore(size)))
             except TimeoutError:
                 return Review(None, reasons={request.enforcer: "too many calls under a limit wait for the voters"})
             # A proposal outlives a caller that disconnects, so the task keeps the slots.

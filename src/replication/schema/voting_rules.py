@@ -38,6 +38,12 @@ Without this limit, proposals that get no votes would use up their proposer's qu
 MAX_PERMIT_TTL_MS: Final = 600_000
 """The upper bound of the voting rule `permit_ttl_ms`."""
 
+AUTOMATIC_CALL_SLOTS: Final = (1024, 256, 64)
+"""The maximum numbers of open automatic calls in the cluster, of one enforcement point and of one account.
+
+These are not voting rules, because such a call is open for a few blocks, and fills no approver's inbox.
+"""
+
 MIN_GOVERNANCE_WINDOW_MS: Final = 60_000
 """The shortest default window or expiry for governance proposals, in milliseconds.
 
@@ -122,8 +128,7 @@ class ClusterRules:
     max_pending_calls: int = 1024
     """The maximum number of tool calls that wait for approvers in the cluster, from 3 to 10,000.
 
-    Enforcement points queue further calls until a pending call ends. Calls within a limit have as many slots again,
-    here and in the next two keys.
+    Enforcement points queue further calls until a pending call ends.
     """
     max_pending_calls_per_enforcer: int = 256
     """The maximum number of pending calls of one enforcement point. It must be below `max_pending_calls`."""

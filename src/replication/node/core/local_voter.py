@@ -453,6 +453,12 @@ class LocalVoter:
         return bool(self._unsent_ordinary)
 
     @property
+    def has_only_automatic_calls(self) -> bool:
+        """Whether all votes that are waiting to be sent are on automatic calls."""
+        items = map(self._application.state.open.get, self._unsent_ordinary)
+        return not self._unsent_early and all(item and item.proposal.is_automatic_call for item in items)
+
+    @property
     def ballots_in_flight(self) -> int:
         """The number of ballots that this voter has sent and that are not committed yet.
 

@@ -816,7 +816,17 @@ class Core:
             due_ms = max(now_ms, self._ordinary_votes_due_ms)
         else:
             return None
-        return max(due_ms, self._ballot_deadline_ms or 0) if self.local_voter.awaiting_policy else due_ms
+        is_waiting = self.local_voter.awaiting_policy or self._awaits_other_ballots
+        return max(due_ms, self._ballot_deadline_ms or 0) if is_waiting else due_ms
+
+    @property
+    def _awaits_other_ballots(self) -> bool:
+        """Whether this voter would spend a block on its ballot alone, while the others' ballots are on their way.
+
+        All voters vote on an automatic call when they commit it, and the coordinator commits first.
+        """
+        is_idle_coordinator = self.replica.is_coordinator and not self.replica.pending_count
+        return is_idle_coordinator and self.application.epoch.n > 1 and self.local_voter.has_only_automatic_calls
 
     @property
     def _can_send_early_votes(self) -> bool:
