@@ -56,6 +56,8 @@ TAMPERINGS: dict[str, Tampering] = {
     "one verdict repeated": with_verdicts(lambda verdicts: dict.fromkeys(verdicts, verdicts["m1"])),
     "verdict of a stranger": with_verdicts(lambda verdicts: {**verdicts, "x1": verdicts["m1"]}),
     "review as allow": with_verdicts(lambda verdicts: {**verdicts, "m2": replace(verdicts["m2"], value="allow")}),
+    "invented excess": with_verdicts(lambda verdicts: {**verdicts, "m2": replace(verdicts["m2"], excess=True)}),
+    "deadlines of an automatic call": with_fields(window_ms=0, expiry_ms=30_000),
     "verdicts on another call": with_verdicts_on_another_call,
     "request ID": with_fields(request_id="ab" * 32),
     "agent": with_fields(target="agent-8"),

@@ -40,7 +40,13 @@ from replication.schema.records import DeviceSigned, RequestGrant
 POLICY = """\
 [tools."*"]
 skip = ["origin"]
-review = { when = "true", reason = "always" }
+review = { when = 'tool != "refund"', reason = "always" }
+
+[tools.refund]
+limit = { sum = "args.amount", max = 1000, window = "24h", per = "args.to", exceeded = "deny" }
+
+[tools.credit]
+limit = { max = 2, window = "24h", per = "args.to", exceeded = "deny" }
 
 [[proposal]]
 when = 'action == "quarantine"'
@@ -308,3 +314,35 @@ def test_operators_create_and_revoke_a_grant(cluster: Cluster) -> None:
             client.revoke_grant("prop-0001", node="node-2")
         client.revoke_grant(proposal.id, node="node-2")
         assert proposal.id not in {info.proposal_id for info in client.grants(node="node-2")}
+
+
+def test_calls_that_race_for_a_limit_are_allowed_or_denied_and_never_pending(cluster: Cluster) -> None:
+    permits = cluster.permits()
+    agent = new_agent()
+
+    def refund(_: int) -> str:
+        try:
+            return permits.permit(agent, "refund", {"amount": 100, "to": agent}, conversation="c", wait=False).text
+        except PermitDeniedError:
+            return ""
+
+    with ThreadPoolExecutor(16) as pool:
+        allowed = list(filter(None, pool.map(refund, range(16))))
+    assert len(allowed) == len(set(allowed)) == 10
+    cluster.settle()
+    listing = cluster.acp("permits", "--agent", agent, "--outcome", "allowed", "--json")
+    assert [call["outcome"] for call in listing.json["calls"]] == ["allowed"] * 10
+
+
+def test_reviews_that_race_for_a_limit_are_pending_only_if_they_fit(cluster: Cluster) -> None:
+    permits = cluster.permits()
+    agent = new_agent()
+
+    def credit(number: int) -> object:
+        return permits.permit(agent, "credit", {"to": agent}, conversation=f"c{number}", wait=False)
+
+    with ThreadPoolExecutor(6) as pool:
+        errors = [future.exception() for future in [pool.submit(credit, number) for number in range(6)]]
+    denials = [error for error in errors if isinstance(error, PermitDeniedError)]
+    assert [denial.proposal_id for denial in denials] == [""] * 4, errors
+    assert sum(isinstance(error, PermitPendingError) for error in errors) == 2

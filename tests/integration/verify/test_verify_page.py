@@ -149,6 +149,18 @@ def test_verify_page_matches_python_verifier_on_pending_calls(page: Page) -> Non
     assert page(builder, texts)[0] == [python_decision(builder, text) for text in texts] == decisions
 
 
+def test_verify_page_matches_python_verifier_on_calls_under_a_limit(page: Page) -> None:
+    rules = ClusterRules(approval=ApprovalRules(groups={"last": frozenset({"m4"})}, requires={"last": 1}))
+    builder = LedgerBuilder(key=real_key, rules=rules, weights=(2, 2, 2, 1))
+    excess = builder.limited(builder.request(), m1=VerdictValue.REVIEW, m4=None)
+    verdict = replace(excess.verdicts["m1"].verdict, excess=True)
+    excess.verdicts["m1"] = SignedVerdicts.by(builder.keys["m1"], builder.genesis.cluster, (verdict,)).proof(0)
+    for proposal in map(builder.pending_call, (builder.limited(builder.request()), excess)):
+        builder.block(builder.batch(proposal), *builder.votes(proposal, "m1 m2 m3", "m4"))
+    texts = certificates(builder)
+    assert page(builder, texts)[0] == [python_decision(builder, text) for text in texts] == ["approved", "rejected"]
+
+
 def test_verify_page_rejects_approved_calls_that_differ_from_their_request(
     page: Page, monkeypatch: pytest.MonkeyPatch
 ) -> None:

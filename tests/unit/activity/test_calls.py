@@ -469,3 +469,30 @@ def test_parse_time_reads_ages_and_dates_and_rejects_other_text() -> None:
     for text in ("", "1", "-1h", "1 h", "yesterday"):
         with pytest.raises(UsageError):
             parse_time(text, 10**7)
+
+
+@pytest.mark.parametrize(
+    ("decision", "outcome"), [("approved", "allowed"), ("rejected", "denied"), ("no_quorum", "error")]
+)
+def test_automatic_call_has_the_outcome_of_its_decision(voters: LoggedVoters, decision: str, outcome: str) -> None:
+    request = voters.call("llll")
+    assert page(voters).calls[0].outcome == "unknown"
+    voters.review(request, decision)
+    (call,) = page(voters).calls
+    assert (call.outcome, {verdict.value for verdict in call.verdicts}) == (outcome, {"allow"})
+    assert bool(listed(voters, CallFilter(outcome="allowed"))) == (outcome == "allowed")
+    assert not listed(voters, CallFilter(outcome="reviewed"))
+
+
+def test_stream_holds_an_automatic_call_back_until_its_decision(voters: LoggedVoters) -> None:
+    request = voters.review(voters.call("lllr"), "pending")
+
+    async def first_call() -> Call:
+        reading = asyncio.ensure_future(anext(follow_calls(voters.client, EVERY_CALL)))
+        while voters.requests["m1"] < 6 and not reading.done():
+            await asyncio.sleep(0)
+        voters.review(request, "approved")
+        return (await reading)[0]
+
+    call = run(first_call())
+    assert (call.outcome, call.outvoted) == ("allowed", ("m4",))

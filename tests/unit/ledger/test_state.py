@@ -93,6 +93,7 @@ def test_restart_from_snapshot_rebuilds_every_open_proposal_index(monkeypatch: p
     monkeypatch.setattr("replication.storage.database.SNAPSHOT_BLOCKS", 1)
     builder = LedgerBuilder(rules=replace(OPEN_ENDED, approval=ApprovalRules(lock_targets=True)))
     builder.block(builder.batch(builder.proposal(), builder.pending_call(builder.request())))
+    builder.block(builder.batch(builder.pending_call(builder.limited(builder.request()))))
     running = builder.store.state
     restarted = Store.attach(builder.store._connection, builder.genesis).state
     assert restarted.open.keys() == running.open.keys()

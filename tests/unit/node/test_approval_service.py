@@ -15,9 +15,11 @@ from replication._util.codec import encode
 from replication.api.messages import ApprovalStatus, Decision, RequestApprovalRequest
 from replication.ledger import quotas
 from replication.ledger.results import Outcome
+from replication.node.rpc import approval_service
 from replication.node.rpc.approval_service import MAX_WAITING_CALLS, ApprovalService
 from replication.node.runtime.driver import NoQuorumError
-from replication.schema.records import Disclosure, Proposal
+from replication.schema.permits import Permit
+from replication.schema.records import Disclosure, Proposal, Vote
 from replication.schema.voting_rules import ClusterRules
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -29,6 +31,7 @@ class LedgerDriver:
     def __init__(self, rules: ClusterRules) -> None:
         self.builder = LedgerBuilder(rules=rules)
         self.has_quorum = True
+        self.tickets = asyncio.Queue[tuple[asyncio.Future[Outcome], str]]()
         self.core = SimpleNamespace(
             voter="m1",
             replica=SimpleNamespace(host_ms=lambda now_ms: now_ms),
@@ -36,6 +39,7 @@ class LedgerDriver:
             application=self.builder.application,
             local_voter=SimpleNamespace(vote_on=lambda _: None),
             propose=self._commit,
+            await_decision=lambda *ticket: self.tickets.put_nowait(ticket),
             can_decide=lambda _: self.has_quorum,
         )
         self._service = ApprovalService(cast("Any", self))
@@ -46,23 +50,33 @@ class LedgerDriver:
     async def read(self, function: Callable[[Any], Any]) -> Any:
         return function(self.builder.store)
 
-    async def ask(self, request: Callable[[None, int], Outcome], **_options: bool) -> Outcome:
+    async def ask(self, request: Callable[[asyncio.Future[Outcome], int], None], **_options: bool) -> Outcome:
         await asyncio.sleep(0)
-        return request(None, self.clock())
+        ticket = asyncio.Future[Outcome]()
+        request(ticket, self.clock())
+        return await ticket
 
-    def _commit(self, _ticket: None, proposal: Proposal, disclosure: Disclosure) -> Outcome:
+    def _commit(self, ticket: asyncio.Future[Outcome], proposal: Proposal, disclosure: Disclosure) -> None:
         self.builder.disclosures[disclosure.salted] = disclosure
         [[outcome]] = self.builder.block(self.builder.batch(proposal)).outcomes.values()
-        return outcome
+        ticket.set_result(outcome)
+
+    async def request(self, permit: Permit, wait_ms: int = 0) -> ApprovalStatus:
+        caller: Any = SimpleNamespace(identity=SimpleNamespace(name="gateway"))
+        return await self._service.request_approval(RequestApprovalRequest(encode(permit), wait_ms), caller)
+
+    async def decide(self, **votes: str) -> None:
+        """Commit votes on the next proposal for which the service waits."""
+        ticket, digest = await asyncio.wait_for(self.tickets.get(), 10)
+        self.builder.block(*self.builder.votes(self.builder.store.state.open[digest].proposal, **votes))
+        ticket.set_result(Outcome(True))
 
     def submit(self, agents: list[str], **fields: Any) -> list[ApprovalStatus]:
         """Submit one call for each agent, all at the same time."""
         permits = [self.builder.reviewed(self.builder.request(agent, **fields)) for agent in agents]
-        caller: Any = SimpleNamespace(identity=SimpleNamespace(name="gateway"))
 
         async def submit_all() -> list[ApprovalStatus]:
-            requests = (RequestApprovalRequest(encode(permit)) for permit in permits)
-            return await asyncio.gather(*(self._service.request_approval(request, caller) for request in requests))
+            return await asyncio.gather(*map(self.request, permits))
 
         return asyncio.run(submit_all())
 
@@ -102,3 +116,34 @@ def test_isolated_node_does_not_report_an_unknown_call_as_expired() -> None:
     driver.has_quorum = False
     with pytest.raises(NoQuorumError):
         driver.submit(["a"], requested_ms=1)
+
+
+def test_long_polls_are_bounded_share_one_ticket_and_end_with_the_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(approval_service, "MAX_LONG_POLLS_PER_ENFORCER", 2)
+    driver = LedgerDriver(ClusterRules())
+
+    async def poll() -> None:
+        permit = driver.builder.reviewed(driver.builder.request())
+        await driver.request(permit)
+        *waiting, excess = (asyncio.create_task(driver.request(permit, 20_000)) for _ in range(3))
+        assert (await asyncio.wait_for(excess, 10)).deadline_ms == driver.builder.now_ms + 3_600_000
+        await driver.decide(approve="m1 m2 m3")
+        assert [status.decision for status in await asyncio.gather(*waiting)] == [Decision.APPROVED] * 2
+        assert driver.tickets.empty()
+
+    for _ in range(2):  # The second round needs the room that the first one used.
+        driver.tickets = asyncio.Queue()
+        asyncio.run(poll())
+
+
+def test_call_that_the_node_has_just_rejected_is_not_reported_as_pending() -> None:
+    driver = LedgerDriver(ClusterRules())
+    driver.core.local_voter.vote_on = lambda digest: Vote(digest, "reject", voted_ms=driver.clock())
+
+    async def submit() -> Decision:
+        deciding = asyncio.create_task(driver.decide(reject="m1 m2 m3"))
+        status = await driver.request(driver.builder.reviewed(driver.builder.request()))
+        deciding.cancel()
+        return status.decision
+
+    assert asyncio.run(submit()) is Decision.REJECTED

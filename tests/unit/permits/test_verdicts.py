@@ -248,3 +248,15 @@ def test_verdict_from_before_the_newest_hold_does_not_count() -> None:
     for voter in builder.epoch.ids:
         collector.add(voter, signed(builder, voter, request), 0)
     assert collector.outcome == VerdictValue.ERROR
+
+
+@pytest.mark.parametrize("honest", ["allow", "limited", "review"])
+@pytest.mark.parametrize("faulty", list(VerdictValue))
+def test_fast_faulty_voter_neither_adds_nor_removes_a_limit(honest: str, faulty: VerdictValue) -> None:
+    builder = LedgerBuilder()
+    request = call()
+    collector = VerdictCollector(request, builder.epoch)
+    for voter, value in zip(builder.epoch.ids, (faulty, honest, honest, honest), strict=True):
+        collector.add(voter, signed(builder, voter, request, value), 0)
+        assert collector.outcome in (None, honest)
+    assert (collector.is_allowed, collector.is_automatic) == (honest == "allow", honest == "limited")
