@@ -151,7 +151,7 @@ class _Search:
         self._step = 1 if query.is_forward else -1
         self._agent = b"" if query.agent == EVERY_TARGET else b'"agent":' + encode(query.agent)[:-1]
         self._tool = b'"tool":' + encode(query.tool) if query.tool else b""
-        self._values = [b':"%b"' % value.encode() for value in query.values] or [b""]
+        self._values = [b':"%b"' % value.encode() for value in VerdictValue if value.shown in query.values] or [b""]
         if VerdictValue.DENY in query.values:
             self._values.append(UNAUTHORIZED_AGENT.encode())
         groups = (

@@ -7,9 +7,10 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from tests.support.approvers import enrolled
+from tests.support.approvers import Phone
 from tests.support.ledger_builder import LedgerBuilder
 
+from acp_harness.simulation.signatures import FastKey
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.errors import VerificationError
 from replication.ledger import admission, validate
@@ -155,7 +156,8 @@ def test_approval_has_the_long_lifetime_only_with_proof_of_a_human(
 ) -> None:
     """The faulty proposer m1 presents the call as a review. The voter m4 rejects the call."""
     builder = LedgerBuilder(rules=ClusterRules(approval=ApprovalRules(groups={"oncall": frozenset({"@anna"})})))
-    phone = enrolled(builder, "anna")
+    phone = Phone(builder.genesis.cluster, "anna", key=FastKey)
+    builder.decide("governance", "anna", evidence=phone.enrollment)
     permit = builder.limited(builder.request(), m1=REVIEW, m4=None)
     proposal = builder.pending_call(permit)
     submit(builder, proposal)

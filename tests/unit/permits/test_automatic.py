@@ -8,9 +8,10 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from tests.support.approvers import enrolled
+from tests.support.approvers import Phone
 from tests.support.ledger_builder import LedgerBuilder
 
+from acp_harness.simulation.signatures import FastKey
 from agent_consensus.calls import ToolCall
 from replication._util.codec import decode
 from replication.api.messages import ApprovalStatus, WithdrawApprovalRequest
@@ -33,7 +34,8 @@ class ScriptedVoters(PermitEnforcer):
         self.fates = fates
         self.builder = builder = LedgerBuilder()
         builder.now_ms = time.time_ns() // 1_000_000
-        self.phone = enrolled(builder, "anna")
+        self.phone = Phone(builder.genesis.cluster, "anna", key=FastKey)
+        builder.decide("governance", "anna", evidence=self.phone.enrollment)
         self.status = SimpleNamespace(allowed=True, holds=(), reason="", status="")
         gate = SimpleNamespace(genesis=builder.genesis, voters=lambda: builder.epoch, check=lambda _: self.status)
         self.gate = cast("Any", gate)
