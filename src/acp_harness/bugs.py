@@ -549,7 +549,7 @@ NODE_BUGS: Final = (
     _bug("recovery-from-oldest-source", "a recovery takes the holds from the oldest source", "",
          ("admin/hosts/recovery.py", "_predecessor(sources[0], log)", "_predecessor(sources[-1], log)")),
     _bug("approvals-never-redeemed", "no approved call can run, and the doctor does not notice", "",
-         (_ENFORCER, "if review.permit is not None:", "if False:")),
+         (_ENFORCER, "            if review.permit is not None:", "            if False:")),
 )  # fmt: skip
 """The seeded bugs that only fault scenarios on real nodes detect."""
 
