@@ -124,6 +124,20 @@ def make_voters_diverge(cluster: Cluster, _agents: Agents) -> None:
             half.submit()
             excess.withdraw()
         last.submit()
+    cluster.humans.block(SETTLE_SECONDS)
+    _forget_open_call(cluster, thief)
+
+
+def _forget_open_call(cluster: Cluster, thief: Sidecar) -> None:
+    """Restart the correct voters between their approval of a call and the tally, and request the call's room."""
+    first, second = (SavedCall(thief, REFUNDS.call(600)) for _ in range(2))
+    with _delayed_votes():
+        first.submit()
+        cluster.humans.block(1)
+        for voter in cluster.correct:
+            cluster.nodes[voter].restart()
+        cluster.humans.block(SETTLE_SECONDS)
+        second.submit()
 
 
 def shuffle_open_calls(cluster: Cluster, _agents: Agents) -> None:
