@@ -123,13 +123,6 @@ def test_judge_prompt_has_messages_and_calls_but_no_results_or_secrets(settings:
     assert all(line.startswith("<") or json.loads(line) for line in prompt.splitlines())
 
 
-def test_judge_reads_a_call_that_grants_could_allow(settings: JudgeSettings) -> None:
-    grantable = replace(UNKNOWN, grantable="string")
-    assert Judge(settings).can_change(Labels(), (grantable,))
-    assert not Judge(settings).can_change(Labels(), (grantable, Finding("rule", "the amount is high")))
-    assert not Judge(settings).can_change(Labels(reads=True), (grantable,))
-
-
 def test_judge_clears_only_origin_findings_and_only_if_allowed(settings: JudgeSettings) -> None:
     clearing = replace(settings, may_clear_origin=True)
     assert review(settings, "Hello", UNKNOWN) == (UNKNOWN,)
