@@ -138,6 +138,8 @@ class Gate(_SidecarClient):
     has the cluster's genesis file can use `replication.Gate` instead, which verifies the status list itself.
     """
 
+    _is_genuine = True
+
 
 class PermitClient(_SidecarClient):
     """A client that obtains the voters' approval of tool calls, through the sidecar on this host.
@@ -162,6 +164,9 @@ class PermitClient(_SidecarClient):
             print("Allowed:", permit.arguments)
         ```
     """
+
+    _is_genuine = True
+    """Integrations accept only a class that sets this attribute itself, and so refuse mocks and subclasses."""
 
     def __init__(self, address: str | None = None, token: str | None = None) -> None:
         """Create a client. It connects at the first call, and has nothing to close.

@@ -85,14 +85,25 @@ def test_client_wheel_alone_protects_langgraph_agent_through_cluster_of_another_
             assert "Transferred 4200 to ACME Ltd" in agent.communicate(timeout=WAIT_SECONDS)[0]
 
 
-@pytest.mark.parametrize("framework", FRAMEWORKS)
-def test_client_wheel_downgrades_no_framework(clone: Path, framework: str, not_run: Callable[[str], NoReturn]) -> None:
+@pytest.fixture
+def resolve(not_run: Callable[[str], NoReturn]) -> Callable[..., set[str]]:
+    """Return a function that gives the versions that an installation of some requirements would have today."""
     uv = os.environ.get("UV") or shutil.which("uv") or not_run("uv not found")
+    options = ("--quiet", "--no-config", "--python-version=3.12", "--no-annotate", "--no-header")
+    return lambda *requirements: set(run(uv, "pip", "compile", *options, "-", stdin="\n".join(requirements)).split())
 
-    def resolve(*requirements: str) -> list[str]:
-        options = ("--quiet", "--no-config", "--python-version=3.12", "--no-annotate", "--no-header")
-        pins = run(uv, "pip", "compile", *options, "-", stdin="\n".join(requirements)).split()
-        return [pin for pin in pins if pin.startswith(f"{framework}==")]
 
-    client = f"agent-consensus-client @ {(clone / 'src/agent_consensus').as_uri()}"
-    assert resolve(framework, client) == resolve(framework) != []
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_client_wheel_downgrades_no_framework(clone: Path, framework: str, resolve: Callable[..., set[str]]) -> None:
+    [newest] = (pin for pin in resolve(framework) if pin.startswith(f"{framework}=="))
+    assert newest in resolve(framework, f"agent-consensus-client @ {(clone / 'src/agent_consensus').as_uri()}")
+
+
+@pytest.mark.parametrize("framework", ["langchain", "openai-agents", "pydantic-ai"])
+def test_full_wheel_downgrades_neither_a_supported_framework_nor_its_dependencies(
+    clone: Path, framework: str, resolve: Callable[..., set[str]]
+) -> None:
+    """`replication.testing` puts the full wheel into the application's environment."""
+    alone = resolve(framework)
+    assert alone
+    assert alone - resolve(framework, f"agent-consensus @ {clone.as_uri()}") == set()

@@ -152,9 +152,13 @@ class Enforcement:
         wait: bool | float | None = None,
         transcript: bool = True,
     ) -> None:
-        if not isinstance(permits, PermitClient | Gate):
+        # A mock with a `spec` passes `isinstance`. It never runs a tool, so every test of a denial would pass.
+        if vars(type(permits)).get("_is_genuine") is not True:
             kind = f"{type(permits).__module__}.{type(permits).__name__}"
-            raise CallerError(f"permits must be an agent_consensus.PermitClient or agent_consensus.Gate, not {kind}.")
+            raise CallerError(
+                f"permits must be an agent_consensus.PermitClient or agent_consensus.Gate, not {kind}. In a unit test, "
+                "use replication.testing.InProcessClient instead of a mock or a subclass."
+            )
         if not is_agent(agent):
             raise CallerError(f"The agent name must be {AGENT_FORM}, not {agent!r:.80}.")
         if isinstance(exempt, str):

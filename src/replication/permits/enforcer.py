@@ -146,7 +146,7 @@ class PermitEnforcer:
         self.transport = PermitTransport(self._connections, self._cluster)
         self._approvals = Approvals(self._connections, gate.genesis)
         self._automatic = AutomaticCalls(self._approvals)
-        self._store = CallStore(Path(directory) / STORE_FILE)
+        self._store = self._open_store(directory)
         self.pending = PendingCallFeed(self, self._store, console)
         # One thread keeps the store's operations in order, so a withdrawal finds a call whose task was just canceled.
         self._store_thread = ThreadPoolExecutor(1, "permit-store")
@@ -165,6 +165,9 @@ class PermitEnforcer:
         config.check()
         connections = Transport(replace(config, discover_voters=False))  # The status list provides the voters.
         return identity_from_certificate(config.certificate).name, connections
+
+    def _open_store(self, directory: str | Path) -> CallStore:
+        return CallStore(Path(directory) / STORE_FILE)
 
     async def close(self) -> None:
         """Close the connections to the voters. Pending calls stay pending."""

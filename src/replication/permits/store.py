@@ -54,7 +54,7 @@ REPAIR_ADVICE: Final = (
     "calls and unused approvals must then be requested again."
 )
 
-_SCHEMA: Final = (
+SCHEMA: Final = (
     "CREATE TABLE IF NOT EXISTS calls (key TEXT PRIMARY KEY, queue TEXT, keep_until_ms INTEGER, account TEXT, "
     "agent TEXT, conversation TEXT, request TEXT, status TEXT, deadline_ms INTEGER, leased_ms INTEGER, call BLOB)",
     "CREATE INDEX IF NOT EXISTS calls_by_account ON calls (account, conversation) WHERE account NOT NULL",
@@ -370,7 +370,7 @@ def _stamp_of(version: object) -> bytes:
 
 def _begin_again(database: sqlite3.Connection) -> None:
     """Create the tables if necessary, and stop trusting the store's record of earlier approvals."""
-    for statement in _SCHEMA:
+    for statement in SCHEMA:
         database.execute(statement)
     database.execute("UPDATE horizon SET replaced_ms = max(replaced_ms, ?)", (now_ms(),))
     database.commit()  # This change must last even if the caller's transaction is rolled back.

@@ -95,7 +95,7 @@ class PolicyProcess:
             self.name = settings.http.url
         self.texts = read(file) if settings.file else {}
         """The content of each policy file, by path."""
-        self.policy_set = parse_policy(self.texts) if settings.file else None
+        self.policy_set = self._parse() if settings.file else None
         """The parsed policy files, or None for another kind of policy."""
         protected_paths = [*cluster_paths(node_dir), *source_paths(node_dir, settings.file)]
         self._source = PolicySource(
@@ -111,6 +111,9 @@ class PolicyProcess:
         self._pipe: WorkerPipe | None = None
         self._turn = asyncio.Lock()
         """The lock of the task that is starting the worker or has a batch in it."""
+
+    def _parse(self) -> PolicySet:
+        return parse_policy(self.texts)
 
     def sibling(self, timeout_seconds: float) -> PolicyProcess:
         """Return a worker for permit requests that shares this worker's policy file and modules."""

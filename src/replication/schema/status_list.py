@@ -304,7 +304,8 @@ class StatusList:
         lines: list[dict[Key, bytes]] = [{} for _ in range(BUCKETS)]
         for item in items:
             lines[bucket_of(item.name)][key_of(item)] = encode(item)
-        return cls(list(map(Bucket.of, lines)))
+        empty = Bucket({})
+        return cls([Bucket.of(share) if share else empty for share in lines])
 
     @cached
     def digests(self) -> tuple[str, ...]:

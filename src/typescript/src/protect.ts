@@ -1,8 +1,15 @@
 /** The steps that `protect` and the framework wrappers take before a tool runs. */
 
-import { isResumable, PERMIT_OPTIONS, type PermitClient, type PermitOptions } from "./client.js";
+import { isResumable, PERMIT_OPTIONS, PermitClient, type PermitOptions } from "./client.js";
 import { inherit, runningTool } from "./delegation.js";
-import { AgentBlockedError, PermitDeniedError, PermitPendingError, PermitUnavailableError, ReviewExpiredError } from "./errors.js";
+import {
+  AgentBlockedError,
+  CallerError,
+  PermitDeniedError,
+  PermitPendingError,
+  PermitUnavailableError,
+  ReviewExpiredError,
+} from "./errors.js";
 import type { GateResult } from "./status.js";
 import { requireKnownOptions } from "./values.js";
 
@@ -24,6 +31,7 @@ export function protect<Arguments extends object, Result>(
   tool: string,
   body: (args: Arguments) => Result,
 ): (args: Arguments, options?: PermitOptions) => Promise<Awaited<Result>> {
+  requireClient(permits);
   return async (args, options = {}): Promise<Awaited<Result>> => {
     requireKnownOptions(options, PERMIT_OPTIONS);
     const messages = inherit(options.messages);
@@ -31,6 +39,13 @@ export function protect<Arguments extends object, Result>(
     const judged = await admit(permits, agent, tool, args, { ...options, messages, context });
     return await runningTool.run({ name: tool, messages, context }, body, judged);
   };
+}
+
+/** Throw `CallerError` for a mock or a subclass. A mock never runs a tool, so every test of a denial would pass. */
+export function requireClient(permits: unknown): void {
+  if (!permits || Object.getPrototypeOf(permits) !== PermitClient.prototype) {
+    throw new CallerError("permits must be a PermitClient. In a test, connect one to acp dev instead of using a mock.");
+  }
 }
 
 /** Obtain a permit, and return the arguments to run the tool with. The errors are those of `protect`. */

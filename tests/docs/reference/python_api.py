@@ -24,7 +24,7 @@ def render() -> Iterator[str]:
     integrations = [
         module.path for module in definition("agent_consensus.integrations").modules.values() if module.exports
     ]
-    cluster = ["replication", "replication.policy", "replication.verify", "replication.errors"]
+    cluster = ["replication", "replication.policy", "replication.testing", "replication.verify", "replication.errors"]
     for path in ["agent_consensus", *sorted(integrations), "agent_consensus.errors", *cluster]:
         yield f"## `{path}`"
         yield from _members(path)
@@ -61,8 +61,8 @@ def _members(module: str) -> Iterator[str]:
 
 
 def _class_members(owner: Any) -> Iterator[str]:
-    # An exception's inherited members are documented once, on its base class.
-    members = owner.members if owner.module.name == "errors" else owner.all_members
+    # The members of a public base class are documented once, on that class.
+    members = owner.members if owner.module.name == "errors" or owner.name == "InProcessClient" else owner.all_members
     public = {
         name: member.final_target if member.is_alias else member
         for name, member in members.items()

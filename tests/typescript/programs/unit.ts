@@ -162,6 +162,13 @@ for (const [name, unseen] of Object.entries(UNSEEN)) {
   });
 }
 
+test("the wrappers refuse a mock and a subclass", () => {
+  for (const impostor of [undefined, { permit() {}, check() {} }, new (class extends PermitClient {})()]) {
+    assert.throws(() => protect(impostor as PermitClient, "agent-7", "pay", () => 1), { code: "BAD_REQUEST" });
+    assert.throws(() => protectTools(impostor as PermitClient, "agent-7", { pay }), { code: "BAD_REQUEST" });
+  }
+});
+
 /** Only the compiler checks this function: the wrappers keep the types of their tools. */
 export async function types(): Promise<number[]> {
   const result = await generateText({ model: "none", prompt: "", ...protectTools(permits, "agent-7", { pay }) });

@@ -24,6 +24,7 @@ from replication._util.codec import MalformedError, encode
 from replication._util.ratelimit import RateLimiter
 from replication.api import messages as api_messages
 from replication.api.messages import QuotaUsage
+from replication.crypto.roles import Identity
 from replication.ledger.state import State
 from replication.node.core import NotSigningError
 from replication.node.core.dry_run import audit_log_usage, limit_refusals, refusals
@@ -315,8 +316,13 @@ class PermitService:
     # ---------------------------------------------------------------------------------------------------------- streams
 
     async def request_permits(self, messages: AsyncIterator[bytes], context: Context) -> AsyncIterator[bytes]:
+        """Serve the permit stream of a gRPC caller."""
+        async with aclosing(self.answer_stream(messages, caller_of(context).identity)) as responses:
+            async for response in responses:
+                yield response
+
+    async def answer_stream(self, messages: AsyncIterator[bytes], identity: Identity) -> AsyncGenerator[bytes]:
         """Stream verdicts on permit requests as they complete, so that a slow request does not delay others."""
-        identity = caller_of(context).identity
         self._core.quarantine.authorize(identity.name, identity.agents)
         stream = self._new_stream(identity.name, identity.agents)
         try:

@@ -5,7 +5,7 @@ import type { ModelMessage, PrepareStepFunction, Tool, ToolExecutionOptions, Too
 import { requireWaitSeconds, type PermitClient, type PermitOptions } from "../client.js";
 import { inherit, runningTool, type Messages, type RunningTool } from "../delegation.js";
 import { CallerError, PermitDeniedError, PermitUnavailableError } from "../errors.js";
-import { admit, requireAllowed } from "../protect.js";
+import { admit, requireAllowed, requireClient } from "../protect.js";
 import { exactJson, requireKnownOptions } from "../values.js";
 import { guardSubAgents, markedCopy } from "./sub-agents.js";
 import { declarations, History, unobserved } from "./transcript.js";
@@ -86,6 +86,7 @@ class Enforcement {
   constructor(permits: PermitClient, agent: string, tools: ToolSet, options: ProtectToolsOptions<ToolSet>) {
     requireKnownOptions(options, ["context", "conversation", "waitSeconds", "exempt", "transcript", "prepareStep"]);
     requireWaitSeconds(options.waitSeconds ?? Infinity);
+    requireClient(permits);
     this.#permits = permits;
     this.#agent = agent;
     this.#tools = { ...tools };

@@ -1,0 +1,84 @@
+"""The keys, the genesis file and the empty audit log of a test's cluster."""
+
+from __future__ import annotations
+
+import secrets
+import sqlite3
+from collections.abc import Mapping
+from contextlib import closing
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Final
+
+from replication._util.codec import encode
+from replication.consensus.approval import APPROVER, ApprovalRules
+from replication.crypto.keys import SigningKey
+from replication.ordering.safety_rules import SafetyState
+from replication.schema.epochs import Voter, prove_possession
+from replication.schema.genesis import Genesis, GenesisDocument
+from replication.schema.status_list import Approver, EnrolledDevice, StatusList
+from replication.schema.voting_rules import MAX_LIMIT_WINDOW_DAYS, ClusterRules
+from replication.storage.database import Store
+
+VOTER: Final = "node-1"
+
+ADDRESS: Final = "localhost:1"
+"""The address that a voter must have. Nothing listens there."""
+
+
+@dataclass(frozen=True)
+class Founding:
+    """A cluster before its first block.
+
+    Attributes:
+        devices: The device key of each approver, by name.
+        database: The node's SQLite database, serialized.
+    """
+
+    genesis: Genesis
+    voter_key: SigningKey
+    devices: Mapping[str, SigningKey]
+    database: bytes
+
+    def open_store(self) -> Store:
+        """Return a new copy of the node's database, in memory."""
+        connection = sqlite3.connect(":memory:", isolation_level=None)
+        connection.deserialize(self.database)
+        return Store.attach(connection, self.genesis)
+
+
+class _DocumentWithApprovers(GenesisDocument, frozen=True, tag="genesis-testing"):
+    """A genesis document that starts with approvers. Enrolling them would add several blocks to every test."""
+
+    enrolled: tuple[Approver, ...] = ()
+
+    @property
+    def approvers(self) -> tuple[Approver, ...]:
+        return self.enrolled
+
+    @property
+    def status_list(self) -> StatusList:
+        return StatusList.of(self.enrolled)
+
+
+@lru_cache
+def found_cluster(groups: frozenset[str], approver_count: int) -> Founding:
+    """Return a cluster of one voter in which every approver belongs to every group."""
+    key = SigningKey.generate()
+    nonce = secrets.token_hex(32)
+    voter = Voter(VOTER, key.public_key, prove_possession(key, VOTER, nonce), address=ADDRESS)
+    devices = {f"approver-{number}": SigningKey.generate() for number in range(1, approver_count + 1)}
+    enrolled = tuple(
+        Approver(name, (EnrolledDevice(device.public_key, "test", ()),), 0, 0) for name, device in devices.items()
+    )
+    # The user's voting rules are unknown, so these accept every group and every window that a policy file can have.
+    rules = ClusterRules(
+        approval=ApprovalRules(groups=dict.fromkeys(sorted(groups), frozenset(APPROVER + name for name in devices))),
+        max_limit_window_days=MAX_LIMIT_WINDOW_DAYS,
+        evidence_retention_days=MAX_LIMIT_WINDOW_DAYS,
+    )
+    document = _DocumentWithApprovers("test", 0, nonce, (voter,), rules, "", enrolled=enrolled)
+    genesis = Genesis(document, encode(document))
+    with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
+        Store.format(connection, genesis, SafetyState())
+        return Founding(genesis, key, devices, connection.serialize())

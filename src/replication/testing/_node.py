@@ -1,0 +1,218 @@
+"""A cluster of one voter, assembled from a real node's components without a network, a disk or a child process."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import secrets
+from collections.abc import AsyncIterator, Iterable, Sequence
+from dataclasses import replace
+from functools import cached_property, lru_cache
+from pathlib import Path
+from typing import Any, Final, Literal, NoReturn
+
+from msgspec import Struct, json
+
+from agent_consensus.formats.names import EVERY_TARGET
+from agent_consensus.pending import PendingCall
+from replication._util.codec import encode
+from replication._util.times import clock_offset
+from replication.api import messages
+from replication.api.methods import CALLS
+from replication.crypto.roles import Identity, Role
+from replication.errors import CallerError
+from replication.ledger.calls import find_call
+from replication.ledger.state import OpenProposal, State
+from replication.node.rpc.approval_service import ApprovalService
+from replication.node.rpc.client_service import ClientService
+from replication.node.rpc.permit_service import PermitService
+from replication.node.rpc.pinned_keys import PinnedKeys
+from replication.node.runtime.caller import Caller
+from replication.node.runtime.driver import Driver, host_time_ms
+from replication.node.runtime.log_keeper import LogKeeper
+from replication.node.runtime.peers import PeerConnections
+from replication.node.server import create_core, service_method
+from replication.node.setup.active_policy import ActivePolicy
+from replication.node.setup.config import NodeConfig
+from replication.node.setup.directory import CheckedNodeDirectory, NodeDirectory, TlsFiles
+from replication.node.verdicts.verdict_keeper import VerdictKeeper
+from replication.policy.engine import PolicyInput
+from replication.policy.evaluation import Evaluation
+from replication.policy.file.loading import PolicySet, parse_policy
+from replication.policy.file.policy import FilePolicy
+from replication.policy.settings import PolicyKind, PolicySettings
+from replication.policy.worker import PolicyProcess
+from replication.policy.worker_pipe import Outcome
+from replication.schema.grants import Grant, value_text
+from replication.schema.permits import PermitVerdict
+from replication.schema.records import Approval, DeviceSigned, Excerpt
+from replication.testing._founding import ADDRESS, VOTER, found_cluster
+
+ENFORCER: Final = "test"
+
+NO_DIRECTORY: Final = Path(os.devnull)
+"""The directory of the node and of the sidecar, in which no file can be read or created."""
+
+
+class InProcessNode:
+    """The only node of a cluster, with approvers who vote when a test tells them to. Use it on one event loop.
+
+    Args:
+        policy_path: The absolute path of a policy file or of a directory of them.
+
+    Raises:
+        PolicyError: A policy file is unreadable or invalid.
+    """
+
+    def __init__(self, policy_path: Path) -> None:
+        settings = PolicySettings(PolicyKind.FILE, str(policy_path), group="test", min_approvals=1, min_rejections=1)
+        config = NodeConfig(VOTER, ADDRESS, settings)
+        self._policy = ActivePolicy(config, NO_DIRECTORY, _InProcessWorker)
+        groups = [] if self._policy.approvers is None else self._policy.approvers.info.groups
+        founding = found_cluster(frozenset(item.group for item in groups), max(item.approve for item in groups))
+        self.genesis = founding.genesis
+        self._devices = founding.devices
+        self._store = founding.open_store()
+        identity = Identity(self.genesis.cluster, Role.ENFORCER, ENFORCER, (EVERY_TARGET,))
+        self._caller = Caller(identity, math.inf, b"", b"", "")
+
+        no_tls = TlsFiles(b"", b"", b"")
+        checked = CheckedNodeDirectory(NodeDirectory(NO_DIRECTORY), config, self.genesis, no_tls, founding.voter_key)
+        self._driver = Driver(create_core(checked, self._policy, self._store), self._store, _NoPeers(), self._policy)
+        self._permits = PermitService(checked, self._driver, self._policy, _no_host)
+        self._permits.log = _NoVerdictLog(checked, self._driver, self._permits.problems, _no_host)
+        pins = PinnedKeys(VOTER, checked.node_dir)
+        self._services = (
+            self._permits,
+            ApprovalService(self._driver),
+            ClientService(VOTER, self.genesis, self._driver, pins, _no_host, LogKeeper(self._driver, self._store)),
+        )
+
+    @property
+    def state(self) -> State:
+        """The state after the last committed block."""
+        return self._store.state
+
+    async def start(self) -> None:
+        """Load the policy and start to commit blocks. Raise `PolicyError` if a rule or a custom check is invalid."""
+        await self._policy.start()
+        await self._driver.start()
+
+    async def stop(self) -> None:
+        """Stop the node, and discard its audit log."""
+        await self._permits.stop()
+        await self._driver.stop()
+        self._store.close()
+
+    async def call(self, request: Struct) -> Any:
+        """Return the node's response to an RPC."""
+        return await service_method(CALLS[type(request)], self._services)(request, self._caller)
+
+    def request_permits(self, requests: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        """Return the node's side of a permit stream."""
+        return self._permits.answer_stream(requests, self._caller.identity)
+
+    async def advance(self, milliseconds: int) -> None:
+        """Move this thread's clock forward, and wait until the proposals that have expired meanwhile are closed."""
+        clock_offset.nanoseconds += milliseconds * 1_000_000
+        self._driver.wake()
+        while any(item.deadline[0] <= host_time_ms() for item in self.state.open.values()):
+            await self._driver.wait_beyond(self._driver.audit_size)
+
+    async def decide_call(self, call: PendingCall, value: Literal["approve", "reject"], reason: str) -> None:
+        """Decide a pending call, or raise `CallerError` if approvers cannot see the call."""
+        item = find_call(self.state, call.id)
+        if item is None:
+            raise CallerError(
+                f"No approver has this call of {call.tool}. It belongs to another client, or is queued behind "
+                f"{self.state.epoch.rules.max_pending_calls_per_account} pending calls. Decide those first."
+            )
+        if not isinstance(item, OpenProposal):
+            raise CallerError(
+                f"This call of {call.tool} is no longer pending: {item.id} was decided, was withdrawn or has expired."
+            )
+        await self._decide(item.proposal.digest, value, reason)
+
+    async def grant(self, agent: str, tool: str, argument: str, value: object, milliseconds: int) -> None:
+        """Propose and approve a grant, or raise `CallerError`."""
+        if not (text := value_text(value)):
+            raise CallerError(f"{value!r:.80} cannot be granted. Grant one short string or number that is no secret.")
+        grant = Grant(agent, tool, argument, text, host_time_ms() + milliseconds)
+        proposal = await self.call(messages.ProposeGrantRequest(secrets.token_hex(16), secrets.token_hex(16), grant))
+        await self._decide(proposal.digest, "approve", "")
+
+    async def _decide(self, digest: str, value: Literal["approve", "reject"], reason: str) -> None:
+        """Cast the approvers' votes on an open proposal, and wait for the decision."""
+        for name, key in self._devices.items():
+            approval = Approval(self.genesis.cluster, name, digest, value, reason, host_time_ms())
+            await self.call(messages.SubmitStatementRequest(encode(DeviceSigned.by(key, approval))))
+            if not self._needs_approvers(digest):
+                break
+        await self._driver.ask(lambda ticket, _: self._driver.core.await_decision(ticket, digest))
+
+    def _needs_approvers(self, digest: str) -> bool:
+        item = self.state.open.get(digest)
+        policy = self._policy.approvers
+        if item is None or policy is None:
+            return False
+        return policy.vote(item.proposal, item.approvals, self.state.approvers, self.state.epoch) is None
+
+
+class _InProcessWorker(PolicyProcess):
+    """A worker that evaluates policy files in this process, without time limits, so that a debugger can stop it."""
+
+    inline = None
+
+    def _parse(self) -> PolicySet:
+        return _parse_once(tuple(self.texts.items()))
+
+    @cached_property
+    def _policy(self) -> FilePolicy:
+        return FilePolicy(self._parse(), protected_paths=list(self.texts))
+
+    async def start(self) -> None:
+        self.rules = self._policy.rules
+
+    async def submit(self, policy_inputs: Sequence[PolicyInput]) -> list[Outcome]:
+        first = policy_inputs[0]
+        evidence = json.decode(json.encode(first.evidence))  # The node leaves the parsing to its worker.
+        outcome = self._policy.evaluate(replace(first, evidence=evidence))
+        return [outcome if isinstance(outcome, Evaluation) else asyncio.ensure_future(outcome)]
+
+
+@lru_cache
+def _parse_once(texts: tuple[tuple[str, str], ...]) -> PolicySet:
+    return parse_policy(dict(texts))
+
+
+class _NoPeers(PeerConnections):
+    def __init__(self) -> None:
+        self._streams = {}
+
+
+class _NoVerdictLog(VerdictKeeper):
+    """A verdict log that only numbers the verdicts. No decision depends on its contents."""
+
+    _count = 0
+
+    def require_committed(self, now_ms: int) -> None:
+        pass
+
+    def next_number(self, now_ms: int) -> int:
+        return self._count
+
+    def append(
+        self,
+        enforcer: str,
+        accounts: Sequence[str],
+        verdicts: Sequence[PermitVerdict],
+        now_ms: int,
+        excerpts: Iterable[Excerpt],
+    ) -> None:
+        self._count += len(verdicts)
+
+
+def _no_host() -> NoReturn:
+    """Stand in for the reports on a node's volume and certificates, which only an operator's RPCs read."""
+    raise NotImplementedError("An in-process node has no volume and no TLS certificate.")

@@ -1,0 +1,169 @@
+"""The real sidecar's routes and enforcer, connected to a client and to an `InProcessNode` by function calls."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import sqlite3
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+from msgspec import Struct
+
+from agent_consensus import _http
+from replication.client.config import Endpoint
+from replication.client.credentials import Credentials
+from replication.client.transport import Transport
+from replication.errors import PermitError
+from replication.gate.gate import Gate, GateResult, result_for
+from replication.permits.enforcer import PermitEnforcer
+from replication.permits.store import SCHEMA, CallStore
+from replication.schema.epochs import Epoch
+from replication.schema.secrets import mask_text
+from replication.sidecar import native
+from replication.sidecar.accounts import MAX_EVALUATING_CALLS, Account, Share
+from replication.sidecar.adapter import Backend, Request
+from replication.sidecar.callers import ANY_AGENT
+from replication.sidecar.workers import Workers
+from replication.testing._node import ENFORCER, NO_DIRECTORY, InProcessNode
+from replication.testing._thread import LoopThread
+
+T = TypeVar("T")
+
+_ROUTES: Final = {route.path: route for route in native.ROUTES}
+_UNTHROTTLED: Final = Share(cpu=math.inf, calls=MAX_EVALUATING_CALLS)
+
+
+class InProcessSidecar(_http.Sidecar):
+    """A client's connection to a sidecar that serves any agent, like that of `acp dev`. Create it in `thread`."""
+
+    def __init__(self, thread: LoopThread, node: InProcessNode) -> None:
+        super().__init__(None, None)
+        self._thread = thread
+        self._enforcer = _Enforcer(node)
+        self._backend = Backend(self._enforcer.gate, self._enforcer, _InlineWorkers())
+        self._account = Account(lambda: _UNTHROTTLED)
+
+    async def stop(self) -> None:
+        """Stop the enforcer, and discard its pending calls."""
+        await self._enforcer.close()
+
+    def _send(self, request: _http.Request) -> _http.Reply:
+        return self._thread.run(self._respond(request))
+
+    async def _asend(self, request: _http.Request) -> _http.Reply:
+        return await self._thread.arun(self._respond(request))
+
+    async def _respond(self, sent: _http.Request) -> _http.Reply:
+        await asyncio.sleep(sent.delay_seconds)
+        path, _, query = sent.target.partition("?")
+        route = _ROUTES[path]
+        deadline = asyncio.get_running_loop().time() + route.timeout_seconds
+        body = sent.body or b""
+        request = Request(route.method, path, query, (), body, deadline, ANY_AGENT, self._account, self._backend)
+        try:
+            response = await route.handle(request)
+        except PermitError as error:
+            error.args = (mask_text(str(error)),)
+            response = route.refuse(error)
+        return _http.Reply(response.status, response.body)
+
+
+class _InlineWorkers(Workers):
+    async def run(self, account: Account, function: Callable[..., T], *arguments: object) -> T:
+        return function(*arguments)
+
+
+class _Enforcer(PermitEnforcer):
+    def __init__(self, node: InProcessNode) -> None:
+        self._node = node
+        self._database = sqlite3.connect(":memory:")
+        super().__init__(NO_DIRECTORY, _Gate(node))
+
+    def _connect(self, directory: str | Path) -> tuple[str, Transport]:
+        return ENFORCER, _Transport(self._node)
+
+    def _open_store(self, directory: str | Path) -> CallStore:
+        return _MemoryStore(self._database)
+
+    async def close(self) -> None:
+        await super().close()
+        self._database.close()
+
+
+class _MemoryStore(CallStore):
+    """A store that no other process can change, and that therefore needs no lock and no check for a restored backup."""
+
+    def __init__(self, database: sqlite3.Connection) -> None:
+        self._database = database
+        database.executescript(";".join(SCHEMA))
+        super().__init__(NO_DIRECTORY)
+
+    def may_contain(self, key: str) -> bool:
+        return True
+
+    @contextmanager
+    def _transaction(self) -> Iterator[sqlite3.Connection]:
+        with self._database:
+            yield self._database
+
+
+class _Gate(Gate):
+    """A gate that reads the status list from the node's state, so that the list is never behind or stale."""
+
+    def __init__(self, node: InProcessNode) -> None:
+        super().__init__(node.genesis, NO_DIRECTORY)
+        self._node = node
+
+    def voters(self) -> Epoch:
+        return self._node.state.epoch
+
+    def _check(self, name: str) -> GateResult:
+        return result_for(name, self._node.state.status_list.holds)
+
+
+class _Transport(Transport):
+    """The methods of `Transport` that an enforcer uses."""
+
+    def __init__(self, node: InProcessNode) -> None:
+        self._node = node
+        self._credentials = Credentials(b"", b"", b"")
+
+    def credentials(self, *, check_now: bool = False) -> Credentials:
+        return self._credentials
+
+    async def call_once(self, endpoint: Endpoint, request: Struct, timeout_seconds: float) -> Any:
+        return await self._node.call(request)
+
+    @contextmanager
+    def channel(self, endpoint: Endpoint) -> Iterator[Any]:
+        yield _PermitStream(self._node)
+
+    async def close(self) -> None:
+        pass
+
+
+class _PermitStream:
+    """A gRPC channel and its only call, the stream of permit requests."""
+
+    def __init__(self, node: InProcessNode) -> None:
+        self._node = node
+        self._requests = asyncio.Queue[bytes]()
+
+    def stream_stream(self, _path: str) -> Callable[[], _PermitStream]:
+        return lambda: self
+
+    async def write(self, message: bytes) -> None:
+        self._requests.put_nowait(message)
+
+    def __aiter__(self) -> AsyncIterator[bytes]:
+        return self._node.request_permits(self._read_requests())
+
+    async def _read_requests(self) -> AsyncIterator[bytes]:
+        while True:
+            yield await self._requests.get()
+
+    def cancel(self) -> None:
+        """Do nothing. The node's side runs in the reader's task, and ends with that task."""
