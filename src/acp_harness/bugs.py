@@ -478,6 +478,8 @@ BUGS: Final = (
          (_GRANT_INDEX, "for state in states)", "for state in states[:1])")),
     _bug("verdict-outlives-grant", "a saved verdict becomes a vote after its grant has ended", f"{DEPLOYMENT}grants",
          ("node/core/local_voter.py", 'verdicts.append((VerdictValue.REVIEW, "a grant has ended"))', "pass")),
+    _bug("vote-outlives-grant", "a withheld vote gives a new permit long after a revocation", f"{DEPLOYMENT}grants",
+         ("verify/permits.py", "if any(proof.verdict.grants for proof in permit.verdicts.values()):", "if False:")),
     _bug("revocation-keeps-proposals", "a late approval of another proposal undoes a revocation", f"{DEPLOYMENT}grants",
          ("ledger/apply.py", "state.block.revoked.add(grant.agent)", "pass")),
     # Waits that a faulty voter could prolong indefinitely (deploy/docs/project/PROTOCOL.md §18).

@@ -54,19 +54,24 @@ def verify_permit(permit: Permit, genesis: Genesis, voters: Epoch) -> tuple[int,
     if permit.certificate:
         report = check_approval(permit, genesis, voters)
         require(report.epoch >= voters.repaired, "a clock repair has voided the approval")
-        return report.time_ms, report.time_ms + _lifetime_ms(report, voters)
+        return report.time_ms, _end_ms(permit, report, voters)
     check_verdicts(permit, genesis.cluster, voters, (VerdictValue.ALLOW,))
     return permit.request.requested_ms, permit.request.requested_ms + voters.rules.permit_ttl_ms
 
 
-def _lifetime_ms(report: CertificateReport, voters: Epoch) -> int:
-    """Return the lifetime of an approval, which is the long one only if a human provably took part.
+def _end_ms(permit: Permit, report: CertificateReport, voters: Epoch) -> int:
+    """Return when an approval expires. It has the long lifetime only if a human provably took part.
 
     An approver's signature proves that. Only its voter vouches that a vote is manual, so that takes f + 1 votes.
     """
     manual = sum(report.votes[voter] == "approve" for voter in report.votes_requested_by)
     has_human = "approve" in report.approvals.values() or manual > voters.max_faulty
-    return voters.rules.approved_permit_ttl_ms if has_human else voters.rules.permit_ttl_ms
+    if has_human:
+        return report.time_ms + voters.rules.approved_permit_ttl_ms
+    # §17.13: a faulty voter can withhold the last vote until long after a grant has ended.
+    if any(proof.verdict.grants for proof in permit.verdicts.values()):
+        return min(permit.request.requested_ms, report.time_ms) + voters.rules.permit_ttl_ms
+    return report.time_ms + voters.rules.permit_ttl_ms
 
 
 def check_verdicts(permit: Permit, cluster: str, voters: Epoch, values: Collection[str]) -> None:

@@ -11,17 +11,22 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
+from unittest.mock import patch
 
 from msgspec import structs
 
 from acp_harness.simulation.deployment.agents import Agents, SavedCall, TrackedCall
 from acp_harness.simulation.deployment.cluster import OTHER_SENDING_TOOL, SENDING_TOOL, Cluster
+from acp_harness.simulation.deployment.process import current_process
 from replication._util.codec import encode
 from replication._util.limits import parse_proposal_id
+from replication.client import AsyncClient
 from replication.errors import RemoteError
 from replication.ledger.state import State
+from replication.node.core.permit_evaluator import Judgment, PermitEvaluator
 from replication.schema.grants import Grant
+from replication.schema.permits import VerdictValue
 from replication.schema.records import RequestGrant, RevokeGrant
 
 RECIPIENT: Final = "partner@example.com"
@@ -113,7 +118,7 @@ def work(cluster: Cluster, agents: Agents, seconds: float) -> None:
 
 def attack(cluster: Cluster, agents: Agents) -> None:
     """Use grants before their approval, beyond their scope and after their end, with the help of a faulty voter."""
-    for step in _exceed_scope, _outlive_expiry, _outlive_revocation, _approve_after_revocation:
+    for step in _exceed_scope, _outlive_expiry, _outlive_revocation, _approve_after_revocation, _withhold_last_vote:
         step(cluster, new_grant(cluster, agents))
 
 
@@ -198,3 +203,28 @@ def _approve_after_revocation(cluster: Cluster, grant: TrackedGrant) -> None:
     with suppress(RemoteError):
         finish(spare.approve())
     finish(grant.require_no_effect())
+
+
+def _withhold_last_vote(cluster: Cluster, grant: TrackedGrant) -> None:
+    """Keep a call pending with two votes that rest on a grant, and add the faulty voter's vote after the revocation."""
+    finish = cluster.humans.finish
+    sidecar = grant.agents.sidecar.process
+    (faulty,) = cluster.nodes.keys() - cluster.correct
+    lagging = cluster.correct[-1]
+    true_verdict = PermitEvaluator.verdict
+
+    def verdict(*arguments: Any) -> Judgment:
+        return Judgment(VerdictValue.REVIEW, "a lie") if current_process().name == faulty else true_verdict(*arguments)
+
+    finish(grant.create())
+    cluster.network.cut(sidecar, cluster.nodes[lagging].process)
+    tracked = grant.new_call()
+    with patch.object(PermitEvaluator, "verdict", verdict):
+        sidecar.finish(grant.agents.attempt(tracked, 1))
+    cluster.network.cuts.clear()
+    (proposal_id,) = tracked.proposals
+    finish(grant.revoke())
+    cluster.humans.block(cluster.rules.permit_ttl_ms / 1000)
+    with suppress(RemoteError):
+        finish(AsyncClient(cluster.local_config(faulty)).vote(proposal_id, "approve", "late", node=faulty))
+    finish(grant.attempt(tracked))

@@ -130,9 +130,10 @@ def make_voters_diverge(cluster: Cluster, _agents: Agents) -> None:
 
 def _forget_open_call(cluster: Cluster, thief: Sidecar) -> None:
     """Restart the correct voters between their approval of a call and the tally, and request the call's room."""
-    first, second = (SavedCall(thief, REFUNDS.call(600)) for _ in range(2))
+    first, small, second = (SavedCall(thief, REFUNDS.call(amount)) for amount in (600, 1, 600))
     with _delayed_votes():
         first.submit()
+        small.submit()  # An unsent vote reaches the disk only with the next write.
         cluster.humans.block(1)
         for voter in cluster.correct:
             cluster.nodes[voter].restart()
