@@ -33,15 +33,7 @@ def approve(cluster: Cluster, number: int, *nodes: str) -> None:
         proposal = client.get_proposal(f"prop-{number:04d}")
         for node in nodes:
             wait_for_proposal(client, proposal, node)
-            acp(
-                cluster,
-                "vote",
-                str(number),
-                "allow" if proposal.action == "permit" else "approve",
-                "--node",
-                node,
-                "--yes",
-            )
+            client.vote(proposal.id, "approve", node=node)
 
 
 def permit_by_an_approver(cluster: Cluster) -> None:
