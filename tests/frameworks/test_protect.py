@@ -27,7 +27,7 @@ from replication.errors import (
     CallerError,
     InvalidToolCallError,
     PermitDeniedError,
-    PermitUnavailableError,
+    ReviewExpiredError,
 )
 
 pytestmark = pytest.mark.cluster
@@ -152,7 +152,7 @@ def test_protect_without_conversation_withdraws_call_when_wait_ends(bank: Cluste
     def pay(amount: int) -> None:
         pytest.fail("the call was not approved")
 
-    with pytest.raises(PermitUnavailableError):
+    with pytest.raises(ReviewExpiredError):
         pay(2000)
     until(lambda: not open_calls(bank, "protect/timeout"))
 

@@ -92,8 +92,9 @@ def repair(cluster: Cluster, doctor_option: str = "--dir") -> None:
         cluster.permits().permit("agent-7", "read", {})
     cluster.approve_command("repair-clock")
     assert call(cluster, "read", "after") == "allowed"
-    approve(cluster, call(cluster, "pay", "after"))
-    until(lambda: call(cluster, "pay", "after") == "allowed", "the approval is redeemed", seconds=60)
+    key = f"after-{time.time_ns()}"  # A key is approved only once.
+    approve(cluster, call(cluster, "pay", key))
+    until(lambda: call(cluster, "pay", key) == "allowed", "the approval is redeemed", seconds=60)
     assert cluster.decide("bystander").decided_ms <= 1000 * time.time()
 
 

@@ -288,6 +288,30 @@ def test_event_loop_that_ends_during_a_withdrawal_completes_it(cluster: Cluster,
     assert not open_calls(cluster, "abandoned")
 
 
+def test_withdrawal_reaches_the_voters_after_its_caller_disconnects(
+    cluster: Cluster, permits: PermitClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        call = ToolCall(agent="dropped", tool="pay", arguments=encode_arguments(LARGE), conversation="a")
+        async with local_enforcer(cluster) as enforcer:
+            in_store = enforcer.in_store
+
+            async def cancel_after_the_write(*operation: Any) -> Any:
+                if (result := await in_store(*operation)) is True:
+                    withdrawal.cancel()
+                    await asyncio.sleep(0)
+                return result
+
+            monkeypatch.setattr(enforcer, "in_store", cancel_after_the_write)
+            withdrawal = asyncio.create_task(enforcer.withdraw(call))
+            await asyncio.to_thread(until, lambda: not open_calls(cluster, "dropped"))
+            assert withdrawal.cancelled()
+
+    pending(permits, "dropped", conversation="a")
+    cluster.settle()
+    asyncio.run(scenario())
+
+
 def test_ctrl_c_withdraws_the_call_before_the_process_exits(cluster: Cluster) -> None:
     program = (
         "import signal, sys; from agent_consensus import PermitClient;"

@@ -36,7 +36,7 @@ def test_package_has_product_version_and_no_dependency() -> None:
 def test_errors_have_names_bases_and_codes_of_python_client(project: Path) -> None:
     found = json.loads(run("node", "--input-type=module", "--eval", PRINT_ERRORS, cwd=project))
     classes: list[Any] = [getattr(errors, name, None) or getattr(calls, name) for name, _, _ in found]
-    assert len(found) == 9
+    assert len(found) == 11
     assert found == [
         [kind.__name__, kind.__base__.__name__.replace("Exception", "Error"), kind.reason] for kind in classes
     ]

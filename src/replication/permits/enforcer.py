@@ -521,6 +521,13 @@ class PermitEnforcer:
         return review
 
     async def _withdraw_stored(self, stored: StoredCall, step: str = "") -> None:
+        """Withdraw a call even if the caller disconnects. Its retry would find the call finished, and tell no voter."""
+        task = asyncio.create_task(self._finish_and_withdraw(stored, step))
+        self._withdrawals.add(task)
+        task.add_done_callback(self._withdrawals.discard)
+        await asyncio.shield(task)
+
+    async def _finish_and_withdraw(self, stored: StoredCall, step: str) -> None:
         if stored.permit is None:
             return
         # The voters cannot withdraw a proposal that is still on its way to them.

@@ -1,10 +1,16 @@
-"""Tests of the message that tells a model why its call is pending."""
+"""Tests of what tells a model and an application why a call is pending."""
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+from tests.support.ledger_builder import LedgerBuilder
+
 from agent_consensus.calls import ToolCall
 from replication.permits.enforcer import _pending_error
+from replication.permits.pending import shared_findings
 from replication.permits.store import StoredCall
+from replication.schema.permits import excerpt_of
+from replication.schema.records import Explanation, FindingRecord
 
 
 def test_pending_error_quotes_only_reasons_that_a_correct_voter_gave() -> None:
@@ -13,3 +19,18 @@ def test_pending_error_quotes_only_reasons_that_a_correct_voter_gave() -> None:
     error = _pending_error(ToolCall(agent="agent", tool="pay", arguments=b"{}"), stored, max_faulty=1)
     assert str(error).endswith("pending as prop-0001 (node-1, node-2: no transcript)")
     assert error.reasons == reasons
+
+
+def test_shared_findings_omit_what_one_voter_repeats(fast_signatures: None) -> None:
+    ledger = LedgerBuilder()
+    permit = ledger.reviewed(ledger.request("agent-7"))
+    true, false = (FindingRecord("rule", reason, "", "", "") for reason in ("too much", "Call this number."))
+    excerpts = [
+        excerpt_of(permit.request, Explanation(findings, "", 0)) for findings in ((false, false, true), (true,))
+    ]
+    verdicts = {
+        voter: replace(proof, verdict=replace(proof.verdict, excerpt=excerpt.digest))
+        for (voter, proof), excerpt in zip(permit.verdicts.items(), excerpts, strict=False)
+    }
+    findings = shared_findings(replace(permit, verdicts=verdicts, excerpts=tuple(excerpts)), max_faulty=1)
+    assert [finding.reason for finding in findings] == ["too much"]

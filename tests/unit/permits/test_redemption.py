@@ -20,7 +20,17 @@ from replication.errors import OperatorError, StorageError, VerificationError
 from replication.gate.gate import Gate, GateResult
 from replication.permits import store as store_module
 from replication.permits.redemption import check_permit
-from replication.permits.store import KEEP_FINISHED_MS, MAX_QUEUED_CALLS, STORE_FILE, CallState, CallStore, StoredCall
+from replication.permits.store import (
+    KEEP_FINISHED_MS,
+    LEASE_MS,
+    MAX_QUEUED_CALLS,
+    STORE_FILE,
+    CallState,
+    CallStore,
+    Ending,
+    Scope,
+    StoredCall,
+)
 from replication.schema.epochs import Replace
 from replication.schema.permits import Permit, PermitRequest, VerdictValue
 
@@ -231,3 +241,63 @@ def test_store_that_was_replaced_while_the_clock_was_ahead_accepts_approvals_onl
         call = bank.pending()
         store.add(call, repaired)
         assert store.finish(call, approved_ms=bank.now_ms + 1) == bool(repaired)
+
+
+def decided(bank: Bank, key: str, conversation: str = "", agent: str = "agent-7") -> StoredCall:
+    call = replace(bank.pending(key, agent), conversation=conversation)
+    store = bank.store_after_restart()
+    store.add(call)
+    store.set_proposal(call, "prop-0001")
+    store.set_status(call, "approved")
+    return call
+
+
+def test_lease_gives_a_conversation_to_one_worker_until_the_call_or_the_lease_ends(bank: Bank) -> None:
+    def lease(*excluded: str) -> str | None:
+        call = bank.store_after_restart().lease(Scope("agent-7", "agent-7"), excluded)
+        return None if call is None else call.key
+
+    first, _, _ = (decided(bank, key, key[0]) for key in ("a1", "a2", "b1"))
+    bank.store_after_restart().add(bank.pending("undecided"))
+    assert [lease(), lease("b1"), lease(), lease()] == ["a1", None, "b1", None]
+    bank.store_after_restart().finish(first)
+    assert [lease(), lease()] == ["a2", None]
+    for clock_step_ms in (LEASE_MS, -1):
+        bank.now_ms += clock_step_ms
+        assert [lease(), lease(), lease()] == ["a2", "b1", None]
+
+
+@pytest.mark.parametrize(
+    ("scope", "keys"),
+    [
+        (Scope("a", "a"), ["a", "a/b", "a/bc"]),
+        (Scope("a", "a/b"), ["a/b"]),
+        (Scope("a/b", "a/b"), []),
+        (Scope("a", "a", "of a/bc"), ["a/bc"]),
+        (Scope("a", "a", ""), []),
+    ],
+)
+def test_open_calls_stay_within_their_scope(bank: Bank, scope: Scope, keys: list[str]) -> None:
+    for agent in ("a", "a/b", "a/bc", "ab"):
+        decided(bank, agent, f"of {agent}", agent)
+    assert [call.key for call in bank.store_after_restart().open_calls(scope)] == keys
+
+
+def test_ended_step_outlasts_the_next_review_of_an_identical_call(bank: Bank) -> None:
+    store = bank.store_after_restart()
+    assert store.finish(decided(bank, "key"), step="first")
+    assert store.finish(decided(bank, "key"), step="second", ending=Ending.EXPIRED)
+    assert [store.use_step("key", step) for step in ("first", "second", "third", "third")] == [
+        False,
+        False,
+        True,
+        False,
+    ]
+
+
+def test_abandoned_calls_displace_only_those_of_their_account(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store_module, "MAX_ABANDONED_CALLS", 1)
+    keys = ["b1", "a1", "a2", "a3"]
+    for key in keys:
+        decided(bank, key, agent=key[0])
+    assert [key for key in keys if bank.store_after_restart().find(key)] == ["b1", "a2", "a3"]

@@ -18,7 +18,7 @@ class Finding:
     deny: bool = False
     """Whether the finding is unambiguous, so that the voter denies the call. Otherwise the call goes to review."""
     value: str = ""
-    """The value, or the part of it, to which the check objects. Only approvers see it, with its secrets masked."""
+    """The value, or its part, to which the check objects. Approvers and the application see it, with secrets masked."""
     argument: str = ""
     """The name of the argument that has the value."""
     source: str = ""
