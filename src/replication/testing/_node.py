@@ -18,7 +18,7 @@ from agent_consensus.formats.names import EVERY_TARGET
 from agent_consensus.pending import PendingCall
 from replication._util.codec import encode
 from replication._util.times import clock_offset
-from replication.api import messages
+from replication.api import convert, messages
 from replication.api.methods import CALLS
 from replication.crypto.roles import Identity, Role
 from replication.errors import CallerError
@@ -126,7 +126,7 @@ class InProcessNode:
         if item is None:
             raise CallerError(
                 f"No approver has this call of {call.tool}. It belongs to another client, or is queued behind "
-                f"{self.state.epoch.rules.max_pending_calls_per_account} pending calls. Decide those first."
+                f"{self.state.epoch.rules.max_pending_calls_per_account} pending calls."
             )
         if not isinstance(item, OpenProposal):
             raise CallerError(
@@ -139,7 +139,11 @@ class InProcessNode:
         if not (text := value_text(value)):
             raise CallerError(f"{value!r:.80} cannot be granted. Grant one short string or number that is no secret.")
         grant = Grant(agent, tool, argument, text, host_time_ms() + milliseconds)
-        proposal = await self.call(messages.ProposeGrantRequest(secrets.token_hex(16), secrets.token_hex(16), grant))
+        try:
+            request = convert.checked(messages.ProposeGrantRequest(secrets.token_hex(16), secrets.token_hex(16), grant))
+        except convert.FieldError as error:
+            raise CallerError(f"{argument!r:.80} of {tool!r:.80} cannot be granted: {error}") from None
+        proposal = await self.call(request)
         await self._decide(proposal.digest, "approve", "")
 
     async def _decide(self, digest: str, value: Literal["approve", "reject"], reason: str) -> None:

@@ -138,6 +138,7 @@ def test_mistaken_arguments_are_errors_and_leave_the_client_usable(permits: Any)
         lambda: permits.advance(60),
         lambda: permits.advance("tomorrow"),
         lambda: permits.advance(timedelta(hours=-1)),
+        lambda: permits.grant("support", "send_email", "not a name", ADDRESS),
         lambda: permits.grant("*", "send_email", "to", ADDRESS),
         lambda: permits.grant("support", "send_email", "to", [ADDRESS]),
         lambda: permits.grant("support", "send_email", "to", ADDRESS, duration="900d"),
