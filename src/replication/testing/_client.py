@@ -63,8 +63,7 @@ class InProcessClient(PermitClient):
             self._cleanup = cleanup.pop_all()
 
     async def _start(self, policy: Path) -> None:
-        self._node = InProcessNode(policy)
-        self._thread.cleanup.push_async_callback(self._node.stop)
+        self._node = InProcessNode(policy, self._thread.cleanup)
         await self._node.start()
         self._sidecar = sidecar = InProcessSidecar(self._thread, self._node)
         self._thread.cleanup.push_async_callback(sidecar.stop)

@@ -7,6 +7,7 @@ import math
 import os
 import secrets
 from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import cached_property, lru_cache
 from pathlib import Path
@@ -60,12 +61,13 @@ class InProcessNode:
 
     Args:
         policy_path: The absolute path of a policy file or of a directory of them.
+        cleanup: The stack that stops the node and discards its audit log.
 
     Raises:
         PolicyError: A policy file is unreadable or invalid.
     """
 
-    def __init__(self, policy_path: Path) -> None:
+    def __init__(self, policy_path: Path, cleanup: AsyncExitStack) -> None:
         settings = PolicySettings(PolicyKind.FILE, str(policy_path), group="test", min_approvals=1, min_rejections=1)
         config = NodeConfig(VOTER, ADDRESS, settings)
         self._policy = ActivePolicy(config, NO_DIRECTORY, _InProcessWorker)
@@ -74,14 +76,17 @@ class InProcessNode:
         self.genesis = founding.genesis
         self._devices = founding.devices
         self._store = founding.open_store()
+        cleanup.callback(self._store.close)
         identity = Identity(self.genesis.cluster, Role.ENFORCER, ENFORCER, (EVERY_TARGET,))
         self._caller = Caller(identity, math.inf, b"", b"", "")
 
         no_tls = TlsFiles(b"", b"", b"")
         checked = CheckedNodeDirectory(NodeDirectory(NO_DIRECTORY), config, self.genesis, no_tls, founding.voter_key)
         self._driver = Driver(create_core(checked, self._policy, self._store), self._store, _NoPeers(), self._policy)
+        cleanup.push_async_callback(self._driver.stop)
         self._permits = PermitService(checked, self._driver, self._policy, _no_host)
         self._permits.log = _NoVerdictLog(checked, self._driver, self._permits.problems, _no_host)
+        cleanup.push_async_callback(self._permits.stop)
         pins = PinnedKeys(VOTER, checked.node_dir)
         self._services = (
             self._permits,
@@ -98,12 +103,6 @@ class InProcessNode:
         """Load the policy and start to commit blocks. Raise `PolicyError` if a rule or a custom check is invalid."""
         await self._policy.start()
         await self._driver.start()
-
-    async def stop(self) -> None:
-        """Stop the node, and discard its audit log."""
-        await self._permits.stop()
-        await self._driver.stop()
-        self._store.close()
 
     async def call(self, request: Struct) -> Any:
         """Return the node's response to an RPC."""
