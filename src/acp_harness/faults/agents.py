@@ -35,7 +35,7 @@ from replication.schema.permits import Permit, VerdictValue
 PAUSE_SECONDS: Final = 0.15
 """The pause between two calls of one agent, and before a retry."""
 
-RACE_PAUSE_SECONDS: Final = 0.5
+RACE_PAUSE_SECONDS: Final = 1.0
 """The pause between two races for the limit."""
 
 GRANT_SECONDS: Final = 60 * 86_400
@@ -120,7 +120,9 @@ class Agents:
 
         async def race() -> None:
             while not self._is_stopping:
-                await asyncio.gather(*(self._limited_call(amount).follow_plan() for amount in rng.sample(AMOUNTS, 3)))
+                # A node proposes one sidecar's calls in turns, so it takes many calls to have several open at once.
+                amounts = rng.sample(2 * AMOUNTS, 2 * len(AMOUNTS))
+                await asyncio.gather(*(self._limited_call(amount).follow_plan() for amount in amounts))
                 await asyncio.sleep(RACE_PAUSE_SECONDS)
 
         self._tasks += [asyncio.create_task(work()) for _ in range(count)]

@@ -51,7 +51,7 @@ deny = true
 content = []
 """
 
-BUILT_IN_LIMIT: Final = SumLimit("credit", window_seconds=5)
+BUILT_IN_LIMIT: Final = SumLimit("credit", window_seconds=3)
 
 BUILT_IN_TOOLS: Final = {
     "read_ticket": VerdictValue.ALLOW,
