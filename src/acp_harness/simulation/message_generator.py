@@ -468,7 +468,7 @@ def _leaves(info: Any, value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple
     elif isinstance(info, inspect.UnionType):
         yield from (leaf for member in info.types if _is_of(member, value) for leaf in _leaves(member, value, path))
     elif isinstance(info, inspect.IntType) or (isinstance(info, inspect.StrType) and info.pattern):
-        yield path[-1], path
+        yield path[-1] if path else "item", path
 
 
 def _with_distinct_leaf(value: Any, path: tuple[str, ...], number: int) -> Any:
