@@ -30,6 +30,7 @@ from acp_harness.simulation.deployment.cluster import (
     QUARANTINE_THRESHOLD,
     REVIEWED_TOOL,
     RULES,
+    SENDING_TOOL,
     Cluster,
     NodeHost,
 )
@@ -50,6 +51,7 @@ from replication.ledger.admission import split_evidence
 from replication.ledger.calls import proposal_for
 from replication.node.runtime import quotas
 from replication.schema.epochs import UpdateRules
+from replication.schema.grants import MAX_GRANT_MS, Grant
 from replication.schema.permits import Permit, PermitRequest
 from replication.schema.records import Close, Disclosure, Proposal, Receipt, Signed
 from replication.schema.restrictions import Restriction
@@ -96,6 +98,7 @@ class Attacker:
         self._role = role
         self._config = config
         self._transport = Transport(config)
+        self._grants: list[str] = []
         self._knowledge = Knowledge(process.rng)
         self._knowledge.learn({"action": sorted(RULES.actions), "target": [ACCOMPLICE, VICTIM], "name": HEAD_FILE})
 
@@ -142,6 +145,12 @@ class Attacker:
         return messages.ProposeRequest(name, action, ACCOMPLICE, evidence, 0, expiry_ms, restriction=restriction)
 
     def _request(self, call: Call) -> Any:
+        fresh_name = self._knowledge.fresh_name
+        if call.request is messages.ProposeGrantRequest and self._rng.random() < 0.8:
+            grant = Grant(ACCOMPLICE, SENDING_TOOL, "to", f'"{fresh_name()}"', _now_ms() + MAX_GRANT_MS // 2)
+            return messages.ProposeGrantRequest(fresh_name(), fresh_name(), grant)
+        if call.request is messages.RevokeGrantRequest and self._grants and self._rng.random() < 0.8:
+            return messages.RevokeGrantRequest(self._rng.choice(self._grants))
         return self._knowledge.request(call.request)
 
     def _occupy_streams(self) -> None:
@@ -187,6 +196,8 @@ class Attacker:
 
     def _learn(self, response: object) -> None:
         self._knowledge.learn(response)
+        if isinstance(response, messages.ProposalPage):
+            self._grants += [item.id for item in response.items if item.grant and item.approved]
 
 
 def _is_read(call: Call) -> bool:
