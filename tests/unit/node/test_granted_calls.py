@@ -112,7 +112,7 @@ def test_grant_allows_only_its_exact_value(
 )
 def test_grant_covers_no_other_agent_tool_or_time(builder: LedgerBuilder, other: dict[str, Any]) -> None:
     builder.granted(agent="crew/a", life_ms=100)
-    covered = {"agent": "crew/a", "now_ms": START_MS + 99}
+    covered: dict[str, Any] = {"agent": "crew/a", "now_ms": START_MS + 99}
     assert judge(builder, {"to": ADDRESS}, **covered).answer == "allow"
     assert judge(builder, {"to": ADDRESS}, **covered | other) == evaluate({"to": ADDRESS})
 

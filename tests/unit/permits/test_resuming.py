@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from replication.testing import InProcessClient
 
 from agent_consensus import Permit, PermitClient
 from agent_consensus.errors import AlreadyResumedError, PermitPendingError, ReviewExpiredError
+from replication.testing import InProcessClient
 
 ADDRESS = "carrier@example.com"
 

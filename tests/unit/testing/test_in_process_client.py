@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -78,7 +78,7 @@ def test_clients_share_no_limit_grant_or_clock(permits: InProcessClient) -> None
 def test_closing_ends_waiting_requests_and_the_thread() -> None:
     threads_before = set(threading.enumerate())
     with ThreadPoolExecutor() as threads, InProcessClient(POLICY) as permits:
-        waiting = [
+        waiting: list[Future[object]] = [
             threads.submit(lambda: list(permits.decisions("support"))),
             threads.submit(permits.permit, "support", "refund", {"amount": 450}),
         ]

@@ -103,7 +103,7 @@ def render_certificate(report: CertificateReport) -> Iterable[RenderableType]:
     conclusion = result_line(f"The decision certificate is valid and {effect} the action.")
     call = Call.of(report.action, report.evidence)
     evidence = "not included (erased or omitted)" if report.evidence is None else report.evidence
-    grant = report.grant and describe_logged_grant(report.target, report.grant, report.evidence)
+    grant = None if report.grant is None else describe_logged_grant(report.target, report.grant, report.evidence)
     fields = {
         "proposal": report.proposal_id,
         "action": report.action,
