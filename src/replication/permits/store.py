@@ -270,7 +270,8 @@ class CallStore:
             keep_until_ms = now_ms() + KEEP_FINISHED_MS
             ended = StoredCall(call.key, call.request, None, "", keep_until_ms, proposal_id, state, rejection or {})
             (replaced_ms,) = database.execute("SELECT replaced_ms FROM horizon").fetchone()
-            is_unused = not approved_ms or approved_ms > replaced_ms
+            # A simultaneous resume of the step may have been allowed without review (`use_step`).
+            is_unused = not approved_ms or (approved_ms > replaced_ms and step not in current.endings)
             ended = structs.replace(ended, step=current.step, endings=current.endings)
             if proposal_id or current.endings:
                 _save(database, _with_ending(ended, step, ending) if step and is_unused else ended)

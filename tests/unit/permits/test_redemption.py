@@ -295,6 +295,13 @@ def test_ended_step_outlasts_the_next_review_of_an_identical_call(bank: Bank) ->
     ]
 
 
+def test_step_that_was_allowed_during_a_lookup_redeems_no_approval(bank: Bank) -> None:
+    store = bank.store_after_restart()
+    call = decided(bank, "key")
+    assert store.use_step("key", "step")
+    assert not store.finish(call, approved_ms=store_module.now_ms() + 1, step="step")
+
+
 def test_abandoned_calls_displace_only_those_of_their_account(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "MAX_ABANDONED_CALLS", 1)
     keys = ["b1", "a1", "a2", "a3"]
