@@ -273,6 +273,9 @@ class LocalVoter:
         verdict = self._own_verdict(item, call)
         if verdict is not None and verdict[0] is VerdictValue.DENY:
             return VoteValue.REJECT, verdict[1]
+        # The tally of an automatic call ignores the required groups, so such a call must not become a review.
+        if verdict is not None and verdict[0] is VerdictValue.REVIEW and call.is_automatic:
+            return VoteValue.REJECT, verdict[1]
         needs_humans = self._limits.needs_humans(item.proposal.request_id)
         if verdict is not None and verdict[0] is not VerdictValue.REVIEW and not needs_humans:
             return VoteValue.APPROVE, verdict[1]
