@@ -23,9 +23,10 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Collection, Mapping
-from typing import Any, ClassVar, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
-from agent_consensus.pending import PendingCall
+if TYPE_CHECKING:  # `acp --help` imports this module, and must not load msgspec.
+    from agent_consensus.pending import PendingCall
 
 __all__ = [
     "AgentBlockedError",
