@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import Final, Literal
+from typing import Final
 
 from agent_consensus.formats.names import covers, is_family
 from replication.consensus.model import Decision
@@ -61,9 +61,7 @@ OUTCOME_FILTERS: Final[Mapping[str, frozenset[Outcome]]] = {
 }
 """The outcomes that each value of `CallFilter.outcome` selects."""
 
-_Effect = Literal[VerdictValue.ALLOW, VerdictValue.DENY, VerdictValue.REVIEW, VerdictValue.ERROR]
-
-_CAUSES: Final[Mapping[str, tuple[_Effect, ...]]] = {
+_CAUSES: Final = {
     "allowed": (VerdictValue.ALLOW,),
     "denied": (VerdictValue.DENY, VerdictValue.REVIEW),
     "reviewed": (VerdictValue.REVIEW,),
@@ -196,7 +194,7 @@ class CallFilter:
             raise UsageError(f"{self.agent!r:.80} is not an agent name. Use a name such as crew or crew/researcher.")
 
     @property
-    def values(self) -> tuple[_Effect, ...]:
+    def values(self) -> tuple[VerdictValue, ...]:
         """The verdicts of which a matching call has at least one, or no values if any verdict can match."""
         return tuple(sorted(OBJECTIONS)) if self.is_outvoted else _CAUSES.get(self.outcome, ())
 

@@ -100,7 +100,7 @@ class CallReader:
             until_ms=selection.until_ms,
             agent=selection.agent,
             tool=selection.tool,
-            values=tuple(value.value for value in selection.values),
+            values=tuple(value.value for value in selection.values),  # type: ignore[misc]  # never `limited`
             only_rejected_reviews=self._only_rejected_reviews,
         )
         page = await self._panel.call(voter, request)

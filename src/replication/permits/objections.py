@@ -10,14 +10,12 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter, OrderedDict
-from typing import Final, Literal
+from typing import Final
 
 from replication._util.ratelimit import RateLimiter
 from replication.schema.permits import PermitRequest, PermitVerdict, VerdictValue
 
-OBJECTIONS: Final[frozenset[Literal[VerdictValue.DENY, VerdictValue.REVIEW]]] = frozenset(
-    {VerdictValue.DENY, VerdictValue.REVIEW}
-)
+OBJECTIONS: Final = frozenset({VerdictValue.DENY, VerdictValue.REVIEW})
 """The verdicts that object to a call. An `error` verdict judges nothing."""
 
 MAX_ALLOWED_CALLS: Final = 4096

@@ -205,6 +205,7 @@ def every_command(world: SmallWorld) -> list[Any]:
     approved, pending = (store.proposal_of(row.entry).digest for row in store.rows(0, 2))
     unsigned = (
         records.Close(cluster, 0, pending),
+        records.Revoke(cluster, 0, "prop-0001"),
         records.Receipt(cluster, 0, approved, "failed", "", now_ms),
         records.Relay(cluster, 0, Phone(cluster, "anna", key=FastKey).approval(pending)),
         records.VerdictRoot(cluster, 0, 0, 1, "ab" * 32),

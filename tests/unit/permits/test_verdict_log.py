@@ -318,7 +318,7 @@ def test_permit_audit_reports_missing_and_contradicted_verdicts(tmp_path: Path) 
     builder = LedgerBuilder()
     excerpts = []
     request = request_for(builder.genesis.cluster, NOW)
-    for voter, value in (("m1", "allow"), ("m2", "deny")):
+    for voter, value in (("m1", VerdictValue.ALLOW), ("m2", VerdictValue.DENY)):
         log = VerdictLog(tmp_path / voter)
         log.append("enforcer", ["a", "b", "a"], signed(builder, voter, request, value).verdicts, NOW)
         log.seal()
