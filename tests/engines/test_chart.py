@@ -34,7 +34,7 @@ INITIAL_VALUES = {
     "node": {
         "files": {
             "policy.toml": '[tools."list_*"]\nreads = true\n',
-            "billing.toml": 'agents = ["billing"]\n[[check]]\nname = "limit"\nentry = "checks:limit"\n',
+            "billing.toml": 'agents = ["billing"]\n[[check]]\nname = "size"\nentry = "checks:limit"\n',
             "checks.py": "def limit(call):\n    return None\n",
         },
     },

@@ -49,7 +49,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
 http.server.HTTPServer(("127.0.0.1", 8099), Handler).serve_forever()
 """
 
-POLICY: Final = '[tools.get_balance]\nreads = true\n[[check]]\nname = "limit"\nentry = "checks:limit"\n'
+POLICY: Final = '[tools.get_balance]\nreads = true\n[[check]]\nname = "size"\nentry = "checks:limit"\n'
 SETTINGS: Final = '[policy]\nkind = "file"\nfile = "policy"\n\n[monitoring]\nlisten = "127.0.0.1:9101"\n'
 
 

@@ -79,7 +79,7 @@ def test_chart_with_release_name_that_no_service_can_have_fails() -> None:
 
 
 SEVERAL_FILES = {
-    "default.toml": '[[check]]\nname = "limit"\nentry = "checks:limit"\n',
+    "default.toml": '[[check]]\nname = "size"\nentry = "checks:limit"\n',
     "support.toml": 'agents = ["support"]\n',
     "checks.py": "def limit(call):\n    return None\n",
 }
