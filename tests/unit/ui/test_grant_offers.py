@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 from starlette.exceptions import HTTPException
 
 from replication.api.messages import Grant, GrantInfo, GrantOffer, ProposalInfo
+from replication.consensus import VoteValue
+from replication.errors import UnavailableError
+from replication.ui.console.cache import SubmittedVote
 from replication.ui.console.context import Console
 from replication.ui.console.offers import choices, chosen_grants
+from replication.ui.console.pages.grants import _revoke
+from replication.ui.console.pages.proposal import _approve_grant
 
 ANN, EVE = (Grant("support", "send_email", "to", f'"{name}@example.com"') for name in ("ann", "eve"))
 
@@ -38,4 +43,33 @@ def test_choices_with_a_new_proposal_leave_every_open_dialog_unchanged() -> None
 def test_find_grant_with_the_id_of_another_proposal_fails(confirmed: Grant | None) -> None:
     console = Console(Mock(ask=AsyncMock(return_value=Mock(grant=confirmed))), "http://localhost", Mock())
     with pytest.raises(HTTPException):
-        asyncio.run(console.find_grant("prop-0002", ANN.until(5)))
+        asyncio.run(console.find_grant("prop-0002", ANN.until(5), ["node-1"]))
+
+
+@pytest.mark.parametrize(("decided", "vote"), [(True, None), (False, Mock(value="reject"))])
+def test_find_grant_that_the_user_cannot_approve_fails(*, decided: bool, vote: object) -> None:
+    proposal = Mock(grant=ANN, approved=False, decided=decided, approvals=(), vote_of=lambda _: vote)
+    console = Console(Mock(ask=AsyncMock(return_value=proposal)), "http://localhost", Mock())
+    with pytest.raises(HTTPException, match="no longer approve"):
+        asyncio.run(console.find_grant("prop-0002", ANN, ["node-1"]))
+
+
+def test_failed_vote_for_a_grant_is_reported() -> None:
+    proposal = Mock(decided=False, approvals=(), vote_of=lambda _: None)
+    vote = SubmittedVote(VoteValue.APPROVE, problems={"node-1": "node-1 is offline"})
+    cache = Mock(submit_vote=AsyncMock(), submitted_vote=lambda _: vote)
+    console = MagicMock(find_grant=AsyncMock(return_value=proposal), cache=cache)
+    with pytest.raises(HTTPException, match="node-1 is offline"):
+        asyncio.run(_approve_grant(console, ANN, ("node-1",), ""))
+
+
+def test_revocation_goes_to_every_voter_and_fails_only_if_all_do() -> None:
+    voters = ["pretends", "offline", "correct"]
+    console = AsyncMock(require_user=lambda _: Mock(voters=voters), redirect=Mock())
+    revoke = console.client.revoke_grant
+    revoke.side_effect = [None, UnavailableError("offline"), None]
+    asyncio.run(_revoke(console, MagicMock()))
+    assert [call.kwargs["node"] for call in revoke.await_args_list] == voters
+    revoke.side_effect = UnavailableError("offline")
+    with pytest.raises(UnavailableError):
+        asyncio.run(_revoke(console, MagicMock()))

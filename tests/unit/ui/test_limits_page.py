@@ -37,3 +37,9 @@ def test_combine_with_one_faulty_report_shows_the_correct_totals(
 def test_combine_without_known_totals_shows_only_the_problems() -> None:
     (limit,), _ = combine({voter: [replace(USAGE, problem="counting")] for voter in "abc"}, 1)
     assert (limit.totals, limit.problems) == ([], dict.fromkeys("abc", "counting"))
+
+
+def test_combine_with_too_few_totals_lets_no_voter_hide_usage() -> None:
+    empty = replace(USAGE, used="0", reserved="0", left="1000")
+    (limit,), _ = combine({"a": [USAGE], "b": [replace(USAGE, problem="counting")], "faulty": [empty]}, 1)
+    assert limit.totals == [TOTALS]

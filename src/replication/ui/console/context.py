@@ -5,7 +5,7 @@ from __future__ import annotations
 import hmac
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol, TypeVar
@@ -29,6 +29,7 @@ from replication.ui.text import status
 from replication.ui.text.agents import call_outcome
 from replication.ui.text.calls import render_name
 from replication.ui.text.labels import tone
+from replication.ui.text.status import find_vote
 
 T = TypeVar("T")
 
@@ -183,11 +184,23 @@ class Console:
         except (NotFoundError, UsageError):
             raise HTTPException(404, "Proposal not found. It may be archived, or be from a previous cluster.") from None
 
-    async def find_grant(self, proposal_id: str, grant: messages.Grant) -> messages.ProposalInfo:
-        """Return the proposal that a node named for a grant, which the user then approves without seeing its page."""
+    async def find_grant(
+        self, proposal_id: str, grant: messages.Grant, signers: Sequence[str]
+    ) -> messages.ProposalInfo:
+        """Return the proposal that a node named for a grant, which the user then approves without seeing its page.
+
+        Raises:
+            HTTPException: It is another proposal, or the user can no longer approve it. `signers` are the user's
+                voters, or an approver such as "@anna".
+        """
         proposal = await self.find_proposal(proposal_id)
         if proposal.grant != grant:
             raise HTTPException(502, f"A node returned {proposal.id}, which is not the requested grant. Try again.")
+        votes = [find_vote(proposal, signer) for signer in signers]
+        if not proposal.approved and (proposal.decided or any(vote and vote.value != "approve" for vote in votes)):
+            raise HTTPException(
+                409, f"You can no longer approve {proposal.id}, so the call was not allowed. Choose another date."
+            )
         return proposal
 
     async def propose(

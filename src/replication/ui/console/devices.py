@@ -190,7 +190,7 @@ class DeviceSignIn:
         statement = _decode_signed(await parse_form(request), DeviceSigned[RequestGrant])
         approver = statement.record.approver
         result = await self._forward(request, statement)
-        proposal = await self._console.find_grant(result.proposal_id, statement.record.grant)
+        proposal = await self._console.find_grant(result.proposal_id, statement.record.grant, [f"@{approver}"])
         is_needed = not proposal.decided and find_vote(proposal, f"@{approver}") is None
         approval = Approval(self._cache.cluster, approver, proposal.digest, "approve", "", 0) if is_needed else None
         return Response(encode(approval), media_type="application/json")

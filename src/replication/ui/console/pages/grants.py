@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -14,11 +14,10 @@ from starlette.routing import Route
 
 from replication._util.limits import parse_proposal_id
 from replication.api.messages import ListGrantsRequest, ProposalInfo
-from replication.errors import ReplicationError
 from replication.schema.grants import MAX_GRANT_DAYS
 from replication.schema.records import RequestGrant, RevokeGrant
 from replication.ui.console import offers
-from replication.ui.console.cache import INBOX_PAGE_SIZE, VOTE_WAIT_SECONDS
+from replication.ui.console.cache import INBOX_PAGE_SIZE
 from replication.ui.console.context import Console
 from replication.ui.text import grants as grant_text
 
@@ -67,17 +66,15 @@ async def _page(console: Console, request: Request) -> Response:
 
 
 async def _revoke(console: Console, request: Request) -> Response:
-    """Revoke a grant through the first of the operator's voters that responds."""
+    """Revoke a grant at each of the operator's voters. One would suffice, but a faulty voter could only pretend."""
     await console.read_form(request)
     user = console.require_user(request)
     if not user.voters:
         raise HTTPException(403, "Your sign-in does not allow you to revoke a grant for a voter.")
     proposal = await console.find_proposal(request.path_params["name"])
-    *others, last = user.voters
-    for voter in others:
-        with suppress(ReplicationError):
-            await console.client.revoke_grant(proposal.id, node=voter, timeout_seconds=VOTE_WAIT_SECONDS)
-            break
-    else:
-        await console.client.revoke_grant(proposal.id, node=last)
+    revocations = (console.client.revoke_grant(proposal.id, node=voter) for voter in user.voters)
+    results = await asyncio.gather(*revocations, return_exceptions=True)
+    errors = [result for result in results if isinstance(result, BaseException)]
+    if len(errors) == len(results):
+        raise errors[0]
     return console.redirect(f"/proposals/{proposal.id}")

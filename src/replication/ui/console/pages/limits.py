@@ -89,12 +89,16 @@ def _by_definition(usages: Sequence[LimitUsage]) -> dict[Definition, dict[str, L
 
 
 def _totals(usages: Sequence[LimitUsage], max_faulty: int) -> Totals:
-    """Skip the f fullest reports, as a quorum can. Of 2f + 1 reports, the next one lies between two correct ones."""
+    """Skip the f fullest reports, as a quorum can. Of 2f + 1 reports, the next one lies between two correct ones.
+
+    With fewer reports, skip fewer, so that a faulty voter cannot hide usage.
+    """
+    skipped = min(max_faulty, len(usages) - max_faulty - 1)
     return Totals(
         usages[0].value,
-        used=sorted((Decimal(usage.used) for usage in usages), reverse=True)[max_faulty],
-        reserved=sorted((Decimal(usage.reserved) for usage in usages), reverse=True)[max_faulty],
-        left=sorted(Decimal(usage.left) for usage in usages)[max_faulty],
+        used=sorted((Decimal(usage.used) for usage in usages), reverse=True)[skipped],
+        reserved=sorted((Decimal(usage.reserved) for usage in usages), reverse=True)[skipped],
+        left=sorted(Decimal(usage.left) for usage in usages)[skipped],
     )
 
 

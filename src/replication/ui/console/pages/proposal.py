@@ -110,10 +110,13 @@ async def _approve_grant(console: Console, grant: Grant, voters: tuple[str, ...]
     """Propose a grant unless the same one is open, and approve it for the operator's voters."""
     async with console.operator_client(voters) as client:
         reported = await client.propose_grant(grant, node=console.cache.own_node)
-    proposal = await console.find_grant(reported.id, grant)
+    proposal = await console.find_grant(reported.id, grant, voters)
     missing = [voter for voter in voters if find_vote(proposal, voter) is None]
     if missing and not proposal.decided:
         await console.cache.submit_vote(proposal.id, missing, VoteValue.APPROVE, reason)
+        vote = console.cache.submitted_vote(proposal.id)
+        if vote is not None and vote.problems.keys() >= set(voters):
+            raise HTTPException(409, f"The vote for the grant failed, so the call was not allowed. {vote.problem}")
 
 
 def _is_repeated(console: Console, voters: tuple[str, ...], proposal: ProposalInfo, value: VoteValue) -> bool:
