@@ -48,7 +48,6 @@ from replication.crypto.pki import create_intermediate
 from replication.crypto.roles import Role
 from replication.errors import (
     PermissionDeniedError,
-    PermitPendingError,
     PermitUnavailableError,
     RemoteError,
     UnavailableError,
@@ -403,7 +402,7 @@ def test_false_policy_server_with_minted_certificate_supplies_no_verdict(tmp_pat
         cluster.start()
         cluster.start_gate()
         permits = cluster.permits()
-        with pytest.raises(PermitPendingError):
+        with pytest.raises(PermitUnavailableError, match="pinned_keys"):
             permits.permit("agent-x", "wipe", {}, wait=False)
         presented = run_acp("policy", "pin", str(minted.certificate)).out.strip()
         until(partial(_has_logged, cluster, f"{presented} is not in"), "the node has rejected the server's key")
