@@ -374,10 +374,6 @@ class PermitClient(_SidecarClient):
         """Request a permit for a call that is already encoded, without blocking. This method is for integrations."""
         return await self._sidecar.arun(self._follow(call, wait_seconds))
 
-    def withdraw_call(self, call: ToolCall) -> None:
-        """Withdraw a call that is already encoded. This method is for integrations."""
-        self._sidecar.run(_withdraw(call))
-
     async def awithdraw_call(self, call: ToolCall) -> None:
         """Withdraw a call that is already encoded, without blocking. This method is for integrations."""
         await self._sidecar.arun(_withdraw(call))

@@ -27,6 +27,9 @@ TOKEN_VARIABLE: Final = "ACP_SIDECAR_TOKEN"  # noqa: S105  # the name of a varia
 AGENT_HEADER: Final = "X-Agent-Id"
 """The header in which a gateway names the agent, or in which an agent names one of its sub-agents."""
 
+MAX_KEY_LENGTH: Final = 1024
+"""The maximum length of a conversation, an idempotency key, an identity or a step."""
+
 MAX_WAIT_SECONDS: Final = 50
 """The longest time for which one request can wait for approvers. Many HTTP clients give up after 60 seconds."""
 

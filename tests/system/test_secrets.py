@@ -102,7 +102,7 @@ def call_of(agent: str) -> ToolCall:
     tool, arguments, _ = CASES[agent]
     facts = encode_arguments({"token": TOKEN})
     call = ToolCall(agent=agent, tool=tool, arguments=encode_arguments(arguments), context=facts, request=facts)
-    return replace(call, conversation=TOKEN, transcript=TRANSCRIPT)
+    return replace(call, conversation=TOKEN, idempotency_key=TOKEN, step=TOKEN, transcript=TRANSCRIPT)
 
 
 def attempt(cluster: Cluster, call: ToolCall, wait_seconds: float = 0) -> type:

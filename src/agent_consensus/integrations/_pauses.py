@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from hashlib import sha256
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
@@ -19,14 +19,13 @@ from agent_consensus.errors import PermitError, PermitPendingError
 from agent_consensus.integrations._common import Enforcement
 from agent_consensus.integrations._nesting import running_tool
 from agent_consensus.pending import PendingCall
-
-MAX_CONVERSATION_LENGTH: Final = 1024
+from agent_consensus.protocol import MAX_KEY_LENGTH
 
 
 def conversation_of(name: object) -> str:
     """Return a framework's ID of a conversation unchanged, or its digest if the sidecar would not accept the ID."""
     text = str(name)
-    return text if 0 < len(text) <= MAX_CONVERSATION_LENGTH and text.isprintable() else _digest(text)
+    return text if 0 < len(text) <= MAX_KEY_LENGTH and text.isprintable() else _digest(text)
 
 
 def step_in(enforcement: Enforcement, turn: str, call: str) -> str:

@@ -256,7 +256,7 @@ class PermitEnforcer:
                 await self._withdraw_stored(stored)
 
     async def abandon(self, scope: Scope) -> None:
-        """Withdraw the pending call with the ID `scope.request`. A resume of its run then gets a denial.
+        """Withdraw the pending call with the ID `scope.request`. If it had reached approvers, a resume gets a denial.
 
         Raises:
             StorageError: The store cannot be written.
@@ -393,7 +393,8 @@ class PermitEnforcer:
             step=call.step or call.idempotency_key,
             deadline_ms=request.requested_ms + collector.voters.rules.call_submission_ms,
         )
-        stored = await self.in_store(self._store.add, pending, collector.voters.repaired)
+        stored = await self.in_store(self._store.add, pending, collector.voters.repaired, call.step)
+        _require_new_step(call, stored)  # Another resume may have ended the step during this evaluation.
         if stored is None:
             self.submit_later(request.account)
             raise _error(PermitUnavailableError, call, f"too many calls of {request.account} are waiting for approvers")
@@ -557,7 +558,7 @@ class PermitEnforcer:
             review = await self._approvals.withdraw(permit, stored.withdrawal_key, self.gate.voters())
         except ReplicationError:
             return False
-        return review.decision not in (None, Decision.PENDING)
+        return review.has_ended
 
     def submit_later(self, account: str) -> None:
         """Make sure that an account's queued calls are submitted when slots become free."""

@@ -175,8 +175,13 @@ class CallStore:
                 self._keys.discard(key)
             return call
 
-    def add(self, call: StoredCall, repaired: int = 0) -> StoredCall | None:
-        """Store a new pending call. `repaired` is the `Epoch.repaired` under which the call got its verdicts.
+    def add(self, call: StoredCall, repaired: int = 0, step: str = "") -> StoredCall | None:
+        """Store a new pending call.
+
+        Args:
+            call: The call.
+            repaired: The `Epoch.repaired` under which the call got its verdicts.
+            step: The requesting step of a run. Nothing is stored if that step has already ended a review of the call.
 
         Returns:
             The call that is now stored under the key, which is an identical call if that was stored first. None if the
@@ -187,7 +192,7 @@ class CallStore:
             if _delete_old(database, _queue_of(call)):
                 self._keys = _keys(database)
             existing = _find(database, call.key)
-            if existing is not None and existing.state is not CallState.FINISHED:
+            if existing is not None and (existing.state is not CallState.FINISHED or step in existing.endings):
                 return existing
             (queued,) = database.execute("SELECT count(*) FROM calls WHERE queue = ?", (_queue_of(call),)).fetchone()
             if queued >= MAX_QUEUED_CALLS:

@@ -440,7 +440,8 @@ def verdict_from_counts(
 ) -> VerdictValue | None:
     """Apply the quorum rule of permits.
 
-    `unopposed` counts the `allow` and the `limited` verdicts together, and `accepted` adds the `review` verdicts.
+    `unopposed` counts the `allow` and the `limited` verdicts, except those whose objection shadow mode waived.
+    `accepted` counts all `allow`, `limited` and `review` verdicts.
     """
     tolerated = voter_count - quorum
     if allowed >= quorum:

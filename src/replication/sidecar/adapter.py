@@ -35,7 +35,7 @@ from agent_consensus.formats.escape import printable
 from agent_consensus.formats.messages import MessageError, from_messages
 from agent_consensus.formats.transcripts import Transcript, TranscriptEntry, limited
 from agent_consensus.pending import PendingCall
-from agent_consensus.protocol import ERROR_CLASSES, CallQuery, CallReference, Outcome, Refusal
+from agent_consensus.protocol import ERROR_CLASSES, MAX_KEY_LENGTH, CallQuery, CallReference, Outcome, Refusal
 from agent_consensus.values import parse_json
 from replication.errors import (
     AlreadyResumedError,
@@ -49,6 +49,7 @@ from replication.errors import (
 )
 from replication.permits.store import Scope
 from replication.schema.permits import VerdictValue, account_of, summarize_reasons
+from replication.schema.secrets import mask_text
 from replication.schema.transcript_cache import TranscriptCache, TranscriptQuotaError
 from replication.sidecar.accounts import Account, metered
 from replication.sidecar.callers import Caller, NotAuthenticatedError
@@ -64,8 +65,6 @@ T = TypeVar("T")
 MAX_INLINE_BYTES: Final = 8 * 1024
 """The size of the largest body that is parsed on the event loop. The slowest such body takes a few milliseconds."""
 
-MAX_KEY_LENGTH: Final = 1024
-"""The maximum length of a conversation, an idempotency key or an identity."""
 
 VOTER_SECONDS_PER_BYTE: Final = 1e-6
 """The CPU time that an account pays for each byte that it sends to the voters, which all have to parse that byte."""
@@ -341,7 +340,9 @@ class Request:
         if len(conversation or "") > MAX_KEY_LENGTH:
             raise InvalidToolCallError(f"a conversation must have at most {MAX_KEY_LENGTH} characters")
         agent = self.caller.agent(name)
-        return Scope(account_of(agent, self.caller.fixed_parts), agent, conversation, request)
+        return Scope(
+            account_of(agent, self.caller.fixed_parts), agent, conversation and mask_text(conversation), request
+        )
 
     def _wait_for(self, query: CallQuery) -> float:
         return max(0, min(query.wait_seconds, self.deadline - asyncio.get_running_loop().time() - RESPONSE_SECONDS))
@@ -366,13 +367,23 @@ class Request:
         self._account.charge(SLOW_CALL_FACTOR * max(0, cpu_seconds - ORDINARY_STEP_SECONDS))
 
     def _bind(self, call: ToolCall) -> ToolCall:
-        """Return the call with the agent name and account that the caller has proved."""
+        """Return the call with the agent name and account that the caller has proved.
+
+        The IDs that are stored with a pending call are masked. A retry finds the call with either form of them.
+        """
         if max(map(len, (call.conversation, call.idempotency_key, call.identity, call.step))) > MAX_KEY_LENGTH:
             raise InvalidToolCallError(
                 f"a conversation, key, identity or step must have at most {MAX_KEY_LENGTH} characters"
             )
         agent = self.caller.agent(call.agent)
-        return structs.replace(call, agent=agent, fixed_parts=min(self.caller.fixed_parts, agent.count("/") + 1))
+        return structs.replace(
+            call,
+            agent=agent,
+            fixed_parts=min(self.caller.fixed_parts, agent.count("/") + 1),
+            conversation=mask_text(call.conversation),
+            idempotency_key=mask_text(call.idempotency_key),
+            step=mask_text(call.step),
+        )
 
     def _enforcer(self) -> PermitEnforcer:
         if self._backend.enforcer is None:

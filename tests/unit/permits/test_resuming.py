@@ -7,9 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.sample_secrets import TOKEN
 
 from agent_consensus import Permit, PermitClient
 from agent_consensus.errors import AlreadyResumedError, PermitPendingError, ReviewExpiredError
+from replication.permits.store import CallStore
+from replication.schema.secrets import mask_text
 from replication.testing import InProcessClient
 
 ADDRESS = "carrier@example.com"
@@ -56,3 +59,27 @@ def test_decision_is_withheld_between_the_requests_of_a_waiting_caller(
         send(permits, wait=0.1)
     permits.approve(pending.value.call)
     assert list(permits.decisions("clerk", wait=False)) == []
+
+
+def test_resume_that_another_overtakes_opens_no_review(
+    permits: InProcessClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    permits.approve(*permits.pending("clerk"))
+    send(permits)
+    # The slower request looked for the call before the faster one had stored it.
+    monkeypatch.setattr(CallStore, "may_contain", lambda *_: False)
+    with pytest.raises(AlreadyResumedError):
+        send(permits)
+    assert permits.pending("clerk") == []
+
+
+@pytest.mark.parametrize("name", [TOKEN, mask_text(TOKEN)], ids=["secret", "mask"])
+def test_ids_with_a_secret_are_masked_and_still_find_the_call(permits: InProcessClient, name: str) -> None:
+    with pytest.raises(PermitPendingError):
+        send(permits, conversation=TOKEN, idempotency_key=TOKEN)
+    [call] = permits.pending("clerk", name)
+    assert TOKEN not in repr(call)
+    permits.approve(call)
+    send(permits, conversation=name, idempotency_key=name)
+    with pytest.raises(AlreadyResumedError):
+        send(permits, conversation=TOKEN, idempotency_key=TOKEN)

@@ -118,7 +118,7 @@ class LimitTotals:
         if self.approved.total(charge.value, now_ms) <= room:
             return ""
         if charge.amount > self.limit.max:
-            outlook = "it can never fit"
+            outlook = "its amount alone is above the maximum"
         elif room < 0:
             outlook = f"open calls take the room, for {self.limit.settings.window} if approved"
         else:
