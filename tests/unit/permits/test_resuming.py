@@ -11,7 +11,7 @@ from tests.support.sample_secrets import TOKEN
 
 from agent_consensus import Permit, PermitClient
 from agent_consensus.errors import AlreadyResumedError, PermitPendingError, ReviewExpiredError
-from replication.permits.store import CallStore
+from replication.permits.enforcer import PermitEnforcer
 from replication.schema.secrets import mask_text
 from replication.testing import InProcessClient
 
@@ -67,7 +67,7 @@ def test_resume_that_another_overtakes_opens_no_review(
     permits.approve(*permits.pending("clerk"))
     send(permits)
     # The slower request looked for the call before the faster one had stored it.
-    monkeypatch.setattr(CallStore, "may_contain", lambda *_: False)
+    monkeypatch.setattr(PermitEnforcer, "_may_be_stored", lambda *_: False)
     with pytest.raises(AlreadyResumedError):
         send(permits)
     assert permits.pending("clerk") == []

@@ -115,7 +115,7 @@ async def _approve_grant(console: Console, grant: Grant, voters: tuple[str, ...]
     if missing and not proposal.decided:
         await console.cache.submit_vote(proposal.id, missing, VoteValue.APPROVE, reason)
         vote = console.cache.submitted_vote(proposal.id)
-        if vote is not None and vote.problems.keys() >= set(voters):
+        if vote is not None and vote.problems.keys() >= set(missing):
             raise HTTPException(409, f"The vote for the grant failed, so the call was not allowed. {vote.problem}")
 
 
