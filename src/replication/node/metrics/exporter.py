@@ -46,6 +46,7 @@ from replication.node.metrics.hold_counts import HELD_STATUSES
 from replication.node.runtime.counters import INSTRUMENTED_METRICS, MetricDescription, MetricType, RpcMetrics, Totals
 from replication.node.runtime.peers import SendQueue
 from replication.node.verdicts.verdict_counts import VerdictCounts
+from replication.policy.file.format import LIMIT, RULE
 from replication.schema.permits import SHOWN_VALUES
 
 FINAL_STATES: Final = ("approved", "rejected", "no_quorum", "expired")
@@ -563,7 +564,7 @@ def describe_metrics() -> list[MetricDescription]:
 
 def node_metrics(snapshot: Snapshot) -> Iterator[Metric]:
     """Yield the `acp_*` metric families of a node."""
-    snapshot.verdicts.declare(snapshot.policy.checks)
+    snapshot.verdicts.declare((RULE, LIMIT, *snapshot.policy.checks))
     for description, read in _SNAPSHOT_METRICS:
         family = _empty_family(description)
         values = read(snapshot)
