@@ -54,6 +54,13 @@ def test_find_grant_that_the_user_cannot_approve_fails(*, decided: bool, vote: o
         asyncio.run(console.find_grant("prop-0002", ANN, ["node-1"]))
 
 
+def test_find_grant_that_one_of_several_voters_rejected_succeeds() -> None:
+    votes = {"faulty": Mock(value="reject")}
+    proposal = Mock(grant=ANN, approved=False, decided=False, approvals=(), vote_of=votes.get)
+    console = Console(Mock(ask=AsyncMock(return_value=proposal)), "http://localhost", Mock())
+    assert asyncio.run(console.find_grant("prop-0002", ANN, ["faulty", "correct"])) is proposal
+
+
 def test_failed_vote_for_a_grant_is_reported() -> None:
     proposal = Mock(decided=False, approvals=(), vote_of=lambda _: None)
     vote = SubmittedVote(VoteValue.APPROVE, problems={"node-1": "node-1 is offline"})

@@ -197,7 +197,7 @@ class Console:
         if proposal.grant != grant:
             raise HTTPException(502, f"A node returned {proposal.id}, which is not the requested grant. Try again.")
         votes = [find_vote(proposal, signer) for signer in signers]
-        if not proposal.approved and (proposal.decided or any(vote and vote.value != "approve" for vote in votes)):
+        if not proposal.approved and (proposal.decided or all(vote and vote.value != "approve" for vote in votes)):
             raise HTTPException(
                 409, f"You can no longer approve {proposal.id}, so the call was not allowed. Choose another date."
             )
