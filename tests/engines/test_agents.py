@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from tests.engines.lab import REGISTRY, Guide, Kubernetes, PermitProbe, Result, Steps, wait_until
 
-from replication.gate.supervisor import DECIDED
+from replication.sandbox.supervisor import DECIDED
 
 VOTERS = ("node-1", "node-2", "node-3", "node-4")
 AGENT = "support-bot"

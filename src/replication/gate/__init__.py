@@ -4,7 +4,4 @@
 * `cache`: the directory that holds the status list on a host, and the clock that measures its age.
 * `sync`: downloads the status list from several sources, and keeps the newest version that verifies.
 * `sources`: the web servers, nodes and directories from which status list files are fetched.
-* `supervisor`: runs an agent's process, and stops it when a hold blocks the agent.
-* `cgroup`: freezes and kills the processes of a supervised agent in one step.
-* `process_tree`: suspends, resumes and terminates a process with all its descendants.
 """

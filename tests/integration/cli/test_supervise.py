@@ -16,7 +16,7 @@ import pytest
 from tests.support.fleet import Fleet
 from tests.support.real_cluster import until
 
-from replication.gate.cgroup import Cgroup, CgroupUnavailableError
+from replication.sandbox.cgroup import Cgroup, CgroupUnavailableError
 
 pytestmark = pytest.mark.slow
 
@@ -65,7 +65,8 @@ STALLS = {
 
 STALLING_GATE = """
 import os, sys, threading
-from replication.gate import gate, supervisor
+from replication.gate import gate
+from replication.sandbox import supervisor
 
 class StallingGate(gate.Gate):
     def check(self, agent):

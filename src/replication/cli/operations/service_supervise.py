@@ -60,8 +60,8 @@ def supervise(
         acp service supervise agent-7 --dir cluster -- python agent.py
         acp service supervise agent-7 --dir cluster --user agent --require-cgroup -- python agent.py
     """
-    from replication.gate import supervisor
-    from replication.gate.process_tree import User
+    from replication.sandbox import supervisor
+    from replication.sandbox.process_tree import User
 
     account = None if user is None else User.resolve(user)
     configure_logging("warning", agent)

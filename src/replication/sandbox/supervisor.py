@@ -24,9 +24,9 @@ from typing import Final
 
 from agent_consensus.results import AgentStatus
 from replication.consensus.holds import BLOCKING_ACTIONS
-from replication.gate.cgroup import Cgroup, CgroupUnavailableError
 from replication.gate.gate import Gate, GateResult
-from replication.gate.process_tree import ProcessTree, User
+from replication.sandbox.cgroup import Cgroup, CgroupUnavailableError
+from replication.sandbox.process_tree import ProcessTree, User
 
 DECIDED: Final = 77
 """The exit code when a hold terminated the process or prevented its start (EX_NOPERM in sysexits.h)."""

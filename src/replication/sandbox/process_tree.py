@@ -37,7 +37,7 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from replication.errors import CallerError
-from replication.gate.cgroup import Cgroup
+from replication.sandbox.cgroup import Cgroup
 
 TERMINATION_GRACE_SECONDS: Final = 2.0
 """The time between SIGTERM and SIGKILL. It is long enough to close files, and short enough to limit harm."""
