@@ -43,9 +43,16 @@ _GEMINI_TIMEOUT_MS: Final = 2**31 - 1
 """The longest timer of Node.js, about 25 days. Gemini CLI runs the tool when a hook times out."""
 
 
-def hook_command(client: ClientName, address: str, token_file: Path | None) -> str:
+def hook_command(
+    client: ClientName,
+    address: str,
+    token_file: Path | None,
+    *,
+    interpreter: str = sys.executable,
+    script: str = hook_client.__file__,
+) -> str:
     """Return the shell command of the hook. It contains the path of the token file, never the token."""
-    program = [sys.executable, "-I", "-S", hook_client.__file__]
+    program = [interpreter, "-I", "-S", script]
     arguments = [client, address, *([str(token_file)] if token_file else [])]
     return shlex.join(["/bin/sh", "-c", WRAPPER, HOOK_NAME, *program, *arguments])
 
