@@ -44,15 +44,13 @@ _GEMINI_TIMEOUT_MS: Final = 2**31 - 1
 
 
 def hook_command(
-    client: ClientName,
-    address: str,
-    token_file: Path | None,
-    *,
-    interpreter: str = sys.executable,
-    script: str = hook_client.__file__,
+    client: ClientName, address: str, token_file: Path | None, *, interpreter: str = "", script: str = ""
 ) -> str:
-    """Return the shell command of the hook. It contains the path of the token file, never the token."""
-    program = [interpreter, "-I", "-S", script]
+    """Return the shell command of the hook. It contains the path of the token file, never the token.
+
+    `interpreter` and `script` default to the paths in this installation.
+    """
+    program = [interpreter or sys.executable, "-I", "-S", script or hook_client.__file__]
     arguments = [client, address, *([str(token_file)] if token_file else [])]
     return shlex.join(["/bin/sh", "-c", WRAPPER, HOOK_NAME, *program, *arguments])
 
