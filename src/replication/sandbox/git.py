@@ -1,0 +1,102 @@
+"""Finds the directories, configuration files and hooks of a git repository.
+
+Git itself cannot be asked: it follows whatever an earlier run wrote, and blocks on a pipe. The file formats are those
+of gitrepository-layout(5) and git-config(1).
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from replication.sandbox.untrusted import read_text, resolve
+
+_MAX_SETTINGS_PATHS: Final = 64
+"""Ends a cycle or a flood of includes."""
+
+_LINE: Final = re.compile(
+    r"""\s*+ (?: \[ (?P<section>[\w-]++) (?: "(?:\\.|[^"\\])*+" | [^]"] )*+ \] )?
+        \s*+ (?: (?P<key>[\w-]++) \s*+ = (?P<value> (?: "(?:\\.|[^"\\])*+" | \\. | [^"\\#;] )*+ ) )?""",
+    re.VERBOSE,
+)
+
+
+def git_directories(project: Path) -> list[Path]:
+    """Return the directories outside `project` that git needs, if the project is a linked worktree or a submodule.
+
+    An earlier run may have written the project's `.git` file, so a repository counts only if it names the project in
+    turn. A subdirectory of a repository gets nothing, because the history contains files from outside the project.
+    """
+    directory = git_directory(project)
+    if directory is None or directory.is_relative_to(project):
+        return []
+    common = common_directory(directory)
+    if not is_repository(common) or worktree_of(directory) != project:
+        return []
+    return [common]
+
+
+def git_directory(worktree: Path) -> Path | None:
+    """Return the resolved directory that `.git` in `worktree` is, or claims to stand for."""
+    pointer = read_text(worktree / ".git").removeprefix("gitdir: ").rstrip("\r\n")
+    return resolve(worktree / (pointer or ".git"))
+
+
+def common_directory(directory: Path) -> Path:
+    """Return the repository of a git directory. Its location decides, because a program can write `commondir`."""
+    return directory.parent.parent if directory.parent.name == "worktrees" else directory
+
+
+def worktree_of(directory: Path) -> Path | None:
+    """Return the resolved working tree that the git directory of a linked worktree or a submodule names."""
+    if common_directory(directory) != directory:
+        pointer = read_text(directory / "gitdir").rstrip("\r\n")
+        return resolve((directory / pointer).parent) if pointer else None
+    pointer = dict(_settings(directory / "config")).get("core.worktree", "")
+    return resolve(directory / pointer) if pointer else None
+
+
+def is_repository(directory: Path) -> bool:
+    """Return whether `directory` is a repository, judging by the one file that a program cannot remove from it."""
+    return "core.repositoryformatversion" in dict(_settings(directory / "config"))
+
+
+def settings_paths(worktree: Path) -> list[Path]:
+    """Return the configuration files and hook directories that git may use in a working tree or a bare repository.
+
+    The paths are not resolved, and need not exist. A conditional include counts whatever its condition is.
+    """
+    directory = git_directory(worktree) or (worktree if is_repository(worktree) else None)
+    if directory is None:
+        return []
+    common = common_directory(directory)
+    user_settings = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")
+    hooks = [common / "hooks"]
+    files = [common / "config", Path("/etc/gitconfig"), Path.home() / ".gitconfig", user_settings / "git/config"]
+    files.append(directory / "config.worktree")
+    for file in files:  # The list grows with each include.
+        for name, value in _settings(file):
+            if len(files) + len(hooks) >= _MAX_SETTINGS_PATHS:
+                return files + hooks
+            if name in ("include.path", "includeif.path"):
+                files.append(_locate(value, file.parent))
+            elif name == "core.hookspath":
+                hooks.append(_locate(value, worktree))
+    return files + hooks
+
+
+def _locate(value: str, base: Path) -> Path:
+    return Path.home() / value[2:] if value.startswith("~/") else base / value
+
+
+def _settings(file: Path) -> Iterator[tuple[str, str]]:
+    """Yield the name and value of each non-empty setting. A name is `section.key` in lower case."""
+    section = ""
+    for line in read_text(file).replace("\\\n", "").split("\n"):
+        if "\0" not in line and (match := _LINE.match(line)):
+            section = match["section"] or section
+            if value := re.sub(r'\\(.)|"', r"\1", (match["value"] or "").strip()):
+                yield f"{section}.{match['key']}".lower(), value

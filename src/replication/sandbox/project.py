@@ -1,0 +1,155 @@
+"""Selects the paths in the writable directories that stay read-only: git's hooks and configuration, and agent settings.
+
+Programs outside the sandbox run these files without asking. Mounts cannot cover every such file, so `changes` lists
+the others on exit.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import itertools
+import os
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from replication.errors import OperatorError
+from replication.sandbox import git
+from replication.sandbox.untrusted import held, is_inside, read_text, resolve
+
+RESERVED: Final = (".claude", ".codex", ".gemini", ".mcp.json", ".vscode", ".envrc")
+"""The settings that a program cannot create in the project either. A mount needs a path, so each gets a placeholder."""
+
+SETTINGS: Final = (*RESERVED, ".cursor", ".idea", ".husky")
+"""The settings that are read-only at the top of each writable directory."""
+
+_PLACEHOLDER: Final = "# This directory is a placeholder. `acp run` removes it on exit.\n*\n"
+"""The `.gitignore` that identifies a placeholder, and hides it from `git add`, `git clean` and `git stash`."""
+
+_MAX_WORKTREES: Final = 100
+"""Bounds the mounts that an earlier run can cause."""
+
+
+@dataclass(frozen=True)
+class ProjectMounts:
+    """Resolved paths below the writable directories, with parents before their children.
+
+    Attributes:
+        pinned: The directories to mount onto themselves, writable. A mount point cannot be renamed, so the program
+            cannot replace a read-only path by moving its parent away.
+        read_only: The paths to mount read-only afterwards.
+    """
+
+    pinned: tuple[Path, ...]
+    read_only: tuple[Path, ...]
+
+
+@contextlib.contextmanager
+def protect(project: Path, writable: Sequence[Path], state: Path) -> Iterator[ProjectMounts]:
+    """Yield the mounts that protect the settings, and keep the placeholders until the project's last run ends.
+
+    Args:
+        project: The resolved project directory.
+        writable: All resolved directories of the user that the program can write, including the project.
+        state: The project's state directory, which no sandbox can see.
+
+    Raises:
+        OperatorError: A path cannot be protected, for example because an earlier run removed its permissions.
+    """
+    with (state / "placeholders.lock").open("a+b") as lock:
+        fcntl.flock(lock, fcntl.LOCK_SH)
+        try:
+            yield _prepare(project, writable)
+        finally:
+            # Removing a placeholder would also remove the mount on it in another run's sandbox.
+            with contextlib.suppress(BlockingIOError):
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                for name in RESERVED:
+                    _remove_placeholder(project / name)
+
+
+def _prepare(project: Path, writable: Sequence[Path]) -> ProjectMounts:
+    try:
+        for name in RESERVED:
+            if _create_directory(project / name):
+                with _held_exactly(project / name) as placeholder, (placeholder / ".gitignore").open("x") as file:
+                    file.write(_PLACEHOLDER)
+        targets = {_target(path, writable) for root in writable for path in _candidates(root, writable)}
+    except OSError as error:
+        raise OperatorError(
+            f"The settings in {project} cannot be made read-only: {error}. An earlier run may have changed this path. "
+            "Inspect it, and restore the permissions of its directories with `chmod u+rwx`."
+        ) from error
+    found = {path for path in targets if path is not None}
+    read_only = {path for path in found if found.isdisjoint(path.parents)}
+    pinned = {parent for path in read_only for parent in path.parents if is_inside(parent, writable)}
+    return ProjectMounts(tuple(sorted(pinned.difference(writable))), tuple(sorted(read_only)))
+
+
+def _candidates(root: Path, writable: Sequence[Path]) -> Iterator[Path]:
+    """Yield the paths to protect for one writable directory. They may be missing, or lead anywhere."""
+    yield from (root / name for name in SETTINGS)
+    if (root / ".git").is_file():
+        yield root / ".git"
+    for worktree in (root, *root.parents):  # An enclosing repository may keep its hooks here.
+        yield from git.settings_paths(worktree)
+    repository = git.git_directory(root) or root
+    if is_inside(repository, writable) and git.is_repository(repository):
+        _create_directory(repository / "hooks")
+        yield repository / "hooks"
+        yield from _worktree_paths(repository, writable)
+
+
+def _worktree_paths(repository: Path, writable: Sequence[Path]) -> Iterator[Path]:
+    if not (repository / "worktrees").is_dir():
+        return
+    for directory in itertools.islice((repository / "worktrees").iterdir(), _MAX_WORKTREES):
+        worktree = git.worktree_of(directory)
+        if worktree in writable:
+            yield from (directory / "commondir", directory / "gitdir")
+        elif worktree is not None and not is_inside(worktree, writable):
+            # The worktree seems to be gone in the sandbox, so `git worktree prune` would delete its index and HEAD.
+            yield directory
+
+
+def _target(path: Path, writable: Sequence[Path]) -> Path | None:
+    """Return what `path` leads to, if the program could write it. A mount of anything else would widen the sandbox."""
+    if is_inside(path, writable):
+        path.exists()  # Raises if a directory on the way is closed. The program could open that directory again.
+    target = resolve(path)
+    if target is None or target in writable or not is_inside(target, writable):
+        return None
+    return target if target.is_dir() or target.is_file() else None
+
+
+def _create_directory(path: Path) -> bool:
+    """Create a directory, unless the name is taken or the program could not create it either."""
+    with _held_exactly(path.parent) as parent:
+        try:
+            (parent / path.name).mkdir()
+        except OSError as error:
+            is_foreign = error.errno == errno.EACCES and parent.stat().st_uid != os.geteuid()
+            if is_foreign or error.errno in (errno.EEXIST, errno.EROFS):
+                return False
+            raise OSError(error.errno, error.strerror, str(path)) from error
+    return True
+
+
+def _remove_placeholder(path: Path) -> None:
+    """Remove `path` if it is a placeholder. Files that the user has put there in the meantime stay."""
+    with contextlib.suppress(OSError), _held_exactly(path) as directory:
+        if read_text(directory / ".gitignore") == _PLACEHOLDER:
+            (directory / ".gitignore").unlink()
+            path.rmdir()
+
+
+@contextlib.contextmanager
+def _held_exactly(directory: Path) -> Iterator[Path]:
+    """Hold a directory for writing, unless a symbolic link would redirect the write."""
+    with held(directory) as link:
+        if link.readlink() != directory:
+            raise OSError(errno.ELOOP, "Replaced by a symbolic link", str(directory))
+        yield link
