@@ -25,6 +25,7 @@ from replication.policy.checks.values import values_in
 from replication.policy.file.format import OTHER_WILDCARDS, is_name
 from replication.policy.file.loading import parse_policy
 from replication.policy.guesses import guess_content, guess_destructive, guess_host_or_code, guess_reads
+from replication.schema.connections import CONNECT
 from replication.schema.secrets import mask_text
 
 MAX_DESCRIPTION_LINES: Final = 6
@@ -81,7 +82,7 @@ class Draft:
             self._add_entry(entry)
         for call in self._calls:
             self._add_call(call)
-        self.tools = sorted(filter(_can_be_written, self._tools))
+        self.tools = sorted(filter(_can_be_written, self._tools.keys() - {CONNECT}))
         for name in self.tools:
             for field_name, values in self._tools[name].fields.items():
                 if _can_be_written(field_name) and values & self._control_values:

@@ -26,10 +26,12 @@ from replication.evaluation.voters import Voter
 from replication.node.core.limit_counter import LimitCounter
 from replication.node.core.permit_evaluator import call_input, judgment_of, manual_evaluation
 from replication.policy.checks.findings import Finding
+from replication.policy.connections import evaluate_connection
 from replication.policy.engine import PolicyInput
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import PolicySet
 from replication.policy.worker import PolicyProcess
+from replication.schema.connections import CONNECT
 from replication.schema.permits import PermitRequest, VerdictValue, read_request, withdrawal_hash
 
 CONCURRENT_CALLS: Final = 8
@@ -174,7 +176,9 @@ class _Policy:
         request = _request(call)
         transcript = call.transcript if self._voter.settings.reads_transcripts else None
         started = time.perf_counter()
-        if self._process is None:
+        if call.tool == CONNECT:
+            evaluation = evaluate_connection(self._voter.policy_set, call.fixed_name, call.arguments)
+        elif self._process is None:
             evaluation = manual_evaluation(request)
         else:
             [evaluation] = await self._process.evaluate([call_input(request, self._voter.name, 0, transcript)])

@@ -26,6 +26,7 @@ from replication.policy.file.format import PolicyFile, ToolTable, is_name
 from replication.policy.file.loading import LoadedFile, PolicySet
 from replication.policy.file.policy import FilePolicy
 from replication.policy.guesses import guess_content, guess_host_or_code, guess_reads
+from replication.schema.connections import CONNECT
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,7 +176,7 @@ def _policy(file: LoadedFile, tables: dict[str, ToolTable]) -> FilePolicy:
 def _stops(file: LoadedFile, calls: Sequence[ReplayedCall]) -> Iterator[_Stop]:
     policy = _policy(file, {})
     for call in calls:
-        if rejection_of(call):
+        if call.tool == CONNECT or rejection_of(call):
             continue
         encoded = policy_input_of(call, "voter")
         policy_input = replace(encoded, evidence=json.loads(msgspec.json.encode(encoded.evidence)))

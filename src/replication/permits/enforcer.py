@@ -77,6 +77,7 @@ from replication.permits.store import (
     now_ms,
 )
 from replication.permits.transport import PermitTransport
+from replication.schema.connections import CONNECT
 from replication.schema.permits import (
     Permit,
     PermitRequest,
@@ -114,6 +115,15 @@ _STATUSES: Final[dict[Decision | None, CallStatus]] = {
 logger = logging.getLogger(__name__)
 
 
+class ConnectionCall(ToolCall, frozen=True):
+    """The request for a connection. Only `permits.connections` creates one, so no caller of a sidecar can."""
+
+    @property
+    def key(self) -> str:
+        """A key that no tool call has, so that none can redeem or withdraw the connection."""
+        return f"{CONNECT} {super().key}"
+
+
 class Evaluation(NamedTuple):
     """A new permit request, with the secret that would withdraw it from the approvers."""
 
@@ -125,7 +135,7 @@ class Evaluation(NamedTuple):
 class PermitEnforcer:
     """An enforcement point that requests permits from the voters, and redeems each approval at most once.
 
-    Only the sidecar runs an enforcer. Use it on one event loop.
+    Only the sidecar and `acp run` run an enforcer. Use it on one event loop.
 
     Args:
         directory: A cluster directory that contains a TLS certificate with the `enforcer` role.
@@ -237,7 +247,7 @@ class PermitEnforcer:
                         return permit
                     if not call.is_resumable:
                         call = structs.replace(call, idempotency_key=secrets.token_hex(16))
-                    stored = await self._make_pending(call, evaluation)
+                    stored = await self.make_pending(call, evaluation)
                 if stored is not None:
                     on_pending()
                     with self.pending.attending(stored.key, is_waiting=is_waiting):
@@ -331,6 +341,8 @@ class PermitEnforcer:
 
     def _new_evaluation(self, call: ToolCall, previous: str) -> Evaluation:
         status = self._require_running(call)
+        if call.tool == CONNECT and not isinstance(call, ConnectionCall):
+            raise _error(InvalidToolCallError, call, "this name is reserved for acp run. Rename the tool")
         random = os.urandom(32).hex()
         withdrawal_key = random[32:]
         transcript = None if call.transcript is None else limited(call.transcript)
@@ -374,7 +386,7 @@ class PermitEnforcer:
 
     # --------------------------------------------------------------------------------------------------- pending calls
 
-    async def _make_pending(self, call: ToolCall, evaluation: Evaluation) -> StoredCall | None:
+    async def make_pending(self, call: ToolCall, evaluation: Evaluation) -> StoredCall | None:
         """Store a call that needs review. Return None if a new hold requires another evaluation instead."""
         collector = evaluation.collector
         if collector.is_allowed or newest_hold_height(self._require_running(call)) > collector.newest_hold_height:

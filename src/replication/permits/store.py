@@ -24,6 +24,7 @@ from agent_consensus.pending import CallStatus
 from replication._util.times import host_time_ns
 from replication.errors import StorageError
 from replication.gate.cache import file_version
+from replication.schema.connections import CONNECT
 from replication.schema.permits import Permit
 
 STORE_FILE: Final = "calls.db"
@@ -437,7 +438,10 @@ def _queue_of(call: StoredCall) -> str | None:
 
 
 def _save(database: sqlite3.Connection, call: StoredCall) -> None:
+    owner: tuple[str | None, str | None]
     owner = (None, None) if call.permit is None else (call.permit.request.account, call.permit.request.agent)
+    if call.permit is not None and call.permit.request.tool == CONNECT:
+        owner = owner[0], None  # No `Scope` includes a call without an agent, so no sidecar shows or withdraws it.
     review = call.conversation, call.request, call.status, call.deadline_ms, call.leased_ms
     row = call.key, _queue_of(call), call.keep_until_ms, *owner, *review, msgspec.json.encode(call)
     database.execute("INSERT OR REPLACE INTO calls VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", row)

@@ -27,11 +27,13 @@ from replication.evaluation.voters import Voter, default_agent, node_voter, poli
 from replication.node.setup.directory import NodeDirectory
 from replication.policy import engine as policies
 from replication.policy.cel import has_unconverted_arithmetic
+from replication.policy.connections import evaluate_connection
 from replication.policy.evaluation import Answer, Evaluation
 from replication.policy.file.loading import LoadedFile, read_policy
 from replication.policy.file.proposal_rules import ProposalRules
 from replication.policy.file.tool_rules import compile_rules
 from replication.policy.worker import policy_evaluator
+from replication.schema.connections import CONNECT
 from replication.schema.secrets import map_texts, mask_text
 from replication.schema.voting_rules import ClusterRules
 from replication.ui.text.findings import describe_finding
@@ -144,7 +146,10 @@ def _evaluate(voter: Voter, cases: Sequence[Case]) -> list[_Result]:
     with policy_evaluator(voter.settings, voter.node_dir, voter.timeout_seconds, read_without_pins) as (evaluate, _):
         for case in cases:
             transcript = case.policy_input.transcript if voter.settings.reads_transcripts else None
-            evaluation = evaluate(replace(case.policy_input, transcript=transcript))
+            if case.calls and (call := case.calls[-1]).tool == CONNECT:
+                evaluation = evaluate_connection(voter.policy_set, call.fixed_name, call.arguments)
+            else:
+                evaluation = evaluate(replace(case.policy_input, transcript=transcript))
             evaluation = case.with_limits(voter.policy_set, evaluation)
             results.append(
                 _Result(case, evaluation, case.fails_with(evaluation.answer), case.differs_from(evaluation.answer))

@@ -27,6 +27,7 @@ from replication.node.core.state_machine import Core
 from replication.policy.checks.secrets import HIDDEN_ADDRESS
 from replication.policy.engine import PolicyInput
 from replication.policy.evaluation import Answer, Evaluation
+from replication.schema.connections import CONNECT
 from replication.schema.permits import INVALID_CALL, UNAUTHORIZED_AGENT, PermitRequest, VerdictValue, read_object
 from replication.schema.records import MAX_REASON
 from replication.schema.secrets import has_masks, hides_address, texts_of
@@ -134,7 +135,7 @@ class PermitEvaluator:
         hold_reason: A function that describes the hold that blocks an agent, or returns an empty string.
         restriction_on: A function of an agent and a tool that returns the effect of the agent's restrictions.
         on_denial: A function that receives each request that the policy denies, with the evaluation. It receives no
-            denial with another cause, such as a hold, and none in shadow mode.
+            denial with another cause, such as a hold, none of a connection, and none in shadow mode.
         is_shadow: A function that returns whether the agent with a fixed name is in shadow mode.
 
     Attributes:
@@ -207,7 +208,7 @@ class PermitEvaluator:
         is_reviewed = judgment.value is VerdictValue.REVIEW or (restricted and evaluation.answer is Answer.ALLOW)
         if is_reviewed and _hides_address(request):  # Whatever the policy, no approver could see where the call goes.
             return Judgment(VerdictValue.DENY, HIDDEN_ADDRESS)
-        if judgment.value is VerdictValue.DENY and not self._is_shadow(request.account):
+        if judgment.value is VerdictValue.DENY and not self._is_shadow(request.account) and request.tool != CONNECT:
             self.denials.add(request, now_ms, judgment.reason[:MAX_REASON], 1000 * evaluation.deny_cache_seconds)
             self._on_denial(request, evaluation)
         if restricted is None or judgment.value in (VerdictValue.DENY, VerdictValue.ERROR):

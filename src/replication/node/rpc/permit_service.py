@@ -62,6 +62,7 @@ from replication.policy.checks.explanations import explain
 from replication.policy.engine import PolicyInput
 from replication.policy.evaluation import Evaluation
 from replication.policy.settings import PolicyKind
+from replication.schema.connections import CONNECT
 from replication.schema.permits import (
     MAX_BATCH_BYTES,
     PROBE_NAME,
@@ -440,7 +441,7 @@ class PermitService:
         return self._reads_transcripts or self._recorder is not None
 
     def _record(self, stream: _Stream, request: PermitRequest, transcript: Transcript | None) -> None:
-        if self._recorder is not None and not stream.prober:
+        if self._recorder is not None and not stream.prober and request.tool != CONNECT:
             self._recorder.add(request, transcript)
 
     def _receive_parts(self, stream: _Stream, parts: Sequence[TranscriptPart]) -> list[tuple[str, Ending]]:
@@ -473,7 +474,8 @@ class PermitService:
                 judgment = self._evaluator.precheck(request, stream.agents, now_ms, max_skew_ms)
             if refusal is _IN_DEBT and self._is_shadow(account):  # The request will be allowed, so it must be valid.
                 judgment = judgment or _check_contents(request)
-            judgment = judgment or refusal or _check_contents(request)
+            is_exempt = refusal is _IN_DEBT and request.tool == CONNECT  # A connection costs the policy nothing.
+            judgment = judgment or (None if is_exempt else refusal) or _check_contents(request)
             if judgment is None:
                 admitted.append(request)
             else:
@@ -538,11 +540,12 @@ class PermitService:
     def _without_policy(
         self, request: PermitRequest, transcript: Transcript | None, now_ms: int
     ) -> Evaluation | Judgment | None:
-        """Return the outcome if the policy is manual, or has denied the call earlier in the conversation."""
-        if self._policy.permit_workers:
+        """Return the outcome for a connection, a manual policy, or a call denied earlier in its conversation."""
+        is_connection = request.tool == CONNECT
+        if self._policy.permit_workers and not is_connection:
             return None if transcript is None else self._evaluator.remembered(request, now_ms, transcript)
         started = time.thread_time()
-        evaluation = manual_evaluation(request)
+        evaluation = self._policy.evaluate_connection(request) if is_connection else manual_evaluation(request)
         if (seconds := time.thread_time() - started) > FREE_SECONDS:  # It parses the arguments again.
             self._parsing_ms.reserve(f"{request.enforcer}/{request.account}", time.monotonic(), 1000 * seconds)
         return evaluation
@@ -672,7 +675,7 @@ class PermitService:
         """Return the verdict on a tool call, and add the excerpt that it signs to `excerpts`."""
         judgment = self._judge(request, outcome, now_ms)
         shadow = None
-        if self._is_shadow(request.account) and is_due_to_policy(outcome):
+        if self._is_shadow(request.account) and is_due_to_policy(outcome) and request.tool != CONNECT:
             judgment, shadow = self._evaluator.in_shadow_mode(request, judgment)
         excerpt = None
         if isinstance(outcome, Evaluation) and outcome.findings and (shadow or judgment.value) in _OBJECTIONS:

@@ -41,6 +41,7 @@ from replication.node.runtime.quotas import AsyncInbox, ReadScheduler
 from replication.node.setup.active_policy import ActivePolicy
 from replication.policy.engine import PolicyInput, released_hold, tool_patterns
 from replication.policy.evaluation import Answer, Evaluation
+from replication.schema.connections import CONNECT
 from replication.schema.epochs import Epoch
 from replication.schema.permits import proposed_request
 from replication.schema.records import Block, Commit, Proposal, QuorumCertificate
@@ -488,7 +489,9 @@ class Driver:
     ) -> None:
         """Evaluate a call on which this voter has no verdict, typically because the node has restarted (§17.9)."""
         request = proposed_request(proposal, evidence, self.core.genesis.cluster)
-        if policy.is_shadow(request.account):
+        if request.tool == CONNECT:
+            self._on_evaluation(proposal.digest, policy.evaluate_connection(request))
+        elif policy.is_shadow(request.account):
             self._on_evaluation(proposal.digest, Evaluation(Answer.REVIEW))
         elif is_repeatable(request, policy.settings.reads_transcripts):
             queue.ask(proposal.digest, call_input(request, self.core.voter, 0))

@@ -20,12 +20,14 @@ from replication.errors import OperatorError
 from replication.node.setup.config import NodeConfig
 from replication.node.setup.memory import MemorySizes
 from replication.policy.approvers import ApproverPolicy
+from replication.policy.connections import evaluate_connection
 from replication.policy.engine import PolicyError, PolicyErrorLog, PolicyInput
 from replication.policy.evaluation import Evaluation
 from replication.policy.modules import MAX_SOURCE_BYTES
 from replication.policy.source_files import POLICY_FILES, SourceFiles
 from replication.policy.source_record import COPY_DIRECTORY, digests, read_record
 from replication.policy.worker import InlinePolicy, PolicyProcess
+from replication.schema.permits import PermitRequest, read_object
 
 
 class ActivePolicy:
@@ -93,6 +95,10 @@ class ActivePolicy:
         """Return whether the policy file that applies to an agent is in shadow mode."""
         file = None if self.policy_set is None else self.policy_set.select(fixed_name)
         return file is not None and file.content.is_shadow
+
+    def evaluate_connection(self, request: PermitRequest) -> Evaluation:
+        """Evaluate a valid permit request whose tool is `CONNECT`. That needs no worker."""
+        return evaluate_connection(self.policy_set, request.account, read_object(bytes(request.arguments)))
 
     async def warm_up(self) -> None:
         """Prepare for permit requests, so that the policy can take over from another without a delay."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 from agent_consensus.formats.tools import matches
+from replication.schema.connections import CONNECT
 
 IP_PATTERN: Final = re.compile(r"[0-9]{1,3}(?:\.[0-9*]++){1,3}")
 """An IPv4 address, or a `known` pattern for several."""
@@ -75,5 +76,6 @@ def restricts(table: str, tool: str) -> bool:
     """Return whether the rules of a table apply to a tool.
 
     Unlike a label, a rule ignores case and a qualifier such as `mcp__files__`, because a wider match is stricter.
+    No table applies to a connection.
     """
-    return matches(table.casefold().split("*"), tool.casefold())
+    return tool != CONNECT and matches(table.casefold().split("*"), tool.casefold())

@@ -16,6 +16,7 @@ from replication.consensus.model import is_action
 from replication.errors import UsageError
 from replication.policy.checks.judge_settings import JudgeSettings
 from replication.policy.checks.labels import IP_PATTERN, Labels, matches_name
+from replication.policy.file.hosts import require_host_entry
 from replication.policy.file.tests import PolicyTest
 from replication.policy.settings import require_entry
 
@@ -29,7 +30,7 @@ LIMIT: Final = "limit"
 """The check that the finding of a limit names."""
 
 POLICY: Final = "policy"
-"""The check that a finding names if no file applies to the agent."""
+"""The check that a finding names if no file applies to the agent, or if `hosts` lacks a destination."""
 
 OTHER_WILDCARDS: Final = frozenset("?[|,^")
 """The signs of other pattern languages. The rules of a table with such a name would silently apply to no tool."""
@@ -263,6 +264,11 @@ class PolicyFile:
     """The verdict on a call of an unlabeled tool after untrusted text: "review" or "deny"."""
     protected_paths: tuple[str, ...] = ()
     """The absolute paths on the agent's host that no call may name, in addition to the cluster's own files."""
+    hosts: tuple[str, ...] = ()
+    """The destinations to which a program under `acp run` may connect, as "pypi.org:443" or "*.example.com:443".
+
+    Any other destination goes to review, also in shadow mode. A private address is denied unless it is listed itself.
+    """
     tools: dict[str, ToolTable] = field(default_factory=dict)
     """The labels and rules by tool. In a table's name, `*` stands for any text."""
     quarantine: QuarantineTable = field(default_factory=QuarantineTable)
@@ -281,6 +287,8 @@ class PolicyFile:
             if "*" in agent or not is_agent(agent):
                 reject_setting("agents", agent, "it must be an agent's exact name; omit the key to cover all agents")
         _require_names("context", self.context)
+        for entry in self.hosts:
+            require_host_entry(entry)
         for path in self.protected_paths:
             if not path.startswith("/") or not path.isprintable():
                 reject_setting("protected_paths", path, "it must be an absolute path on the agent's host")

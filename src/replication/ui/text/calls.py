@@ -7,6 +7,7 @@ caller cannot control the layout:
 * A tagged value of `schema.values` is written as `int(...)`, `float(...)`, `decimal(...)`, `bytes(...)`,
   `Class{...}` or `hidden(...)`.
 * A shortened call is marked with `…`, ends with a digest of the whole call, and keeps the whole name of the tool.
+* A connection is `connect to HOST:PORT`, and is never shortened. A tool with that name would be quoted.
 
 All results are `Escaped`, and can be printed as they are. For HTML, they still need HTML escaping.
 """
@@ -24,6 +25,7 @@ from typing import Any, Final
 from agent_consensus.formats import tags
 from agent_consensus.formats.escape import Escaped
 from agent_consensus.formats.names import decode_name
+from replication.schema.connections import CONNECT, Connection
 from replication.schema.records import ELLIPSIS
 from replication.schema.restrictions import Restriction
 from replication.ui.text.quoting import LEFT_TO_RIGHT_MARK, quote
@@ -80,6 +82,15 @@ def _quote_pattern(pattern: str, chat: bool) -> str:
     return re.sub(r"(\\u005f)?\\u002a", lambda match: "_[*]" if match[1] else "[*]", quote(pattern, chat=chat))
 
 
+def render_connection(tool: str, arguments: Mapping[str, Any] | None, *, chat: bool = False) -> Escaped | None:
+    """Render a permit request for a connection, or return None for any other request."""
+    connection = Connection.of(arguments) if tool == CONNECT and arguments else None
+    if connection is None:
+        return None
+    destination = quote(str(connection.destination), chat=True) if chat else connection.destination
+    return Escaped(f"connect to {'the private address ' * connection.listed_only}{destination}")
+
+
 def render_call(
     tool: str, arguments: Mapping[str, Any] | None, limit: int | None = None, *, chat: bool = False
 ) -> Escaped:
@@ -91,6 +102,8 @@ def render_call(
         limit: The number of characters above which the arguments are shortened. By default, nothing is omitted.
         chat: Whether to also escape the characters that chat services treat as formatting.
     """
+    if connection := render_connection(tool, arguments, chat=chat):
+        return connection
     name = render_name(tool, chat=chat)
     if arguments is None:
         return Escaped(f"{name}({ELLIPSIS})")
@@ -107,6 +120,8 @@ def render_call(
 
 def call_parts(tool: str, arguments: Mapping[str, Any]) -> list[Escaped]:
     """Render a tool call in full, split after each argument. The parts, joined with spaces, equal `render_call`."""
+    if connection := render_connection(tool, arguments):
+        return [connection]
     *leading, last = _Renderer().entries(arguments) or [""]
     parts = [*(f"{entry}," for entry in leading), f"{last})"]
     return [Escaped(f"{render_name(tool)}({parts[0]}"), *map(Escaped, parts[1:])]
@@ -122,6 +137,8 @@ def _cut(text: str, limit: int) -> str:
 
 def call_lines(tool: str, arguments: Mapping[str, Any]) -> list[Escaped]:
     """Render a tool call in full. A long call has one indented line for each argument."""
+    if connection := render_connection(tool, arguments):
+        return [connection]
     name = render_name(tool)
     entries = _Renderer().entries(arguments)
     line = f"{name}({', '.join(entries)})"

@@ -21,6 +21,7 @@ from replication._util.plural import pluralize
 from replication.api.messages import ProposalInfo
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import RELEASE
+from replication.schema.connections import CONNECT
 from replication.schema.epochs import (
     Add,
     AddExecutor,
@@ -133,6 +134,8 @@ def describe_target(target: str, *, chat: bool = False) -> str:
 def describe_call(agent: str, call: Call | None) -> Description:
     """Describe a permit proposal. The tool comes before the agent, so that a long name cannot push the tool out."""
     text = "a tool call" if call is None else render_call(call.tool, call.arguments, MAX_HEADLINE_ARGUMENTS)
+    if call is not None and call.tool == CONNECT:
+        return Description(concat(text, " for ", render_agent(agent), " until its program exits"), call=call)
     return Description(concat("allow ", text, " once for ", render_agent(agent)), call=call)
 
 
