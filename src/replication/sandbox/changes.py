@@ -15,6 +15,7 @@ import json
 import os
 import secrets
 import stat
+import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -45,11 +46,10 @@ _TOOL_NAMES: Final = frozenset({
 _GIT_NAMES: Final = frozenset({"config", "config.worktree", "commondir", "hooks"})
 _PACKAGE_DIRECTORIES: Final = frozenset({"node_modules", "site-packages"})
 
-MAX_WORK: Final = 5_000_000
-"""Bounds the time and memory of a scan. Each name in a directory and each KiB of a compared file counts as 1."""
+MAX_SECONDS: Final = 60
+MAX_PATHS: Final = 500_000
+"""Bounds the memory of a scan. Directories and compared files count, and so do the names in any one directory."""
 
-_WORK_PER_VISIT: Final = 10
-_WORK_PER_REPOSITORY: Final = 1000
 MAX_LINES: Final = 20
 _MAX_LINE_LENGTH: Final = 200
 
@@ -145,26 +145,27 @@ class _Scan:
         self._queue = deque((str(root), _Rank.ORDINARY) for root in roots)
         self._visited: dict[str, _Rank] = {}
         self._found: Snapshot = {}
-        self._work = 0
+        self._count = 0
 
     def run(self) -> Snapshot:
+        deadline = time.monotonic() + MAX_SECONDS
         for worktree in {path for root in self._roots for path in (root, *root.parents)}:
             self._add_repository(worktree)
-        while self._queue and self._work < MAX_WORK:
+        while self._queue and self._count < MAX_PATHS and time.monotonic() < deadline:
             path, rank = self._queue.popleft()
             if path not in self._visited or rank < self._visited[path]:
                 self._visited[path] = rank
                 self._visit(path, rank)
-        if self._work >= MAX_WORK:
+        if self._queue:
             self._found |= {str(root): (_Rank.UNSEARCHED, "too many files") for root in self._roots}
         return self._found
 
     def _add(self, path: str, rank: _Rank) -> None:
-        self._work += _WORK_PER_VISIT + len(path) // 32
-        self._queue.append((path, rank))
+        if self._count < MAX_PATHS:
+            self._count += 1 + len(path) // 256  # A long path takes the memory of several.
+            self._queue.append((path, rank))
 
     def _add_repository(self, worktree: Path) -> None:
-        self._work += _WORK_PER_REPOSITORY
         for path in git.settings_paths(worktree):
             self._follow(path, _Rank.GIT)
 
@@ -187,7 +188,7 @@ class _Scan:
                 self._found[path] = (rank, str(Path(path).readlink()))
                 self._follow(Path(path), rank)
             else:
-                self._found[path] = (rank, self._fingerprint(path, status))
+                self._found[path] = (rank, _fingerprint(path, status))
         except FileNotFoundError:
             pass
         except OSError as error:
@@ -195,28 +196,28 @@ class _Scan:
 
     def _search(self, directory: str, inherited: _Rank) -> None:
         with os.scandir(directory) as listing:
-            entries = list(itertools.islice(listing, MAX_WORK // _WORK_PER_VISIT))
-            self._work += MAX_WORK if next(listing, None) else len(entries)
+            entries = list(itertools.islice(listing, MAX_PATHS))
+        if len(entries) == MAX_PATHS:
+            self._found[directory] = (_Rank.UNSEARCHED, "too many files")
         names = {entry.name.lower() for entry in entries}
         if ".git" in names:
             self._add_repository(Path(directory))
         # Git accepts such a directory under any name.
         is_git = {"objects", "refs"} <= names or {"head", "commondir"} <= names
+        is_watched = inherited != _Rank.ORDINARY
         for entry in entries:
             name = entry.name.lower()
             is_directory = entry.is_dir(follow_symlinks=False)
-            if name.endswith(".sample") and not is_directory:
-                continue
             if (is_git and name in _GIT_NAMES) or (name == ".git" and not is_directory) or name == "git-rebase-todo":
                 self._add(entry.path, _Rank.GIT)
             elif name in _TOOL_NAMES or name.endswith(".pth") or (name == "bin" and "pyvenv.cfg" in names):
                 self._add(entry.path, min(inherited, _Rank.TOOL))
-            elif is_directory or inherited != _Rank.ORDINARY:
+            elif is_directory or (is_watched and not name.endswith(".sample")):
                 self._add(entry.path, inherited)
 
-    def _fingerprint(self, path: str, status: os.stat_result) -> str:
-        content = os.fsencode(read_text(Path(path)))
-        self._work += len(content) // 1024
-        fingerprint = f"{status.st_mode} {hashlib.sha256(content).hexdigest()}"
-        # For a large or unreadable file, add the time of the last change, which a program cannot set.
-        return fingerprint if len(content) == status.st_size else f"{fingerprint} {status.st_ctime_ns}"
+
+def _fingerprint(path: str, status: os.stat_result) -> str:
+    content = os.fsencode(read_text(Path(path)))
+    fingerprint = f"{status.st_mode} {hashlib.sha256(content).hexdigest()}"
+    # For a large or unreadable file, add the time of the last change, which a program cannot set.
+    return fingerprint if len(content) == status.st_size else f"{fingerprint} {status.st_ctime_ns}"

@@ -17,6 +17,8 @@ from replication.sandbox.untrusted import read_text, resolve
 _MAX_SETTINGS_PATHS: Final = 64
 """Ends a cycle or a flood of includes."""
 
+_MAX_CONFIG_LINES: Final = 20_000
+
 _LINE: Final = re.compile(
     r"""\s*+ (?: \[ (?P<section>[\w-]++) (?: "(?:\\.|[^"\\])*+" | [^]"] )*+ \] )?
         \s*+ (?: (?P<key>[\w-]++) \s*+ = (?P<value> (?: "(?:\\.|[^"\\])*+" | \\. | [^"\\#;] )*+ ) )?""",
@@ -47,7 +49,8 @@ def git_directory(worktree: Path) -> Path | None:
 
 def common_directory(directory: Path) -> Path:
     """Return the repository of a git directory. Its location decides, because a program can write `commondir`."""
-    return directory.parent.parent if directory.parent.name == "worktrees" else directory
+    is_linked = directory.parent.name == "worktrees" and is_repository(directory.parent.parent)
+    return directory.parent.parent if is_linked else directory
 
 
 def worktree_of(directory: Path) -> Path | None:
@@ -64,14 +67,23 @@ def is_repository(directory: Path) -> bool:
     return "core.repositoryformatversion" in dict(_settings(directory / "config"))
 
 
+def repositories_at(path: Path) -> Iterator[Path]:
+    """Yield the git directories of a working tree or a bare repository. A program can make `path` look like both."""
+    if directory := git_directory(path):
+        yield directory
+    if is_repository(path):
+        yield path
+
+
 def settings_paths(worktree: Path) -> list[Path]:
     """Return the configuration files and hook directories that git may use in a working tree or a bare repository.
 
     The paths are not resolved, and need not exist. A conditional include counts whatever its condition is.
     """
-    directory = git_directory(worktree) or (worktree if is_repository(worktree) else None)
-    if directory is None:
-        return []
+    return [path for directory in repositories_at(worktree) for path in _settings_paths(directory, worktree)]
+
+
+def _settings_paths(directory: Path, worktree: Path) -> list[Path]:
     common = common_directory(directory)
     user_settings = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")
     hooks = [common / "hooks"]
@@ -95,7 +107,7 @@ def _locate(value: str, base: Path) -> Path:
 def _settings(file: Path) -> Iterator[tuple[str, str]]:
     """Yield the name and value of each non-empty setting. A name is `section.key` in lower case."""
     section = ""
-    for line in read_text(file).replace("\\\n", "").split("\n"):
+    for line in read_text(file).replace("\\\n", "").split("\n")[:_MAX_CONFIG_LINES]:
         if "\0" not in line and (match := _LINE.match(line)):
             section = match["section"] or section
             if value := re.sub(r'\\(.)|"', r"\1", (match["value"] or "").strip()):

@@ -96,11 +96,11 @@ def _candidates(root: Path, writable: Sequence[Path]) -> Iterator[Path]:
         yield root / ".git"
     for worktree in (root, *root.parents):  # An enclosing repository may keep its hooks here.
         yield from git.settings_paths(worktree)
-    repository = git.git_directory(root) or root
-    if is_inside(repository, writable) and git.is_repository(repository):
-        _create_directory(repository / "hooks")
-        yield repository / "hooks"
-        yield from _worktree_paths(repository, writable)
+    for repository in git.repositories_at(root):
+        if is_inside(repository, writable) and git.is_repository(repository):
+            _create_directory(repository / "hooks")
+            yield repository / "hooks"
+            yield from _worktree_paths(repository, writable)
 
 
 def _worktree_paths(repository: Path, writable: Sequence[Path]) -> Iterator[Path]:
@@ -117,8 +117,11 @@ def _worktree_paths(repository: Path, writable: Sequence[Path]) -> Iterator[Path
 
 def _target(path: Path, writable: Sequence[Path]) -> Path | None:
     """Return what `path` leads to, if the program could write it. A mount of anything else would widen the sandbox."""
-    if is_inside(path, writable):
-        path.exists()  # Raises if a directory on the way is closed. The program could open that directory again.
+    try:
+        path.stat()
+    except OSError as error:
+        if error.errno == errno.EACCES and is_inside(path, writable):
+            raise  # The program could open the closed directory again, and then write the path.
     target = resolve(path)
     if target is None or target in writable or not is_inside(target, writable):
         return None
