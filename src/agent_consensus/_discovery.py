@@ -38,7 +38,12 @@ def dev_directory(project: Path) -> Path:
     Raises:
         CallerError: The user has no home directory.
     """
-    return state_directory() / "dev" / sha256(os.fsencode(project.resolve())).hexdigest()[:_DIGEST_LENGTH]
+    return state_directory() / "dev" / project_key(project)
+
+
+def project_key(project: Path) -> str:
+    """Return the name under which a project's state is stored."""
+    return sha256(os.fsencode(project.resolve())).hexdigest()[:_DIGEST_LENGTH]
 
 
 def find_dev_directory(start: Path) -> Path | None:

@@ -1,0 +1,81 @@
+"""The files that the programs on PATH need.
+
+An installation often keeps credentials beside its programs, as in ~/.cargo/credentials.toml and ~/miniconda3/.condarc.
+The sandbox therefore gets the parts of an installation that are known to hold code, and never its whole directory.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from replication.sandbox.paths import Route, is_inside, is_program
+
+_PARTS: Final = {
+    "bin": ("bin", "lib", "lib64", "libexec", "include", "share", "pyvenv.cfg"),
+    "shims": ("shims", "versions", "version", "plugins", "pyenv.d"),  # pyenv and its relatives
+    "conda-meta": ("ssl/cacert.pem", "ssl/cert.pem", "ssl/openssl.cnf"),
+    "pkg/tool": ("pkg", "src", "go.env", "VERSION"),  # Go
+    "lib/jvm.cfg": ("conf", "release"),  # Java
+}
+"""The parts of an installation, by a path that identifies its kind."""
+
+_PROGRAM_DIRECTORIES: Final = ("bin", "sbin", "shims", "condabin")
+
+_DISTRIBUTION: Final = (Path("/usr/bin"), Path("/usr/sbin"))
+"""Directories with hundreds of links, which are too slow to follow at each start and rarely leave /usr."""
+
+
+def find_toolchains(starts: Iterable[Path], home: Path, untrusted: Collection[Path]) -> list[Route]:
+    """Return the routes to some programs and to everything that they need.
+
+    Args:
+        starts: Programs, and directories of programs.
+        home: The user's home directory, resolved.
+        untrusted: The directories that a sandbox could write to. Nothing in them leads to further files.
+    """
+    # The link from a project's virtual environment to its Python is untrusted, so uv's Pythons are always included.
+    data = Path(os.environ.get("XDG_DATA_HOME") or home / ".local/share")
+    rustup = rustup_home(home)
+    pending = [*starts, data / "uv/python", rustup / "toolchains", rustup / "settings.toml"]
+    routes: dict[Path, Route] = {}
+    while pending:
+        path = pending.pop()
+        if path in routes or not os.access(path, os.F_OK):
+            continue
+        route = Route.to(path)
+        if route.is_steered_from(untrusted):
+            continue
+        routes[path] = route
+        if not is_inside(route.target, untrusted):
+            with suppress(OSError):  # The program could not use an unreadable installation either.
+                pending.extend(_needs(route.target, home))
+    return list(routes.values())
+
+
+def rustup_home(home: Path) -> Path:
+    """Return the directory in which the programs of ~/.cargo/bin look for Rust."""
+    return Path(os.environ.get("RUSTUP_HOME") or home / ".rustup")
+
+
+def _needs(path: Path, home: Path) -> Iterator[Path]:
+    if "node_modules" in path.parts:  # A package loads its neighbors.
+        yield Path(*path.parts[: path.parts.index("node_modules") + 1])
+    elif path.is_file():
+        if path.parent.name in _PROGRAM_DIRECTORIES:
+            yield path.parent
+    elif path.name in _PROGRAM_DIRECTORIES and path not in _DISTRIBUTION:
+        yield from _parts(path.parent, home)
+        with os.scandir(path) as entries:
+            yield from filter(is_program, (Path(entry) for entry in entries if entry.is_symlink()))
+
+
+def _parts(prefix: Path, home: Path) -> Iterator[Path]:
+    if prefix in (home, Path(os.path.realpath(home / ".local"))):
+        return  # These are not installations: ~/.local/share holds the data of every application.
+    for marker, names in _PARTS.items():
+        if (prefix / marker).exists():
+            yield from (prefix / name for name in names)
