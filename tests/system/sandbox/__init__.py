@@ -1,0 +1,1 @@
+"""A package, so that the shared lab ends after the last of these tests."""
