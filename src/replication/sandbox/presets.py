@@ -36,6 +36,12 @@ _CLAUDE_ENVIRONMENT: Final = {
     "CLAUDE_CODE_DISABLE_OFFICIAL_MARKETPLACE_AUTOINSTALL": "1",
 }
 
+_CLAUDE_SETTINGS: Final = {
+    "allowManagedHooksOnly": True,  # Another hook could rewrite a call after the voters have judged it.
+    # The agent can write its user settings, and Claude Code would run this prefix in place of the hook.
+    "env": {"CLAUDE_CODE_SHELL_PREFIX": ""},
+}
+
 
 @dataclass(frozen=True)
 class Preset:
@@ -69,8 +75,7 @@ def preset_for(command: Sequence[str], sidecar: str) -> Preset | None:
     # The sandbox always contains this interpreter, but not the virtual environment that links to it.
     interpreter = Path(sys.executable).resolve()
     hook = hook_command("claude-code", sidecar, None, interpreter=str(interpreter), script=str(_HOOK_SCRIPT))
-    # Another hook could rewrite a call after the voters have judged it.
-    settings = configuration("claude-code", hook) | {"allowManagedHooksOnly": True}
+    settings = configuration("claude-code", hook) | _CLAUDE_SETTINGS
     files = {
         **_managed_files(),
         CLAUDE_MANAGED_DIR / _HOOK_SETTINGS: json.dumps(settings).encode(),
