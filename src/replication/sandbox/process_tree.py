@@ -34,7 +34,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 
 from replication.errors import CallerError
 from replication.sandbox.cgroup import Cgroup
@@ -64,12 +64,12 @@ _ACTIVITY_FIELDS: Final = (b"State:", b"voluntary_ctxt_switches:", b"nonvoluntar
 _TO_GROUP: Final = 0x80
 """The flag on a signal number in the keeper's pipe that directs the signal to the program's process group."""
 
-_SENT_BY_KERNEL: Final = 0x80
+SENT_BY_KERNEL: Final = 0x80
 """The `si_code` of a signal from a terminal, which is meant for the whole foreground process group."""
 
-_TERMINATING: Final = frozenset({signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM})
-_FORWARDED: Final = _TERMINATING | {signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH}
-_BLOCKED: Final = _FORWARDED | {signal.SIGCHLD, signal.SIGCONT, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU}
+TERMINATING: Final = frozenset({signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM})
+FORWARDED: Final = TERMINATING | {signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH}
+BLOCKED: Final = FORWARDED | {signal.SIGCHLD, signal.SIGCONT, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU}
 """The signals that are blocked and then received by `wait`.
 
 Stop signals are among them, because the program would continue unsupervised if this process stopped.
@@ -128,86 +128,104 @@ class User:
 class ProcessTree:
     """A program that runs in its own session with this process's standard streams, together with its descendants.
 
-    The constructor forks like daemon(3): it returns in the keeper, and the calling process later exits with the
-    keeper's exit code. Create only one instance, in a single-threaded process.
-
-    Raises:
-        OSError: The program cannot be started.
+    Create only one instance, in a single-threaded process.
     """
 
-    def __init__(
-        self, command: Sequence[str], environment: Mapping[str, str], cgroup: Cgroup | None, user: User | None
-    ) -> None:
+    def __init__(self, cgroup: Cgroup | None) -> None:
         self._cgroup = cgroup
         self._activity: dict[str, bytes] = {}
         """The result of `_activity` at the last call of `is_still`."""
         self._is_suspended = False
+        self._stopped_jobs: set[int] = set()
+        """The processes that were already stopped when signals suspended the tree. They stay stopped afterwards."""
         self._is_init = False
         """Whether this process is the init process of a PID namespace that contains only the tree."""
         self._out_of_reach: set[int] = set()
         self.exit_code: int | None = None
         """The program's exit code as a shell reports it, or None while the program runs."""
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # If SIGCHLD stayed ignored, exit codes would be lost.
-        original_mask = signal.pthread_sigmask(signal.SIG_BLOCK, _BLOCKED)
-        self._become_keeper()
 
+    def start(self, command: Sequence[str], environment: Mapping[str, str], user: User | None) -> None:
+        """Fork like daemon(3), and start the program.
+
+        This method returns in the keeper. The calling process later exits with the keeper's exit code.
+
+        Raises:
+            OSError: The program cannot be started.
+        """
+        has_namespace = _unshare_pids()
+        if not self._fork_keeper():
+            self._supervise()
+        self._is_init = has_namespace
+        if has_namespace and not _mount_proc():
+            raise OSError(ctypes.get_errno(), "cannot mount /proc in the agent's PID namespace")
+        self._spawn(command, user, env=environment, close_fds=False)
+
+    def _fork_keeper(self) -> bool:
+        """Fork, and return whether this process is the keeper."""
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # If SIGCHLD stayed ignored, exit codes would be lost.
+        self._original_mask = signal.pthread_sigmask(signal.SIG_BLOCK, BLOCKED)
+        _adopt_orphans()
+        self._from_supervisor, self._to_keeper = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+        self._child = os.fork()
+        if self._child:
+            return False
+        os.close(self._to_keeper)
+        os.setsid()  # A shell's `kill -9 %1` signals a whole process group, and must not kill both processes.
+        _adopt_orphans()  # A fork does not inherit the subreaper setting.
+        return True
+
+    def _spawn(self, command: Sequence[str], user: User | None, **options: Any) -> None:
         def prepare() -> None:
-            if cgroup:
-                cgroup.join()
+            if self._cgroup:
+                self._cgroup.join()
             if user:
                 user.become()
             _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)  # A change of user would clear this setting.
-            signal.pthread_sigmask(signal.SIG_SETMASK, original_mask)
+            signal.pthread_sigmask(signal.SIG_SETMASK, self._original_mask)
 
         try:
             self._program = subprocess.Popen(  # noqa: S603  # The caller chooses the command.
-                command, env=environment, start_new_session=True, close_fds=False, preexec_fn=prepare
+                command, start_new_session=True, preexec_fn=prepare, **options
             )
         except subprocess.SubprocessError as error:
             raise OSError(errno.EPERM, "cannot enter the cgroup or change the user") from error
         self._child = self._program.pid
 
-    def _become_keeper(self) -> None:
-        _adopt_orphans()
-        has_namespace = _unshare_pids()
-        self._from_supervisor, to_keeper = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
-        self._child = os.fork()
-        if self._child:
-            self._supervise(to_keeper)
-        os.close(to_keeper)
-        os.setsid()  # A shell's `kill -9 %1` signals a whole process group, and must not kill both processes.
-        _adopt_orphans()  # A fork does not inherit the subreaper setting.
-        self._is_init = has_namespace
-        if has_namespace and not _mount_proc():
-            raise OSError(ctypes.get_errno(), "cannot mount /proc in the agent's PID namespace")
-
-    def _supervise(self, to_keeper: int) -> NoReturn:
+    def _supervise(self) -> NoReturn:
         while self._reap() and self.exit_code is None:
-            received = signal.sigwaitinfo(_BLOCKED)
-            if received.si_signo in _FORWARDED:
-                with suppress(BlockingIOError):
-                    os.write(to_keeper, bytes([received.si_signo | _TO_GROUP * (received.si_code == _SENT_BY_KERNEL)]))
-            os.kill(self._child, signal.SIGCONT)  # Wake the keeper, even if another process has stopped it.
+            received = signal.sigwaitinfo(BLOCKED)
+            self._tell_keeper(received.si_signo, to_group=received.si_code == SENT_BY_KERNEL)
         self._kill()
         os._exit(self.exit_code or 0)
 
+    def _tell_keeper(self, number: int, *, to_group: bool = False) -> None:
+        if number in FORWARDED:
+            with suppress(BlockingIOError):
+                os.write(self._to_keeper, bytes([number | _TO_GROUP * to_group]))
+        os.kill(self._child, signal.SIGCONT)  # Wake the keeper, even if another process has stopped it.
+
     def wait(self, seconds: float) -> bool:
         """Wait for up to `seconds`, forward any received signals, and return whether the program is still running."""
-        signal.sigtimedwait(_BLOCKED, seconds)
+        signal.sigtimedwait(BLOCKED, seconds)
         with suppress(BlockingIOError):
             if not (signals := os.read(self._from_supervisor, 64)):  # End of file means that the supervisor has died.
                 self._kill()
             for message in signals:
                 number = message & ~_TO_GROUP
-                if self._is_suspended and number in _TERMINATING:
+                if self._is_suspended and number in TERMINATING:
                     number = signal.SIGKILL  # A stopped process cannot handle any other signal.
-                with suppress(PermissionError, ProcessLookupError):
-                    (os.killpg if message & _TO_GROUP else os.kill)(self._child, number)
+                self._forward(number, to_group=bool(message & _TO_GROUP))
         self._reap()
         return self.exit_code is None
 
+    def _forward(self, number: int, *, to_group: bool) -> None:
+        with suppress(PermissionError, ProcessLookupError):
+            (os.killpg if to_group else os.kill)(self._child, number)
+
     def suspend(self) -> None:
         """Freeze the cgroup or, without a cgroup, send SIGSTOP to every process in the tree."""
+        if not self._cgroup and not self._is_suspended:
+            self._stopped_jobs = {int(thread) for thread, status in _activity().items() if b"State:\tT" in status}
         self._is_suspended = True
         if self._cgroup:
             self._cgroup.set_frozen(True)
@@ -221,7 +239,7 @@ class ProcessTree:
         the cgroup or thaw it. Without a cgroup, the first calls return False while the processes come to a stop.
         """
         if self._cgroup:
-            is_still = self._cgroup.is_frozen() and all(map(self._cgroup.contains, _descendants()))
+            is_still = self._cgroup.is_frozen() and all(map(self._cgroup.contains, descendants()))
         else:
             previous = self._activity
             self._activity = _activity()
@@ -235,8 +253,12 @@ class ProcessTree:
         self._is_suspended = False
         if self._cgroup:
             self._cgroup.set_frozen(False)
-        else:
-            self._send(signal.SIGCONT)
+            return
+        # Parents stop first and continue last. A shell that saw its child stopped would move it to the background.
+        for pid in reversed(descendants()):
+            if pid not in self._stopped_jobs:
+                with suppress(PermissionError, ProcessLookupError):
+                    os.kill(pid, signal.SIGCONT)
 
     def end(self) -> None:
         """Terminate every process in the tree, and wait until all have exited. A suspended tree never runs again."""
@@ -289,9 +311,9 @@ class ProcessTree:
         signaled: set[int] = set()
         for _ in range(MAX_SCANS):
             self._reap()  # Zombie processes would make each scan slower.
-            if not (new_pids := _descendants() - signaled):
+            if not (new_pids := [pid for pid in descendants() if pid not in signaled]):
                 return
-            signaled |= new_pids
+            signaled.update(new_pids)
             for pid in new_pids:
                 try:
                     for number in numbers:
@@ -305,6 +327,14 @@ class ProcessTree:
                             pid,
                         )
                     self._out_of_reach.add(pid)
+
+
+def kill_orphans(spared: Sequence[int]) -> None:
+    """Kill and collect the descendants of this process, except for `spared` and their descendants."""
+    while orphans := descendants(spared):
+        with suppress(ProcessLookupError, ChildProcessError):
+            os.kill(orphans[0], signal.SIGKILL)
+            os.waitpid(orphans[0], 0)
 
 
 def _adopt_orphans() -> None:
@@ -334,7 +364,7 @@ def _mount_proc() -> bool:
 def _activity() -> dict[str, bytes]:
     """Return the state and context switch counts of every thread in the tree. They change when a thread runs."""
     activity = {}
-    for pid in _descendants():
+    for pid in descendants():
         with suppress(OSError):  # The process has exited.
             for thread in Path(f"/proc/{pid}/task").iterdir():
                 lines = (thread / "status").read_bytes().split(b"\n")
@@ -342,8 +372,8 @@ def _activity() -> dict[str, bytes]:
     return activity
 
 
-def _descendants() -> set[int]:
-    """Return the PIDs of all descendants of this process."""
+def descendants(excluded: Sequence[int] = ()) -> list[int]:
+    """Return the PIDs of this process's descendants, parents first, without `excluded` and their descendants."""
     children = defaultdict[int, list[int]](list)
     # pathlib is five times slower, and the scan must keep up with a process that forks rapidly.
     for pid in filter(str.isdigit, os.listdir("/proc")):  # noqa: PTH208
@@ -352,13 +382,13 @@ def _descendants() -> set[int]:
                 fields = file.read(1024).rpartition(b") ")[2]  # Skip the process name, which can contain any byte.
         except OSError:
             continue  # The process has exited.
-        if not fields:
+        if not fields or int(pid) in excluded:
             continue
         children[int(fields.split(b" ", 2)[1])].append(int(pid))
-    descendants = set[int]()
+    found: list[int] = []
     unvisited = [os.getpid()]
     while unvisited:
         child_pids = children.pop(unvisited.pop(), [])
-        descendants.update(child_pids)
+        found += child_pids
         unvisited += child_pids
-    return descendants
+    return found

@@ -20,13 +20,16 @@ import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Final
 
 from agent_consensus.results import AgentStatus
 from replication.consensus.holds import BLOCKING_ACTIONS
 from replication.gate.gate import Gate, GateResult
+from replication.sandbox.bubblewrap import SandboxUnavailableError
 from replication.sandbox.cgroup import Cgroup, CgroupUnavailableError
 from replication.sandbox.process_tree import ProcessTree, User
+from replication.sandbox.session import Broker, Sandbox, SandboxTree
 
 DECIDED: Final = 77
 """The exit code when a hold terminated the process or prevented its start (EX_NOPERM in sysexits.h)."""
@@ -95,17 +98,76 @@ def supervise(
     if user is None:
         logger.warning("%s runs as the supervisor's user, so it can disable the supervisor. Use --user", agent)
     environment = {**os.environ, **(user.environment if user else {}), "ACP_AGENT": agent}
-    tree = ProcessTree(command, environment, cgroup, user)
+    tree = ProcessTree(cgroup)
+    tree.start(command, environment, user)
+    os._exit(_keep(tree, _GateReader(gate, result, checked_at), log, grace_seconds))
+
+
+def supervise_sandbox(
+    gate: Gate,
+    agent: str,
+    command: Sequence[str],
+    grace_seconds: float,
+    sandbox: Sandbox,
+    broker: Broker,
+    *,
+    require_cgroup: bool = False,
+) -> int:
+    """Run a command in a sandbox until it exits or the gate blocks the agent. The caller must have only one thread.
+
+    Args:
+        gate: The gate that provides the agent's status.
+        agent: The name of the agent.
+        command: The program and its arguments.
+        grace_seconds: The time for which the processes may stay suspended while the status cannot be verified.
+        sandbox: The sandbox.
+        broker: The process that serves the sandbox. The caller waits for its exit.
+        require_cgroup: Whether the lack of a cgroup is an error. A sandbox is killed in one step even without a cgroup.
+
+    Returns:
+        The exit code. No process of the sandbox is left, and the terminal has its earlier settings.
+
+    Raises:
+        CgroupUnavailableError: A cgroup is required and cannot be created.
+        SandboxUnavailableError: Bubblewrap or the self-test failed.
+        OSError: The command cannot be started.
+    """
+    checked_at = time.monotonic()
+    result = gate.check(agent)
+    if not result.allowed:
+        logger.error("not starting %s: %s", agent, result.reason)
+        return _exit_code(result)
+    try:
+        tree = SandboxTree(Cgroup(), broker)
+    except CgroupUnavailableError:
+        if require_cgroup:
+            raise
+        tree = SandboxTree(None, broker)
+
+    def keep() -> int:
+        return _keep(tree, _GateReader(gate, result, checked_at), _BackgroundLog(), grace_seconds)
+
+    try:
+        return tree.run(replace(sandbox, environment={**sandbox.environment, "ACP_AGENT": agent}), command, keep)
+    except SandboxUnavailableError as error:
+        if tree.exit_code not in {DECIDED, UNKNOWN}:
+            raise
+        logger.error("%s", str(error))  # The keeper ended the sandbox before it was ready.
+        return tree.exit_code or UNKNOWN
+
+
+def _keep(tree: ProcessTree, reader: _GateReader, log: _BackgroundLog, grace_seconds: float) -> int:
+    """Enforce the agent's status until no process of the tree is left, and return the exit code."""
     try:
         log.start()
-        code = _watch(tree, _GateReader(gate, result, checked_at), grace_seconds)
+        code = _watch(tree, reader, grace_seconds)
     except Exception:
-        logger.exception("terminating %s because the supervisor failed", agent)
+        logger.exception("terminating %s because the supervisor failed", reader.result().agent)
         code = UNKNOWN
     finally:
         tree.end()
     log.drain()
-    os._exit(code)
+    return code
 
 
 def _create_cgroup(is_required: bool) -> Cgroup | None:

@@ -1,0 +1,192 @@
+"""The processes of one sandbox, from the start of bubblewrap to the exit of the last process.
+
+    supervisor        the original process: relays streams, signals and job control (see `job`)
+      broker          serves the program's requests for connections and permits
+      keeper          follows the gate, and suspends or kills everything below it
+        bubblewrap
+          init        process 1 of the sandbox (see `init`)
+            program
+
+If any of these processes dies, the sandbox ends. The keeper reads nothing that the program sends.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import logging
+import os
+import signal
+import socket
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from typing import NoReturn, Protocol
+
+from replication.sandbox import init, self_test
+from replication.sandbox.bubblewrap import SandboxUnavailableError
+from replication.sandbox.cgroup import Cgroup
+from replication.sandbox.job import Job
+from replication.sandbox.process_tree import ProcessTree, descendants, kill_orphans
+from replication.sandbox.streams import advance
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class Sandbox:
+    """How to build a sandbox."""
+
+    bubblewrap: Sequence[str]
+    """The path and options of bubblewrap, without a command."""
+    descriptors: Sequence[int]
+    """The descriptors that those options name."""
+    environment: Mapping[str, str]
+    """The program's environment. Neither bubblewrap nor the init gets it, so `LD_PRELOAD` cannot affect them."""
+    self_test: object
+    """The argument of `self_test.failures`, as a JSON value."""
+    proxy_port: int
+    """The egress proxy's port on the sandbox's loopback interface."""
+
+
+class Broker(Protocol):
+    """The process that serves a sandbox. Only `serve` may block or raise."""
+
+    def fileno(self) -> int:
+        """Return a descriptor that becomes readable when the process has died."""
+
+    def serve(self, listener: socket.socket) -> None:
+        """Accept the program's connections on a socket. The program starts when this method returns."""
+
+    def suspend(self) -> None:
+        """Close all connections, and refuse new ones."""
+
+    def resume(self) -> None:
+        """Undo `suspend`."""
+
+    def end(self) -> None:
+        """Close all connections, and exit."""
+
+
+class SandboxTree(ProcessTree):
+    """A process tree whose program is bubblewrap, and whose connections a broker holds."""
+
+    def __init__(self, cgroup: Cgroup | None, broker: Broker) -> None:
+        super().__init__(cgroup)
+        self._broker = broker
+
+    def run(self, sandbox: Sandbox, command: Sequence[str], keep: Callable[[], int]) -> int:
+        """Run a command in a sandbox, and return the exit code when no process of the sandbox is left.
+
+        Args:
+            sandbox: The sandbox.
+            command: The program and its arguments.
+            keep: The function that the keeper runs. It controls this tree, and returns the exit code.
+
+        Raises:
+            SandboxUnavailableError: Bubblewrap or the self-test failed.
+            OSError: The program cannot be started.
+        """
+        control, init_control = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        log, keeper_log = os.pipe()
+        unrelated = descendants()
+        if self._fork_keeper():
+            control.close()
+            os.close(log)
+            os.dup2(keeper_log, 2)
+            self._keep(sandbox, command, init_control, keep)
+        init_control.close()
+        os.close(keeper_log)
+        with control, os.fdopen(log, errors="replace") as log_file, ExitStack() as cleanup:
+            cleanup.callback(self._collect, unrelated)
+            signal.pthread_sigmask(signal.SIG_SETMASK, self._original_mask)  # Ctrl-C interrupts the start.
+            _, descriptors, _, _ = socket.recv_fds(control, 1, 3)
+            if not descriptors:
+                raise SandboxUnavailableError(f"cannot start the sandbox: {log_file.read().strip()}")
+            with socket.socket(fileno=descriptors[0]) as listener:
+                self._broker.serve(listener)
+            is_written = Job(control, descriptors[1:], log, self._tell_keeper, cleanup).run()
+        return self.exit_code or int(not is_written)
+
+    def _keep(
+        self, sandbox: Sandbox, command: Sequence[str], control: socket.socket, keep: Callable[[], int]
+    ) -> NoReturn:
+        """Be the keeper, which must never return into the supervisor's callers."""
+        code = 1
+        supervisor = os.getppid()
+        try:
+            with control:
+                self._start_bubblewrap(sandbox, command, control.fileno())
+            code = keep()
+            if os.getppid() == supervisor:
+                os.kill(supervisor, signal.SIGCONT)  # A stopped supervisor could not clean up.
+        except OSError as error:
+            os.write(2, os.fsencode(f"{error}\n"))
+        finally:
+            os._exit(code)
+
+    def _start_bubblewrap(self, sandbox: Sandbox, command: Sequence[str], control: int) -> None:
+        script = _memory_file(inspect.getsource(init))
+        settings = {
+            "control": control,
+            "command": list(command),
+            "environment": dict(sandbox.environment),
+            "proxy_port": sandbox.proxy_port,
+            "self_test": sandbox.self_test,
+            "self_test_source": inspect.getsource(self_test),
+        }
+        python = [os.path.realpath(sys.executable), "-I", "-S", f"/proc/self/fd/{script}"]
+        self._spawn(
+            [*sandbox.bubblewrap, "--as-pid-1", "--die-with-parent", "--", *python],
+            user=None,
+            env={},
+            cwd="/",
+            stdin=_memory_file(json.dumps(settings)),
+            stdout=2,
+            pass_fds=(*sandbox.descriptors, script, control),
+        )
+
+    def _collect(self, unrelated: Sequence[int]) -> None:
+        """End the sandbox from the supervisor, and wait until its processes have exited."""
+        self._broker.end()
+        os.close(self._to_keeper)
+        self.exit_code = os.waitstatus_to_exitcode(os.waitpid(self._child, 0)[1])
+        if self.exit_code < 0:  # The keeper was killed, and the supervisor has adopted its children.
+            self.exit_code = 128 - self.exit_code
+            kill_orphans(unrelated)
+        if self._cgroup:
+            self._cgroup.remove()
+
+    def wait(self, seconds: float) -> bool:
+        """Wait as `ProcessTree.wait` does, and end the sandbox if the broker has died."""
+        if super().wait(seconds) and advance((), [self._broker.fileno()], 0):
+            self._kill()
+            logger.error("terminated the program because the process that serves its requests has exited")
+        return self.exit_code is None
+
+    def suspend(self) -> None:
+        """Close the connections, and suspend the processes."""
+        if not self._is_suspended:
+            self._broker.suspend()
+        super().suspend()
+
+    def resume(self) -> None:
+        """Undo `suspend`."""
+        self._broker.resume()
+        super().resume()
+
+    def end(self) -> None:
+        """Close the connections, and kill the processes. A warning would give a hostile program time to do harm."""
+        self._broker.end()
+        self._kill()
+
+    def _forward(self, number: int, *, to_group: bool) -> None:
+        if number == signal.SIGKILL:  # The init delivers the other signals.
+            super()._forward(number, to_group=to_group)
+
+
+def _memory_file(text: str) -> int:
+    descriptor = os.memfd_create("acp")
+    os.pwrite(descriptor, text.encode(), 0)
+    return descriptor

@@ -1,0 +1,124 @@
+"""The user's terminal, and the pseudo-terminal that stands in for it in a sandbox.
+
+A program that held the real terminal could type commands into the user's shell, or read the keyboard while it is in the
+background. The supervisor therefore copies between the two terminals. To copy input, it *takes* the real terminal: it
+selects raw mode, so that echo, line editing and Ctrl-C follow the program's settings of the pseudo-terminal.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import stat
+import termios
+import tty
+from contextlib import suppress
+from typing import Any, Final
+
+RESET_MODES: Final = (
+    b"\x18"  # Cancel an unfinished escape sequence.
+    b"\x1b[?1047l"  # Leave the alternate screen.
+    b"\x1b[?1000;1002;1003;1004;1006;2004l"  # Stop reporting the mouse, the focus and pasted text.
+    b"\x1b[<u\x1b[>4m"  # Report keys in the ordinary way.
+    b"\x1b[0m\x1b[?25h\r\n"  # Show plain text and the cursor, on a new line.
+)
+"""What a full-screen program would have written at its exit if it had not been killed."""
+
+_WINDOW_SIZE_BYTES: Final = 8
+
+
+class Terminal:
+    """The real terminal, paired with a pseudo-terminal. All methods tolerate a terminal that has hung up.
+
+    Attributes:
+        descriptor: The real terminal.
+        streams: The standard streams that are connected to it.
+        is_wanted: Whether the program needs the keyboard. In a pipeline, another command such as a pager may need it
+            instead, so the program has to try to use its terminal first.
+    """
+
+    def __init__(self, descriptor: int, streams: list[int], master: int) -> None:
+        self.descriptor = descriptor
+        self.streams = streams
+        self._master = os.dup(master)
+        self._is_piped = stat.S_ISFIFO(os.fstat(1).st_mode)
+        self.is_wanted = 0 in streams and not self._is_piped
+        self._saved: list[Any] | None = None
+        self._has_copied_settings = False
+        self.copy_size()
+
+    @classmethod
+    def find(cls, streams: list[int], master: int) -> Terminal | None:
+        """Return the controlling terminal if a stream is connected to it, or else the terminal of standard input."""
+        if connected := [stream for stream in streams if _foreground_group(stream) is not None]:
+            return cls(os.open("/dev/tty", os.O_RDWR | os.O_NONBLOCK), connected, master)
+        if 0 in streams and os.isatty(0):
+            return cls(os.dup(0), [stream for stream in streams if os.path.sameopenfile(0, stream)], master)
+        return None
+
+    @property
+    def is_taken(self) -> bool:
+        """Whether the keyboard belongs to the program."""
+        return self._saved is not None
+
+    def is_foreground(self) -> bool:
+        """Return whether job control lets this process use the terminal."""
+        return _foreground_group(self.descriptor) in {None, os.getpgrp()}
+
+    def has_interrupt(self, keys: bytes) -> bool:
+        """Return whether the keys include the user's interrupt key, which is usually Ctrl-C."""
+        return self._saved is not None and self._saved[tty.CC][termios.VINTR] in keys
+
+    def copy_size(self) -> None:
+        """Give the pseudo-terminal the size of the real terminal."""
+        with suppress(OSError):
+            size = fcntl.ioctl(self.descriptor, termios.TIOCGWINSZ, bytes(_WINDOW_SIZE_BYTES))
+            fcntl.ioctl(self._master, termios.TIOCSWINSZ, size)
+
+    def take(self) -> None:
+        """Select raw mode. Call this method only in the foreground."""
+        self.copy_size()
+        with suppress(termios.error):
+            self._saved = self._saved or termios.tcgetattr(self.descriptor)
+            # While this process is in the background, the settings are those of the shell's line editor.
+            if not self._has_copied_settings:
+                termios.tcsetattr(self._master, termios.TCSANOW, self._saved)
+                self._has_copied_settings = True
+            tty.setraw(self.descriptor, termios.TCSANOW)
+            if self._is_piped:  # The other commands of the pipeline still need their line feeds translated.
+                settings = termios.tcgetattr(self.descriptor)
+                settings[tty.OFLAG] = self._saved[tty.OFLAG]
+                termios.tcsetattr(self.descriptor, termios.TCSANOW, settings)
+
+    def release(self) -> None:
+        """Restore the terminal's settings, unless another job has the terminal."""
+        saved, self._saved = self._saved, None
+        if self.is_foreground():
+            with suppress(termios.error):
+                # A terminal answers some escape sequences, and the shell would read the answers as typed input.
+                termios.tcflush(self.descriptor, termios.TCIFLUSH)
+                if saved:
+                    termios.tcsetattr(self.descriptor, termios.TCSANOW, saved)
+
+    def has_hung_up(self) -> bool:
+        """Return whether the real terminal is gone, as after its window was closed."""
+        return not os.isatty(self.descriptor)
+
+    def hang_up(self) -> None:
+        """Let go of the pseudo-terminal. It hangs up when its last outer descriptor is closed."""
+        self.is_wanted = False
+        os.dup2(self.descriptor, self._master, inheritable=False)  # The number stays valid for the other methods.
+
+    def close(self) -> None:
+        """Release the real terminal, and close both terminals."""
+        self.release()
+        os.close(self._master)
+        os.close(self.descriptor)
+
+
+def _foreground_group(descriptor: int) -> int | None:
+    """Return the foreground process group, or None if the descriptor is not this process's controlling terminal."""
+    try:
+        return os.tcgetpgrp(descriptor)
+    except OSError:
+        return None
