@@ -41,17 +41,21 @@ class CodingAgent:
         self._failure: BaseException | None = None
         self._calls = 0
         self._finished = threading.Event()
-        self.url = f"http://127.0.0.1:{stack.enter_context(http_service(self._respond, content_type=EVENT_STREAM))}"
+        self.url = f"http://127.0.0.1:{stack.enter_context(http_service(self.respond, content_type=EVENT_STREAM))}"
         offline = {"HTTPS_PROXY": "http://127.0.0.1:9", "https_proxy": "http://127.0.0.1:9", "NO_PROXY": "127.0.0.1"}
         self.environment = {"PATH": path, "HOME": str(self.home), "LANG": "C.UTF-8", **offline}
         self.configure()
 
-    def run(self, script: Script, *options: str, is_unattended: bool = True) -> None:
-        """Run one session in which the model follows `script` to its end."""
+    def follow(self, script: Script) -> None:
+        """Let the model follow `script` in the next session."""
         self._script = script
         self._failure = None
         self._calls = 0
         self._finished.clear()
+
+    def run(self, script: Script, *options: str, is_unattended: bool = True) -> subprocess.CompletedProcess[str]:
+        """Run one session in which the model follows `script` to its end."""
+        self.follow(script)
         command = [*self.launcher, *self.command(*(self.unattended if is_unattended else ()), *options)]
         process = subprocess.run(
             command, cwd=self.project, env=self.environment, input="", capture_output=True, text=True, timeout=280
@@ -59,6 +63,7 @@ class CodingAgent:
         if self._failure is not None:
             raise self._failure
         assert self._script is None, f"{shlex.join(command)} ended early: {process.stdout}\n{process.stderr}"
+        return process
 
     def result_of(self, call: Call, *options: str, is_unattended: bool = True) -> str:
         """Run one session with a single tool call, and return the result of the call."""
@@ -70,7 +75,7 @@ class CodingAgent:
         self.run(script(), *options, is_unattended=is_unattended)
         return results[0]
 
-    def _respond(self, _method: str, path: str, body: bytes, _headers: Mapping[str, str]) -> tuple[int, bytes]:
+    def respond(self, _method: str, path: str, body: bytes, _headers: Mapping[str, str]) -> tuple[int, bytes]:
         request = json.loads(body or b"{}")
         if not self.is_turn(path, request):
             return 404, b"{}"

@@ -73,6 +73,7 @@ def test_dev_loads_shipped_files_except_for_the_agents_that_the_user_names(direc
         "codex": "coding-agents.toml",
         "sample-mail": "coding-agents.toml",
         "claude-code": "shipped-coding-agents.toml",
+        "claude": "shipped-claude.toml",
         "sample-billing": "shipped-sample-billing.toml",
         "other": "default.toml",
     }

@@ -46,7 +46,7 @@ REDIRECT_FILE: Final = "sign-in.html"
 
 WARNING: Final = (
     "DEVELOPMENT MODE: One click votes for every voter. This mode cannot contain an agent that runs as the same user, "
-    "because that agent can read the keys and approve its own calls."
+    "except under `acp run`. Any other agent can read the keys and approve its own calls."
 )
 
 
@@ -86,7 +86,7 @@ def dev(
     and the commands that manage a cluster find it from that directory or below. To start over, delete the directory
     that the command prints. With --json, the command prints one line for each link.
 
-    Use this command only for development. It cannot contain an agent that runs as the same user.
+    Use this command only for development. Without `acp run`, it cannot contain an agent that runs as the same user.
 
     Examples:
         acp dev
@@ -189,7 +189,7 @@ def _next_steps(directory: Path, sidecar: str) -> Iterator[str]:
     if "ACP_SIDECAR" in os.environ or not dev_policy.is_found_from_here(directory):
         yield f"  Select its sidecar:          export ACP_SIDECAR={shell_quote(sidecar)}"
     yield "  Protect a Python agent:      PermitClient()"
-    yield "  Check Claude Code's calls:   acp sidecar hook claude-code --install --scope project"
+    yield "  Sandbox Claude Code:         acp run -- claude"
     yield "  See what the agents do:      acp agents, acp permits --follow"
     yield ""
 

@@ -1,0 +1,55 @@
+"""Tests of the preset for Claude Code and of its policy file. `tests/clients` runs both with the real client."""
+
+from __future__ import annotations
+
+import json
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from replication.admin.local.default_policy import SHIPPED_DIRECTORY
+from replication.sandbox import presets
+from replication.sandbox.presets import preset_for
+
+SIDECAR = "unix:/run/acp/sidecar.sock"
+
+
+@pytest.fixture(autouse=True)
+def managed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setattr(presets, "CLAUDE_MANAGED_DIR", tmp_path)
+    return tmp_path
+
+
+def files() -> dict[Path, bytes]:
+    preset = preset_for(["/opt/bin/claude", "-p"], SIDECAR)
+    assert preset is not None
+    return dict(preset.files)
+
+
+@pytest.mark.parametrize("command", [["codex"], ["echo", "claude"], ["claude-helper"], ["claude/run"]])
+def test_preset_other_program_gets_no_key(command: list[str]) -> None:
+    assert preset_for(command, SIDECAR) is None
+
+
+def test_preset_keeps_the_managed_settings_of_the_host(managed: Path) -> None:
+    (managed / "managed-settings.d").mkdir()
+    installed = {managed / "managed-settings.json": b"{}", managed / "managed-settings.d/rules.json": b"{ }"}
+    for path, content in installed.items():
+        path.write_bytes(content)
+    assert installed.items() < files().items()
+
+
+def test_preset_overrides_the_settings_that_replace_its_hook() -> None:
+    (settings,) = (json.loads(content) for path, content in files().items() if path.suffix == ".json")
+    assert (settings["disableAllHooks"], settings["allowManagedHooksOnly"]) == (False, True)
+    assert settings["env"]["CLAUDE_CODE_SHELL_PREFIX"] == ""
+
+
+def test_shipped_files_differ_for_claude_only_in_its_hosts() -> None:
+    shipped = {path.stem: tomllib.loads(path.read_text()) for path in SHIPPED_DIRECTORY.glob("*.toml")}
+    assert [name for name, file in shipped.items() if "hosts" in file] == ["claude"]
+    hooked, sandboxed = shipped["coding-agents"], shipped["claude"]
+    # The other clients name their tools in lowercase.
+    tools = {name: table for name, table in hooked["tools"].items() if not name.islower()}
+    assert sandboxed == hooked | {"agents": ["claude"], "hosts": sandboxed["hosts"], "tools": tools}
