@@ -24,7 +24,7 @@ FIRST = int(os.environ.get("SIMULATION_FROM", "0"))
 SEEDS = range(FIRST, FIRST + math.ceil(int(os.environ.get("SIMULATION_SEEDS", "600")) / 500))
 
 WITH_EVERY_RPC = ("voter takes slots", "enforcer takes slots", "executor takes slots")
-IN_CI = ("crashes", "clocks ahead", "limits diverge", "grants", "operator takes slots", *WITH_EVERY_RPC)
+IN_CI = ("crashes", "clocks ahead", "limits diverge", "grants", "connections", "operator takes slots", *WITH_EVERY_RPC)
 
 EFFECTS = {
     "crashes": ("crash: node", "crash: sidecar", "partition: one process"),
@@ -32,6 +32,7 @@ EFFECTS = {
     "archives": ("archive: a node fetched the checkpoint",),
     "full audit log": ("remedy: acp audit archive",),
     "clocks ahead": ("remedy: acp admin repair-clock",),
+    "connections": ("connections: permitted", "connections: refused", "connections: pending"),
     "limits filled": ("limits: rejected", "calls: credit ran"),
     "limits forgotten": ("limits: rejected", "archive: a node fetched the checkpoint"),
     "limits diverge": ("limits: rejected",),

@@ -82,7 +82,7 @@ class Draft:
             self._add_entry(entry)
         for call in self._calls:
             self._add_call(call)
-        self.tools = sorted(filter(_can_be_written, self._tools.keys() - {CONNECT}))
+        self.tools = sorted(filter(_can_be_written, self._tools))
         for name in self.tools:
             for field_name, values in self._tools[name].fields.items():
                 if _can_be_written(field_name) and values & self._control_values:
@@ -227,7 +227,9 @@ def _add_declaration(tool: _Tool, entry: TranscriptEntry) -> None:
 
 
 def _can_be_written(name: str) -> bool:
-    """Return whether a name is visible, is no secret, and would not be a pattern in a policy file."""
+    """Return whether a name is visible, is no secret, and would not be a pattern or reserved in a policy file."""
+    if name == CONNECT:
+        return False
     return is_name(name) and "*" not in name and OTHER_WILDCARDS.isdisjoint(name) and mask_text(name) == name
 
 

@@ -16,7 +16,7 @@ from replication.schema.records import MAX_REASON
 
 
 def apply_grants(evaluation: Evaluation, find: Callable[[str, str], int | None]) -> Evaluation:
-    """Remove the origin findings of the granted values from the evaluation of a call that needs review.
+    """Remove the findings of the granted values from the evaluation of a call that needs review.
 
     Args:
         evaluation: The policy's result, with all of its findings.

@@ -66,6 +66,11 @@ def test_draft_without_terminal_guesses_labels_but_no_trust() -> None:
     assert '# trusted = ["email"]' in POLICY.read_text()
 
 
+def test_draft_with_a_connection_writes_no_table_for_it() -> None:
+    add_run(RUN + ran("acp.connect", "", "7", destination="a.example:443"))
+    assert "acp.connect" not in draft()["tools"]
+
+
 def test_draft_asks_in_the_order_of_saved_reviews() -> None:
     add_run(RUN)
     drafted = Draft("desk", read_traces([TRACES]).runs)

@@ -59,6 +59,8 @@ DENIED_TOOL: Final = "delete"
 SENDING_TOOL: Final = "send"
 OTHER_SENDING_TOOL: Final = "share"
 
+LISTED_DESTINATION: Final = "listed.example:443"
+
 REFUNDS: Final = SumLimit("refund", window_seconds=10)
 CREDITS: Final = SumLimit("credit", window_seconds=3_000, exceeded="review")
 LIMITS: Final = (REFUNDS, CREDITS)
@@ -71,6 +73,7 @@ QUARANTINE_THRESHOLD: Final = 3
 
 POLICY: Final = f"""
 protected_paths = ["/srv/keys"]
+hosts = ["{LISTED_DESTINATION}"]
 quarantine.threshold = {QUARANTINE_THRESHOLD}
 
 [tools]

@@ -20,12 +20,13 @@ from replication.cli.common.output import CommandResult, Verbatim, discard_typed
 from replication.cli.decisions.deciders import CATCH_UP_SECONDS, POLL_SECONDS, Choice, Decider, decider_for, has_chosen
 from replication.client import Client
 from replication.errors import ConflictError, ReplicationError, ResponseError, UsageError
+from replication.schema.connections import CONNECT
 from replication.schema.grants import Grant
 from replication.schema.records import ATTACK_MARK
 from replication.ui.text import status
-from replication.ui.text.calls import render_call
+from replication.ui.text.calls import approval_extent, render_call
 from replication.ui.text.describe import MAX_HEADLINE_ARGUMENTS, describe_proposal
-from replication.ui.text.grants import GRANT_EFFECT, format_end, grant_scope, open_proposal_for, parse_end
+from replication.ui.text.grants import format_end, grant_effect, grant_scope, open_proposal_for, parse_end
 from replication.ui.text.labels import label, word_for
 
 CallArgument = Annotated[
@@ -45,8 +46,8 @@ def approve(
     proposal_id: CallArgument = None,
     until: Annotated[
         str | None,
-        "End of a grant for each value without a trusted origin: a date in UTC, or a duration such as 30d. "
-        "Default: no grant.",
+        "End of a grant for a destination, or for each value without a trusted origin: a date in UTC, or a duration "
+        "such as 30d. Default: no grant.",
         "DATE",
     ] = None,
     reason: ReasonOption = "",
@@ -176,7 +177,9 @@ class _Review:
             lines = (concat(f"  until {format_end(grant.ends_ms)}: ", grant_scope(grant)) for grant in grants)
             note("You also grant:", Verbatim(lines))
         if grants or proposal.grant is not None:
-            note(GRANT_EFFECT)
+            note(grant_effect(proposal.tool))
+        elif proposal.tool == CONNECT:
+            note("The decision covers all of the program's connections to this destination, until the program exits.")
         verb = word_for(proposal.action, self.choice).capitalize()
         return _is_yes(f"{verb} {proposal.id} as {', '.join(self.decider.names)}?")
 
@@ -188,7 +191,7 @@ class _Review:
     def _decide(self, proposal: ProposalInfo) -> CommandResult:
         chosen = list(self._requested_grants(proposal))
         if self.asks and self.choice == "approve" and proposal.grant_offers and not chosen:
-            note("", GRANT_EFFECT)
+            note("", grant_effect(proposal.tool))
             chosen = list(filter(None, map(_ask_for_grant, proposal.grant_offers)))
         # Grants come first, because the agent makes its next call as soon as this one is allowed.
         grants = [self._grant(grant) for grant in chosen]
@@ -241,7 +244,9 @@ def _ask_for_grant(offer: GrantOffer) -> Grant | None:
     for proposed in offer.proposed[:1]:
         if _is_yes(f"Also approve {proposed.proposal_id}, which grants it until {format_end(proposed.grant.ends_ms)}?"):
             return offer.grant.until(proposed.grant.ends_ms)
-    while (answer := _ask("Allow this value once, or until a date (YYYY-MM-DD, or 30d)? [once]")) not in ("", "once"):
+    extent = approval_extent(offer.grant.tool)
+    question = f"Allow this value {extent}, or until a date (YYYY-MM-DD, or 30d)? [{extent}]"
+    while (answer := _ask(question)) not in ("", extent):
         try:
             return offer.grant.until(parse_end(answer, views.now_ms()))
         except UsageError as error:

@@ -28,7 +28,7 @@ from replication.api.messages import Membership, ProposalInfo
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.schema.grants import GRANT
-from replication.ui.text.calls import Call, render_call, render_name, render_restriction
+from replication.ui.text.calls import Call, approval_extent, render_call, render_name, render_restriction
 from replication.ui.text.describe import describe_proposal, describe_target
 from replication.ui.text.findings import describe_finding
 from replication.ui.text.grants import format_end, grant_scope
@@ -336,7 +336,8 @@ def _subject(proposal: ProposalInfo, epochs: EpochChain | None) -> str:
     target = _shorten(describe_target(proposal.target, chat=True))
     if proposal.action == PERMIT:
         call = description.call
-        return f"allow {defang(render_call(call.tool, None, chat=True)) if call else 'a tool call'} once for {target}"
+        subject = defang(render_call(call.tool, None, chat=True)) if call else "a tool call"
+        return f"allow {subject} {approval_extent(proposal.tool)} for {target}"
     if proposal.grant is not None:
         return f"grant a value in {defang(render_call(proposal.grant.tool, None, chat=True))} for {target}"
     detail = "" if proposal.restriction else description.detail  # The body has the patterns.

@@ -82,6 +82,11 @@ def _quote_pattern(pattern: str, chat: bool) -> str:
     return re.sub(r"(\\u005f)?\\u002a", lambda match: "_[*]" if match[1] else "[*]", quote(pattern, chat=chat))
 
 
+def approval_extent(tool: str) -> str:
+    """Return the words after "allow" that say how long an approval without a grant lasts."""
+    return "until the program exits" if tool == CONNECT else "once"
+
+
 def render_connection(tool: str, arguments: Mapping[str, Any] | None, *, chat: bool = False) -> Escaped | None:
     """Render a permit request for a connection, or return None for any other request."""
     connection = Connection.of(arguments) if tool == CONNECT and arguments else None

@@ -37,7 +37,7 @@ from replication.schema.grants import Grant, GrantScope
 from replication.schema.records import Device, DeviceSigned, EnrollApprover, RemoveApprover
 from replication.schema.restrictions import Restriction
 from replication.schema.voting_rules import ClusterRules, ruled_as
-from replication.ui.text.calls import Call, render_agent, render_call, render_restriction
+from replication.ui.text.calls import Call, approval_extent, render_agent, render_call, render_restriction
 from replication.ui.text.grants import format_end, grant_scope
 from replication.ui.text.holds import summarize
 from replication.verify import EpochChain
@@ -135,7 +135,7 @@ def describe_call(agent: str, call: Call | None) -> Description:
     """Describe a permit proposal. The tool comes before the agent, so that a long name cannot push the tool out."""
     text = "a tool call" if call is None else render_call(call.tool, call.arguments, MAX_HEADLINE_ARGUMENTS)
     if call is not None and call.tool == CONNECT:
-        return Description(concat(text, " for ", render_agent(agent), " until its program exits"), call=call)
+        return Description(concat(text, " for ", render_agent(agent), ", ", approval_extent(CONNECT)), call=call)
     return Description(concat("allow ", text, " once for ", render_agent(agent)), call=call)
 
 

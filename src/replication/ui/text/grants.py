@@ -10,17 +10,23 @@ from agent_consensus.formats.escape import Escaped, concat
 from replication._util.times import parse_future_time
 from replication.api.messages import GrantInfo, GrantOffer
 from replication.errors import UsageError
+from replication.schema.connections import CONNECT
 from replication.schema.grants import MAX_GRANT_DAYS, MAX_GRANT_MS, Grant, value_in
 from replication.schema.records import ELLIPSIS
 from replication.ui.text.calls import render_agent, render_name, render_value
 
-GRANT_EFFECT: Final = (
-    "A granted value no longer sends this tool's calls to review, whatever else they contain. Rules and limits still "
-    "apply."
-)
-
 _LAST_MS: Final = 253_402_300_799_000
 """The end of the year 9999. A faulty node can report a later time, which Python cannot format."""
+
+
+def grant_effect(tool: str) -> str:
+    """Tell an approver what a grant for a tool, or for connections, changes."""
+    if tool == CONNECT:
+        return "In every run, the agent can then exchange any data with this destination without a review."
+    return (
+        "A granted value no longer sends this tool's calls to review, whatever else they contain. Rules and limits "
+        "still apply."
+    )
 
 
 def grant_value(grant: Grant, *, chat: bool = False) -> Escaped:
