@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -11,6 +13,10 @@ from tests.browser.checks import PHONE, post_form
 from tests.browser.office import Conversation, Office
 from tests.support.dev_cluster import until
 
+from replication.gate.gate import Gate
+from replication.permits.connections import ConnectionPermits
+from replication.permits.enforcer import PermitEnforcer
+from replication.schema.connections import Destination
 from replication.schema.grants import Grant
 
 NEXT_WEEK = datetime.now(UTC).replace(hour=0, minute=0, second=0, microsecond=0) + timedelta(days=7)
@@ -53,6 +59,29 @@ def test_granted_value_needs_no_review_until_it_is_revoked(dev: Office, page: Pa
     page.get_by_role("button", name="Yes, revoke").click()
     expect(page.locator("#decided")).to_contain_text("was revoked")
     dev.decide(conversation.pending("send_email", to="lee@example.org", body="Three"), "reject")
+
+
+def test_connection_names_its_destination_and_can_be_granted(dev: Office, page: Page, check_page: Any) -> None:
+    async def connect() -> None:
+        enforcer = PermitEnforcer(dev.directory, Gate.from_directory(dev.directory))
+        permits = ConnectionPermits(enforcer, "net-bot", lambda *_: None)
+        try:
+            await asyncio.wait_for(permits.require(Destination("docs.example", 443)), 90)
+        finally:
+            await permits.close()
+            await enforcer.close()
+
+    with ThreadPoolExecutor() as pool:
+        connecting = pool.submit(asyncio.run, connect())
+        card = page.locator(".case").filter(has_text="connect to docs.example:443")
+        expect(card.get_by_role("button", name="Allow until the program exits")).to_be_visible()
+        check_page(page)
+        card.get_by_role("link", name="Allow until a date").click()
+        expect(page.get_by_role("dialog")).to_contain_text("In every run")
+        check_page(page)
+        page.get_by_role("button", name="Allow and grant").click()
+        connecting.result()
+    assert [grant.value for grant in until(lambda: grants_of(dev, "net-bot"))] == ['"docs.example:443"']
 
 
 def test_only_the_selected_value_is_granted_also_without_javascript(dev: Office, open_page: Any) -> None:

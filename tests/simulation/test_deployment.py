@@ -32,7 +32,6 @@ EFFECTS = {
     "archives": ("archive: a node fetched the checkpoint",),
     "full audit log": ("remedy: acp audit archive",),
     "clocks ahead": ("remedy: acp admin repair-clock",),
-    "connections": ("connections: permitted", "connections: refused", "connections: pending"),
     "limits filled": ("limits: rejected", "calls: credit ran"),
     "limits forgotten": ("limits: rejected", "archive: a node fetched the checkpoint"),
     "limits diverge": ("limits: rejected",),
@@ -64,6 +63,12 @@ def test_deployment_with_faults_or_an_attacker_violates_no_invariant(plan: str, 
     assert {"calls: read ran", "calls: pay ran", "calls: PERMIT_DENIED", *EFFECTS.get(plan, ())} <= result.fired.keys()
     assert {"calls: send ran", "calls: an injection was stopped"} <= result.fired.keys()
     assert {"calls: refund ran", "grants: used", "grants: revoked"} <= result.fired.keys()
+
+
+def test_connections_with_a_faulty_voter_have_each_expected_outcome() -> None:
+    result = run_once("connections", FIRST)
+    assert result.violations == ()
+    assert {"connections: permitted", "connections: refused", "connections: pending"} <= result.fired.keys()
 
 
 def test_attackers_get_every_rpc_accepted() -> None:

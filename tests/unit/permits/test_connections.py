@@ -102,6 +102,21 @@ def test_connection_under_any_other_setting_depends_only_on_hosts(play: Play, se
     play(scenario, settings)
 
 
+def test_voter_that_judges_a_pending_connection_again_applies_no_table(play: Play) -> None:
+    async def scenario(run: Run) -> None:
+        waiting, call = await run.pending()
+        (item,) = run.node.state.open.values()
+        voter = run.node._driver.core.local_voter
+        voter._request_policy(item.proposal)  # A voter does this if it has missed the request.
+        run.node._driver.wake()
+        while voter.awaiting_policy:
+            await asyncio.sleep(0.001)
+        await run.node.decide_call(call, "approve", "")
+        await waiting
+
+    play(scenario, 'tools."*".deny = true')
+
+
 def test_many_connections_share_one_review_that_lasts_for_one_run(play: Play) -> None:
     async def scenario(run: Run) -> None:
         others = asyncio.gather(*(run.require(NEW) for _ in range(20)))
@@ -134,7 +149,7 @@ def test_denial_in_review_lasts_but_an_expiry_does_not(play: Play) -> None:
     play(scenario)
 
 
-def test_grant_ends_a_review_and_applies_until_its_revocation(play: Play) -> None:
+def test_grant_ends_a_review_and_applies_until_its_end(play: Play) -> None:
     async def scenario(run: Run) -> None:
         waiting, call = await run.pending()
         (offer,) = (await run.node.call(messages.GetProposalRequest(call.proposal_id))).grant_offers
@@ -143,7 +158,7 @@ def test_grant_ends_a_review_and_applies_until_its_revocation(play: Play) -> Non
         await run.require(NEW)
         await waiting
         assert not run.node.state.open
-        await run.node.call(messages.RevokeGrantRequest("prop-0002"))
+        await run.node.advance(DAY_MS)
         await run.approved()
 
     play(scenario)
@@ -186,6 +201,16 @@ def test_open_reviews_are_bounded_and_withdrawn_at_exit(play: Play) -> None:
         for attempt in *waiting, run.require(LISTED):
             with pytest.raises(PermitUnavailableError):
                 await attempt
+
+    play(scenario)
+
+
+def test_connections_beyond_the_rate_wait(play: Play) -> None:
+    async def scenario(run: Run) -> None:
+        try_acquire = Mock(side_effect=[False, False, True])
+        run.permits._rate = Mock(try_acquire=try_acquire)
+        await run.require(LISTED)
+        assert try_acquire.call_count == 3
 
     play(scenario)
 
