@@ -769,6 +769,14 @@ class PolicyInfo(Struct, frozen=True):
     """The agents whose policy files are in shadow mode. "*" stands for the agents of the default file."""
 
 
+class AgentPolicy(Struct, frozen=True):
+    """The policy that judges an agent. `file` has no directory, and is empty if no policy file applies."""
+
+    kind: str = ""
+    file: str = ""
+    is_shadow: bool = False
+
+
 class PolicyReload(Struct, frozen=True):
     """The result of reloading a node's policy."""
 
@@ -1138,6 +1146,12 @@ class WithdrawApprovalRequest(Request[ApprovalStatus], frozen=True):
 
     permit: Annotated[bytes, Meta(max_length=256 * 1024)]
     key: Annotated[str, Meta(pattern=r"\A[!-~]{1,128}\Z")]
+
+
+class GetAgentPolicyRequest(Request[AgentPolicy], frozen=True):
+    """A request for the policy that judges the agent with a fixed name."""
+
+    agent: Text
 
 
 class ProbePermitRequest(Request[PermitProbe], frozen=True):

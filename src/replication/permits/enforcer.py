@@ -41,7 +41,7 @@ from agent_consensus.formats.transcripts import limited
 from agent_consensus.pending import CallStatus
 from agent_consensus.results import AgentStatus
 from replication._util.codec import MalformedError
-from replication.api.messages import Decision
+from replication.api.messages import AgentPolicy, Decision
 from replication.client.config import ClientConfig
 from replication.client.transport import Transport
 from replication.consensus.approval import APPROVER
@@ -61,6 +61,7 @@ from replication.errors import (
     VerificationError,
 )
 from replication.gate.gate import Gate, GateResult
+from replication.permits.agent_policy import request_policy
 from replication.permits.approvals import Approvals, Review
 from replication.permits.automatic import MAX_ATTEMPTS, AutomaticCalls, LostRaceError
 from replication.permits.collector import VerdictCollector
@@ -199,6 +200,10 @@ class PermitEnforcer:
             self._next_store_check = loop.time() + STORE_CHECK_SECONDS
         if problem := await asyncio.shield(self._store_check):
             raise StorageError(problem)
+
+    async def policy_of(self, agent: str) -> AgentPolicy:
+        """Return the policy that judges the agent with a fixed name, or raise `ReplicationError`."""
+        return await request_policy(self._connections, self.gate.voters(), agent)
 
     async def admit(
         self,

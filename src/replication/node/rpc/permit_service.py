@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
-from agent_consensus.formats.names import EVERY_TARGET, covers
+from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, covers, is_agent
 from agent_consensus.formats.transcripts import Transcript
 from replication._util.codec import MalformedError, encode
 from replication._util.ratelimit import RateLimiter
@@ -737,6 +737,17 @@ class PermitService:
         return now_ms
 
     # ------------------------------------------------------------------------------------------------------ diagnostics
+
+    async def get_agent_policy(
+        self, request: api_messages.GetAgentPolicyRequest, caller: Caller
+    ) -> api_messages.AgentPolicy:
+        """Return the policy of one of the caller's own agents."""
+        if not is_agent(request.agent):
+            raise field_error("agent", f"must be {AGENT_FORM}")
+        if not any(covers(family, request.agent) for family in caller.identity.agents):
+            message = f"The TLS certificate of {caller.identity.name} does not name this agent."
+            raise RequestRejectedError(RpcReason.ROLE_NOT_ALLOWED, message)
+        return self._policy.of_agent(request.agent)
 
     async def probe_permit(
         self, rpc_request: api_messages.ProbePermitRequest, caller: Caller

@@ -15,7 +15,7 @@ from msgspec import structs
 
 from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.files import read_file
-from replication.api.messages import PolicyInfo
+from replication.api.messages import AgentPolicy, PolicyInfo
 from replication.errors import OperatorError
 from replication.node.setup.config import NodeConfig
 from replication.node.setup.memory import MemorySizes
@@ -99,6 +99,11 @@ class ActivePolicy:
     def evaluate_connection(self, request: PermitRequest) -> Evaluation:
         """Evaluate a valid permit request whose tool is `CONNECT`. That needs no worker."""
         return evaluate_connection(self.policy_set, request.account, read_object(bytes(request.arguments)))
+
+    def of_agent(self, fixed_name: str) -> AgentPolicy:
+        """Return what an agent's enforcement point may know about the agent's policy."""
+        file = None if self.policy_set is None else self.policy_set.select(fixed_name)
+        return AgentPolicy(self.settings.kind, "" if file is None else Path(file.path).name, self.is_shadow(fixed_name))
 
     async def warm_up(self) -> None:
         """Prepare for permit requests, so that the policy can take over from another without a delay."""
