@@ -312,7 +312,7 @@ def test_agent_that_disables_its_supervisor_is_stopped_by_the_kubelet(
 ) -> None:
     pod = deployment.agents.pod(AGENT)
     (node,) = (node for node in kubernetes.nodes if node.name == pod["spec"]["nodeName"])
-    supervisors = [pid for pid, command in agent_processes(kubernetes, pod).items() if "supervise" in command]
+    supervisors = [pid for pid, command in agent_processes(kubernetes, pod).items() if "--no-sandbox" in command]
     node.run(f"kill -STOP {' '.join(supervisors)}")
 
     log = deployment.agents.follow("3. Make the agent misbehave")

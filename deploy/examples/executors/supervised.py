@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Confirm that an agent and its sub-agents, which ran under `acp service supervise` on this host, have exited.
+"""Confirm that an agent and its sub-agents, which ran under `acp run` on this host, have exited.
 
     acp service execute --node-dir fence-1 --command deploy/examples/executors/supervised.py --action terminate
 
@@ -15,6 +15,7 @@ import json
 import os
 import sys
 import time
+from itertools import pairwise
 from pathlib import Path
 
 SECONDS = float(os.environ.get("SECONDS_FOR_PROCESSES", "20"))
@@ -25,8 +26,14 @@ def names(process):
     """Yield the names of the agents that a process may belong to. Raise PermissionError if the process is hidden."""
     argv = (process / "cmdline").read_text(errors="replace").split("\0")
     supervisor_args = argv[: argv.index("--")] if "--" in argv else argv
-    if "supervise" in supervisor_args[1:5]:
-        yield from supervisor_args[supervisor_args.index("supervise") + 1 :]
+    if any(Path(word).name in ("acp", "replication.cli") and verb == "run" for word, verb in pairwise(argv[:6])):
+        options = [part for word in supervisor_args for part in word.split("=", 1)]
+        agents = [value for option, value in pairwise(options) if option == "--agent"]
+        if agents:
+            yield agents[-1]
+        else:  # The agent has the program's name. Without --, the program can be any argument.
+            programs = argv[len(supervisor_args) + 1 :][:1] or argv[argv.index("run") + 1 :]
+            yield from (Path(program).name for program in programs)
     if any(argv) and AGENTS_UID in (None, str(process.stat().st_uid)):  # Skip kernel threads and zombies.
         variables = (process / "environ").read_text(errors="replace").split("\0")
         yield from (variable.removeprefix("ACP_AGENT=") for variable in variables if variable.startswith("ACP_AGENT="))

@@ -93,7 +93,7 @@ def supervise(
     if not result.allowed:
         logger.error("not starting %s: %s", agent, result.reason)
         return _exit_code(result)
-    log = _BackgroundLog()
+    log = BackgroundLog()
     cgroup = _create_cgroup(require_cgroup)
     if user is None:
         logger.warning("%s runs as the supervisor's user, so it can disable the supervisor. Use --user", agent)
@@ -145,7 +145,7 @@ def supervise_sandbox(
         tree = SandboxTree(None, broker)
 
     def keep() -> int:
-        return _keep(tree, _GateReader(gate, result, checked_at), _BackgroundLog(), grace_seconds)
+        return _keep(tree, _GateReader(gate, result, checked_at), BackgroundLog(), grace_seconds)
 
     try:
         return tree.run(replace(sandbox, environment={**sandbox.environment, "ACP_AGENT": agent}), command, keep)
@@ -156,7 +156,7 @@ def supervise_sandbox(
         return tree.exit_code or UNKNOWN
 
 
-def _keep(tree: ProcessTree, reader: _GateReader, log: _BackgroundLog, grace_seconds: float) -> int:
+def _keep(tree: ProcessTree, reader: _GateReader, log: BackgroundLog, grace_seconds: float) -> int:
     """Enforce the agent's status until no process of the tree is left, and return the exit code."""
     try:
         log.start()
@@ -184,7 +184,7 @@ def _create_cgroup(is_required: bool) -> Cgroup | None:
         return None
 
 
-class _BackgroundLog(logging.Handler):
+class BackgroundLog(logging.Handler):
     """Replaces the root logger's handlers, and passes records to them on a background thread."""
 
     def __init__(self) -> None:

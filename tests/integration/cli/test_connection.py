@@ -42,7 +42,8 @@ def test_cluster_in_working_directory_is_used_for_management_but_only_suggested_
         "verify .acp/genesis.json",
         "gate agent-7",
         "sidecar",
-        "service supervise agent-7 -- true",
+        "run -- true",
+        "run --no-sandbox -- true",
         "admin approvers invite alice",
     ):
         capsys.readouterr()

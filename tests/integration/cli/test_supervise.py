@@ -1,4 +1,4 @@
-"""Tests that `acp service supervise` stops a program and all of its child processes when the agent is blocked."""
+"""Tests that `acp run --no-sandbox` stops a program and all of its child processes when the agent is blocked."""
 
 from __future__ import annotations
 
@@ -139,11 +139,11 @@ def as_root(not_run: Callable[[str], NoReturn]) -> None:
 
 @pytest.fixture
 def start_supervised(fleet: Fleet, launcher: list[str]) -> Iterator[Callable[..., Supervisor]]:
-    """Yield a function that starts a program under `acp service supervise`."""
+    """Yield a function that starts a program under `acp run --no-sandbox`."""
     started: list[Supervisor] = []
 
     def start(*command: str, options: tuple[str, ...] = (), agent: str = "agent-7", **streams: Any) -> Supervisor:
-        words = [*launcher, *ACP, "service", "supervise", agent, *fleet.options, *options, "--", *command]
+        words = [*launcher, *ACP, "run", "--no-sandbox", "--agent", agent, *fleet.options, *options, "--", *command]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **streams}
         started.append(subprocess.Popen(words, text=True, cwd=fleet.directory, **pipes))
         return started[-1]

@@ -28,7 +28,7 @@ TRACE_VARIABLE = "ACP_TRACEBACK"
 class ExitCode(IntEnum):
     """The exit codes of `acp`.
 
-    `acp service supervise` exits with the exit code of the supervised program, or with 128 plus the signal number if a
+    `acp run` exits with the exit code of the supervised program, or with 128 plus the signal number if a
     signal killed the program. The codes 75 and 77 are specific to that command. `acp mcp proxy` passes on the exit code
     of its server in the same way, and both commands use 126 and 127.
     """
@@ -65,16 +65,16 @@ class ExitCode(IntEnum):
     DISK_FULL = 10
     """A node's volume is full. Its data is intact, and the node resumes if you start it when there is room."""
     STATUS_UNKNOWN = 75
-    """`acp service supervise` stopped the program, or did not start it, because no valid status list was available.
+    """`acp run` stopped the program, or did not start it, because no valid status list was available.
 
     Starting the program again later may succeed.
     """
     AGENT_BLOCKED = 77
-    """`acp service supervise` stopped the program, or did not start it, because a hold blocks the agent."""
+    """`acp run` stopped the program, or did not start it, because a hold blocks the agent."""
     PROGRAM_NOT_EXECUTABLE = 126
-    """`acp service supervise` found the program but could not start it."""
+    """`acp run` found the program but could not start it."""
     PROGRAM_NOT_FOUND = 127
-    """`acp service supervise` did not find the program."""
+    """`acp run` did not find the program."""
     INTERRUPTED = 130
     """The command was interrupted by Ctrl-C or SIGTERM, or a confirmation prompt was declined."""
 
@@ -122,6 +122,7 @@ COMMANDS: Final[Commands] = {
         ),
     },
     "Agents and policies": {
+        "run": (".agents.run:run", "Run a program in a sandbox, and stop it when its agent is quarantined."),
         "agents": (".agents.agents:agents", "List the agents with their status, or show one agent."),
         "limits": (".agents.limits:limits", "Show what is used, reserved and left of each limit."),
         "gate": (".agents.gate:gate", "Check whether an agent is allowed to run."),
@@ -220,12 +221,8 @@ COMMANDS: Final[Commands] = {
             Each service runs in the foreground until it receives SIGTERM or Ctrl-C.
 
             Examples:
-                acp service supervise agent-7 -- python agent.py
+                acp service publish /var/www/acp --dir viewer
             """,
-        ),
-        "service supervise": (
-            ".operations.service_supervise:supervise",
-            "Run an agent's process and stop it when the agent is quarantined or terminated.",
         ),
         "service execute": (
             ".decisions.service_execute:execute",

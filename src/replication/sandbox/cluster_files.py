@@ -1,0 +1,76 @@
+"""Finds the files of a cluster that a sandboxed program must not read, or must not change.
+
+Only the nodes in the cluster's directory are known. An enforcer's directory has none.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from agent_consensus._discovery import SOCKET_FILE
+from replication.admin.local.local_cluster import running_pid
+from replication.api.local_socket import SOCKET_PATH
+from replication.node.setup.config import input_files, read_config
+from replication.policy.source_files import policy_paths
+from replication.policy.source_record import read_record
+from replication.sandbox.layout import Protected
+
+
+def node_directories(directory: Path) -> list[Path]:
+    """Return the node directories in a cluster directory."""
+    return sorted(config.parent for config in directory.glob("*/config.toml"))
+
+
+def protected_paths(directory: Path, trusted: Iterable[Path]) -> Protected:
+    """Return the protected paths of a cluster.
+
+    Args:
+        directory: The absolute path of the cluster's or the enforcer's directory.
+        trusted: The genesis file and the gate directory that the launcher uses.
+
+    Raises:
+        OperatorError: A node's configuration cannot be read, so its policy is unknown.
+    """
+    # Entries are listed beside their directory, because each can be a link to another place.
+    secret = [directory, directory / SOCKET_FILE, *directory.glob("*/*.key")]
+    loaded = [*trusted, directory / "genesis.json", *directory.glob("*/*.crt")]
+    for node_dir in node_directories(directory):
+        config = read_config(node_dir / "config.toml")
+        secret += [node_dir, node_dir / SOCKET_PATH, *node_dir.glob("*/*.key")]
+        if (http := config.policy.http) is not None:
+            secret += [node_dir / name for name in (http.token_file, http.unix_socket) if name]
+        loaded += [node_dir / "config.toml", *input_files(node_dir, config), *_python_paths(node_dir)]
+        if config.policy.file is not None:
+            loaded += [node_dir / config.policy.file, *_source_paths(node_dir, config.policy.file)]
+    return Protected(tuple(dict.fromkeys(secret)), tuple(dict.fromkeys(loaded)))
+
+
+def _source_paths(node_dir: Path, policy_file: str) -> Iterator[Path]:
+    """Yield what the next reload would install, and what the last one installed, which may be missing by now."""
+    record = read_record(node_dir)
+    if (source := record.source_of(node_dir, policy_file)) is not None:
+        yield source
+        yield from policy_paths(source)
+        parent = source if source.is_dir() else source.parent
+        yield from (parent / name for name in record.copied if name.endswith(".py"))
+
+
+def _python_paths(node_dir: Path) -> Iterator[Path]:
+    """Yield the interpreter, virtual environment and PYTHONPATH of a running node, which can differ from ours."""
+    if (pid := running_pid(node_dir)) is None:
+        return
+    process = Path(f"/proc/{pid}")
+    try:
+        base = (process / "cwd").readlink()
+        program = os.fsdecode((process / "cmdline").read_bytes()).partition("\0")[0]
+        variables = os.fsdecode((process / "environ").read_bytes()).split("\0")
+    except (FileNotFoundError, ProcessLookupError):  # The node has just exited.
+        return
+    if "/" in program:
+        yield base / program
+        yield from (settings.parent for settings in (base / program).parent.parent.glob("pyvenv.cfg"))
+    for name, _, value in (variable.partition("=") for variable in variables):
+        if name == "PYTHONPATH" and value:
+            yield from (base / entry for entry in value.split(os.pathsep))

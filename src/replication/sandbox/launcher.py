@@ -1,0 +1,165 @@
+"""One run of a program in a sandbox, from the plan of its files to the list of what it changed."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from agent_consensus.formats.names import decode_name
+from replication._util.listener import listening
+from replication.errors import OperatorError
+from replication.sandbox import changes
+from replication.sandbox.broker import SIDECAR_ADDRESS, SIDECAR_PATH, Broker, Cluster
+from replication.sandbox.bubblewrap import SandboxUnavailableError, explain_failure, invocation
+from replication.sandbox.cluster_files import protected_paths
+from replication.sandbox.git import git_directories
+from replication.sandbox.layout import Layout, plan
+from replication.sandbox.openings import Openings, load_openings, save_openings, state_directory
+from replication.sandbox.presets import Preset, preset_for
+from replication.sandbox.project import protect
+from replication.sandbox.session import Sandbox
+from replication.sandbox.supervisor import supervise_sandbox
+
+PROXY_PORT: Final = 3128
+
+_PROXY_VARIABLES: Final = {
+    "http_proxy": f"http://127.0.0.1:{PROXY_PORT}",
+    "https_proxy": f"http://127.0.0.1:{PROXY_PORT}",
+    "no_proxy": "localhost,127.0.0.1,::1",  # These are the servers that the program starts in the sandbox.
+}
+
+_ENVIRONMENT: Final = {
+    **_PROXY_VARIABLES,
+    **{name.upper(): value for name, value in _PROXY_VARIABLES.items()},
+    "NODE_USE_ENV_PROXY": "1",
+    "ACP_SIDECAR": SIDECAR_ADDRESS,
+}
+
+
+class ProgramError(Exception):
+    """The program cannot be started. Any other `OSError` of a run is about the launcher's own files."""
+
+    def __init__(self, cause: OSError) -> None:
+        super().__init__(cause)
+        self.cause = cause
+
+
+@dataclass(frozen=True)
+class Launch:
+    """The command line of one run, whose project is the working directory.
+
+    Attributes:
+        cluster: The cluster.
+        agent: The agent's fixed name.
+        command: The program and its arguments.
+        openings: The openings to add to the project's saved ones.
+        reset: Whether the saved openings are forgotten first.
+        grace_seconds: The time for which the program may stay suspended.
+        require_cgroup: Whether the lack of a cgroup is an error.
+        say: A function that escapes one line, and prints it to standard error.
+    """
+
+    cluster: Cluster
+    agent: str
+    command: Sequence[str]
+    openings: Openings
+    reset: bool
+    grace_seconds: float
+    require_cgroup: bool
+    say: Callable[[str], None]
+
+    def run(self) -> int:
+        """Run the program, and return the exit code. The calling process must have only one thread.
+
+        Raises:
+            ReplicationError: The sandbox was refused or cannot be built, so the program did not start.
+            ProgramError: The program cannot be started in the sandbox.
+        """
+        project = Path.cwd()
+        state = state_directory(project)
+        preset = preset_for(self.command, SIDECAR_ADDRESS)
+        socket_file = state / f"sidecar-{secrets.token_hex(4)}.sock"
+        with ExitStack() as stack:
+            sidecar = stack.enter_context(listening(f"unix:{socket_file}", "XDG_STATE_HOME", 0o600))
+            # The broker comes first, so that it inherits no lock, and loads gRPC while the sandbox is built.
+            on_policy = partial(self._before_program, preset, socket_file)
+            broker = stack.enter_context(closing(Broker(self.cluster, self.agent, sidecar, on_policy)))
+            layout = self._plan(project, preset, socket_file)
+            save_openings(project, layout.openings)
+            for line in _describe_layout(layout, preset):
+                self.say(f"acp run: {line}.")
+            mounts = stack.enter_context(protect(project, layout.writable, state))
+            stack.enter_context(changes.watch(layout.writable, state, self.say))
+            call = stack.enter_context(invocation(layout, read_only=mounts.read_only, pinned=mounts.pinned))
+            if self.cluster.needs_follower:
+                broker.wait_for_follower()
+            sandbox = Sandbox(call.argv, call.descriptors, layout.environment, layout.self_test, PROXY_PORT)
+            return self._supervise(sandbox, broker)
+
+    def _plan(self, project: Path, preset: Preset | None, socket_file: Path) -> Layout:
+        files: dict[Path, bytes | Path] = {SIDECAR_PATH: socket_file}
+        environment = {**_ENVIRONMENT, "ACP_AGENT": self.agent}
+        openings = (Openings() if self.reset else load_openings(project)).merged(self.openings)
+        if preset is not None:
+            files |= preset.files
+            environment |= preset.environment
+            environment |= {name: os.environ[name] for name in _passed_variables(preset) if name not in openings.env}
+        return plan(
+            project,
+            openings,
+            protected_paths(self.cluster.directory, self.cluster.trusted),
+            self.command,
+            repositories=git_directories(project),
+            files=files,
+            environment=environment,
+        )
+
+    def _supervise(self, sandbox: Sandbox, broker: Broker) -> int:
+        gate = self.cluster.gate
+        try:
+            return supervise_sandbox(
+                gate, self.agent, self.command, self.grace_seconds, sandbox, broker, require_cgroup=self.require_cgroup
+            )
+        except SandboxUnavailableError as error:
+            raise explain_failure() or error from None
+        except OSError as error:
+            raise ProgramError(error) from error
+
+    def _before_program(self, preset: Preset | None, socket_file: Path, kind: str, file: str, is_shadow: bool) -> None:
+        socket_file.unlink()  # The sandbox's mount keeps the socket, and a killed launcher leaves nothing behind.
+        policy = f"{decode_name(self.agent)} is judged by {_describe_policy(kind, file)}"
+        if is_shadow and preset is not None:
+            raise OperatorError(
+                f"{policy} in shadow mode, which would stop none of {preset.name}'s tool calls. Remove mode = "
+                '"shadow" from the file at every voter, or select an agent with an enforcing file with --agent.'
+            )
+        mode = " in SHADOW MODE, which stops connections but no tool calls" if is_shadow else ""
+        self.say(f"acp run: {policy}{mode}.")
+
+
+def _passed_variables(preset: Preset) -> list[str]:
+    return [name for name in preset.variables if name in os.environ]
+
+
+def _describe_policy(kind: str, file: str) -> str:
+    if not kind:
+        return "policies that differ between the voters"
+    if kind != "file":
+        return f'a policy of kind "{kind}"'
+    return f"the policy file {file}" if file else "no policy file"
+
+
+def _describe_layout(layout: Layout, preset: Preset | None) -> Iterator[str]:
+    yield f"the program can change {', '.join(map(str, layout.writable))}"
+    if layout.openings != Openings():
+        yield f"saved for this project until --reset: {layout.openings}"
+    if preset is not None:
+        passed = ", ".join(_passed_variables(preset))
+        yield f"the preset for {preset.name} adds its hook{f' and passes {passed}' if passed else ''}"
+    yield from layout.notes

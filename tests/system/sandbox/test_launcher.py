@@ -1,0 +1,124 @@
+"""Tests how `acp run` finds its cluster and its policy, and what its sidecar socket offers."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+from tests.support.dev_cluster import until
+from tests.support.namespaces import WAIT_SECONDS
+from tests.support.sandbox import Lab, Project
+
+from replication.cli.common.main import ExitCode
+
+REVIEWED = '[tools.pay]\nreview = "true"'
+
+SEND_REQUESTS = """
+import http.client, json, os, socket, sys
+for method, path, body, headers in json.load(sys.stdin):
+    connection = http.client.HTTPConnection("sidecar")
+    connection.sock = socket.socket(socket.AF_UNIX)
+    connection.sock.connect(os.environ["ACP_SIDECAR"].removeprefix("unix:"))
+    connection.request(method, path, body and json.dumps(body), {"Content-Type": "application/json", **headers})
+    response = connection.getresponse()
+    print(json.dumps([response.status, json.load(response)]))
+"""
+
+
+def send(project: Project, *requests: tuple[str, str, object, dict[str, str]]) -> list[Any]:
+    """Send requests to the sidecar from a sandbox, and return the status and the body of each response."""
+    result = project.run("python", "-c", SEND_REQUESTS, input=json.dumps(requests))
+    assert result.returncode == 0, result.stderr
+    return [json.loads(line) for line in result.stdout.splitlines()]
+
+
+def enforcer_directory(project: Project) -> Path:
+    """Create a directory with only the files of an enforcer, which no sidecar follows."""
+    directory = project.lab.machine.home / f"enforcer-of-{project.agent}"
+    for name in ("genesis.json", "ca/ca.crt", "clients/enforcer.crt", "clients/enforcer.key"):
+        (directory / name).parent.mkdir(0o700, exist_ok=True)
+        shutil.copy(project.lab.directory / name, directory / name)
+    return directory
+
+
+def test_run_without_options_names_the_agent_after_the_program_and_prints_its_policy(project: Project) -> None:
+    result = project.lab.machine.run("acp", "run", "--", "/bin/sh", "-c", "echo $ACP_AGENT; exit 3", cwd=project.path)
+    assert (result.returncode, result.stdout) == (3, "sh\n"), result.stderr
+    assert "default.toml" in result.stderr
+    assert "SHADOW" not in result.stderr
+    assert list(project.path.iterdir()) == []
+    assert project.run("no-such-program").returncode == ExitCode.PROGRAM_NOT_FOUND
+
+
+def test_run_in_shadow_mode_warns_and_refuses_only_a_preset(project: Project) -> None:
+    project.outside("printf '#!/bin/sh\\necho \"$ANTHROPIC_API_KEY\"' > claude; chmod +x claude")
+    key = {"ANTHROPIC_API_KEY": "the-key"}
+    assert project.run("./claude", options=["--env", *key], env=key).stdout == "the-key\n"
+    project.set_policy('mode = "shadow"')
+    refused = project.run("./claude", env=key)
+    assert (refused.returncode, refused.stdout) == (ExitCode.OPERATOR, "")
+    assert f"{project.agent}.toml" in refused.stderr
+    assert "the-key" not in refused.stderr
+    warned = project.sh("./claude", env=key)
+    assert warned.stdout == "the-key\n", "--env was saved"
+    assert "SHADOW" in warned.stderr
+    assert project.sh("./claude", options=["--reset"], env=key).stdout == "\n"
+
+
+def test_run_with_the_policy_writable_is_refused_and_saves_nothing(project: Project) -> None:
+    refused = project.run("echo", "ran", options=["--write", str(project.lab.policies)])
+    assert (refused.returncode, refused.stdout) == (ExitCode.USAGE, "")
+    assert project.run("echo", "ran").stdout == "ran\n"
+
+
+def test_sidecar_socket_serves_only_the_agent_of_its_run(lab: Lab, project: Project) -> None:
+    other = lab.project()
+    other.set_policy(REVIEWED)
+    payment = {"tool": "pay", "arguments": {"to": "alice"}, "idempotency_key": "1"}
+    [(status, pending)] = send(other, ("POST", "/v1/permit", payment, {}))
+    assert status == 409
+    token = lab.acp("sidecar", "token", "gateway", "--gateway").strip()
+    as_other = {"agent": other.agent}
+    long_call = {"tool": "read", "arguments": {"text": "word " * 4000}, "messages": []}  # A worker process parses it.
+    own, listed, _, *refused = send(
+        project,
+        ("POST", "/v1/permit", long_call, {}),
+        ("POST", "/v1/pending", {"wait_seconds": 0}, {}),
+        ("POST", "/v1/pending/withdraw", {"id": pending["call"]["id"]}, {}),
+        ("POST", "/v1/pending/withdraw", {"id": pending["call"]["id"], **as_other}, {}),
+        ("POST", "/v1/permit", payment | as_other, {}),
+        ("POST", "/v1/withdraw", payment | as_other, {}),
+        ("POST", "/v1/pending", as_other, {}),
+        ("POST", "/v1/pending/next", as_other, {}),
+        ("GET", f"/v1/status?agent={other.agent}", None, {}),
+        ("GET", "/v1/status", None, {"X-Agent-Id": other.agent}),
+        ("POST", "/v1/pending", as_other, {"Authorization": f"Bearer {token}"}),
+    )
+    assert own[0] == 200, own
+    assert listed == [200, {"calls": []}]
+    assert [status for status, _ in refused] == [400] * 7 + [401]
+    lab.decide(pending["proposal_id"])
+    [(status, _)] = send(other, ("POST", "/v1/permit", payment | {"wait_seconds": 20}, {}))
+    assert status == 200, "a later run of the same agent resumes the call"
+
+
+def test_run_with_only_an_enforcer_directory_follows_the_status_list(lab: Lab, project: Project) -> None:
+    options = ["--dir", str(enforcer_directory(project))]
+    other = lab.project()
+    with other.start("sh", "-c", "echo ready; read line", options=options) as first:
+        assert first.stdout is not None
+        assert first.stdout.readline() == "ready\n"
+        with project.start("sh", "-c", "echo ready; read line", options=options) as second:
+            assert second.stdout is not None
+            assert second.stdout.readline() == "ready\n"
+            first.kill()  # The second run must take over.
+            project.quarantine()
+            assert second.wait(WAIT_SECONDS) == ExitCode.AGENT_BLOCKED
+    # The directory now has a valid status list that will lack the next quarantine.
+    other.quarantine()
+    until(lambda: lab.machine.run("acp", "gate", other.agent, "--dir", lab.directory).returncode == ExitCode.CONFLICT)
+    result = other.run("echo", "ran", options=options)
+    assert (result.returncode, result.stdout) == (ExitCode.AGENT_BLOCKED, "")
+    assert "not starting" in result.stderr
