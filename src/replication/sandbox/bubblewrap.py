@@ -13,7 +13,7 @@ from typing import Final
 
 from agent_consensus.formats.escape import printable
 from replication._util.shell import shell_quote
-from replication.errors import OperatorError
+from replication.errors import OperatorError, ReplicationError
 from replication.sandbox.environment import HOME
 from replication.sandbox.layout import TEMPORARY, Layout
 from replication.sandbox.openings import ever_writable, record_writable
@@ -103,8 +103,8 @@ def explain_failure() -> SandboxUnavailableError | None:
                 capture_output=True,
                 timeout=PROBE_SECONDS,
             )
-    except SandboxUnavailableError as error:
-        return error
+    except ReplicationError as error:
+        return SandboxUnavailableError(str(error))
     except (OSError, subprocess.TimeoutExpired) as error:
         return SandboxUnavailableError(f"Bubblewrap does not run: {error}. Run: {_INSTALL}")
     if result.returncode == 0:

@@ -84,14 +84,14 @@ def _git_identity(project: Path, untrusted: Collection[Path]) -> bytes:
     git = find_trusted_program("git", untrusted)
     if git is None:
         return b""
+    # The project selects the user's conditional includes. This command runs no hook or helper of a repository.
+    query = ["-C", str(project), "config", "--global", "--includes", "--null", "--get-regexp", r"^user\.(name|email)$"]
+    names = os.environ.keys() & {"HOME", "XDG_CONFIG_HOME", "GIT_CONFIG_GLOBAL"}
     try:
-        # The directory selects the user's conditional includes. This command runs no hook or helper of a repository.
         output = subprocess.run(  # noqa: S603
-            [git, "config", "--global", "--includes", "--null", "--get-regexp", r"^user\.(name|email)$"],
-            cwd=project,
-            env={
-                name: os.environ[name] for name in os.environ.keys() & {"HOME", "XDG_CONFIG_HOME", "GIT_CONFIG_GLOBAL"}
-            },
+            [str(git), *query],
+            cwd="/",  # A version manager's wrapper would let the project choose the program.
+            env={name: os.environ[name] for name in names},
             stdin=subprocess.DEVNULL,
             capture_output=True,
             timeout=GIT_SECONDS,

@@ -15,6 +15,7 @@ from typing import Final
 
 from replication.errors import UsageError
 from replication.sandbox.environment import HOME, identity_files, variables
+from replication.sandbox.hard_links import find_shared_file
 from replication.sandbox.openings import Openings, create_state, ever_writable, state_directory
 from replication.sandbox.paths import Route, is_inside, search_path, shown
 from replication.sandbox.refusals import PACKAGES, Protected, Refusals
@@ -161,6 +162,11 @@ def _require_allowed(project: Path, openings: Openings, writable: Sequence[Path]
         if reason:
             hint = " Use --reset if the option was saved." if path in openings.read + openings.write else ""
             raise UsageError(f"The sandbox cannot get {shown(path)}: {reason}.{hint}")
+    if shared := find_shared_file(writable, [route.target for route in refusals.loaded + refusals.code]):
+        raise UsageError(
+            f"The program could change {shown(shared[1])} through the hard link {shown(shared[0])}. Replace one with "
+            "a copy. If uv installed them, repeat the installation with: --reinstall --link-mode copy"
+        )
 
 
 def _system(refusals: Refusals, untrusted: Collection[Path]) -> Iterator[Route]:

@@ -80,7 +80,8 @@ class Refusals:
             if _can_change(path, route):
                 return (
                     f"the program could change {shown(route.target)}, from which acp loads its own code. Install acp "
-                    "outside this directory, for example with pipx, and keep the directory out of PYTHONPATH"
+                    "outside this directory, for example with pipx. Remove the directory, and any empty entry, from "
+                    "PYTHONPATH and LD_LIBRARY_PATH"
                 )
         return None
 
@@ -97,6 +98,8 @@ def _launcher_code() -> Iterator[Path]:
         yield Path(sys.argv[0])
     if site.ENABLE_USER_SITE:  # Python adds this directory to its path as soon as it exists.
         yield Path(site.getusersitepackages())
+    if libraries := os.environ.get("LD_LIBRARY_PATH"):  # An empty entry stands for the working directory.
+        yield from map(Path, libraries.split(":"))
     if sys.pycache_prefix:
         yield Path(sys.pycache_prefix)
 

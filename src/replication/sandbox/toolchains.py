@@ -14,14 +14,15 @@ from typing import Final
 
 from replication.sandbox.paths import Route, is_inside, is_program
 
-_PARTS: Final = {
-    "bin": ("bin", "lib", "lib64", "libexec", "include", "share", "pyvenv.cfg"),
+_PARTS: Final = ("bin", "lib", "lib64", "libexec", "include", "share", "pyvenv.cfg")
+
+_FURTHER_PARTS: Final = {
     "shims": ("shims", "versions", "version", "plugins", "pyenv.d"),  # pyenv and its relatives
     "conda-meta": ("ssl/cacert.pem", "ssl/cert.pem", "ssl/openssl.cnf"),
     "pkg/tool": ("pkg", "src", "go.env", "VERSION"),  # Go
     "lib/jvm.cfg": ("conf", "release"),  # Java
 }
-"""The parts of an installation, by a path that identifies its kind."""
+"""The parts of some kinds of installation, by a path that identifies the kind."""
 
 _PROGRAM_DIRECTORIES: Final = ("bin", "sbin", "shims", "condabin")
 
@@ -35,7 +36,7 @@ def find_toolchains(starts: Iterable[Path], home: Path, untrusted: Collection[Pa
     Args:
         starts: Programs, and directories of programs.
         home: The user's home directory, resolved.
-        untrusted: The directories that a sandbox could write to. Nothing in them leads to further files.
+        untrusted: The directories that a sandbox could write to. Their contents never select further files.
     """
     # The link from a project's virtual environment to its Python is untrusted, so uv's Pythons are always included.
     data = Path(os.environ.get("XDG_DATA_HOME") or home / ".local/share")
@@ -50,9 +51,8 @@ def find_toolchains(starts: Iterable[Path], home: Path, untrusted: Collection[Pa
         if route.is_steered_from(untrusted):
             continue
         routes[path] = route
-        if not is_inside(route.target, untrusted):
-            with suppress(OSError):  # The program could not use an unreadable installation either.
-                pending.extend(_needs(route.target, home))
+        with suppress(OSError):  # The program could not use an unreadable installation either.
+            pending.extend(_needs(route.target, home, untrusted))
     return list(routes.values())
 
 
@@ -61,21 +61,23 @@ def rustup_home(home: Path) -> Path:
     return Path(os.environ.get("RUSTUP_HOME") or home / ".rustup")
 
 
-def _needs(path: Path, home: Path) -> Iterator[Path]:
+def _needs(path: Path, home: Path, untrusted: Collection[Path]) -> Iterator[Path]:
     if "node_modules" in path.parts:  # A package loads its neighbors.
         yield Path(*path.parts[: path.parts.index("node_modules") + 1])
     elif path.is_file():
         if path.parent.name in _PROGRAM_DIRECTORIES:
             yield path.parent
     elif path.name in _PROGRAM_DIRECTORIES and path not in _DISTRIBUTION:
-        yield from _parts(path.parent, home)
-        with os.scandir(path) as entries:
-            yield from filter(is_program, (Path(entry) for entry in entries if entry.is_symlink()))
+        # These are not installations: ~/.local/share holds the data of every application.
+        if path.parent not in (home, Route.to(home / ".local").target) and path.parent.name != ".local":
+            yield from _parts(path.parent, untrusted)
+        if not is_inside(path, untrusted):
+            with os.scandir(path) as entries:
+                yield from filter(is_program, (Path(entry) for entry in entries if entry.is_symlink()))
 
 
-def _parts(prefix: Path, home: Path) -> Iterator[Path]:
-    if prefix in (home, Path(os.path.realpath(home / ".local"))):
-        return  # These are not installations: ~/.local/share holds the data of every application.
-    for marker, names in _PARTS.items():
-        if (prefix / marker).exists():
+def _parts(prefix: Path, untrusted: Collection[Path]) -> Iterator[Path]:
+    yield from (prefix / name for name in _PARTS)
+    for marker, names in _FURTHER_PARTS.items():
+        if not is_inside(prefix / marker, untrusted) and (prefix / marker).exists():
             yield from (prefix / name for name in names)

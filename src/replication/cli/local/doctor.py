@@ -60,6 +60,7 @@ from replication.gate.cache import StatusListCache
 from replication.gate.sources import DirectorySource, NodeSource, StatusListSource, WebSource
 from replication.gate.sync import Progress, StatusListSync
 from replication.permits.transport import verdict_seconds
+from replication.sandbox.bubblewrap import explain_failure
 from replication.schema.epochs import Voter
 from replication.schema.genesis import Genesis
 from replication.schema.permits import probe_request
@@ -102,6 +103,7 @@ def doctor(
     The command also lists the checks that each voter's policy runs. It warns if fewer voters than a commit quorum run
     a check, if the voters' policy files differ, or if a policy in --dir cannot be loaded.
     It reports edits that are not active, policies that raise errors, and too few automatic voters to survive a fault.
+    It also says whether acp run can sandbox on this host, which does not affect the exit code.
 
     Examples:
         acp doctor --dir cluster
@@ -132,6 +134,9 @@ def doctor(
         *asyncio.run(_check_status_lists(config.genesis, sources)),
         *_check_local_files(options.directory or options.node_dir),
     ]
+    # Most hosts of a cluster never run an agent, so a host without a sandbox has no problem.
+    failure = explain_failure()
+    note(f"acp run cannot sandbox here. {failure}" if failure else "acp run can sandbox on this host.")
     findings.sort(key=lambda finding: finding.severity is not Severity.CRITICAL)
     if not findings:
         return CommandResult([], messages=f"No problems found. {len(online)} nodes responded.")
