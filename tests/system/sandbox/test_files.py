@@ -1,0 +1,124 @@
+"""The files, variables and system calls that a program gets from `acp run`, and hosts that cannot sandbox."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import shutil
+
+import pytest
+from tests.support.sandbox import Lab, Project
+
+from replication.sandbox.seccomp import ARCHITECTURES
+
+SYSTEM_CALLS = """
+import ctypes, errno, json, sys
+libc = ctypes.CDLL(None, use_errno=True)
+def attempt(arguments):
+    return "ok" if libc.syscall(*map(ctypes.c_long, arguments)) >= 0 else errno.errorcode[ctypes.get_errno()]
+print(json.dumps({name: attempt(arguments) for name, arguments in json.loads(sys.argv[1]).items()}))
+"""
+
+
+def output(project: Project, script: str, *options: str, **variables: str) -> list[str]:
+    result = project.sh(script, options=options, env=variables)
+    assert result.returncode == 0, result.stderr
+    return result.stdout.splitlines()
+
+
+def test_run_keeps_its_openings_until_reset(project: Project) -> None:
+    docs, out = f"{project.path}-docs", f"{project.path}-out"
+    project.outside(f"mkdir {docs} {out}; echo text > {docs}/file")
+    script = f"cat {docs}/file; echo changed > {docs}/file; echo run >> {out}/log; echo token=$TOKEN$OTHER"
+    options = "--read", docs, "--write", out, "--env", "TOKEN"
+    assert output(project, script, *options, TOKEN="first", OTHER="other") == ["text", "token=first"]
+    assert output(project, script, TOKEN="second") == ["text", "token=second"]
+    assert output(project, script, "--reset", TOKEN="third") == ["token="]
+    assert project.outside(f"cat {docs}/file {out}/log").split() == ["text", "run", "run"]
+
+
+def test_run_keeps_the_private_home_of_one_project_and_nothing_else(lab: Lab, project: Project) -> None:
+    script = "for d in ~ /tmp /var/tmp /dev/shm; do cat $d/mark; echo $d > $d/mark; done"
+    assert output(project, script) == []
+    assert output(project, script) == ["/run/home"]
+    assert output(lab.project(), script) == []
+    assert not (lab.machine.home / "mark").exists()
+
+
+def test_run_with_a_refused_opening_starts_and_saves_nothing(lab: Lab, project: Project) -> None:
+    assert project.run("touch", "started", options=["--write", str(lab.policies)]).returncode != 0
+    assert output(project, "ls") == []
+
+
+def test_run_gives_git_the_identity_and_python_its_environment(lab: Lab, project: Project) -> None:
+    tools = f"{project.path}-tools"
+    project.outside(f"""
+        git init -q
+        python -m venv --without-pip {tools}
+        echo token > {tools}/pip.conf
+        git config -f {tools}/work user.email ada@work.example
+        git config -f {tools}/git user.name 'Ada "A\\B" Byron'
+        git config -f {tools}/git user.email ada@home.example
+        git config -f {tools}/git http.extraHeader token
+        git config -f {tools}/git includeIf.gitdir:{project.path}/.path {tools}/work
+    """)
+    script = f"""
+        git commit -q --allow-empty -m test; git log --format='%an %ae'
+        git config http.extraHeader; cat {tools}/pip.conf; touch {tools}/bin/new && echo writable
+        python -c 'import multiprocessing, ssl, sys; multiprocessing.Manager(); print(sys.prefix)'
+    """
+    path = f"{tools}/bin:{lab.machine.environment['PATH']}"
+    lines = output(project, script, PATH=path, GIT_CONFIG_GLOBAL=f"{tools}/git")
+    assert lines == ['Ada "A\\B" Byron ada@work.example', tools]
+
+
+def test_run_filters_the_system_calls_that_namespaces_miss(project: Project) -> None:
+    numbers = ARCHITECTURES[os.uname().machine]
+    calls = {
+        "tcp": ([numbers.socket, 2, 1, 0], "ok"),
+        "vsock": ([numbers.socket, 40, 1, 0], "EAFNOSUPPORT"),
+        "vsock with high bits": ([numbers.socket, 2 << 32 | 40, 1, 0], "EAFNOSUPPORT"),
+        "io_uring": ([425, 1, 0], "ENOSYS"),
+        "keyring": ([numbers.keyring[2], 0, -3, 0], "ENOSYS"),
+        "typing with high bits": ([numbers.ioctl, 0, 1 << 32 | 0x5412, 0], "EPERM"),
+    }
+    script = shlex.join(["python", "-c", SYSTEM_CALLS, json.dumps({name: call for name, (call, _) in calls.items()})])
+    expected = {name: result for name, (_, result) in calls.items()}
+    assert json.loads(output(project, script)[0]) == expected
+    assert json.loads(project.outside(script)) != expected
+
+
+@pytest.mark.parametrize("leak", ["--share-net", "--ro-bind ~/.local ~/.local", "--bind {policies} {policies}"])
+def test_run_in_a_leaking_sandbox_fails_the_self_test(lab: Lab, project: Project, leak: str) -> None:
+    path = lab.machine.environment["PATH"]
+    leak = leak.format(policies=lab.policies).replace("~", str(lab.machine.home))
+    wrapper = project.path.with_name(f"{project.path.name}-tools") / "bwrap"
+    wrapper.parent.mkdir()
+    wrapper.write_text(f"""#!/bin/bash
+        for word; do [ "$word" = --remount-ro ] && words+=({leak}); words+=("$word"); done
+        exec {shutil.which("bwrap", path=path)} "${{words[@]}}"
+    """)
+    wrapper.chmod(0o755)
+    result = project.run("touch", "started", env={"PATH": f"{wrapper.parent}:{path}"})
+    assert "self-test" in result.stderr
+    assert not (project.path / "started").exists()
+
+
+@pytest.mark.parametrize(
+    ("fault", "fix"),
+    [
+        ("echo 0 > /proc/sys/user/max_user_namespaces", "sudo sysctl -w user.max_user_namespaces="),
+        ("for f in $(type -aP bwrap); do mount --bind /dev/null $f; done", "sudo apt install bubblewrap"),
+    ],
+)
+def test_run_on_a_host_that_cannot_sandbox_gives_the_fix(lab: Lab, project: Project, fault: str, fix: str) -> None:
+    script = f'{fault}; exec setpriv --inh-caps=-all --ambient-caps=-all "$@"'
+    host = "unshare", "--map-current-user", "--keep-caps", "--mount", "bash", "-ec", script, "bash"
+    result = lab.machine.run(*host, *project.command("touch", "started"), cwd=project.path)
+    assert fix in result.stderr
+    assert not (project.path / "started").exists()
+
+
+def test_doctor_reports_that_this_host_can_sandbox(lab: Lab, project: Project) -> None:
+    assert "acp run can sandbox" in lab.machine.run("acp", "doctor", cwd=project.path).stderr
