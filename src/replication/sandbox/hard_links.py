@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Collection, Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
@@ -16,19 +17,29 @@ from pathlib import Path
 def find_shared_file(writable: Collection[Path], loaded: Collection[Path]) -> tuple[Path, Path] | None:
     """Return the two names of a file that is in a `writable` directory and also in `loaded`, or None.
 
-    Reading every directory would slow down each start. The search therefore runs only if an imported module, or a
-    file that `loaded` names directly, has a second name.
+    A complete search would slow down each start. This one runs only if an imported module or a file in `loaded` has a
+    second name, and it compares a directory in `loaded` only with directories of the same name, such as site-packages.
     """
-    linked = list(filter(_has_second_name, loaded))
+    files = {path.stat().st_ino: path for path in loaded if _has_second_name(path)}
     modules = (getattr(module, "__file__", None) for module in list(sys.modules.values()))
-    if not linked and not any(_has_second_name(Path(file)) for file in modules if file):
+    if not files and not any(_has_second_name(Path(file)) for file in modules if file):
         return None
-    names = {entry.inode(): entry.path for entry in _files(set(loaded))}
-    names |= {path.stat().st_ino: str(path) for path in linked}
-    for entry in _files(writable):
-        with suppress(OSError):
-            if (name := names.get(entry.inode())) and Path(name).samefile(entry):
-                return Path(entry), Path(name)
+    by_name = defaultdict(set)
+    for path in loaded:
+        by_name[path.name].add(path)
+    # Each item is a writable directory, and the loaded directories that it corresponds to.
+    pending = [(str(path), by_name[path.name]) for path in writable]
+    while pending:
+        directory, twins = pending.pop()
+        neighbors = {entry.inode(): entry.path for twin in twins for entry in _entries(twin)}
+        for entry in _entries(directory):
+            if entry.is_dir(follow_symlinks=False):
+                below = {twin / entry.name for twin in twins if neighbors}
+                pending.append((entry.path, below | by_name[entry.name]))
+            elif other := files.get(entry.inode()) or neighbors.get(entry.inode()):
+                with suppress(OSError):
+                    if Path(other).samefile(entry.path):
+                        return Path(entry), Path(other)
     return None
 
 
@@ -39,12 +50,9 @@ def _has_second_name(path: Path) -> bool:
         return False
 
 
-def _files(directories: Iterable[Path]) -> Iterator[os.DirEntry[str]]:
-    pending = list(map(str, directories))
-    while pending:
-        with suppress(OSError), os.scandir(pending.pop()) as entries:
-            for entry in entries:
-                if entry.is_dir(follow_symlinks=False):
-                    pending.append(entry.path)
-                else:
-                    yield entry
+def _entries(directory: str | Path) -> list[os.DirEntry[str]]:
+    try:
+        with os.scandir(directory) as entries:
+            return list(entries)
+    except OSError:
+        return []

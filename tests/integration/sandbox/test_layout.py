@@ -35,7 +35,7 @@ def home(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         monkeypatch.setenv("LD_LIBRARY_PATH", "")
         monkeypatch.setattr(sys, "path", [*filter(None, sys.path), str(home / "python/site")])
         on_path(monkeypatch)
-        sh("new project/file data/file .ssh/key clusters/one/node/key policies/policy.toml python/site/module.py")
+        sh("new project/file data/file .ssh/key clusters/one/node/key policies/policy.toml python/site/package/a.py")
         patch.chdir(home / "project")
         yield home
 
@@ -111,18 +111,18 @@ def test_plan_refuses_a_cluster_in_a_system_directory() -> None:
         ("", "policies"),
         ("rm policies/policy.toml", "policies"),
         ("", "python"),
-        ("mkdir python/site/package", "python/site/package"),
+        ("", "python/site/package"),
         ("ln -sf ~/data/file policies/policy.toml", "data"),
         ("mv policies real; ln -s ~/real data/hop; ln -s data/hop policies", "data"),
         ("mv clusters real; ln -s ~/real data/hop; ln -s data/hop clusters", "data"),
         ("ln policies/policy.toml data/alias", "data"),
-        ("mkdir data/lib; ln python/site/module.py data/lib", "data"),
+        ("mkdir data/venv; cp -rl python/site data/venv", "data"),
     ],
 )
 def test_plan_lets_loaded_files_be_read_but_not_changed(
     home: Path, monkeypatch: pytest.MonkeyPatch, script: str, directory: str
 ) -> None:
-    monkeypatch.setitem(sys.modules, "imported", SimpleNamespace(__file__=str(home / "python/site/module.py")))
+    monkeypatch.setitem(sys.modules, "imported", SimpleNamespace(__file__=str(home / "python/site/package/a.py")))
     sh(script)
     assert visible(planned(read=directory), directory)
     for role in "project", "write", "git":
