@@ -24,8 +24,9 @@ from typing import Final
 from agent_consensus.formats.escape import concat, printable
 from replication._util.files import write_file
 from replication.sandbox import git
+from replication.sandbox.paths import is_inside, search_path
 from replication.sandbox.project import SETTINGS
-from replication.sandbox.untrusted import is_inside, read_text, resolve
+from replication.sandbox.untrusted import read_text, resolve
 
 _TOOL_NAMES: Final = frozenset({
     *SETTINGS,
@@ -127,7 +128,7 @@ def _report(paths: list[str], period: str, saved: Path, say: Callable[[str], obj
     lines = [path.removeprefix(here) for path in paths]
     shown = [line for line in lines if len(line) <= _MAX_LINE_LENGTH][:MAX_LINES]
     if lines:
-        say(f"These files changed {period}, and could run outside the sandbox. Read them first:")
+        say(f"acp run: these files changed {period}, and could run outside the sandbox. Read them first:")
     for line in shown:
         say(concat("  ", line))
     if len(shown) < len(lines):
@@ -142,6 +143,7 @@ class _Scan:
 
     def __init__(self, roots: Sequence[Path]) -> None:
         self._roots = roots
+        self._on_path = {str(resolve(directory)) for directory in search_path()}
         self._queue = deque((str(root), _Rank.ORDINARY) for root in roots)
         self._visited: dict[str, _Rank] = {}
         self._found: Snapshot = {}
@@ -204,6 +206,7 @@ class _Scan:
             self._add_repository(Path(directory))
         # Git accepts such a directory under any name.
         is_git = {"objects", "refs"} <= names or {"head", "commondir"} <= names
+        is_on_path = directory in self._on_path
         is_watched = inherited != _Rank.ORDINARY
         for entry in entries:
             name = entry.name.lower()
@@ -211,6 +214,8 @@ class _Scan:
             if (is_git and name in _GIT_NAMES) or (name == ".git" and not is_directory) or name == "git-rebase-todo":
                 self._add(entry.path, _Rank.GIT)
             elif name in _TOOL_NAMES or name.endswith(".pth") or (name == "bin" and "pyvenv.cfg" in names):
+                self._add(entry.path, min(inherited, _Rank.TOOL))
+            elif is_on_path and not is_directory:
                 self._add(entry.path, min(inherited, _Rank.TOOL))
             elif is_directory or (is_watched and not name.endswith(".sample")):
                 self._add(entry.path, inherited)

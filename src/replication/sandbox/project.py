@@ -18,7 +18,8 @@ from typing import Final
 
 from replication.errors import OperatorError
 from replication.sandbox import git
-from replication.sandbox.untrusted import held, is_inside, read_text, resolve
+from replication.sandbox.paths import is_inside
+from replication.sandbox.untrusted import held, read_text, resolve
 
 RESERVED: Final = (".claude", ".codex", ".gemini", ".mcp.json", ".vscode", ".envrc")
 """The settings that a program cannot create in the project either. A mount needs a path, so each gets a placeholder."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -43,8 +43,3 @@ def read_text(path: Path) -> str:
             with link.open("rb") as file:
                 return os.fsdecode(file.read(min(link.stat().st_size, MAX_READ_BYTES)))
     return ""
-
-
-def is_inside(path: Path, directories: Iterable[Path]) -> bool:
-    """Return whether `path` is one of `directories` or lies below one, without resolving links."""
-    return any(path.is_relative_to(directory) for directory in directories)

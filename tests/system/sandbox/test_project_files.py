@@ -195,6 +195,11 @@ def test_list_has_exactly_the_changes_that_could_run(before: str, script: str, e
     assert listed(script) == expected
 
 
+def test_list_names_a_program_that_shadows_a_command(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(project / "tools"), prepend=":")
+    assert listed("mkdir tools other; touch tools/ls other/ls") == ["tools/ls"]
+
+
 def test_list_with_decoys_starts_with_git_and_is_saved_completely() -> None:
     lines = listed(f"touch {{1..50}}.pth; {NESTED}")
     assert (lines[0], len(lines)) == ("a/b/.git/config", changes.MAX_LINES + 1)
