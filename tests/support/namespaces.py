@@ -76,13 +76,14 @@ class Machine:
         """Return the words that run a command on the machine. The command keeps the ID of the started process."""
         enter = ["nsenter", f"--target={self._holder}", "--mount", "--net"]
         if IS_ROOT:
-            self._give_files_to_user()
+            self.give_files_to_user()
             enter += [f"--setuid={UID}", f"--setgid={GID}"]
         else:
             enter += ["--user", "--preserve-credentials"]
         return [_program(enter[0]), *enter[1:], _program("env"), f"--chdir={cwd or self.home}"]
 
-    def _give_files_to_user(self) -> None:
+    def give_files_to_user(self) -> None:
+        """Make the user the owner of the files that root has created in the home directory."""
         # A file with a second link may also be a file of the real host.
         selection = ["-xdev", "-uid", "0", "(", "-type", "d", "-o", "-links", "1", ")"]
         change = ["-exec", "chown", "--no-dereference", f"{UID}:{GID}", "{}", "+"]
