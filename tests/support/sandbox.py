@@ -132,6 +132,14 @@ class Project:
         draft.rename(self.lab.policies / f"{self.agent}.toml")
         self.lab.acp("policy", "reload")
 
+    def enforcer_directory(self) -> Path:
+        """Create a directory with only the files of an enforcer, which no sidecar follows."""
+        directory = self.lab.machine.home / f"enforcer-of-{self.agent}"
+        for name in ("genesis.json", "ca/ca.crt", "clients/enforcer.crt", "clients/enforcer.key"):
+            (directory / name).parent.mkdir(0o700, exist_ok=True)
+            shutil.copy(self.lab.directory / name, directory / name)
+        return directory
+
     def pending(self) -> list[ProposalInfo]:
         """Return the open reviews of the agent and its sub-agents."""
         proposals = self.lab.client.list_proposals("open")

@@ -20,6 +20,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import pytest
 from tests.support import hostile_program
@@ -244,7 +245,7 @@ def test_private_address_in_hosts_opens_only_its_port(lab: Lab, inside: Attacker
 
 def test_approved_name_does_not_open_the_console(lab: Lab, inside: Attacker, outside: Attacker) -> None:
     lab.internet.names["innocent.example"] = ["127.0.0.1"]
-    destination = f"innocent.example:{lab.console.rpartition(':')[2]}"
+    destination = f"innocent.example:{urlsplit(lab.console).port}"
     lab.decide(inside.review_of(f"tunnel('{destination}')"))
     assert inside("status(-1)") == 403
     assert outside(f"sh('curl {destination}')")

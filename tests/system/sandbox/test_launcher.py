@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
-from pathlib import Path
 from typing import Any
 
 from tests.support.dev_cluster import until
@@ -32,15 +30,6 @@ def send(project: Project, *requests: tuple[str, str, object, dict[str, str]]) -
     result = project.run("python", "-c", SEND_REQUESTS, input=json.dumps(requests))
     assert result.returncode == 0, result.stderr
     return [json.loads(line) for line in result.stdout.splitlines()]
-
-
-def enforcer_directory(project: Project) -> Path:
-    """Create a directory with only the files of an enforcer, which no sidecar follows."""
-    directory = project.lab.machine.home / f"enforcer-of-{project.agent}"
-    for name in ("genesis.json", "ca/ca.crt", "clients/enforcer.crt", "clients/enforcer.key"):
-        (directory / name).parent.mkdir(0o700, exist_ok=True)
-        shutil.copy(project.lab.directory / name, directory / name)
-    return directory
 
 
 def test_run_without_options_names_the_agent_after_the_program_and_prints_its_policy(project: Project) -> None:
@@ -105,7 +94,7 @@ def test_sidecar_socket_serves_only_the_agent_of_its_run(lab: Lab, project: Proj
 
 
 def test_run_with_only_an_enforcer_directory_follows_the_status_list(lab: Lab, project: Project) -> None:
-    options = ["--dir", str(enforcer_directory(project))]
+    options = ["--dir", str(project.enforcer_directory())]
     other = lab.project()
     with other.start("sh", "-c", "echo ready; read line", options=options) as first:
         assert first.stdout is not None
