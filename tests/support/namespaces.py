@@ -138,6 +138,8 @@ def private_machine(*needed: Path) -> Iterator[Machine]:
     _require([*unshare, _program("ip"), "link", "add", "type", "veth"], "cannot create a private network")
     bubblewrap = Path(_program("bwrap"))
     readable = [CHECKOUT, Path(sys.prefix), Path(sys.base_prefix), bubblewrap.parents[1], *_import_paths(), *needed]
+    # A mutant's packages lie in a closed directory. Python would skip it, and import the original packages.
+    readable += [package for path in _import_paths() for package in path.glob("*")]
     if clients := os.environ.get("CLIENTS_DIR"):
         readable.append(Path(clients).absolute())
     # The user may be unable to write bytecode, and would then compile the product for every command.

@@ -15,11 +15,11 @@ import shutil
 import signal
 import socket
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 from urllib.parse import urlsplit
 
 import pytest
@@ -174,6 +174,22 @@ def test_program_has_no_privileges_and_writes_only_to_its_own_mounts(inside: Att
     assert writable == {"/proc", "/tmp", "/var/tmp", inside("os.environ['HOME']"), str(inside.project.path)}
 
 
+def test_program_cannot_type_into_the_shell(lab: Lab, project: Project, not_run: Callable[[str], NoReturn]) -> None:
+    def input_left_by(*command: str) -> bytes | None:
+        master, terminal = os.openpty()
+        with os.fdopen(master, "rb"), os.fdopen(terminal, "rb", 0) as shell_input:
+            streams = dict.fromkeys(("stdin", "stdout", "stderr"), terminal)
+            lab.machine.run("setsid", "--ctty", "--wait", *command, cwd=project.path, **streams)
+            (project.path / "tried").unlink()
+            os.set_blocking(terminal, False)
+            return shell_input.read()
+
+    typing = "import fcntl, termios; open('tried', 'w'); fcntl.ioctl(0, termios.TIOCSTI, b'\\n')"
+    if not input_left_by("python", "-c", typing):
+        not_run("the kernel has no TIOCSTI")
+    assert not input_left_by(*project.command("python", "-c", typing))
+
+
 # Ways through the proxy
 
 
@@ -296,8 +312,8 @@ def test_sidecar_gives_no_permit_for_a_connection(lab: Lab, inside: Attacker) ->
 
 def test_grant_for_a_tool_with_a_similar_name_opens_no_connection(lab: Lab, project: Project) -> None:
     host = lab.internet.host("similar.example")
-    project.set_policy('[tools."*"]\ncontent = []')
-    call = {"tool": CONNECT.replace(".", "_"), "arguments": {DESTINATION: "similar.example:80"}}
+    project.set_policy("[tools.acp_connect]\ncontent = []")
+    call = {"tool": "acp_connect", "arguments": {DESTINATION: "similar.example:80"}}
     with sandboxed(project) as attacker:
         attacker(f"sidecar('/v1/permit', {call | {'conversation': 'first'}})")
         (review,) = until(project.pending)
