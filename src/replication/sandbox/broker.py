@@ -6,6 +6,7 @@ delay the supervisor. `broker_main` is the broker's own code.
 
 from __future__ import annotations
 
+import gc
 import os
 import pickle
 import select
@@ -92,14 +93,14 @@ class Broker:
         return self._lifeline.fileno()
 
     def wait_for_follower(self) -> None:
-        """Wait until the follower has fetched the status list or has failed to, or raise `ReplicationError`."""
+        """Wait until the follower has fetched the status list, or has failed and logged why."""
         self._receive()
 
     def serve(self, listener: socket.socket) -> None:
-        """Hand over the proxy's listening socket, and wait until the broker is ready, or raise `ReplicationError`."""
-        with suppress(ConnectionError):
-            socket.send_fds(self._control, [SERVE], [listener.fileno()])
+        """Wait until the broker is ready, and hand over the proxy's listening socket, or raise `ReplicationError`."""
         self._on_policy(*self._receive())
+        with suppress(ConnectionError):  # The keeper notices a broker that has died.
+            socket.send_fds(self._control, [SERVE], [listener.fileno()])
         self._is_serving = True
 
     def suspend(self) -> None:
@@ -163,6 +164,7 @@ def _become_broker(
         with Path(os.devnull).open("r+b") as null:
             os.dup2(null.fileno(), 0)
             os.dup2(null.fileno(), 1)
+        gc.disable()  # Imports leave no garbage.
         from replication.sandbox import broker_main  # imported here so that the supervisor does not load gRPC
 
         broker_main.run(cluster, agent, sidecar, control, lifeline)

@@ -36,29 +36,32 @@ logger = logging.getLogger(__name__)
 
 def run(cluster: Cluster, agent: str, sidecar: socket.socket, control: socket.socket, lifeline: socket.socket) -> None:
     """Serve a sandbox until `control` delivers `END` or is closed. The caller must then end the process."""
+    gc.freeze()
+    gc.enable()
     logging.root.handlers = [_MessageHandler()]
     with following(cluster, control, unneeded=(sidecar, lifeline)):
-        _, descriptors, _, _ = socket.recv_fds(control, 1, 1)
-        if not descriptors:  # The sandbox did not start.
-            return
         log = BackgroundLog()
         log.start()
-        gc.freeze()
-        asyncio.run(_start(cluster, agent, sidecar, socket.socket(fileno=descriptors[0]), control))
+        asyncio.run(_start(cluster, agent, sidecar, control))
         log.drain()
 
 
-async def _start(
-    cluster: Cluster, agent: str, sidecar: socket.socket, listener: socket.socket, control: socket.socket
-) -> None:
+async def _start(cluster: Cluster, agent: str, sidecar: socket.socket, control: socket.socket) -> None:
     try:
         enforcer = PermitEnforcer(cluster.directory, cluster.gate)
         policy = await enforcer.policy_of(agent)
     except ReplicationError as error:
         report(control, error)
+        with suppress(ConnectionError):  # An exit would make the keeper report a crash instead of this error.
+            while control.recv(1):
+                pass
         return
     report(control, (policy.kind, policy.file, policy.is_shadow))
-    await _Services(enforcer, agent).serve(sidecar, listener, control)
+    descriptors: list[int] = []
+    with suppress(ConnectionError):
+        _, descriptors, _, _ = socket.recv_fds(control, 1, 1)
+    if descriptors:
+        await _Services(enforcer, agent).serve(sidecar, socket.socket(fileno=descriptors[0]), control)
     await enforcer.close()
 
 

@@ -6,11 +6,12 @@ The follower is a process of its own. In the broker, a program's flood of reques
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import socket
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Final
+from typing import Final, NoReturn
 
 from agent_consensus.results import AgentStatus
 from replication.client.config import ClientConfig
@@ -26,6 +27,8 @@ FETCH_SECONDS: Final = 10.0
 
 POLL_SECONDS: Final = 0.01
 
+logger = logging.getLogger(__name__)
+
 
 @contextmanager
 def following(cluster: Cluster, control: socket.socket, unneeded: Iterable[socket.socket]) -> Iterator[None]:
@@ -35,7 +38,7 @@ def following(cluster: Cluster, control: socket.socket, unneeded: Iterable[socke
 
     Args:
         cluster: The cluster.
-        control: The socket on which the follower reports that the program can start.
+        control: The socket on which the launcher waits for the first status list.
         unneeded: The sockets that the child process must not keep open.
     """
     if not cluster.needs_follower:
@@ -43,37 +46,44 @@ def following(cluster: Cluster, control: socket.socket, unneeded: Iterable[socke
         return
     to_child, to_parent = socket.socketpair()
     if not (pid := os.fork()):
-        try:
-            for inherited in (to_child, *unneeded):
-                inherited.close()
-            BackgroundLog().start()
-            asyncio.run(_follow(cluster, control, to_parent))
-        except (ReplicationError, OSError) as error:
-            report(control, OperatorError(f"The status list in {cluster.directory} cannot be updated: {error}"))
-        finally:
-            os._exit(0)
+        for inherited in (to_child, control, *unneeded):
+            inherited.close()
+        _become_follower(cluster, to_parent)
     to_parent.close()
     with to_child:
+        to_child.recv(1)
+        report(control, ())
         yield
     os.waitpid(pid, 0)
 
 
-async def _follow(cluster: Cluster, control: socket.socket, parent: socket.socket) -> None:
+def _become_follower(cluster: Cluster, parent: socket.socket) -> NoReturn:
+    log = BackgroundLog()  # The program can make standard error block.
+    try:
+        log.start()
+        asyncio.run(_follow(cluster, parent))
+    except Exception as error:
+        logger.error("cannot update the status list in %s: %s", cluster.directory, error)
+        log.drain()
+    finally:
+        os._exit(0)
+
+
+async def _follow(cluster: Cluster, parent: socket.socket) -> None:
     asyncio.get_running_loop().add_reader(parent, os._exit, 0)
     genesis = cluster.gate.genesis
     config = ClientConfig.from_directory(cluster.directory, "enforcer")
     follower = Follower(genesis, cluster.directory / "gate", config, load_epochs(cluster.directory, genesis).pins[-1])
-    await asyncio.gather(follower.run(), _report_when_current(follower, cluster.gate, control))
+    await asyncio.gather(follower.run(), _report_when_current(follower, cluster.gate, parent))
 
 
-async def _report_when_current(follower: Follower, gate: Gate, control: socket.socket) -> None:
+async def _report_when_current(follower: Follower, gate: Gate, parent: socket.socket) -> None:
     """Wait for the voters' lists. The copy of the previous run can still be valid, and yet lack a new quarantine."""
     with suppress(TimeoutError):
         async with asyncio.timeout(FETCH_SECONDS):
             while not _is_current(follower, gate):  # Another process may write the list.
                 await asyncio.sleep(POLL_SECONDS)
-    report(control, ())
-    control.close()
+    parent.shutdown(socket.SHUT_WR)
 
 
 def _is_current(follower: Follower, gate: Gate) -> bool:

@@ -11,7 +11,7 @@ from tests.support.sandbox import Lab, Project
 
 from replication.cli.common.main import ExitCode
 
-REVIEWED = '[tools.pay]\nreview = "true"'
+REVIEWED = '[tools.pay]\nreview = { when = "true", reason = "a payment" }'
 
 SEND_REQUESTS = """
 import http.client, json, os, socket, sys
