@@ -12,6 +12,7 @@ from pathlib import Path
 from agent_consensus._discovery import SOCKET_FILE
 from replication.admin.local.local_cluster import running_pid
 from replication.api.local_socket import SOCKET_PATH
+from replication.errors import OperatorError
 from replication.node.setup.config import input_files, read_config
 from replication.policy.source_files import policy_paths
 from replication.policy.source_record import read_record
@@ -68,6 +69,11 @@ def _python_paths(node_dir: Path) -> Iterator[Path]:
         variables = os.fsdecode((process / "environ").read_bytes()).split("\0")
     except (FileNotFoundError, ProcessLookupError):  # The node has just exited.
         return
+    except PermissionError as error:
+        raise OperatorError(
+            f"The code that {node_dir} loads is unknown, because {error.filename} cannot be read. Run acp run as the "
+            "cluster's user and in its container, or specify an enforcer's own directory with --dir."
+        ) from error
     if "/" in program:
         yield base / program
         yield from (settings.parent for settings in (base / program).parent.parent.glob("pyvenv.cfg"))

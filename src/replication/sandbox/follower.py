@@ -15,7 +15,6 @@ from typing import Final, NoReturn
 
 from agent_consensus.results import AgentStatus
 from replication.client.config import ClientConfig
-from replication.errors import OperatorError, ReplicationError
 from replication.gate.gate import Gate
 from replication.sandbox.broker import Cluster, report
 from replication.sandbox.supervisor import BackgroundLog

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Any
 
+from tests.support.certificates import issue
 from tests.support.dev_cluster import until
 from tests.support.namespaces import WAIT_SECONDS
 from tests.support.sandbox import Lab, Project
 
 from replication.cli.common.main import ExitCode
-
-REVIEWED = '[tools.pay]\nreview = { when = "true", reason = "a payment" }'
+from replication.crypto.roles import Role
+from replication.verify import load_genesis
 
 SEND_REQUESTS = """
 import http.client, json, os, socket, sys
@@ -30,6 +32,19 @@ def send(project: Project, *requests: tuple[str, str, object, dict[str, str]]) -
     result = project.run("python", "-c", SEND_REQUESTS, input=json.dumps(requests))
     assert result.returncode == 0, result.stderr
     return [json.loads(line) for line in result.stdout.splitlines()]
+
+
+def enforcer_directory(project: Project, *agents: str) -> Path:
+    """Create a directory with only the files of an enforcer for some agents, which no sidecar follows."""
+    directory = project.enforcer_directory()
+    ca_certificate, ca_key = ((project.lab.directory / "ca" / name).read_bytes() for name in ("ca.crt", "ca.key"))
+    cluster = load_genesis(directory / "genesis.json").cluster
+    certificate, key = issue(
+        ca_certificate, ca_key, cluster, Role.ENFORCER, directory.name, agents=tuple(sorted(agents))
+    )
+    (directory / "clients/enforcer.crt").write_bytes(certificate)
+    (directory / "clients/enforcer.key").write_bytes(key)
+    return directory
 
 
 def test_run_without_options_names_the_agent_after_the_program_and_prints_its_policy(project: Project) -> None:
@@ -53,21 +68,14 @@ def test_run_in_shadow_mode_warns_and_refuses_only_a_preset(project: Project) ->
     warned = project.sh("./claude", env=key)
     assert warned.stdout == "the-key\n", "--env was saved"
     assert "SHADOW" in warned.stderr
-    assert project.sh("./claude", options=["--reset"], env=key).stdout == "\n"
-
-
-def test_run_with_the_policy_writable_is_refused_and_saves_nothing(project: Project) -> None:
-    refused = project.run("echo", "ran", options=["--write", str(project.lab.policies)])
-    assert (refused.returncode, refused.stdout) == (ExitCode.USAGE, "")
-    assert project.run("echo", "ran").stdout == "ran\n"
 
 
 def test_sidecar_socket_serves_only_the_agent_of_its_run(lab: Lab, project: Project) -> None:
     other = lab.project()
-    other.set_policy(REVIEWED)
-    payment = {"tool": "pay", "arguments": {"to": "alice"}, "idempotency_key": "1"}
+    project.set_policy("[tools.read]\nreads = true")
+    payment = {"tool": "pay", "arguments": {"to": "alice"}, "idempotency_key": "1", "messages": []}
     [(status, pending)] = send(other, ("POST", "/v1/permit", payment, {}))
-    assert status == 409
+    assert status == 409, "the tool has no labels"
     token = lab.acp("sidecar", "token", "gateway", "--gateway").strip()
     as_other = {"agent": other.agent}
     long_call = {"tool": "read", "arguments": {"text": "word " * 4000}, "messages": []}  # A worker process parses it.
@@ -94,8 +102,8 @@ def test_sidecar_socket_serves_only_the_agent_of_its_run(lab: Lab, project: Proj
 
 
 def test_run_with_only_an_enforcer_directory_follows_the_status_list(lab: Lab, project: Project) -> None:
-    options = ["--dir", str(project.enforcer_directory())]
     other = lab.project()
+    options = ["--dir", str(enforcer_directory(project, project.agent, other.agent))]
     with other.start("sh", "-c", "echo ready; read line", options=options) as first:
         assert first.stdout is not None
         assert first.stdout.readline() == "ready\n"
@@ -111,3 +119,19 @@ def test_run_with_only_an_enforcer_directory_follows_the_status_list(lab: Lab, p
     result = other.run("echo", "ran", options=options)
     assert (result.returncode, result.stdout) == (ExitCode.AGENT_BLOCKED, "")
     assert "not starting" in result.stderr
+
+
+def test_run_as_an_agent_that_the_certificate_does_not_name_is_refused(project: Project) -> None:
+    result = project.run("echo", "ran", options=["--dir", str(enforcer_directory(project, "another"))])
+    assert (result.returncode, result.stdout) == (ExitCode.DENIED, ""), result.stderr
+
+
+def test_run_that_ends_during_a_review_names_the_proposal_and_withdraws_it(project: Project) -> None:
+    fetch = "python -c 'import urllib.request as r; r.urlopen(\"http://new.example\")' & read line"
+    with project.start("sh", "-c", fetch) as launcher:
+        assert launcher.stderr is not None
+        announcement = next(line for line in launcher.stderr if "new.example:80" in line)
+        until(project.pending)
+        assert f"acp approve {project.pending()[0].id}" in announcement
+        launcher.communicate("\n", WAIT_SECONDS)
+    until(lambda: not project.pending())

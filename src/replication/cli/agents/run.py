@@ -44,7 +44,7 @@ def run(
     write: Annotated[list[Path] | None, "Directory that the program may change. Can be repeated.", "DIR"] = None,
     env: Annotated[list[str] | None, "Environment variable to pass to the program. Can be repeated.", "NAME"] = None,
     reset: Annotated[bool, "Forget the values of --read, --write and --env that are saved for this project."] = False,
-    no_sandbox: Annotated[bool, "Only enforce holds. The program keeps its user's files and network."] = False,
+    no_sandbox: Annotated[bool, "Only enforce holds. The program gets all files and the network, and no hook."] = False,
     grace: Annotated[
         float,
         typer.Option(

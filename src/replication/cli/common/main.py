@@ -470,7 +470,11 @@ def application(words: Sequence[str] | None = None, commands: Commands = COMMAND
                 groups[name] = typer.Typer(cls=GroupWithExamples, callback=callback, invoke_without_command=True)
                 groups[parent].add_typer(groups[name], name=verb, short_help=summary, rich_help_panel=panel)
                 continue
-            groups[parent].command(verb, cls=CommandWithExamples, short_help=summary, rich_help_panel=panel)(command)
+            # In `acp run chromium --no-sandbox`, the option is the program's.
+            settings = {"allow_interspersed_args": name != "run"}
+            groups[parent].command(
+                verb, cls=CommandWithExamples, short_help=summary, rich_help_panel=panel, context_settings=settings
+            )(command)
     return app
 
 
