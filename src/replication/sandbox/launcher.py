@@ -24,6 +24,7 @@ from replication.sandbox.openings import Openings, load_openings, save_openings,
 from replication.sandbox.presets import Preset, preset_for
 from replication.sandbox.project import protect
 from replication.sandbox.session import Sandbox
+from replication.sandbox.streams import reserve_standard_streams
 from replication.sandbox.supervisor import supervise_sandbox
 
 PROXY_PORT: Final = 3128
@@ -81,6 +82,7 @@ class Launch:
             ReplicationError: The sandbox was refused or cannot be built, so the program did not start.
             ProgramError: The program cannot be started in the sandbox.
         """
+        reserve_standard_streams()
         project = Path.cwd()
         state = state_directory(project)
         preset = preset_for(self.command, SIDECAR_ADDRESS)

@@ -30,7 +30,7 @@ import signal
 import subprocess
 import time
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -158,7 +158,7 @@ class ProcessTree:
         self._is_init = has_namespace
         if has_namespace and not _mount_proc():
             raise OSError(ctypes.get_errno(), "cannot mount /proc in the agent's PID namespace")
-        self._spawn(command, user, env=environment, close_fds=False)
+        self._spawn(command, user, self._original_mask, env=environment, close_fds=False)
 
     def _fork_keeper(self) -> bool:
         """Fork, and return whether this process is the keeper."""
@@ -174,14 +174,14 @@ class ProcessTree:
         _adopt_orphans()  # A fork does not inherit the subreaper setting.
         return True
 
-    def _spawn(self, command: Sequence[str], user: User | None, **options: Any) -> None:
+    def _spawn(self, command: Sequence[str], user: User | None, blocked: Iterable[int], **options: Any) -> None:
         def prepare() -> None:
             if self._cgroup:
                 self._cgroup.join()
             if user:
                 user.become()
             _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)  # A change of user would clear this setting.
-            signal.pthread_sigmask(signal.SIG_SETMASK, self._original_mask)
+            signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
 
         try:
             self._program = subprocess.Popen(  # noqa: S603  # The caller chooses the command.

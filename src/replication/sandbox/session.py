@@ -28,7 +28,7 @@ from replication.sandbox import init, self_test
 from replication.sandbox.bubblewrap import SandboxUnavailableError
 from replication.sandbox.cgroup import Cgroup
 from replication.sandbox.job import Job
-from replication.sandbox.process_tree import ProcessTree, descendants, kill_orphans
+from replication.sandbox.process_tree import FORWARDED, ProcessTree, descendants, kill_orphans
 from replication.sandbox.streams import advance
 
 logger = logging.getLogger(__name__)
@@ -140,6 +140,8 @@ class SandboxTree(ProcessTree):
         self._spawn(
             [*sandbox.bubblewrap, "--as-pid-1", "--die-with-parent", "--", *python],
             user=None,
+            # A service manager signals every process of a unit. If bubblewrap died, the program could not shut down.
+            blocked=FORWARDED,
             env={},
             cwd="/",
             stdin=_memory_file(json.dumps(settings)),

@@ -24,6 +24,13 @@ MAX_FLUSH_STEPS: Final = 64
 """Enough reads and writes to empty a pipe or terminal. A process that keeps writing must not prolong a flush."""
 
 
+def reserve_standard_streams() -> None:
+    """Open /dev/null for each closed stream. The next file would otherwise get its number, and reach the program."""
+    for name in ("stdin", "stdout", "stderr"):
+        if getattr(sys, name) is None:
+            setattr(sys, name, os.fdopen(os.open(os.devnull, os.O_RDWR), "r+"))
+
+
 class Copy:
     """A copy from one descriptor to another, in steps that do not wait. It uses duplicates of both descriptors.
 
@@ -105,13 +112,11 @@ class Streams:
     """
 
     def __init__(self, master: int, pseudo: int, on_keys: Callable[[bytes], bytes], cleanup: ExitStack) -> None:
-        # If a stream was closed when Python started, its number may now belong to any file that this process opened.
-        streams = [number for number, file in enumerate((sys.__stdin__, sys.__stdout__, sys.__stderr__)) if file]
         self._inputs: list[Copy] = []
         self._keyboard: list[Copy] = []
         self.outputs: list[Copy] = []
         self.screen: list[Copy] = []
-        self.terminal = Terminal.find(streams, master)
+        self.terminal = Terminal.find(master)
         if self.terminal:
             cleanup.callback(self.terminal.close)
             os.set_blocking(master, False)
@@ -119,7 +124,7 @@ class Streams:
             self.screen.append(Copy(master, self.terminal.descriptor))
         self.inside: list[int] = []
         for stream in range(3):
-            if stream not in streams or os.path.samestat(os.fstat(stream), Path(os.devnull).stat()):
+            if os.path.samestat(os.fstat(stream), Path(os.devnull).stat()):
                 self.inside.append(os.open(os.devnull, os.O_RDWR))
             elif self.terminal and stream in self.terminal.streams:
                 self.inside.append(os.dup(pseudo))

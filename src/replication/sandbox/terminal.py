@@ -48,12 +48,12 @@ class Terminal:
         self.copy_size()
 
     @classmethod
-    def find(cls, streams: list[int], master: int) -> Terminal | None:
+    def find(cls, master: int) -> Terminal | None:
         """Return the controlling terminal if a stream is connected to it, or else the terminal of standard input."""
-        if connected := [stream for stream in streams if _foreground_group(stream) is not None]:
+        if connected := [stream for stream in range(3) if _foreground_group(stream) is not None]:
             return cls(os.open("/dev/tty", os.O_RDWR | os.O_NONBLOCK), connected, master)
-        if 0 in streams and os.isatty(0):
-            return cls(os.dup(0), [stream for stream in streams if os.path.sameopenfile(0, stream)], master)
+        if os.isatty(0):
+            return cls(os.dup(0), [stream for stream in range(3) if os.path.sameopenfile(0, stream)], master)
         return None
 
     @property
