@@ -1,7 +1,7 @@
 """The files that the programs on PATH need.
 
 An installation often keeps credentials beside its programs, as in ~/.cargo/credentials.toml and ~/miniconda3/.condarc.
-The sandbox therefore gets the parts of an installation that are known to hold code, and never its whole directory.
+The sandbox therefore gets the parts of an installation that are known to hold code, instead of its whole directory.
 """
 
 from __future__ import annotations
@@ -40,8 +40,7 @@ def find_toolchains(starts: Iterable[Path], home: Path, untrusted: Collection[Pa
     """
     # The link from a project's virtual environment to its Python is untrusted, so uv's Pythons are always included.
     data = Path(os.environ.get("XDG_DATA_HOME") or home / ".local/share")
-    rustup = rustup_home(home)
-    pending = [*starts, data / "uv/python", rustup / "toolchains", rustup / "settings.toml"]
+    pending = [*starts, data / "uv/python", rustup_home(home)]
     routes: dict[Path, Route] = {}
     while pending:
         path = pending.pop()

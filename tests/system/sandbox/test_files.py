@@ -115,7 +115,8 @@ def test_run_in_a_leaking_sandbox_fails_the_self_test(lab: Lab, project: Project
 def test_run_on_a_host_that_cannot_sandbox_gives_the_fix(lab: Lab, project: Project, fault: str, fix: str) -> None:
     script = f'{fault}; exec setpriv --inh-caps=-all --ambient-caps=-all "$@"'
     host = "unshare", "--map-current-user", "--keep-caps", "--mount", "bash", "-ec", script, "bash"
-    result = lab.machine.run(*host, *project.command("touch", "started"), cwd=project.path)
+    options = "--dir", str(project.enforcer_directory())  # The cluster's nodes do not run on this host.
+    result = lab.machine.run(*host, *project.command("touch", "started", options=options), cwd=project.path)
     assert fix in result.stderr
     assert not (project.path / "started").exists()
 

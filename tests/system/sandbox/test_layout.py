@@ -172,7 +172,7 @@ def test_plan_refuses_a_link_that_a_run_could_have_planted(home: Path, monkeypat
 @pytest.mark.parametrize(
     ("entry", "link", "needed", "private"),
     [
-        (".cargo/bin", "", ".rustup/toolchains/a .rustup/settings.toml", ".cargo/credentials.toml .cargo/config.toml"),
+        (".cargo/bin", "", ".rustup/toolchains/a .rustup/update-hashes", ".cargo/credentials.toml .cargo/config.toml"),
         (".pyenv/shims", "", ".pyenv/versions/3/bin/python .pyenv/libexec/pyenv .pyenv/version", ".pyenv/.git/config"),
         (".nvm/v22/bin", "", ".nvm/v22/lib/node_modules/npm/a", ".nvm/v22/etc/npmrc .npmrc"),
         ("conda/bin", "", "conda/lib/a conda/ssl/cacert.pem", "conda/.condarc conda/conda-meta/state"),
