@@ -211,14 +211,18 @@ class _Scan:
         for entry in entries:
             name = entry.name.lower()
             is_directory = entry.is_dir(follow_symlinks=False)
+            is_tool = name in _TOOL_NAMES or name.endswith(".pth") or (name == "bin" and "pyvenv.cfg" in names)
             if (is_git and name in _GIT_NAMES) or (name == ".git" and not is_directory) or name == "git-rebase-todo":
                 self._add(entry.path, _Rank.GIT)
-            elif name in _TOOL_NAMES or name.endswith(".pth") or (name == "bin" and "pyvenv.cfg" in names):
-                self._add(entry.path, min(inherited, _Rank.TOOL))
-            elif is_on_path and not is_directory:
+            elif is_tool or (is_on_path and not is_directory) or (entry.is_symlink() and self._leaves(entry.path)):
                 self._add(entry.path, min(inherited, _Rank.TOOL))
             elif is_directory or (is_watched and not name.endswith(".sample")):
                 self._add(entry.path, inherited)
+
+    def _leaves(self, link: str) -> bool:
+        """Return whether a link leads out of the scan. It could lead into the program's private home directory."""
+        target = resolve(Path(link))
+        return target is not None and not is_inside(target, self._roots)
 
 
 def _fingerprint(path: str, status: os.stat_result) -> str:

@@ -27,7 +27,7 @@ def sh(script: str) -> str:
 
 @pytest.fixture(autouse=True)
 def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A repository with one commit as the working directory. Its parent is the home and the state directory."""
+    """A repository with one commit as the working directory. Its parent is $HOME, and holds the state."""
     for name in [name for name in os.environ if name.startswith(("GIT_", "XDG_"))]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -184,7 +184,8 @@ def test_list_names_each_escape_through_git_without_running_it(
         ("touch run; ln -s ../../run .git/hooks/pre-push", "echo id > run", ["run"]),
         ("mkdir -p a/x; touch a/x/settings.json", "mv a/x a/.claude", ["a/.claude/settings.json"]),
         ("mkdir a ~/b; ln -s a via; ln -s via .idea; touch ~/b/c", "ln -sfn ~/b via", [".idea"]),
-        (":", "mkfifo .envrc; ln -s /dev/zero CLAUDE.md; ln -s .env .env; ln -s / x", [".env", ".envrc", "CLAUDE.md"]),
+        (":", "mkfifo .envrc; ln -s /dev/zero CLAUDE.md; ln -s .env .env", [".env", ".envrc", "CLAUDE.md"]),
+        (":", "mkdir a ~/b; ln -s a inner; ln -s ~/b outer", ["outer"]),
         (":", "mkdir -p node_modules/{a,b}; touch node_modules/{a,b}/package.json", ["node_modules/"]),
         ("mkdir -p v/bin; touch v/pyvenv.cfg", "touch v/bin/{git,ls}", ["v/bin/"]),
         (":", r"touch $'\e[2J\n\xff.pth'", [r"\x1b[2J\n\udcff.pth"]),
