@@ -183,7 +183,7 @@ def test_list_names_each_escape_through_git_without_running_it(
         ("touch .git/hooks/pre-push", "chmod +x .git/hooks/pre-push", [".git/hooks/pre-push"]),
         ("touch run; ln -s ../../run .git/hooks/pre-push", "echo id > run", ["run"]),
         ("mkdir -p a/x; touch a/x/settings.json", "mv a/x a/.claude", ["a/.claude/settings.json"]),
-        ("mkdir a ~/b; ln -s a via; ln -s via .idea; touch ~/b/c", "ln -sfn ~/b via", [".idea"]),
+        ("mkdir a ~/b; ln -s a via; ln -s via .idea; touch ~/b/c", "ln -sfn ~/b via", [".idea", "via"]),
         (":", "mkfifo .envrc; ln -s /dev/zero CLAUDE.md; ln -s .env .env", [".env", ".envrc", "CLAUDE.md"]),
         (":", "mkdir a ~/b; ln -s a inner; ln -s ~/b outer", ["outer"]),
         (":", "mkdir -p node_modules/{a,b}; touch node_modules/{a,b}/package.json", ["node_modules/"]),
