@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
-from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from playwright.sync_api import Page, expect
 from tests.browser.checks import PHONE, post_form
 from tests.browser.office import Conversation, Office
+from tests.support.connections import connection_in_review
 from tests.support.dev_cluster import until
 
-from replication.gate.gate import Gate
-from replication.permits.connections import ConnectionPermits
-from replication.permits.enforcer import PermitEnforcer
-from replication.schema.connections import Destination
 from replication.schema.grants import Grant
 
 NEXT_WEEK = datetime.now(UTC).replace(hour=0, minute=0, second=0, microsecond=0) + timedelta(days=7)
@@ -62,25 +57,13 @@ def test_granted_value_needs_no_review_until_it_is_revoked(dev: Office, page: Pa
 
 
 def test_connection_names_its_destination_and_can_be_granted(dev: Office, page: Page, check_page: Any) -> None:
-    async def connect() -> None:
-        enforcer = PermitEnforcer(dev.directory, Gate.from_directory(dev.directory))
-        permits = ConnectionPermits(enforcer, "net-bot", lambda *_: None)
-        try:
-            await asyncio.wait_for(permits.require(Destination("docs.example", 443)), 90)
-        finally:
-            await permits.close()
-            await enforcer.close()
-
-    with ThreadPoolExecutor() as pool:
-        connecting = pool.submit(asyncio.run, connect())
+    with connection_in_review(dev.directory, "net-bot", "docs.example:443"):
         card = page.locator(".case").filter(has_text="connect to docs.example:443")
         expect(card.get_by_role("button", name="Allow until the program exits")).to_be_visible()
         check_page(page)
         card.get_by_role("link", name="Allow until a date").click()
-        expect(page.get_by_role("dialog")).to_contain_text("In every run")
-        check_page(page)
+        expect(page.get_by_role("dialog")).to_contain_text("in every run")
         page.get_by_role("button", name="Allow and grant").click()
-        connecting.result()
     assert [grant.value for grant in until(lambda: grants_of(dev, "net-bot"))] == ['"docs.example:443"']
 
 

@@ -102,7 +102,7 @@ def test_connection_under_any_other_setting_depends_only_on_hosts(play: Play, se
     play(scenario, settings)
 
 
-def test_voter_that_judges_a_pending_connection_again_applies_no_table(play: Play) -> None:
+def test_voter_that_judges_a_pending_connection_again_reads_only_hosts(play: Play) -> None:
     async def scenario(run: Run) -> None:
         waiting, call = await run.pending()
         (item,) = run.node.state.open.values()
@@ -114,7 +114,7 @@ def test_voter_that_judges_a_pending_connection_again_applies_no_table(play: Pla
         await run.node.decide_call(call, "approve", "")
         await waiting
 
-    play(scenario, 'tools."*".deny = true')
+    play(scenario, 'unlabeled = "deny"')
 
 
 def test_many_connections_share_one_review_that_lasts_for_one_run(play: Play) -> None:

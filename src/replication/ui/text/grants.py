@@ -22,7 +22,7 @@ _LAST_MS: Final = 253_402_300_799_000
 def grant_effect(tool: str) -> str:
     """Tell an approver what a grant for a tool, or for connections, changes."""
     if tool == CONNECT:
-        return "In every run, the agent can then exchange any data with this destination without a review."
+        return "A grant lets the agent exchange any data with this destination, in every run and without a review."
     return (
         "A granted value no longer sends this tool's calls to review, whatever else they contain. Rules and limits "
         "still apply."
