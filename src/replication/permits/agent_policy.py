@@ -12,7 +12,6 @@ from replication.client.config import Endpoint
 from replication.client.transport import Transport, hedged
 from replication.errors import PermissionDeniedError, ReplicationError, UnavailableError
 from replication.schema.epochs import Epoch, Voter
-from replication.schema.permits import summarize_reasons
 
 REQUEST_SECONDS: Final = 5.0
 
@@ -50,9 +49,9 @@ async def request_policy(transport: Transport, voters: Epoch, agent: str) -> Age
         raise PermissionDeniedError(
             f"The enforcer's TLS certificate may not act as {agent}. Select one of its agents with --agent."
         )
-    reasons = summarize_reasons({voter: str(error) for voter, error in errors.items()})
     raise UnavailableError(
-        f"Only {len(policies)} of {voters.n} voters responded ({reasons}). Check that the cluster is running."
+        f"Only {len(policies)} of {voters.n} voters responded. Start the cluster, or run acp doctor. The first "
+        f"error was: {errors[min(errors)]}"
     )
 
 
