@@ -79,7 +79,7 @@ class Deployment:
             connection.connect("agent.sock")
             return int(struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0])
 
-    def approve(self, text: str, loop: str = "for node in ") -> str:
+    def approve(self, text: str, loop: str = r"acp approve \S+$") -> str:
         """Approve the proposal that `text` names with the command of the guide, and return the proposal's ID."""
         (proposal_id,) = set(re.findall(r"prop-\d+", text))
 
@@ -95,7 +95,7 @@ class Deployment:
     @contextmanager
     def quarantined(self) -> Iterator[None]:
         gate = Gate.from_directory(self.directory)
-        propose = documented("PROPOSAL=.*quarantine ").replace("claude-code", self.agent.name) + "; echo $PROPOSAL"
+        propose = documented("PROPOSAL=.*quarantine ").replace("claude", self.agent.name) + "; echo $PROPOSAL"
         self.approve(shell(self.agent, propose).stdout, "for voter in ")
         until(lambda: gate.check(self.agent.name).holds)
         try:
