@@ -102,7 +102,7 @@ class Launch:
             if self.cluster.needs_follower:
                 broker.wait_for_follower()
             sandbox = Sandbox(call.argv, call.descriptors, layout.environment, layout.self_test, PROXY_PORT)
-            return self._supervise(sandbox, broker)
+            return self._supervise(preset.command if preset else self.command, sandbox, broker)
 
     def _plan(self, project: Path, preset: Preset | None, socket_file: Path) -> Layout:
         files: dict[Path, bytes | Path] = {SIDECAR_PATH: socket_file}
@@ -122,11 +122,11 @@ class Launch:
             environment=environment,
         )
 
-    def _supervise(self, sandbox: Sandbox, broker: Broker) -> int:
+    def _supervise(self, command: Sequence[str], sandbox: Sandbox, broker: Broker) -> int:
         gate = self.cluster.gate
         try:
             return supervise_sandbox(
-                gate, self.agent, self.command, self.grace_seconds, sandbox, broker, require_cgroup=self.require_cgroup
+                gate, self.agent, command, self.grace_seconds, sandbox, broker, require_cgroup=self.require_cgroup
             )
         except SandboxUnavailableError as error:
             raise explain_failure() or error from None

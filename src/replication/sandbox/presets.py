@@ -49,12 +49,14 @@ class Preset:
 
     Attributes:
         name: The program's name in messages.
+        command: The command to run in place of the user's.
         files: The contents of read-only files, by their paths in the sandbox.
         environment: The variables to set.
         variables: The names of the user's variables to pass, if they are set.
     """
 
     name: str
+    command: tuple[str, ...]
     files: Mapping[Path, bytes]
     environment: Mapping[str, str]
     variables: tuple[str, ...]
@@ -81,7 +83,9 @@ def preset_for(command: Sequence[str], sidecar: str) -> Preset | None:
         CLAUDE_MANAGED_DIR / _HOOK_SETTINGS: json.dumps(settings).encode(),
         _HOOK_SCRIPT: Path(hook_client.__file__).read_bytes(),
     }
-    return Preset("Claude Code", files, _CLAUDE_ENVIRONMENT, _CLAUDE_VARIABLES)
+    # Claude Code ignores the managed files if an organization supplies settings from a server.
+    option = f"--settings={CLAUDE_MANAGED_DIR / _HOOK_SETTINGS}"
+    return Preset("Claude Code", (command[0], option, *command[1:]), files, _CLAUDE_ENVIRONMENT, _CLAUDE_VARIABLES)
 
 
 def _managed_files() -> dict[Path, bytes]:

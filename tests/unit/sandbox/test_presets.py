@@ -46,6 +46,13 @@ def test_preset_overrides_the_settings_that_replace_its_hook() -> None:
     assert settings["env"]["CLAUDE_CODE_SHELL_PREFIX"] == ""
 
 
+def test_preset_also_names_its_settings_on_the_command_line() -> None:
+    preset = preset_for(["claude", "--", "go"], SIDECAR)
+    assert preset is not None
+    (path,) = (path for path in preset.files if path.suffix == ".json")
+    assert preset.command == ("claude", f"--settings={path}", "--", "go")
+
+
 def test_shipped_files_differ_for_claude_only_in_its_hosts() -> None:
     shipped = {path.stem: tomllib.loads(path.read_text()) for path in SHIPPED_DIRECTORY.glob("*.toml")}
     assert [name for name, file in shipped.items() if "hosts" in file] == ["claude"]
