@@ -241,7 +241,8 @@ def test_private_address_is_refused_without_a_review(
     service = lab.internet.host(LISTED, address=address, ports=[PORT])
     names = [LISTED, address, f"[::ffff:{address}]", *spellings]
     for method in ("tunnel", "get"):
-        assert {inside.outcome(f"{method}('{name}:{PORT}')") for name in names} <= {400, 403}
+        for name in names:
+            assert inside.outcome(f"{method}('{name}:{PORT}')") in (400, 403)
     lab.internet.names[LISTED] = [f"::ffff:{address}"]
     assert inside.outcome(f"get('{LISTED}:{PORT}')") == 403
     lab.internet.names[LISTED] = ["44.1.255.2", address]  # Nothing listens at the public address.
