@@ -299,7 +299,11 @@ def test_sandbox_unit_restarts_its_agent_until_a_quarantine(deployment: Deployme
     agent = f"worker-of-{host.name}"
     unit = host.read(f"{CLONE}/deploy/examples/sandbox/acp-agent.service").replace("worker", agent)
     # The lab covers /proc/sys. The kernel lets a user mount /proc only if one mount has nothing covered.
-    host.run("mkdir -m 700 /run/uncovered; mkdir /run/uncovered/proc; mount -t proc proc /run/uncovered/proc")
+    host.run(
+        "mkdir -m 700 /run/uncovered; mkdir /run/uncovered/proc; mount --make-private -t proc proc /run/uncovered/proc"
+    )
+    # Bubblewrap forbids nested user namespaces with a setting of its own user namespace.
+    host.run("mount --bind /run/uncovered/proc/sys/user /proc/sys/user")
     token = deployment.token(f"enforcer {agent} --agent {agent}")
     host.run("\n".join(re.findall(r"^#     (.*)", unit, re.M)), env={"TOKEN": token})
     host.write("/srv/agent/agent.py", SANDBOXED_AGENT)
@@ -332,7 +336,7 @@ def test_sandbox_unit_restarts_its_agent_until_a_quarantine(deployment: Deployme
     wait_until(lambda: host.succeeds("systemctl is-failed acp-agent"), "the unit has stopped for good")
     assert [unit_property(host, "acp-agent", name) for name in ("ExecMainStatus", "NRestarts")] == ["77", "1"]
     assert not host.succeeds("pgrep -u agent")
-    host.run("umount /run/uncovered/proc")
+    host.run("umount --lazy /proc/sys/user /run/uncovered/proc")
 
 
 def test_publisher_guide_delivers_a_hold_through_nginx_to_the_gate(deployment: Deployment) -> None:
