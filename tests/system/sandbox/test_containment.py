@@ -169,8 +169,9 @@ def test_program_has_no_privileges_and_writes_only_to_its_own_mounts(inside: Att
     inside("sh('mount -o remount,rw,bind /usr; rm /run/acp/sidecar.sock')")
     assert inside("os.path.exists('/run/acp/sidecar.sock')")
     # Unlike a failed write, the flags also show what would happen if the user owned Python and the product.
-    mounts = [line.split() for line in inside("open('/proc/self/mounts').readlines()")]
-    writable = {path for _, path, _, flags, *_ in mounts if flags.startswith("rw") and not path.startswith("/dev")}
+    mounts = inside("[line.split()[1] for line in open('/proc/self/mounts')]")
+    flags = {path: inside(f"os.statvfs({path!r}).f_flag") for path in mounts if not path.startswith("/dev")}
+    writable = {path for path in flags if not flags[path] & os.ST_RDONLY}
     assert writable == {"/proc", "/tmp", "/var/tmp", inside("os.environ['HOME']"), str(inside.project.path)}
 
 
