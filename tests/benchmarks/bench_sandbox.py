@@ -26,6 +26,7 @@ HOST, PORT = "127.0.0.1", 8000
 CURL = ("curl", "--silent", "--fail", "--noproxy", "", "--output", "/dev/null", f"http://{HOST}:{PORT}")
 MEGABYTE = bytes(1_000_000)
 DOWNLOAD_MEGABYTES = 1000
+PROJECT_FILES = (100, 50_000)
 NO_SANDBOX = ("--no-sandbox",)
 
 
@@ -55,8 +56,12 @@ def accept_download(server: socket.socket) -> socket.socket:
     return connection
 
 
-def report_start(lab: Lab, rounds: int) -> None:
+def report_start(lab: Lab, rounds: int, files: int) -> None:
     project = lab.project()
+    for number in range(files):
+        directory = project.path / str(number // 10)
+        directory.mkdir(exist_ok=True)
+        (directory / f"{number}.py").touch()
     project.outside("git init --quiet")
 
     def milliseconds(*command: str) -> float:
@@ -67,7 +72,8 @@ def report_start(lab: Lab, rounds: int) -> None:
             return (time.perf_counter() - started) * 1000
 
     run, status = medians(rounds, lambda: milliseconds(*project.command("true")), lambda: milliseconds("acp", "status"))
-    print(f"acp run -- true p50 {run:.0f} ms, acp status p50 {status:.0f} ms, ratio {run / status:.2f} (target: 1.5)")
+    durations = f"acp run -- true p50 {run:.0f} ms, acp status p50 {status:.0f} ms"
+    print(f"project of {files} files: {durations}, ratio {run / status:.2f} (target: 1.5)")
 
 
 def report_download(lab: Lab, server: socket.socket, name: str, *flags: str, options: Sequence[str] = ()) -> None:
@@ -112,11 +118,12 @@ def main(rounds: int) -> None:
         server.bind((HOST, PORT))
         server.listen()
         server.settimeout(WAIT_SECONDS)
-        report_start(lab, rounds)
         report_download(lab, server, "tunnel", "--proxytunnel")
         report_download(lab, server, "plain HTTP")
         report_download(lab, server, "no proxy", options=NO_SANDBOX)
         report_quarantine(lab, server, rounds)
+        for files in PROJECT_FILES:
+            report_start(lab, rounds, files)
 
 
 if __name__ == "__main__":
