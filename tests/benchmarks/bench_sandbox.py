@@ -9,6 +9,7 @@ and its server listens on a loopback address that the policy file lists.
 from __future__ import annotations
 
 import os
+import random
 import re
 import select
 import socket
@@ -95,6 +96,7 @@ def quarantine_milliseconds(lab: Lab, server: socket.socket, options: Sequence[s
         for node in NODES[:2]:
             lab.client.vote(proposal.id, "approve", node=node)
         assert not lab.client.get_proposal(proposal.id).decided
+        time.sleep(random.uniform(0, 0.5))  # The vote must not fall at a fixed point between two gate checks.
         with os.fdopen(os.pidfd_open(curl)) as program, ThreadPoolExecutor() as voter:
             started = time.perf_counter()
             voter.submit(lab.client.vote, proposal.id, "approve", node=NODES[2])
