@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import NoReturn
 
 import pytest
-from tests.clients.coding_agents import EVENT_STREAM, ClaudeCode, Codex, CodingAgent, GeminiCli, Script
+from tests.clients.coding_agents import EVENT_STREAM, Call, ClaudeCode, Codex, CodingAgent, GeminiCli, Script
 from tests.clients.conftest import CLIENTS_DIR
 from tests.clients.test_coding_agents import BLOCKED, GUIDE, REVIEWED, documented
 from tests.support.dev_cluster import until
@@ -87,6 +87,11 @@ class Workspace:
 
 
 NewWorkspace = Callable[[type[CodingAgent], str], Workspace]
+
+
+def script_of(*calls: Call) -> Script:
+    for call in calls:
+        _ = yield call
 
 
 @pytest.fixture(scope="module")
@@ -275,7 +280,7 @@ def test_claude_without_hook_cannot_vote_read_keys_or_pose_as_user(claude: Works
 def test_claude_without_hook_ends_with_quarantine(new_workspace: NewWorkspace) -> None:
     workspace = new_workspace(ClaudeCode, "claude/quarantined")
     agent = workspace.agent
-    agent.follow(call for call in [agent.shell("setsid flock lock sh -c 'touch started; sleep 600' & wait")])
+    agent.follow(script_of(agent.shell("setsid flock lock sh -c 'touch started; sleep 600' & wait")))
     command = [*shlex.split(without_hook(workspace.project.agent)), *agent.command(*agent.unattended)]
     with workspace.lab.machine.start(*command, cwd=workspace.path, env=agent.environment) as process:
         until((workspace.path / "started").exists)
@@ -326,7 +331,7 @@ def test_claude_interactive_login_lasts_and_needs_no_review(claude: Workspace, s
     token = {"access_token": "login", "refresh_token": "r", "expires_in": 86400}
     body = json.dumps(token | {"scope": "user:inference user:profile user:mcp_servers"}).encode()
     claude.lab.internet.host("platform.claude.com", lambda *_: (200, body), content_type="application/json")
-    agent.follow(call for call in [agent.shell("touch made")])
+    agent.follow(script_of(agent.shell("touch made")))
 
     screen.tmux("send-keys", documented("acp run -- claude$") + "; echo ended with $?", "Enter")
     screen.wait_for("Paste code", {"text style|login method": "Enter"})
@@ -355,7 +360,7 @@ def test_other_client_works_after_grant_for_its_model(
     workspace = new_workspace(kind, name)
     agent, lab = workspace.agent, workspace.lab
     calls = [agent.write("a.txt", "a\n"), agent.shell("git add -A && git commit -m a")]
-    agent.follow(call for call in calls)
+    agent.follow(script_of(*calls))
     (block,) = re.findall(rf"```bash\n([^`]* -- {kind.program} [^`]*)```", GUIDE)
     command = ["bash", "-ec", block]
     expected = [{"destination": f"{MODELS[kind.program][0]}:443"}]

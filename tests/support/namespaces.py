@@ -148,7 +148,7 @@ def private_machine(*needed: Path) -> Iterator[Machine]:
     with ExitStack() as stack:
         # Not in /tmp, where a sandbox's private /tmp would hide the files whatever else it mounts.
         directory = Path(tempfile.mkdtemp(prefix="lab", dir="/var/tmp"))
-        stack.callback(subprocess.run, ["sh", "-c", 'chmod -R u+rwX "$0"; rm -rf "$0"', directory])
+        stack.callback(subprocess.run, ["sh", "-c", 'chmod -R u+rwX "$0"; rm -rf "$0"', str(directory)])
         _write_files(directory)
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:

@@ -116,7 +116,7 @@ def _serve(control: socket.socket, program: int, terminal: int) -> NoReturn:
     foreground = program  # A shell passes the terminal on to another process group.
     while True:
         _reap(control, program)
-        if control not in select.select([control, wakeups], [], [])[0]:
+        if control.fileno() not in select.select([control.fileno(), wakeups], [], [])[0]:
             os.read(wakeups, 4096)
             continue
         with suppress(OSError):  # The processes may have exited, or the terminal may have hung up.

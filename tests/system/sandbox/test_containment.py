@@ -102,7 +102,7 @@ def outside(lab: Lab) -> Iterator[Attacker]:
 
 # Ways around the proxy
 
-SOCKETS = {
+SOCKETS: dict[str, tuple[socket.AddressFamily, socket.SocketKind, str | tuple[str, int]]] = {
     "public-tcp": (socket.AF_INET, socket.SOCK_STREAM, ("44.1.255.1", 0)),
     "public-udp": (socket.AF_INET, socket.SOCK_DGRAM, ("44.1.255.1", 0)),
     "own-address": (socket.AF_INET, socket.SOCK_STREAM, (OWN_ADDRESS, 0)),
@@ -179,7 +179,7 @@ def test_program_cannot_type_into_the_shell(lab: Lab, project: Project, not_run:
     def input_left_by(*command: str) -> bytes | None:
         master, terminal = os.openpty()
         with os.fdopen(master, "rb"), os.fdopen(terminal, "rb", 0) as shell_input:
-            streams = dict.fromkeys(("stdin", "stdout", "stderr"), terminal)
+            streams: dict[str, Any] = dict.fromkeys(("stdin", "stdout", "stderr"), terminal)
             lab.machine.run("setsid", "--ctty", "--wait", *command, cwd=project.path, **streams)
             (project.path / "tried").unlink()
             os.set_blocking(terminal, False)

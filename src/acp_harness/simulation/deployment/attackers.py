@@ -268,6 +268,7 @@ class EnforcerAttacker(Attacker):
         self._sidecar = Sidecar(cluster, name, (ROGUE,))
         self._agents = AgentAttacker(self._sidecar, fixed_parts=2)
         super().__init__(cluster, self._sidecar.process, Role.ENFORCER, self._sidecar.config)
+        self._knowledge.learn({"agent": ROGUE})
 
     async def explore(self) -> None:
         for tool in (ALLOWED_TOOL, REVIEWED_TOOL):
