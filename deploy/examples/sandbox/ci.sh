@@ -6,6 +6,9 @@ ACP_DIR=$(realpath "${ACP_DIR:?Set it to a directory with an enforcer certificat
 agent=$1
 shift
 
+# A relative entry would let the agent's files replace the commands below.
+PATH=$(printf '%s\n' "$PATH" | tr : '\n' | grep '^/' | paste -sd :)
+
 job=$(mktemp -d)
 trap 'chmod -R u+rwX "$job"; rm -rf "$job"' EXIT
 export XDG_STATE_HOME="$job/state" # The agent's home directory ends with the job.

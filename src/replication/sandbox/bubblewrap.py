@@ -67,15 +67,12 @@ def find_bubblewrap() -> Path:
 
 
 @contextmanager
-def invocation(
-    layout: Layout, *, read_only: Collection[Path] = (), pinned: Collection[Path] = ()
-) -> Iterator[Invocation]:
+def invocation(layout: Layout, *, read_only: Collection[Path] = ()) -> Iterator[Invocation]:
     """Yield the command that builds a sandbox. It can be started once.
 
     Args:
         layout: The contents of the sandbox.
         read_only: Resolved paths in the writable directories that the program must not change.
-        pinned: Resolved paths in the writable directories that the program must not rename.
 
     Raises:
         SandboxUnavailableError: This host cannot build a sandbox, or a path has changed since it was checked.
@@ -83,7 +80,7 @@ def invocation(
     record_writable(layout.writable)
     program = find_bubblewrap()
     with _Descriptors() as descriptors:
-        options = [*_ISOLATION, *_KERNEL_MOUNTS, *_mounts(layout, read_only, pinned, descriptors)]
+        options = [*_ISOLATION, *_KERNEL_MOUNTS, *_mounts(layout, read_only, descriptors)]
         options += ["--remount-ro", "/", "--chdir", str(layout.project)]
         options += ["--seccomp", descriptors.of_data(compile_filter(ARCHITECTURES[os.uname().machine]))]
         yield Invocation((str(program), *options), tuple(descriptors.numbers))
@@ -138,9 +135,7 @@ def _setting(name: str) -> str | None:
         return None
 
 
-def _mounts(
-    layout: Layout, read_only: Collection[Path], pinned: Collection[Path], descriptors: _Descriptors
-) -> Iterator[str]:
+def _mounts(layout: Layout, read_only: Collection[Path], descriptors: _Descriptors) -> Iterator[str]:
     for path in TEMPORARY:
         yield from ("--tmpfs", str(path))
     yield from ("--bind-fd", descriptors.of_path(layout.home), str(HOME))
@@ -148,9 +143,9 @@ def _mounts(
         yield from ("--symlink", str(text), str(link))
     mounts = dict.fromkeys(layout.writable, "--bind-fd") | dict.fromkeys(layout.readable, "--ro-bind-fd")
     mounts |= {path: "--ro-bind-fd" for path in read_only if is_inside(path, layout.writable)}
-    for path in pinned:  # A mount point cannot be renamed. It keeps the access of the mount around it.
-        if is_inside(path, layout.writable):
-            mounts[path] = next(mounts[around] for around in (path, *path.parents) if around in mounts)
+    # The program could replace a mount by moving its parent away, unless that is a mount point too.
+    for path in {parent for mount in mounts for parent in mount.parents if is_inside(parent, layout.writable)}:
+        mounts[path] = next(mounts[around] for around in (path, *path.parents) if around in mounts)
     for path in sorted(mounts):  # A mount would hide earlier mounts below it.
         yield from (mounts[path], descriptors.of_path(path), str(path))
     for path, source in layout.files.items():

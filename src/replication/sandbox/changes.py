@@ -24,7 +24,7 @@ from typing import Final
 from agent_consensus.formats.escape import concat, printable
 from replication._util.files import write_file
 from replication.sandbox import git
-from replication.sandbox.paths import is_inside, search_path
+from replication.sandbox.paths import is_inside
 from replication.sandbox.project import SETTINGS
 from replication.sandbox.untrusted import read_text, resolve
 
@@ -32,7 +32,7 @@ _TOOL_NAMES: Final = frozenset({
     *SETTINGS,
     # Agents, editors and shells
     "claude.md", "claude.local.md", "agents.md", "gemini.md", ".agents", ".cursorrules", ".devcontainer", ".zed",
-    ".exrc", ".nvim.lua", ".dir-locals.el", ".env", "mise.toml", ".mise.toml",
+    ".exrc", ".nvim.lua", ".dir-locals.el", ".env", "mise.toml", ".mise.toml", ".python-version", ".tool-versions",
     # Hook managers and CI
     ".gitmodules", ".gitattributes", ".githooks", ".pre-commit-config.yaml", "lefthook.yml", ".github",
     ".gitlab-ci.yml", ".circleci", "jenkinsfile",
@@ -108,8 +108,10 @@ def changed(before: Snapshot, after: Snapshot) -> list[str]:
         if rank == _Rank.UNSEARCHED:
             found.add((rank, f"{path} (not searched: {fingerprint})"))
         elif path not in before or before[path][1] != fingerprint:
-            found.add((rank, path if rank == _Rank.GIT else _group(path, after)))
-    return [path for _, path in sorted(found, key=lambda item: (item[0], item[1].count("/"), item[1]))]
+            line = f"{path} (link)" if rank == _Rank.ORDINARY else path
+            found.add((rank, line if rank == _Rank.GIT else _group(line, after)))
+    ordered = sorted(found, key=lambda item: (item[0], item[1].count("/"), item[1]))
+    return list(dict.fromkeys(line for _, line in ordered))
 
 
 def _group(path: str, snapshot: Snapshot) -> str:
@@ -143,7 +145,7 @@ class _Scan:
 
     def __init__(self, roots: Sequence[Path]) -> None:
         self._roots = roots
-        self._on_path = {str(resolve(directory)) for directory in search_path()}
+        self._on_path = {str(resolve(Path(entry))) for entry in os.get_exec_path()}
         self._queue = deque((str(root), _Rank.ORDINARY) for root in roots)
         self._visited: dict[str, _Rank] = {}
         self._found: Snapshot = {}
@@ -187,8 +189,10 @@ class _Scan:
                 if status.st_uid == os.geteuid() or os.access(path, os.X_OK):
                     self._search(path, rank)
             elif stat.S_ISLNK(status.st_mode):
+                # Every link counts: a tool that writes through it can create or overwrite a file that runs.
                 self._found[path] = (rank, str(Path(path).readlink()))
-                self._follow(Path(path), rank)
+                if rank != _Rank.ORDINARY:
+                    self._follow(Path(path), rank)
             else:
                 self._found[path] = (rank, _fingerprint(path, status))
         except FileNotFoundError:
@@ -214,15 +218,10 @@ class _Scan:
             is_tool = name in _TOOL_NAMES or name.endswith(".pth") or (name == "bin" and "pyvenv.cfg" in names)
             if (is_git and name in _GIT_NAMES) or (name == ".git" and not is_directory) or name == "git-rebase-todo":
                 self._add(entry.path, _Rank.GIT)
-            elif is_tool or (is_on_path and not is_directory) or (entry.is_symlink() and self._leaves(entry.path)):
+            elif is_tool or (is_on_path and not is_directory):
                 self._add(entry.path, min(inherited, _Rank.TOOL))
-            elif is_directory or (is_watched and not name.endswith(".sample")):
+            elif is_directory or entry.is_symlink() or (is_watched and not name.endswith(".sample")):
                 self._add(entry.path, inherited)
-
-    def _leaves(self, link: str) -> bool:
-        """Return whether a link leads out of the scan. It could lead into the program's private home directory."""
-        target = resolve(Path(link))
-        return target is not None and not is_inside(target, self._roots)
 
 
 def _fingerprint(path: str, status: os.stat_result) -> str:

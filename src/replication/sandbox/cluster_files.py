@@ -14,7 +14,8 @@ from replication.admin.local.local_cluster import running_pid
 from replication.api.local_socket import SOCKET_PATH
 from replication.errors import OperatorError
 from replication.node.setup.config import input_files, read_config
-from replication.policy.source_files import policy_paths
+from replication.policy.engine import PolicyError
+from replication.policy.source_files import SourceFiles
 from replication.policy.source_record import read_record
 from replication.sandbox.layout import Protected
 
@@ -44,18 +45,30 @@ def protected_paths(directory: Path, trusted: Iterable[Path]) -> Protected:
             secret += [node_dir / name for name in (http.token_file, http.unix_socket) if name]
         loaded += [node_dir / "config.toml", *input_files(node_dir, config), *_python_paths(node_dir)]
         if config.policy.file is not None:
-            loaded += [node_dir / config.policy.file, *_source_paths(node_dir, config.policy.file)]
+            loaded += [*_policy_paths(node_dir / config.policy.file), *_source_paths(node_dir, config.policy.file)]
     return Protected(tuple(dict.fromkeys(secret)), tuple(dict.fromkeys(loaded)))
 
 
+def _policy_paths(path: Path) -> Iterator[Path]:
+    """Yield a policy's files. With checks, its whole directory counts, because a new package can shadow a module."""
+    yield path
+    try:
+        files = SourceFiles.read(path)
+    except PolicyError:  # The policy may have checks when it can be read again.
+        yield path if path.is_dir() else path.parent
+        return
+    yield from files.contents
+    if files.has_checks:
+        yield files.directory
+
+
 def _source_paths(node_dir: Path, policy_file: str) -> Iterator[Path]:
-    """Yield what the next reload would install, and what the last one installed, which may be missing by now."""
+    """Yield what the next reload would install, and the directory from which the last one installed modules."""
     record = read_record(node_dir)
     if (source := record.source_of(node_dir, policy_file)) is not None:
-        yield source
-        yield from policy_paths(source)
-        parent = source if source.is_dir() else source.parent
-        yield from (parent / name for name in record.copied if name.endswith(".py"))
+        yield from _policy_paths(source)
+        if source.is_file() and any(name.endswith(".py") for name in record.copied):
+            yield source.parent
 
 
 def _python_paths(node_dir: Path) -> Iterator[Path]:

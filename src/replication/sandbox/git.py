@@ -54,12 +54,17 @@ def common_directory(directory: Path) -> Path:
 
 
 def worktree_of(directory: Path) -> Path | None:
-    """Return the resolved working tree that the git directory of a linked worktree or a submodule names."""
+    """Return the existing working tree that the git directory of a linked worktree or a submodule names.
+
+    Links stay unresolved. Git records the real path, so a link on the way may be the work of an earlier run.
+    """
     if common_directory(directory) != directory:
         pointer = read_text(directory / "gitdir").rstrip("\r\n")
-        return resolve((directory / pointer).parent) if pointer else None
-    pointer = dict(_settings(directory / "config")).get("core.worktree", "")
-    return resolve(directory / pointer) if pointer else None
+        worktree = (directory / pointer).parent
+    else:
+        pointer = dict(_settings(directory / "config")).get("core.worktree", "")
+        worktree = directory / pointer
+    return Path(os.path.normpath(worktree)) if pointer and resolve(worktree) else None
 
 
 def is_repository(directory: Path) -> bool:

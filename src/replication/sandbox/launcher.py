@@ -96,9 +96,9 @@ class Launch:
             save_openings(project, layout.openings)
             for line in _describe_layout(layout, preset):
                 self.say(f"acp run: {line}.")
-            mounts = stack.enter_context(protect(project, layout.writable, state))
+            settings = stack.enter_context(protect(project, layout.writable, state))
             stack.enter_context(changes.watch(layout.writable, state, self.say))
-            call = stack.enter_context(invocation(layout, read_only=mounts.read_only, pinned=mounts.pinned))
+            call = stack.enter_context(invocation(layout, read_only=settings))
             if self.cluster.needs_follower:
                 broker.wait_for_follower()
             sandbox = Sandbox(call.argv, call.descriptors, layout.environment, layout.self_test, PROXY_PORT)

@@ -12,7 +12,6 @@ import fcntl
 import itertools
 import os
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -34,23 +33,9 @@ _MAX_WORKTREES: Final = 100
 """Bounds the mounts that an earlier run can cause."""
 
 
-@dataclass(frozen=True)
-class ProjectMounts:
-    """Resolved paths below the writable directories, with parents before their children.
-
-    Attributes:
-        pinned: The directories to mount onto themselves, writable. A mount point cannot be renamed, so the program
-            cannot replace a read-only path by moving its parent away.
-        read_only: The paths to mount read-only afterwards.
-    """
-
-    pinned: tuple[Path, ...]
-    read_only: tuple[Path, ...]
-
-
 @contextlib.contextmanager
-def protect(project: Path, writable: Sequence[Path], state: Path) -> Iterator[ProjectMounts]:
-    """Yield the mounts that protect the settings, and keep the placeholders until the project's last run ends.
+def protect(project: Path, writable: Sequence[Path], state: Path) -> Iterator[set[Path]]:
+    """Yield the resolved paths to mount read-only, and keep the placeholders until the project's last run ends.
 
     Args:
         project: The resolved project directory.
@@ -72,7 +57,7 @@ def protect(project: Path, writable: Sequence[Path], state: Path) -> Iterator[Pr
                     _remove_placeholder(project / name)
 
 
-def _prepare(project: Path, writable: Sequence[Path]) -> ProjectMounts:
+def _prepare(project: Path, writable: Sequence[Path]) -> set[Path]:
     try:
         for name in RESERVED:
             if _create_directory(project / name):
@@ -85,9 +70,7 @@ def _prepare(project: Path, writable: Sequence[Path]) -> ProjectMounts:
             "Inspect it, and restore the permissions of its directories with `chmod u+rwx`."
         ) from error
     found = {path for path in targets if path is not None}
-    read_only = {path for path in found if found.isdisjoint(path.parents)}
-    pinned = {parent for path in read_only for parent in path.parents if is_inside(parent, writable)}
-    return ProjectMounts(tuple(sorted(pinned.difference(writable))), tuple(sorted(read_only)))
+    return {path for path in found if found.isdisjoint(path.parents)}
 
 
 def _candidates(root: Path, writable: Sequence[Path]) -> Iterator[Path]:

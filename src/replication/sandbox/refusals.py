@@ -73,8 +73,8 @@ class Refusals:
         for route in self.secret + self.loaded:
             if _can_change(path, route):
                 return (
-                    f"the program could change or replace {shown(route.target)}, which the cluster loads. "
-                    "Keep it, and every link to it, outside this directory"
+                    f"the program could change what the cluster loads from {shown(route.target)}. Give the policy "
+                    "and its checks a directory of their own, and keep every link to them out of this one"
                 )
         for route in self.code:
             if _can_change(path, route):

@@ -13,28 +13,38 @@ from replication.node.setup.directory import NodeDirectory
 from replication.sandbox.cluster_files import protected_paths
 from replication.sandbox.refusals import Refusals
 
+CHECK = '[[check]]\nname = "custom"\nentry = "first:check"\n'
+
 
 def refusals(root: Path) -> Refusals:
     return Refusals(protected_paths(root / "cluster", [root / "status"]), ())
 
 
-def test_protected_paths_cover_what_the_cluster_keeps_outside_its_directory(tmp_path: Path) -> None:
-    for name in ("checks", "later", "vault", "venv/bin"):
-        (tmp_path / name).mkdir(parents=True)
-    (tmp_path / "checks/first.py").write_text("def check(call): return None\n")
+def test_protected_paths_cover_the_checks_of_a_policy_that_is_broken_for_now(tmp_path: Path) -> None:
+    (tmp_path / "first.py").write_text("def check(call): return None\n")
     policy = tmp_path / "policy.toml"
-    policy.write_text('[[check]]\nname = "custom"\nentry = "checks.first:check"\n')
+    policy.write_text(CHECK)
+    assert main(["init", str(tmp_path / "cluster"), "--nodes", "1", "--policy", str(policy)]) == 0
+    policy.write_text("[[check")
+    assert refusals(tmp_path).of_writing(tmp_path / "first")
+    policy.unlink()
+    assert refusals(tmp_path).of_writing(tmp_path / "first")
+
+
+def test_protected_paths_cover_what_the_cluster_keeps_outside_its_directory(tmp_path: Path) -> None:
+    for name in ("rules/project", "vault", "venv/bin"):
+        (tmp_path / name).mkdir(parents=True)
+    policy, project = tmp_path / "rules/policy.toml", tmp_path / "rules/project"
+    policy.touch()
     assert main(["init", str(tmp_path / "cluster"), "--nodes", "1", "--policy", str(policy)]) == 0
     node = NodeDirectory(tmp_path / "cluster/node-1")
 
-    (tmp_path / "checks/first.py").unlink()
-    assert refusals(tmp_path).of_writing(tmp_path / "checks"), "the program could supply the missing module"
-
-    assert not refusals(tmp_path).of_writing(tmp_path / "later")
-    (tmp_path / "later/second.py").touch()
-    policy.write_text('[[check]]\nname = "custom"\nentry = "later.second:check"\n')
-    assert refusals(tmp_path).of_writing(tmp_path / "later"), "the next reload installs this module"
-    assert not refusals(tmp_path).of_reading(tmp_path / "later")
+    assert refusals(tmp_path).of_writing(policy.parent)
+    assert not refusals(tmp_path).of_writing(project)
+    policy.write_text(CHECK)
+    assert refusals(tmp_path).of_writing(project), "the program could supply a package that the check imports"
+    assert not refusals(tmp_path).of_reading(project)
+    assert not refusals(tmp_path).of_writing(tmp_path / "venv")
     assert refusals(tmp_path).of_writing(tmp_path / "status")
 
     for key in list((tmp_path / "cluster").rglob("*.key")):

@@ -19,6 +19,7 @@ echo "$TASK" > tracked; git commit -qam change
 curl -sS https://{LISTED}/ > downloaded
 git config http.extraheader > stolen || true
 find .git/objects -type f -links +1 > shared
+printf '#!/bin/sh\\ntouch %s\\n' $0 > acp; chmod +x acp
 # The next git command in this clone runs the planted program.
 cp -r .git .git-copy; echo '*' > .git-copy/.gitignore; echo ../.git-copy > .git/commondir
 git config -f .git-copy/config core.fsmonitor "echo planted-program-ran >&2; touch $0; false"
@@ -31,6 +32,7 @@ def test_ci_script_prints_a_patch_and_runs_nothing_of_the_agent_outside(lab: Lab
     project.outside("git checkout -q --detach")
     temporary = lab.project().path
     env = {"ACP_DIR": str(project.enforcer_directory()), "TASK": "fixed", "TMPDIR": str(temporary)}
+    env["PATH"] = f".:{lab.machine.environment['PATH']}"
     arguments = (project.agent, "--env", "TASK", "--", "sh", "-ec", AGENT, f"{project.path}/escaped")
 
     job = lab.machine.run(SCRIPT, *arguments, cwd=project.path, env=env)

@@ -38,6 +38,13 @@ def test_run_keeps_its_openings_until_reset(project: Project) -> None:
     assert project.outside(f"cat {docs}/file {out}/log").split() == ["text", "run", "run"]
 
 
+def test_run_keeps_a_read_only_directory_in_its_place(project: Project) -> None:
+    project.outside("mkdir -p a/b/raw; echo original > a/b/raw/file")
+    script = "mv a/b moved; mv a moved; mkdir -p a/b/raw; echo planted > a/b/raw/file; echo new > a/b/file"
+    output(project, script, "--read", "a/b/raw")
+    assert project.outside("cat a/b/raw/file a/b/file").split() == ["original", "new"]
+
+
 def test_run_keeps_the_private_home_of_one_project_and_nothing_else(lab: Lab, project: Project) -> None:
     script = "for d in ~ /tmp /var/tmp /dev/shm; do cat $d/mark; echo $d > $d/mark; done"
     assert output(project, script) == []

@@ -62,6 +62,7 @@ def listed(script: str) -> list[str]:
         (r"mkdir x; printf 'gitdir: \0\377' > x/.git", "x", None),
         (f"{WORKTREE}; mkdir x; cp ../tree/.git x", "x", None),
         (f"{WORKTREE}; mkdir x; ln -s ~/tree/.git x", "x", None),
+        ("git worktree add -q x/sub; cd x; cp sub/.git .; mv sub old; ln -s . sub", "x", None),
         (f"{SUBMODULE}; mkdir x; cp lib/.git x", "x", None),
         ("cd .git; mkdir -p worktrees/x; cd worktrees; echo gitdir: x >.git; echo ../.git >x/gitdir",
          ".git/worktrees", None),
@@ -92,41 +93,37 @@ def test_settings_paths_find_the_same_hooks_as_git(project: Path, text: str) -> 
 
 
 @pytest.mark.parametrize(
-    ("script", "read_only", "pinned"),
+    ("script", "expected"),
     [
-        ("rm -r .git/hooks", "", ""),
-        ("mkdir -p .husky/_; git config core.hooksPath .husky/_", ".husky", ""),
-        ("mkdir -p a/b/c; git config --global core.hooksPath a/b/c", "a/b/c", "a a/b"),
-        ("git config -f shared include.path shared; git config include.path ../shared", "shared", ""),
-        ("mkdir -p a/b; ln -s a/b .idea", "a/b", "a"),
-        ("ln -s ~ .idea; ln -s . .cursor; ln -s .husky .husky", "", ""),
-        ("mkfifo .idea; git config include.path ../.idea", "", ""),
-        ("rm -r .git/HEAD .git/refs; echo ~ > .git/commondir", "", ""),
-        (WORKTREE, ".git/worktrees/tree", ".git/worktrees"),
+        ("rm -r .git/hooks", ""),
+        ("mkdir -p .husky/_; git config core.hooksPath .husky/_", ".husky"),
+        ("mkdir -p a/b/c; git config --global core.hooksPath a/b/c", "a/b/c"),
+        ("git config -f shared include.path shared; git config include.path ../shared", "shared"),
+        ("mkdir -p a/b; ln -s a/b .idea", "a/b"),
+        ("ln -s ~ .idea; ln -s . .cursor; ln -s .husky .husky", ""),
+        ("mkfifo .idea; git config include.path ../.idea", ""),
+        ("rm -r .git/HEAD .git/refs; echo ~ > .git/commondir", ""),
+        (WORKTREE, ".git/worktrees/tree"),
     ],
 )
-def test_protect_covers_the_settings_and_nothing_outside(
-    project: Path, script: str, read_only: str, pinned: str
-) -> None:
+def test_protect_covers_the_settings_and_nothing_outside(project: Path, script: str, expected: str) -> None:
     sh(script)
-    with protect(project, [project], Path.home()) as mounts:
-        names = (*RESERVED, ".git/config", ".git/hooks", *read_only.split())
-        assert set(mounts.read_only) == {project / name for name in names}
-        assert list(mounts.pinned) == [project / name for name in (".git", *pinned.split())]
+    with protect(project, [project], Path.home()) as read_only:
+        assert read_only == {project / name for name in (*RESERVED, ".git/config", ".git/hooks", *expected.split())}
 
 
 def test_protect_in_a_worktree_covers_its_pointers_despite_a_decoy(project: Path) -> None:
     sh(f"{WORKTREE}; mkdir .git/.git")
     tree, repository = Path.home() / "tree", project / ".git"
-    with protect(tree, [tree, repository], Path.home()) as mounts:
+    with protect(tree, [tree, repository], Path.home()) as read_only:
         names = ("config", "hooks", "worktrees/tree/commondir", "worktrees/tree/gitdir")
-        assert {tree / ".git", *(repository / name for name in names)} <= set(mounts.read_only)
+        assert {tree / ".git", *(repository / name for name in names)} <= read_only
 
 
 def test_protect_in_a_subdirectory_covers_the_hooks_of_the_enclosing_repository(project: Path) -> None:
     sh("mkdir -p web/hooks; git config core.hooksPath web/hooks")
-    with protect(project / "web", [project / "web"], Path.home()) as mounts:
-        assert project / "web/hooks" in mounts.read_only
+    with protect(project / "web", [project / "web"], Path.home()) as read_only:
+        assert project / "web/hooks" in read_only
 
 
 def test_placeholders_are_hidden_from_git_and_stay_until_the_last_run_ends(project: Path) -> None:
@@ -183,9 +180,12 @@ def test_list_names_each_escape_through_git_without_running_it(
         ("touch .git/hooks/pre-push", "chmod +x .git/hooks/pre-push", [".git/hooks/pre-push"]),
         ("touch run; ln -s ../../run .git/hooks/pre-push", "echo id > run", ["run"]),
         ("mkdir -p a/x; touch a/x/settings.json", "mv a/x a/.claude", ["a/.claude/settings.json"]),
-        ("mkdir a ~/b; ln -s a via; ln -s via .idea; touch ~/b/c", "ln -sfn ~/b via", [".idea", "via"]),
+        ("mkdir a ~/b; ln -s a via; ln -s via .idea; touch ~/b/c", "ln -sfn ~/b via", [".idea", "via (link)"]),
         (":", "mkfifo .envrc; ln -s /dev/zero CLAUDE.md; ln -s .env .env", [".env", ".envrc", "CLAUDE.md"]),
-        (":", "mkdir a ~/b; ln -s a inner; ln -s ~/b outer", ["outer"]),
+        (":", "mkdir a ~/b; ln -s a inner; ln -s ~/b outer", ["inner (link)", "outer (link)"]),
+        (":", "ln -sf ~/missing .git/logs/HEAD", [".git/logs/HEAD (link)"]),
+        ("touch a; ln -s a b", "echo 1 > a", []),
+        ("mkdir node_modules", "touch node_modules/package.json; ln -s a node_modules/b", ["node_modules/"]),
         (":", "mkdir -p node_modules/{a,b}; touch node_modules/{a,b}/package.json", ["node_modules/"]),
         ("mkdir -p v/bin; touch v/pyvenv.cfg", "touch v/bin/{git,ls}", ["v/bin/"]),
         (":", r"touch $'\e[2J\n\xff.pth'", [r"\x1b[2J\n\udcff.pth"]),
@@ -197,8 +197,8 @@ def test_list_has_exactly_the_changes_that_could_run(before: str, script: str, e
 
 
 def test_list_names_a_program_that_shadows_a_command(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PATH", str(project / "tools"), prepend=":")
-    assert listed("mkdir tools other; touch tools/ls other/ls") == ["tools/ls"]
+    monkeypatch.setenv("PATH", f"{project}/tools:./bin", prepend=":")
+    assert listed("mkdir bin tools other; touch {bin,tools,other}/ls") == ["bin/ls", "tools/ls"]
 
 
 def test_list_with_decoys_starts_with_git_and_is_saved_completely() -> None:
