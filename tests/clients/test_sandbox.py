@@ -12,6 +12,7 @@ import shlex
 import subprocess
 import sys
 import time
+import tomllib
 import zipfile
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -24,7 +25,7 @@ from tests.clients.coding_agents import EVENT_STREAM, Call, ClaudeCode, Codex, C
 from tests.clients.conftest import CLIENTS_DIR
 from tests.clients.test_coding_agents import BLOCKED, GUIDE, REVIEWED, documented
 from tests.support.dev_cluster import until
-from tests.support.namespaces import TRUST_STORE, UnavailableError, private_machine
+from tests.support.namespaces import CHECKOUT, TRUST_STORE, UnavailableError, private_machine
 from tests.support.sandbox import Lab, running_lab
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
@@ -133,9 +134,11 @@ def publish_package(lab: Lab) -> None:
         archive.writestr("tax-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: tax\nVersion: 1\n")
         archive.writestr("tax-1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\n")
         archive.writestr("tax-1.dist-info/RECORD", "")
-    index = b'<a href="https://files.pythonhosted.org/tax-1-py3-none-any.whl">tax</a>'
-    lab.internet.host("pypi.org", lambda *_: (200, index), content_type="text/html")
-    lab.internet.host("files.pythonhosted.org", lambda *_: (200, wheel.getvalue()), content_type="application/zip")
+    shipped = tomllib.loads((CHECKOUT / "src/replication/policies/claude.toml").read_text())
+    index_host, file_host = (entry.removesuffix(":443") for entry in shipped["hosts"] if "py" in entry)
+    index = f'<a href="https://{file_host}/tax-1-py3-none-any.whl">tax</a>'.encode()
+    lab.internet.host(index_host, lambda *_: (200, index), content_type="text/html")
+    lab.internet.host(file_host, lambda *_: (200, wheel.getvalue()), content_type="application/zip")
 
 
 def test_claude_ordinary_work_needs_no_review(claude: Workspace) -> None:

@@ -126,21 +126,29 @@ def test_python_subprocesses_do_not_import_from_working_directory() -> None:
         if re.search(r"sys\.executable|\"-m\"|= .*get_context\(", line)
     ]
     assert len(started) > 4
-    safe = ('sys.executable, "-P", "-m"', 'sys.executable, "-I"')  # -I implies -P.
+    safe = ('sys.executable, "-P", "-m"', 'sys.executable, "-I"', 'sys.executable), "-I"')  # -I implies -P.
     assert sorted(line for line in started if not any(start in line for start in safe)) == [
         # The shell check recognizes this option in an agent's command, and starts no process.
         '_MODULE_OPTION: Final = "-m"',
+        # `hook_command` adds -I.
+        "interpreter = Path(sys.executable).resolve()",
         # This pool gets the same protection from its environment.
         'pool = multiprocessing.get_context("spawn").Pool(workers)',
+        # A sandbox mounts and protects these paths.
+        "yield from (Path(sys.executable).parent, Path(sys.executable).resolve(), Path(os.__file__).parent, *PACKAGES)",
+        "yield from map(Path, (*sys.path, sys.executable))",
     ]
 
 
 def test_tracked_files_contain_no_package_index_host(files: list[Path]) -> None:
     # The host names are concatenated, so that this file does not match itself.
-    hosts = ["pypi" + ".org", "python" + "hosted.org", *configured_index_hosts()]
+    public = ["pypi" + ".org", "python" + "hosted.org"]
+    hosts = [*public, *configured_index_hosts()]
     pattern = re.compile("|".join(map(re.escape, hosts)) + r"|https?://\S+/sim" + "ple(/|$)")
-    matching = [path for path in files if pattern.search((ROOT / path).read_text(errors="ignore"))]
-    assert matching == []
+    texts = {str(path): (ROOT / path).read_text(errors="ignore") for path in files}
+    found = [(path, match[0]) for path, text in texts.items() for match in pattern.finditer(text)]
+    # This policy lets a sandboxed agent install packages from the public index.
+    assert found == [("src/replication/policies/claude.toml", host) for host in public]
 
 
 def configured_index_hosts() -> set[str]:

@@ -1,4 +1,4 @@
-"""Tests for `acp approve`, `acp deny`, `acp grants` and `acp limits` on one real cluster."""
+"""Tests for `acp approve`, `acp deny`, `acp grants` and `acp policy limits` on one real cluster."""
 
 from __future__ import annotations
 
@@ -159,7 +159,7 @@ def test_approve_until_an_earlier_time_supports_no_longer_grant(cluster: Cluster
 def test_limits_shows_used_reserved_and_left(cluster: Cluster, permits: PermitClient) -> None:
     assert not request(cluster, permits, "refund", amount=60)
     call = request(cluster, permits, "refund", amount=300)
-    assert cluster.acp("limits").out.split()[-4:] == ["60", "300", "640", "deny"]
+    assert cluster.acp("policy", "limits").out.split()[-4:] == ["60", "300", "640", "deny"]
     assert cluster.acp("deny", call).code == ExitCode.OK
 
 

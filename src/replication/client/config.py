@@ -282,7 +282,8 @@ def resolve(
         raise UsageError(
             "No cluster is specified. Specify a cluster directory (--dir DIR, or export ACP_DIR=DIR), a node "
             "directory on this host (--node-dir DIR), or the missing connection options: "
-            f"{', '.join(name for name in options if not options[name])}."
+            f"{', '.join(name for name in options if not options[name])}. "
+            "For the cluster of acp dev, run the command in its project directory."
         )
     loaded_genesis = None if genesis is None else load_genesis(genesis)
     epochs = None if loaded_genesis is None else load_epochs(Path(genesis or "").parent, loaded_genesis)

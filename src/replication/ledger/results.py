@@ -50,7 +50,7 @@ class Reason(StrEnum):
     NOT_WITHIN_LIMIT = "NOT_WITHIN_LIMIT"
     """A voter cannot approve a tool call, because the call exceeds a limit or the voter does not know the totals.
 
-    Run `acp limits` to see the cause. Repeat the call when the limit has room.
+    Run `acp policy limits` to see the cause. Repeat the call when the limit has room.
     """
     WITHDRAWAL_REFUSED = "WITHDRAWAL_REFUSED"
     """A pending call was closed without its withdrawal key, or the key was used for another kind of proposal.

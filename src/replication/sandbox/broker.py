@@ -42,6 +42,8 @@ END_SECONDS: Final = 5.0
 
 _MAX_REPORT_BYTES: Final = 64 * 1024
 
+BrokerMain = Callable[[socket.socket, socket.socket], None]
+
 
 @dataclass(frozen=True)
 class Cluster:
@@ -66,16 +68,12 @@ class Broker:
     Create it in a single-threaded process that has not used gRPC.
 
     Args:
-        cluster: The cluster.
-        agent: The agent's fixed name.
-        sidecar: The listening socket for the program's tool calls.
+        main: The broker's own code. It gets the control socket, and the socket whose closing announces its exit.
         on_policy: A function that receives the kind of the agent's policy, its file, and whether it is in shadow mode.
             If the function raises an exception, the program does not start.
     """
 
-    def __init__(
-        self, cluster: Cluster, agent: str, sidecar: socket.socket, on_policy: Callable[[str, str, bool], None]
-    ) -> None:
+    def __init__(self, main: BrokerMain, on_policy: Callable[[str, str, bool], None]) -> None:
         self._on_policy = on_policy
         self._is_serving = False
         self._control, control = socket.socketpair(type=socket.SOCK_SEQPACKET)
@@ -86,7 +84,7 @@ class Broker:
             if not self.pid:
                 self._control.close()
                 self._lifeline.close()
-                _become_broker(cluster, agent, sidecar, control, lifeline)
+                _become_broker(main, control, lifeline)
 
     def fileno(self) -> int:
         """Return a descriptor that becomes readable when the broker has exited."""
@@ -152,9 +150,7 @@ def report(control: socket.socket, outcome: tuple[object, ...] | ReplicationErro
         control.send(pickle.dumps(message))
 
 
-def _become_broker(
-    cluster: Cluster, agent: str, sidecar: socket.socket, control: socket.socket, lifeline: socket.socket
-) -> NoReturn:
+def _become_broker(main: BrokerMain, control: socket.socket, lifeline: socket.socket) -> NoReturn:
     try:
         os.setsid()
         # A service manager signals every process of a unit, and the program may need the network to shut down.
@@ -165,9 +161,7 @@ def _become_broker(
             os.dup2(null.fileno(), 0)
             os.dup2(null.fileno(), 1)
         gc.disable()  # Imports leave no garbage.
-        from replication.sandbox import broker_main  # imported here so that the supervisor does not load gRPC
-
-        broker_main.run(cluster, agent, sidecar, control, lifeline)
+        main(control, lifeline)
     except BaseException:
         lifeline.close()  # Standard error may block.
         traceback.print_exc()

@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
-import os
 import socket
 from contextlib import suppress
 from typing import Final
 
-from agent_consensus.formats.escape import printable
 from agent_consensus.pending import PendingCall
 from replication.errors import PermitError, PermitUnavailableError, ReplicationError
 from replication.permits.connections import ConnectionPermits
@@ -20,7 +18,6 @@ from replication.sandbox.follower import following
 from replication.sandbox.proxy import EgressProxy
 from replication.sandbox.supervisor import BackgroundLog
 from replication.schema.connections import Destination
-from replication.schema.secrets import mask_text
 from replication.sidecar.accounts import DEFAULT_OPEN_REQUESTS
 from replication.sidecar.adapter import Backend
 from replication.sidecar.callers import ListenerSettings
@@ -38,7 +35,6 @@ def run(cluster: Cluster, agent: str, sidecar: socket.socket, control: socket.so
     """Serve a sandbox until `control` delivers `END` or is closed. The caller must then end the process."""
     gc.freeze()
     gc.enable()
-    logging.root.handlers = [_MessageHandler()]
     with following(cluster, control, unneeded=(sidecar, lifeline)):
         log = BackgroundLog()
         log.start()
@@ -63,15 +59,6 @@ async def _start(cluster: Cluster, agent: str, sidecar: socket.socket, control: 
     if descriptors:
         await _Services(enforcer, agent).serve(sidecar, socket.socket(fileno=descriptors[0]), control)
     await enforcer.close()
-
-
-class _MessageHandler(logging.Handler):
-    """Writes each record as one short line between the program's output."""
-
-    def emit(self, record: logging.LogRecord) -> None:
-        ending = "\r\n" if os.isatty(2) else "\n"  # A terminal is in raw mode.
-        with suppress(OSError):
-            os.write(2, f"acp run: {printable(mask_text(self.format(record)))}{ending}".encode())
 
 
 class _Services:

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import secrets
+import socket
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Final
 
+from agent_consensus.formats.escape import printable
 from agent_consensus.formats.names import decode_name
 from replication._util.listener import listening
 from replication.errors import OperatorError
@@ -26,6 +29,7 @@ from replication.sandbox.project import protect
 from replication.sandbox.session import Sandbox
 from replication.sandbox.streams import reserve_standard_streams
 from replication.sandbox.supervisor import supervise_sandbox
+from replication.schema.secrets import mask_text
 
 PROXY_PORT: Final = 3128
 
@@ -83,6 +87,7 @@ class Launch:
             ProgramError: The program cannot be started in the sandbox.
         """
         reserve_standard_streams()
+        logging.root.handlers = [_MessageHandler()]
         project = Path.cwd()
         state = state_directory(project)
         preset = preset_for(self.command, SIDECAR_ADDRESS)
@@ -91,7 +96,7 @@ class Launch:
             sidecar = stack.enter_context(listening(f"unix:{socket_file}", "XDG_STATE_HOME", 0o600))
             # The broker comes first, so that it inherits no lock, and loads gRPC while the sandbox is built.
             on_policy = partial(self._before_program, preset, socket_file)
-            broker = stack.enter_context(closing(Broker(self.cluster, self.agent, sidecar, on_policy)))
+            broker = stack.enter_context(closing(Broker(partial(self._run_broker, sidecar), on_policy)))
             layout = self._plan(project, preset, socket_file)
             save_openings(project, layout.openings)
             for line in _describe_layout(layout, preset):
@@ -103,6 +108,11 @@ class Launch:
                 broker.wait_for_follower()
             sandbox = Sandbox(call.argv, call.descriptors, layout.environment, layout.self_test, PROXY_PORT)
             return self._supervise(preset.command if preset else self.command, sandbox, broker)
+
+    def _run_broker(self, sidecar: socket.socket, control: socket.socket, lifeline: socket.socket) -> None:
+        from replication.sandbox import broker_main  # imported here so that the supervisor does not load gRPC
+
+        broker_main.run(self.cluster, self.agent, sidecar, control, lifeline)
 
     def _plan(self, project: Path, preset: Preset | None, socket_file: Path) -> Layout:
         files: dict[Path, bytes | Path] = {SIDECAR_PATH: socket_file}
@@ -141,8 +151,17 @@ class Launch:
                 f"{policy} in shadow mode, which would stop none of {preset.name}'s tool calls. Remove mode = "
                 '"shadow" from the file at every voter, or select an agent with an enforcing file with --agent.'
             )
-        mode = " in SHADOW MODE, which stops connections but no tool calls" if is_shadow else ""
+        mode = " in SHADOW MODE, which stops no tool calls. Connections still need a permit" if is_shadow else ""
         self.say(f"acp run: {policy}{mode}.")
+
+
+class _MessageHandler(logging.Handler):
+    """Writes each record as one short line between the program's output."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        ending = "\r\n" if os.isatty(2) else "\n"  # A terminal is in raw mode.
+        with suppress(OSError):
+            os.write(2, f"acp run: {printable(mask_text(self.format(record)))}{ending}".encode())
 
 
 def _passed_variables(preset: Preset) -> list[str]:
@@ -154,7 +173,7 @@ def _describe_policy(kind: str, file: str) -> str:
         return "policies that differ between the voters"
     if kind != "file":
         return f'a policy of kind "{kind}"'
-    return f"the policy file {file}" if file else "no policy file"
+    return f"the policy file {file}" if file else "no policy file, so each new host needs an approval"
 
 
 def _describe_layout(layout: Layout, preset: Preset | None) -> Iterator[str]:

@@ -143,11 +143,14 @@ def _as_entered(project: Path) -> Path:
 def _resolve(path: Path, untrusted: Collection[Path]) -> Path:
     route = Route.to(path)
     if not os.access(path, os.F_OK) or not route.target.is_dir():
-        raise UsageError(f"{shown(path)} is not a directory. Correct the path, or use --reset if it was saved.")
+        raise UsageError(
+            f"{shown(path)} is not a directory. Correct the path, or add --reset if it was saved. "
+            "To give the program one file, copy it into a directory."
+        )
     if route.is_steered_from(untrusted):
         raise UsageError(
             f"{shown(path)} leads to {shown(route.target)} through a link that a sandboxed program could have made. "
-            "If you mean that directory, use its real path. Use --reset if the link's path was saved."
+            "If you mean that directory, use its real path. Add --reset if the link's path was saved."
         )
     return route.target
 
@@ -160,7 +163,7 @@ def _require_allowed(project: Path, openings: Openings, writable: Sequence[Path]
         elif path in openings.write and is_inside(path, [project]):
             reason = "--write has no effect inside the project. Omit the option"
         if reason:
-            hint = " Use --reset if the option was saved." if path in openings.read + openings.write else ""
+            hint = " Add --reset if the option was saved." if path in openings.read + openings.write else ""
             raise UsageError(f"The sandbox cannot get {shown(path)}: {reason}.{hint}")
     if shared := find_shared_file(writable, [route.target for route in refusals.loaded + refusals.code]):
         raise UsageError(

@@ -13,11 +13,10 @@ from pathlib import Path
 from typing import Final
 
 import agent_consensus
-import replication
 from agent_consensus._discovery import state_directory
 from replication.sandbox.paths import Route, is_inside, shown
 
-PACKAGES: Final = (Path(replication.__file__).parent, Path(agent_consensus.__file__).parent)
+PACKAGES: Final = (Path(__file__).parents[1], Path(agent_consensus.__file__).parent)
 """The launcher's own code. An editable installation keeps it outside `sys.path`."""
 
 _KERNEL: Final = (Path("/proc"), Path("/sys"), Path("/dev"))
@@ -70,24 +69,27 @@ class Refusals:
         """Return why a resolved path must not be writable, with the fix, or None."""
         if reason := self.of_reading(path):
             return reason
-        for route in self.secret + self.loaded:
-            if _can_change(path, route):
-                return (
-                    f"the program could change what the cluster loads from {shown(route.target)}. Give the policy "
-                    "and its checks a directory of their own, and keep every link to them out of this one"
-                )
         for route in self.code:
-            if _can_change(path, route):
+            if entry := _changeable(path, route):
                 return (
-                    f"the program could change {shown(route.target)}, from which acp loads its own code. Install acp "
+                    f"the program could change {shown(entry)}, from which acp loads its own code. Install acp "
                     "outside this directory, for example with pipx. Remove the directory, and any empty entry, from "
                     "PYTHONPATH and LD_LIBRARY_PATH"
+                )
+        for route in self.secret + self.loaded:
+            if entry := _changeable(path, route):
+                return (
+                    f"the program could change what the cluster loads from {shown(entry)}. Move those files to a "
+                    "directory of their own, and restart the cluster with the new path"
                 )
         return None
 
 
-def _can_change(writable: Path, route: Route) -> bool:
-    return is_inside(writable, [route.target]) or any(is_inside(step.parent, [writable]) for step in route.steps)
+def _changeable(writable: Path, route: Route) -> Path | None:
+    """Return the last step of a route that a writable directory lets the program change, or None."""
+    if is_inside(writable, [route.target]):
+        return route.target
+    return next((step for step in reversed(route.steps) if is_inside(step.parent, [writable])), None)
 
 
 def _launcher_code() -> Iterator[Path]:

@@ -4,6 +4,8 @@
 * io_uring creates sockets without a system call that a filter could see.
 * The session's keyring is inherited, and can hold Kerberos tickets and other credentials.
 * TIOCSTI and TIOCLINUX type into a terminal.
+* A lease, which needs no write access, blocks each process outside that opens the file. That includes `acp propose`.
+* SO_LINGER blocks the process that closes a socket last, and the program can send its sockets to the broker.
 
 The filter does not try to reduce the kernel's attack surface. Its format is classic BPF, as described in seccomp(2).
 """
@@ -20,22 +22,31 @@ class Architecture(NamedTuple):
 
     audit: int
     socket: int
+    socketpair: int
+    setsockopt: int
     ioctl: int
+    fcntl: int
     keyring: tuple[int, int, int]
 
 
 ARCHITECTURES: Final = {
-    "x86_64": Architecture(0xC000003E, socket=41, ioctl=16, keyring=(248, 249, 250)),
-    "aarch64": Architecture(0xC00000B7, socket=198, ioctl=29, keyring=(217, 218, 219)),
+    "x86_64": Architecture(
+        0xC000003E, socket=41, socketpair=53, setsockopt=54, ioctl=16, fcntl=72, keyring=(248, 249, 250)
+    ),
+    "aarch64": Architecture(
+        0xC00000B7, socket=198, socketpair=199, setsockopt=208, ioctl=29, fcntl=25, keyring=(217, 218, 219)
+    ),
 }
 
 _IO_URING: Final = (425, 426, 427)
 _X32_CALLS: Final = 0x40000000
 _FAMILIES: Final = (1, 2, 10, 16)  # AF_UNIX, AF_INET, AF_INET6, AF_NETLINK
 _TYPING: Final = (0x5412, 0x541C)  # TIOCSTI, TIOCLINUX
+_LEASES: Final = (1024, 1040)  # F_SETLEASE, F_SETDELEG
+_SOL_SOCKET, _SO_LINGER = 1, 13
 
 # Offsets in struct seccomp_data. The kernel ignores the upper halves of these arguments, so the filter must too.
-_NUMBER, _ARCHITECTURE, _FIRST_ARGUMENT, _SECOND_ARGUMENT = 0, 4, 16, 24
+_NUMBER, _ARCHITECTURE, _FIRST_ARGUMENT, _SECOND_ARGUMENT, _THIRD_ARGUMENT = 0, 4, 16, 24, 32
 _LOAD, _JUMP_IF_EQUAL, _JUMP_IF_AT_LEAST, _RETURN = 0x20, 0x15, 0x35, 0x06
 _ALLOW, _ERRNO, _KILL = 0x7FFF0000, 0x00050000, 0x80000000
 _INSTRUCTION: Final = struct.Struct("=HBBI")
@@ -49,9 +60,10 @@ def compile_filter(architecture: Architecture) -> bytes:
         *(_when(_JUMP_IF_EQUAL, family, allow) for family in _FAMILIES),
         _fail(errno.EAFNOSUPPORT),
     ]
-    ioctls = [
+    # Many programs treat a failure of SO_LINGER as fatal, so the call succeeds without an effect.
+    options = [
         _statement(_LOAD, _SECOND_ARGUMENT),
-        *(_when(_JUMP_IF_EQUAL, request, _fail(errno.EPERM)) for request in _TYPING),
+        _when(_JUMP_IF_EQUAL, _SOL_SOCKET, _skip_call_if(_THIRD_ARGUMENT, (_SO_LINGER,), error=0)),
         allow,
     ]
     calls = [
@@ -59,11 +71,20 @@ def compile_filter(architecture: Architecture) -> bytes:
         _when(_JUMP_IF_AT_LEAST, _X32_CALLS, _fail(errno.ENOSYS)),
         *(_when(_JUMP_IF_EQUAL, number, _fail(errno.ENOSYS)) for number in _IO_URING + architecture.keyring),
         _when(_JUMP_IF_EQUAL, architecture.socket, *sockets),
-        _when(_JUMP_IF_EQUAL, architecture.ioctl, *ioctls),
+        _when(_JUMP_IF_EQUAL, architecture.socketpair, *sockets),
+        _when(_JUMP_IF_EQUAL, architecture.setsockopt, *options),
+        _when(_JUMP_IF_EQUAL, architecture.ioctl, _skip_call_if(_SECOND_ARGUMENT, _TYPING, errno.EPERM)),
+        _when(_JUMP_IF_EQUAL, architecture.fcntl, _skip_call_if(_SECOND_ARGUMENT, _LEASES, errno.EPERM)),
         allow,
     ]
     native = _when(_JUMP_IF_EQUAL, architecture.audit, *calls)
     return _statement(_LOAD, _ARCHITECTURE) + native + _statement(_RETURN, _KILL)
+
+
+def _skip_call_if(argument: int, values: tuple[int, ...], error: int) -> bytes:
+    """Return code that ends a call with `error` if an argument has one of `values`, and otherwise allows the call."""
+    checks = b"".join(_when(_JUMP_IF_EQUAL, value, _fail(error)) for value in values)
+    return _statement(_LOAD, argument) + checks + _statement(_RETURN, _ALLOW)
 
 
 def _statement(code: int, value: int) -> bytes:

@@ -22,9 +22,10 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
-from typing import NoReturn, Protocol
+from typing import NoReturn
 
 from replication.sandbox import init, self_test
+from replication.sandbox.broker import Broker
 from replication.sandbox.bubblewrap import SandboxUnavailableError
 from replication.sandbox.cgroup import Cgroup
 from replication.sandbox.job import Job
@@ -48,25 +49,6 @@ class Sandbox:
     """The argument of `self_test.failures`, as a JSON value."""
     proxy_port: int
     """The egress proxy's port on the sandbox's loopback interface."""
-
-
-class Broker(Protocol):
-    """The process that serves a sandbox. Only `serve` may block or raise."""
-
-    def fileno(self) -> int:
-        """Return a descriptor that becomes readable when the process has died."""
-
-    def serve(self, listener: socket.socket) -> None:
-        """Accept the program's connections on a socket. The program starts when this method returns."""
-
-    def suspend(self) -> None:
-        """Close all connections, and refuse new ones."""
-
-    def resume(self) -> None:
-        """Undo `suspend`."""
-
-    def end(self) -> None:
-        """Close all connections, and exit."""
 
 
 class SandboxTree(ProcessTree):
@@ -181,6 +163,8 @@ class SandboxTree(ProcessTree):
     def end(self) -> None:
         """Close the connections, and kill the processes. A warning would give a hostile program time to do harm."""
         self._broker.end()
+        if self.exit_code is None:  # The sandbox dies with bubblewrap. A search for its processes can take long.
+            os.kill(self._child, signal.SIGKILL)
         self._kill()
 
     def _forward(self, number: int, *, to_group: bool) -> None:

@@ -26,10 +26,11 @@ from typing import Final
 from agent_consensus.results import AgentStatus
 from replication.consensus.holds import BLOCKING_ACTIONS
 from replication.gate.gate import Gate, GateResult
+from replication.sandbox.broker import Broker
 from replication.sandbox.bubblewrap import SandboxUnavailableError
 from replication.sandbox.cgroup import Cgroup, CgroupUnavailableError
 from replication.sandbox.process_tree import ProcessTree, User
-from replication.sandbox.session import Broker, Sandbox, SandboxTree
+from replication.sandbox.session import Sandbox, SandboxTree
 
 DECIDED: Final = 77
 """The exit code when a hold terminated the process or prevented its start (EX_NOPERM in sysexits.h)."""

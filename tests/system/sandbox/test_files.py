@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import shlex
 import shutil
+import socket
 
 import pytest
 from tests.support.sandbox import Lab, Project
@@ -86,6 +88,11 @@ def test_run_filters_the_system_calls_that_namespaces_miss(project: Project) -> 
         "tcp": ([numbers.socket, 2, 1, 0], "ok"),
         "vsock": ([numbers.socket, 40, 1, 0], "EAFNOSUPPORT"),
         "vsock with high bits": ([numbers.socket, 2 << 32 | 40, 1, 0], "EAFNOSUPPORT"),
+        "vsock pair": ([numbers.socketpair, 40, 1, 0, 0], "EAFNOSUPPORT"),
+        "lease": ([numbers.fcntl, -1, fcntl.F_SETLEASE, fcntl.F_WRLCK], "EPERM"),
+        "linger is skipped": ([numbers.setsockopt, -1, socket.SOL_SOCKET, socket.SO_LINGER, 0, 0], "ok"),
+        "other option": ([numbers.setsockopt, -1, socket.SOL_SOCKET, socket.SO_REUSEADDR, 0, 0], "EBADF"),
+        "other level": ([numbers.setsockopt, -1, socket.IPPROTO_TCP, socket.SO_LINGER, 0, 0], "EBADF"),
         "io_uring": ([425, 1, 0], "ENOSYS"),
         "keyring": ([numbers.keyring[2], 0, -3, 0], "ENOSYS"),
         "typing with high bits": ([numbers.ioctl, 0, 1 << 32 | 0x5412, 0], "EPERM"),

@@ -192,7 +192,7 @@ def test_quarantine_restores_terminal_and_then_gives_reason(shell: Shell) -> Non
     shell.expect("ready")
     shell.project.quarantine()
     shell.expect(RESET_MODES.decode())
-    shell.expect(f"terminated {shell.project.agent}")
+    shell.expect(f"acp run: terminated {shell.project.agent}")
     assert shell.exit_code() == 77
     assert shell.is_restored()
     assert not (shell.project.path / "warned").exists()
@@ -203,6 +203,20 @@ def test_quarantine_ends_job_that_stopped_itself(shell: Shell) -> None:
     shell.expect("Stopped")
     shell.project.quarantine()
     shell.expect("Exit 77")
+
+
+def test_job_that_stopped_itself_does_not_stop_its_sidecar(shell: Shell) -> None:
+    directory = shell.project.enforcer_directory()
+    address = shell.project.lab.machine.home / "job.sock"
+    sidecar = f"acp sidecar --dir {directory} --agent other --listen unix:{address}"
+    ask = f"curl -sf -m 20 --unix-socket {address} http://localhost/healthz"
+    shell.start("kill -STOP $$", f"sh -c '{sidecar} & until {ask}; do sleep 0.1; done; {{}}; kill $!; wait'")
+    try:
+        shell.expect("Stopped")
+        shell.project.outside(ask)
+    finally:
+        shell.type("fg\n")
+        until(lambda: not address.exists())
 
 
 def test_suspension_keeps_jobs_of_inner_shell_and_yields_to_ctrl_c(shell: Shell) -> None:

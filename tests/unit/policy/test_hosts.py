@@ -81,7 +81,7 @@ def test_policy_file_with_a_setting_that_would_not_work_is_refused() -> None:
 
 
 def test_connection_is_shown_in_full_and_unlike_any_tool() -> None:
-    arguments = {"destination": "pypi.org." * 25 + "evil.example:443"}
+    arguments = {"destination": "good.org." * 25 + "evil.example:443"}
     shown = f"connect to {arguments['destination']}"
     assert call_lines(CONNECT, arguments) == call_parts(CONNECT, arguments) == [shown]
     assert describe_call("coder", Call(CONNECT, arguments, {})).title == f"{shown} for coder, until the program exits"

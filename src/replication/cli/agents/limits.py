@@ -1,4 +1,4 @@
-"""The `acp limits` command, which shows how much of each limit is used."""
+"""The `acp policy limits` command, which shows how much of each limit is used."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ def limits(client: Client) -> CommandResult:
     has a row for each of its fullest values. The figures come from one node. Compare nodes with --node.
 
     Examples:
-        acp limits
-        acp limits --node node-2 --json
+        acp policy limits
+        acp policy limits --node node-2 --json
     """
     report = client.call(ListLimitsRequest())
     if not report.limits:

@@ -31,7 +31,7 @@ from replication.cli.common.options import (
     trusted_epoch,
 )
 from replication.cli.common.output import CommandResult
-from replication.cli.common.signals import until_stopped
+from replication.cli.common.signals import ignoring_job_control, until_stopped
 from replication.errors import CallerError, NotFoundError
 from replication.schema.secrets import mask_text
 from replication.sidecar.accounts import DEFAULT_OPEN_REQUESTS
@@ -133,7 +133,8 @@ def sidecar(
 
     configure_logging("info", "sidecar", mask=mask_text)
     _advise(listeners, directory, tokens)
-    with suppress(KeyboardInterrupt):
+    # An agent in the same shell job could otherwise stop the sidecar, and so delay its own quarantine.
+    with suppress(KeyboardInterrupt), ignoring_job_control():
         until_stopped(work())
 
 

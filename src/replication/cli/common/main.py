@@ -124,7 +124,6 @@ COMMANDS: Final[Commands] = {
     "Agents and policies": {
         "run": (".agents.run:run", "Run a program in a sandbox, and stop it when its agent is quarantined."),
         "agents": (".agents.agents:agents", "List the agents with their status, or show one agent."),
-        "limits": (".agents.limits:limits", "Show what is used, reserved and left of each limit."),
         "gate": (".agents.gate:gate", "Check whether an agent is allowed to run."),
         "sidecar": (".agents.sidecar:sidecar", "Run the local service that agents, hooks and gateways call."),
         "sidecar hook": (
@@ -139,7 +138,7 @@ COMMANDS: Final[Commands] = {
         "eval": (".agents.evaluate:evaluate", "Measure how many attacks the policies stop in recorded agent runs."),
         "policy": (
             "",
-            """Test and reload voting policies.
+            """Test and reload voting policies, and show their limits.
 
             A policy is the code that decides how one voter votes.
 
@@ -157,6 +156,7 @@ COMMANDS: Final[Commands] = {
             "Run a policy's tests, or try the policy on past proposals.",
         ),
         "policy reload": (".agents.policy_reload:reload", "Activate an edited policy without a restart."),
+        "policy limits": (".agents.limits:limits", "Show what is used, reserved and left of each limit."),
         "policy pin": (
             ".agents.policy_pin:pin",
             "Print the pin of a policy server's public key, for `policy.http.pinned_keys`.",
@@ -471,7 +471,7 @@ def application(words: Sequence[str] | None = None, commands: Commands = COMMAND
                 groups[parent].add_typer(groups[name], name=verb, short_help=summary, rich_help_panel=panel)
                 continue
             # In `acp run chromium --no-sandbox`, the option is the program's.
-            settings = {"allow_interspersed_args": name != "run"}
+            settings = {"allow_interspersed_args": location != ".agents.run:run"}
             groups[parent].command(
                 verb, cls=CommandWithExamples, short_help=summary, rich_help_panel=panel, context_settings=settings
             )(command)

@@ -43,6 +43,18 @@ def exiting_on_sigterm() -> Iterator[None]:
         signal.signal(signal.SIGTERM, previous)
 
 
+@contextmanager
+def ignoring_job_control() -> Iterator[None]:
+    """Keep running when this process's shell job stops, as after Ctrl-Z."""
+    stops = (signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
+    previous = {number: signal.signal(number, signal.SIG_IGN) for number in stops}
+    try:
+        yield
+    finally:
+        for number, handler in previous.items():
+            signal.signal(number, handler)
+
+
 class StoppableRunner:
     """An asyncio runner that cancels its current coroutine on SIGINT, SIGTERM or SIGHUP.
 

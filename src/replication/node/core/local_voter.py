@@ -519,7 +519,7 @@ class LocalVoter:
         if item.proposal.call is None or not (self._limits.rejection(request) or self._limits.is_waiting(request)):
             return None
         cause = self._limits.rejection(request) or "it does not know the totals of a limit"
-        message = f"{self._voter} cannot approve {item.id}: {cause}. To see the limits, run: acp limits"
+        message = f"{self._voter} cannot approve {item.id}: {cause}. To see the limits, run: acp policy limits"
         return refused(Reason.NOT_WITHIN_LIMIT, message, item.id)
 
     def _require_tool_approvers(self, item: OpenProposal) -> Outcome | None:

@@ -265,7 +265,7 @@ class PolicyFile:
     protected_paths: tuple[str, ...] = ()
     """The absolute paths on the agent's host that no call may name, in addition to the cluster's own files."""
     hosts: tuple[str, ...] = ()
-    """The destinations to which a program under `acp run` may connect, as "pypi.org:443" or "*.example.com:443".
+    """The destinations to which a program under `acp run` may connect, as "example.org:443" or "*.example.com:443".
 
     Any other destination goes to review, also in shadow mode. A private address is denied unless it is listed itself.
     """

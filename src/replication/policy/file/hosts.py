@@ -14,7 +14,7 @@ def require_host_entry(entry: str) -> None:
     try:
         destination = Destination.parse(entry.removeprefix(wildcard))
     except ValueError:
-        reject_setting("hosts", entry, 'it must be a host and a port, such as "pypi.org:443" or "*.example.com:443"')
+        reject_setting("hosts", entry, 'it must be a host and a port, such as "example.org:443" or "*.example.com:443"')
     if wildcard and not (destination.is_name and "." in destination.host):
         reject_setting("hosts", entry, 'a wildcard must precede a domain, as in "*.example.com:443"')
     if entry != f"{wildcard}{destination}":
