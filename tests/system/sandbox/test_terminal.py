@@ -155,9 +155,9 @@ def test_terminal_in_pipeline_is_taken_only_when_program_reads_it(shell: Shell) 
 
 @pytest.mark.parametrize("redirection", ["", "</dev/null"])
 def test_ctrl_c_after_ctrl_z_ends_calling_script(shell: Shell, redirection: str) -> None:
-    program = """import signal, time
+    program = """import os, signal, time
 signal.signal(signal.SIGINT, signal.SIG_DFL)
-signal.signal(signal.SIGCONT, lambda *_: print("continued"))
+signal.signal(signal.SIGCONT, lambda *_: os.write(1, b"continued"))
 print("ready")
 while True: time.sleep(0.05)"""
     shell.start(f"exec python -c '{program}'", f"bash -c '{{}} {redirection}; exit 9'")
@@ -207,6 +207,7 @@ def test_quarantine_ends_job_that_stopped_itself(shell: Shell) -> None:
 
 def test_job_that_stopped_itself_does_not_stop_its_sidecar(shell: Shell) -> None:
     directory = shell.project.enforcer_directory()
+    shell.project.lab.machine.give_files_to_user()
     address = shell.project.lab.machine.home / "job.sock"
     sidecar = f"acp sidecar --dir {directory} --agent other --listen unix:{address}"
     ask = f"curl -sf -m 20 --unix-socket {address} http://localhost/healthz"
