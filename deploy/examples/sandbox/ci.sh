@@ -21,5 +21,6 @@ cd "$job/project"
 # A connection to a new host waits for an approver, so the job needs a time limit.
 timeout --foreground --kill-after=30s 30m acp run --agent "$agent" "$@" >&2
 
-# Git can run programs that the agent has left in the clone, so it needs the sandbox too.
-acp run --agent "$agent" --reset -- sh -c "git add --all && git diff --cached --binary $base"
+# Git can run programs that the agent has left in the clone, so it needs the sandbox and a time limit too.
+timeout --foreground --kill-after=30s 5m \
+    acp run --agent "$agent" --reset -- sh -c "git add --all && git diff --cached --binary $base"

@@ -6,6 +6,7 @@
 * TIOCSTI and TIOCLINUX type into a terminal.
 * A lease, which needs no write access, blocks each process outside that opens the file. That includes `acp propose`.
 * SO_LINGER blocks the process that closes a socket last, and the program can send its sockets to the broker.
+* splice, sendfile and userfaultfd can sleep with a pipe locked. Not even SIGKILL then ends the pipe's reader.
 
 The filter does not try to reduce the kernel's attack surface. Its format is classic BPF, as described in seccomp(2).
 """
@@ -27,14 +28,29 @@ class Architecture(NamedTuple):
     ioctl: int
     fcntl: int
     keyring: tuple[int, int, int]
+    pipe_locking: tuple[int, int, int]
 
 
 ARCHITECTURES: Final = {
     "x86_64": Architecture(
-        0xC000003E, socket=41, socketpair=53, setsockopt=54, ioctl=16, fcntl=72, keyring=(248, 249, 250)
+        0xC000003E,
+        socket=41,
+        socketpair=53,
+        setsockopt=54,
+        ioctl=16,
+        fcntl=72,
+        keyring=(248, 249, 250),
+        pipe_locking=(275, 40, 323),
     ),
     "aarch64": Architecture(
-        0xC00000B7, socket=198, socketpair=199, setsockopt=208, ioctl=29, fcntl=25, keyring=(217, 218, 219)
+        0xC00000B7,
+        socket=198,
+        socketpair=199,
+        setsockopt=208,
+        ioctl=29,
+        fcntl=25,
+        keyring=(217, 218, 219),
+        pipe_locking=(76, 71, 282),
     ),
 }
 
@@ -70,6 +86,8 @@ def compile_filter(architecture: Architecture) -> bytes:
         _statement(_LOAD, _NUMBER),
         _when(_JUMP_IF_AT_LEAST, _X32_CALLS, _fail(errno.ENOSYS)),
         *(_when(_JUMP_IF_EQUAL, number, _fail(errno.ENOSYS)) for number in _IO_URING + architecture.keyring),
+        # After EINVAL, libraries copy the data with read and write.
+        *(_when(_JUMP_IF_EQUAL, number, _fail(errno.EINVAL)) for number in architecture.pipe_locking),
         _when(_JUMP_IF_EQUAL, architecture.socket, *sockets),
         _when(_JUMP_IF_EQUAL, architecture.socketpair, *sockets),
         _when(_JUMP_IF_EQUAL, architecture.setsockopt, *options),
