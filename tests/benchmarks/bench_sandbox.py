@@ -27,7 +27,7 @@ HOST, PORT = "127.0.0.1", 8000
 CURL = ("curl", "--silent", "--fail", "--noproxy", "", "--output", "/dev/null", f"http://{HOST}:{PORT}")
 MEGABYTE = bytes(1_000_000)
 DOWNLOAD_MEGABYTES = 1000
-PROJECT_FILES = (100, 10_000)
+PROJECT_FILES = (100, 10_000, 50_000)
 NO_SANDBOX = ("--no-sandbox",)
 
 
