@@ -482,7 +482,7 @@ BUGS: Final = (
          ("verify/permits.py", "if any(proof.verdict.grants for proof in permit.verdicts.values()):", "if False:")),
     _bug("revocation-keeps-proposals", "a late approval of another proposal undoes a revocation", f"{DEPLOYMENT}grants",
          ("ledger/apply.py", "state.block.revoked.add(grant.agent)", "pass")),
-    # Waits that a faulty voter could prolong indefinitely (deploy/docs/project/PROTOCOL.md §18).
+    # Waits that a faulty voter could prolong indefinitely (deploy/docs/reference/PROTOCOL.md §18).
     _bug("ballot-waits-for-commit", "a node delays its ballot until it has signed COMMIT", f"{STRATEGIES}coordinator of 4, bundle proposed, load verdictroot",
          (_CORE, "if self.replica.signing_disabled_reason or self._is_mempool_full:", "if self.replica.signing_disabled_reason or self._is_mempool_full or (self.replica.is_busy and not self.replica.possibly_committed()):")),
     _bug("ballots-unbounded", "any number of ballots may be in flight", f"{STRATEGIES}coordinator of 4, delay signedballot, load signedbatch",

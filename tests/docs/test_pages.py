@@ -129,7 +129,7 @@ def defined_tests() -> set[str]:
 
 
 def test_compliance_mapping_names_only_existing_tests() -> None:
-    named = {span for span in code_spans(DOCS / "project" / "compliance.md") if span.startswith("test_")}
+    named = {span for span in code_spans(DOCS / "reference" / "compliance.md") if span.startswith("test_")}
     assert len(named) > 30
     assert named - defined_tests() == set()
 

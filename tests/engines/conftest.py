@@ -1,4 +1,4 @@
-"""The fixtures of the engine tests. deploy/docs/project/engine-tests.md describes the lab.
+"""The fixtures of the engine tests. .github/engine-tests.md describes the lab.
 
 The tests run only if `ENGINES_DIR` names the lab's cache, as it does under `make engines`.
 """

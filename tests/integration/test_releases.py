@@ -28,7 +28,7 @@ from replication.verify.genesis_file import load_genesis
 
 def test_current_release_has_sample_node_directory_and_changelog_entry() -> None:
     assert (RELEASES / __version__).is_dir()
-    changelog = RELEASES.parents[2] / "deploy/docs/project/changelog.md"
+    changelog = RELEASES.parents[2] / "deploy/docs/reference/changelog.md"
     assert f"## {__version__}:" in changelog.read_text(encoding="utf-8")
 
 

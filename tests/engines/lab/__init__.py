@@ -1,4 +1,4 @@
-"""Docker, Kubernetes and systemd hosts in private namespaces. See deploy/docs/project/engine-tests.md."""
+"""Docker, Kubernetes and systemd hosts in private namespaces. See .github/engine-tests.md."""
 
 from tests.engines.lab.commands import CommandError, Process, Result, wait_until
 from tests.engines.lab.guide import Guide, Steps
