@@ -19,7 +19,6 @@ AXE_VIOLATIONS: Final = """async () => {
   const options = { preload: false, resultTypes: ["violations"], rules: { "target-size": { enabled: true } } };
   const { violations } = await axe.run(document, options);
   return violations
-    .filter(({ impact }) => impact === "serious" || impact === "critical")
     .flatMap(({ id, nodes }) => nodes.slice(0, 3).map((node) => `axe ${id} at ${node.target}: ${node.failureSummary}`));
 }"""
 OVERFLOW: Final = "document.documentElement.scrollWidth - document.documentElement.clientWidth"

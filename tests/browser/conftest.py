@@ -137,7 +137,7 @@ def check_page(
     """Return a function that checks a page at desktop and phone width, in light and dark mode.
 
     `check_page("/agents")` opens a path of `dev` and expects the `status` 200. `check_page(page)` checks the current
-    state of a page from `open_page`. The check fails on a serious or critical axe-core violation, horizontal overflow,
+    state of a page from `open_page`. The check fails on any axe-core violation, horizontal overflow,
     a console or CSP error, or a control that Tab does not reach or that shows no focus.
     """
 

@@ -30,6 +30,7 @@ BASELINE = {
     "Metrics": 83,
     "Runtime packages": 51,
     "Runtime packages of the client": 51,
+    "Words outside the reference": 111233,
 }
 """The output of this program for `BASELINE_COMMIT`, in which an agent had to install the whole product."""
 
@@ -85,6 +86,7 @@ def measure(root: Path) -> dict[str, int]:
     cli = reference("cli.md").partition("\n## acp-harness\n")[0]
     # A group that only lists its subcommands is not a command.
     commands = [text for text in cli.split("\n### ")[1:] if "| Command |" not in text or "| Argument or" in text]
+    pages = [page for page in (root / "deploy/docs").rglob("*.md") if page.parent.name != "reference"]
     client = root / "src/agent_consensus"
     return {
         "Statements": sum(count_statements(path.read_text(encoding="utf-8")) for path in modules),
@@ -97,6 +99,7 @@ def measure(root: Path) -> dict[str, int]:
         "Metrics": len(set(_first_cells(reference("metrics.md"), "Metric"))),
         "Runtime packages": count_packages(root),
         "Runtime packages of the client": count_packages(client if client.exists() else root),
+        "Words outside the reference": sum(len(page.read_text(encoding="utf-8").split()) for page in pages),
     }
 
 

@@ -1,8 +1,8 @@
 """The Byzantine fault-tolerant ordering protocol, implemented as a synchronous state machine.
 
 Replicas agree on a log of blocks, one height at a time, in two phases under a stable coordinator (leader).
-deploy/docs/reference/PROTOCOL.md specifies the protocol, defines its terms and proves its safety. `§4` in the code means
-section 4 of that file.
+deploy/docs/reference/PROTOCOL.md specifies the protocol, defines its terms and proves its safety. `§4` in the code
+means section 4 of that file.
 
 Safety depends on one rule for the caller: a message may be sent only after the state that it depends on is durable. The
 replica has no clock, disk or network. Each input is a method call that takes the current time, and `replica.Output`
