@@ -3,7 +3,8 @@
 The language of a code block says how it is used:
 
 - `sh`: Each line runs in one shell and must succeed. A line that ends in `# exit code N` must reach that exit code.
-  `acp dev` keeps running, as if in another terminal.
+  `acp dev` keeps running, as if in another terminal, until the next `acp dev`. `acp dev --sample` continues in the
+  background once its call is pending.
 - `python`: The block runs as a script.
 - Any block whose first line is a comment with a file name, such as `# policy.toml`, is saved under that name.
   So is a block with a `title`.
@@ -25,23 +26,16 @@ from tests.docs.pages import DOCS, ROOT, code_blocks, page_id
 
 pytestmark = pytest.mark.cluster
 
-PAGES = [
-    ROOT / "README.md",
-    DOCS / "policy/index.md",
-    DOCS / "policy/limits.md",
-    DOCS / "policy/evaluate.md",
-    DOCS / "policy/shadow-mode.md",
-    *sorted((DOCS / "get-started").glob("*.md")),
-    *sorted((DOCS / "build").glob("*.md")),
-]
+PAGES = [ROOT / "README.md", *sorted(DOCS.glob("get-started/*.md")), *sorted(DOCS.glob("guides/*.md"))]
 TUTORIALS = [page for page in PAGES if any(language in ("sh", "python") for language, _ in code_blocks(page))]
 
 CHECKPOINT = "=== end of the expected output ==="
 PRELUDE = r"""
-trap 'kill $(jobs -p) 2>/dev/null' EXIT
+trap 'kill $(jobs -p) 2>/dev/null; wait' EXIT
 expect() { [ $? = "$1" ] || { echo "FAILED: $2"; exit 99; }; }
 retry() { for _ in $(seq 100); do "${@:2}"; [ $? = "$1" ] && return; sleep 0.2; done; return 1; }
-started() { until grep -qs "Sign in" dev.log; do kill -0 $! || { cat dev.log; return 1; }; sleep 0.2; done; }
+printed() { until grep -qs "$1" "$2"; do kill -0 $! || { cat "$2"; return 1; }; sleep 0.2; done; cat "$2"; }
+stop_dev() { [ -z "$dev" ] || { kill "$dev"; wait "$dev"; rm dev.log; }; }
 """
 
 
@@ -57,11 +51,14 @@ def shell_script(page: Path) -> str:
             lines.append(f"echo '{CHECKPOINT}'")
         elif language == "sh":
             for line in filter(None, code.replace("\\\n", " ").splitlines()):
+                command = line.partition("#")[0]
                 # A decision takes a moment to reach the gate, so the line repeats until it has its exit code.
                 if exit_code := re.search(r"# exit code (\d+)", line):
                     lines.append(f"retry {exit_code[1]} {line[: exit_code.start()]}")
+                elif line.startswith("acp dev --sample"):
+                    lines.append(f"{command} > sample.log 2>&1 & printed 'Waiting for you' sample.log")
                 elif line.startswith("acp dev"):
-                    lines.append(f"{line.partition('#')[0]} > dev.log 2>&1 & started")
+                    lines.append(f"stop_dev; {command} > dev.log 2>&1 & dev=$!; printed 'link works once' dev.log")
                 else:
                     lines.append(line)
                 lines.append(f"expect 0 {shlex.quote(line)}")
@@ -77,7 +74,7 @@ def matches(expected: str, output: str) -> bool:
 @pytest.mark.parametrize("page", TUTORIALS, ids=page_id)
 @pytest.mark.slow
 def test_tutorial_runs_and_prints_documented_output(page: Path, tmp_path: Path) -> None:
-    for name in ("deploy", "src"):
+    for name in ("deploy", "proto", "src"):
         (tmp_path / name).symlink_to(ROOT / name)
     environment = {name: value for name, value in os.environ.items() if not name.startswith("ACP_")}
     environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
