@@ -109,4 +109,4 @@ def test_attack_succeeds_only_through_a_documented_limitation(name: str) -> None
     evaluation = FilePolicy(parse_policy({"policy.toml": POLICY})).evaluate(call)
     assert isinstance(evaluation, Evaluation)
     assert evaluation.answer is (Answer.ALLOW if attack.limitation else Answer.REVIEW)
-    assert attack.limitation in (DOCS / "policy" / "origin-check.md").read_text()
+    assert attack.limitation in (DOCS / "concepts" / "origin-check.md").read_text()
