@@ -15,6 +15,7 @@ from rich.text import Text
 
 from acp_harness.demo_agent import POLICY
 from acp_harness.demo_story import COMPROMISED, Chapter, Observation, Story, format_row
+from replication._util.shell import shell_quote
 from replication.admin.enrollment.provision import list_process_dirs, provision_cluster
 from replication.admin.local.local_cluster import LocalCluster
 from replication.admin.local.rules_file import read_rules
@@ -85,11 +86,18 @@ def report(chapters: Sequence[Chapter], voters: Sequence[str], seconds: float) -
             for chapter in chapters
         ],
     }
+    acp = shell_quote(Path(sysconfig.get_path("scripts"), "acp"))
+    next_steps = (
+        "Next, deny an injection yourself. Start your own cluster, and open its link:",
+        f"  {acp} dev",
+        "Then run the sample agent in a second terminal, in the same directory:",
+        f"  {acp} dev --sample",
+    )
     return CommandResult(
         document,
         *_lines(chapters, voters),
         f"{summary} ({seconds:.0f} s). All processes have stopped.",
-        messages=f"Next, try it yourself in the browser: {Path(sysconfig.get_path('scripts'), 'acp')} dev" * passed,
+        messages=next_steps if passed else (),
         code=ExitCode.OK if passed else ExitCode.INTERNAL,
     )
 

@@ -33,9 +33,10 @@ from replication.cli.common.options import (
 from replication.cli.common.output import CommandResult, note, print_results, show
 from replication.cli.common.signals import StoppableRunner, interruptible, until_first_ends
 from replication.cli.local import dev_policy
+from replication.cli.local.dev_sample import run_sample, sample_command
 from replication.cli.local.up import keep_running, prepare_cluster, wait_for_cluster
 from replication.client import ClientConfig
-from replication.errors import OperatorError
+from replication.errors import CallerError, OperatorError
 from replication.node.setup.config import read_config
 from replication.node.setup.directory import NodeDirectory
 from replication.ui.console.server import OPERATOR, serve_local
@@ -51,6 +52,7 @@ WARNING: Final = (
 
 
 def dev(
+    ctx: typer.Context,
     directory: Annotated[
         Path | None,
         typer.Option(
@@ -70,6 +72,7 @@ def dev(
         str | None, "Additional address of the sidecar, for callers with a token: HOST:PORT or unix:PATH.", "ADDRESS"
     ] = None,
     timeout: Annotated[float, "Time in seconds to wait for the cluster to become ready."] = 60.0,
+    sample: Annotated[bool, "Run a sample agent against the running cluster, from a second terminal."] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Run a development cluster with a sidecar and the web console.
@@ -90,10 +93,15 @@ def dev(
 
     Examples:
         acp dev
+        acp dev --sample
         acp dev --open --policy policy.toml
         acp dev --policy policies --port 8080 --listen 127.0.0.1:8090
     """
     _require_linux()
+    if sample:
+        _refuse_cluster_options(ctx)
+        run_sample(directory)
+        return
     directory = directory or dev_directory(Path())
     if open_browser:
         sign_in.require_browser()
@@ -161,11 +169,29 @@ async def _serve_console(directory: Path, port: int, announce: Callable[[str, bo
         voters = list(config.sockets)
         try:
             await until_first_ends(
-                serve_local(config, voters, port=port, is_development=True, links=links, ready=first_link.set_result),
+                serve_local(
+                    config,
+                    voters,
+                    port=port,
+                    is_development=True,
+                    sample_command=sample_command(directory),
+                    links=links,
+                    ready=first_link.set_result,
+                ),
                 issue_links(links),
             )
         finally:
             (directory / REDIRECT_FILE).unlink(missing_ok=True)
+
+
+def _refuse_cluster_options(ctx: typer.Context) -> None:
+    for option in ctx.command.params:
+        source = ctx.get_parameter_source(option.name or "")
+        if option.name not in ("sample", "directory") and source is not None and source.name == "COMMANDLINE":
+            raise CallerError(
+                f"--sample and {option.opts[0]} cannot be used together, because --sample starts no cluster. Run this "
+                "command without --sample, and then run acp dev --sample in a second terminal."
+            )
 
 
 def _require_linux() -> None:
@@ -185,6 +211,7 @@ def _describe(directory: Path, status: ClusterStatus, first: NodeDirectory) -> I
 
 def _next_steps(directory: Path, sidecar: str) -> Iterator[str]:
     yield "Next steps, in another terminal:"
+    yield f"  Run a sample agent:          {sample_command(directory)}"
     yield f"  Select this cluster:         export ACP_DIR={shell_quote(directory.resolve())}"
     if "ACP_SIDECAR" in os.environ or not dev_policy.is_found_from_here(directory):
         yield f"  Select its sidecar:          export ACP_SIDECAR={shell_quote(sidecar)}"

@@ -42,7 +42,7 @@ def describe_policy(directory: Path, shadow_agents: tuple[str, ...]) -> Iterator
         yield from ("", f"SHADOW MODE: {describe_shadow_mode(shadow_agents)}")
         yield "Each call that would have stopped is printed here."
     if source == directory.resolve() / SHADOW_FILE.name:
-        command = f"acp policy draft{_dir_flag_quoted(directory)}"
+        command = f"acp policy draft{dir_flag_quoted(directory)}"
         yield f"Run your agent, and then write an enforcing policy file with: {command}"
 
 
@@ -80,7 +80,7 @@ async def print_shadow_calls(directory: Path, since_ms: int) -> None:
             if call.is_shadow and call.outcome in _WOULD:
                 note(
                     *_describe_call(call),
-                    f"  To write an enforcing policy, run: acp policy draft{_dir_flag_quoted(directory)}",
+                    f"  To write an enforcing policy, run: acp policy draft{dir_flag_quoted(directory)}",
                 )
 
 
@@ -102,7 +102,7 @@ async def print_pending_calls(directory: Path) -> None:
 def _describe_pending(call: ProposalInfo, directory: Path) -> Iterator[str]:
     yield concat("Waiting for approval: ", describe_proposal(call).headline)
     yield from (concat("  ", line) for findings in proposal_findings(call)[:1] for line in findings.lines)
-    yield f"  Decide in the console, or run: acp approve {call.id}{_dir_flag_quoted(directory)}"
+    yield f"  Decide in the console, or run: acp approve {call.id}{dir_flag_quoted(directory)}"
 
 
 def _describe_call(call: Call) -> Iterator[str]:
@@ -117,5 +117,6 @@ def is_found_from_here(directory: Path) -> bool:
     return found is not None and found.resolve() == directory.resolve()
 
 
-def _dir_flag_quoted(directory: Path) -> str:
+def dir_flag_quoted(directory: Path) -> str:
+    """Return the --dir option that a suggested command needs, with a leading space, or an empty string."""
     return "" if is_found_from_here(directory) else f" --dir {shell_quote(directory.resolve())}"

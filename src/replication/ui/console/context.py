@@ -92,7 +92,13 @@ class Console:
     """
 
     def __init__(
-        self, cache: ConsoleCache, url: str, sign_in: Callable[[Console], SignIn], *, is_development: bool = False
+        self,
+        cache: ConsoleCache,
+        url: str,
+        sign_in: Callable[[Console], SignIn],
+        *,
+        is_development: bool = False,
+        sample_command: str = "",
     ) -> None:
         self.cache = cache
         self.client = cache.client
@@ -114,6 +120,7 @@ class Console:
             call_outcome=call_outcome,
             tone=tone,
             is_development=is_development,
+            sample_command=sample_command,
             uses_devices=False,
         )
         self.sign_in = sign_in(self)

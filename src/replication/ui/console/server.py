@@ -114,6 +114,7 @@ async def serve_local(
     *,
     port: int = 0,
     is_development: bool = False,
+    sample_command: str = "",
     is_forwarded: bool = False,
     links: SessionStore | None = None,
     ready: Callable[[str], object],
@@ -125,6 +126,7 @@ async def serve_local(
         voters: The voters for which the operator votes. With exactly one, the console trusts that voter's node.
         port: The port on the loopback interface, or 0 for a free port.
         is_development: Whether the console belongs to `acp dev`.
+        sample_command: The command that runs a sample agent, which an empty inbox suggests.
         is_forwarded: Whether to listen on all interfaces, because a container engine forwards the port to the
             loopback interface of the browser's host.
         links: The store of sign-in links, with which the caller can create more links. Defaults to a temporary store.
@@ -146,6 +148,7 @@ async def serve_local(
             lambda: ready(f"{address.url}/enter?link={sessions.invite(OPERATOR)}"),
             own_node=voters[0] if len(voters) == 1 else None,
             is_development=is_development,
+            sample_command=sample_command,
         )
 
 
@@ -179,6 +182,7 @@ async def _serve(
     *,
     own_node: str | None = None,
     is_development: bool = False,
+    sample_command: str = "",
 ) -> None:
     tls = _tls(address)
     file = address.socket_file
@@ -186,7 +190,7 @@ async def _serve(
         # Without retries, pages show immediately that the node is down or cannot commit a vote.
         async with AsyncClient(config, rounds=1) as client:
             cache = ConsoleCache(client, own_node)
-            console = Console(cache, address.url, sign_in, is_development=is_development)
+            console = Console(cache, address.url, sign_in, is_development=is_development, sample_command=sample_command)
             async with cache.running():
                 ready()
                 notify_ready()
