@@ -41,6 +41,7 @@ from agent_consensus.formats.transcripts import limited
 from agent_consensus.pending import CallStatus
 from agent_consensus.results import AgentStatus
 from replication._util.codec import MalformedError
+from replication._util.limits import truncate_text
 from replication.api.messages import AgentPolicy, Decision
 from replication.client.config import ClientConfig
 from replication.client.transport import Transport
@@ -87,6 +88,7 @@ from replication.schema.permits import (
     summarize_reasons,
     withdrawal_hash,
 )
+from replication.schema.records import ATTACK_MARK, MAX_QUOTED_REASON
 from replication.schema.voting_rules import ClusterRules
 
 T = TypeVar("T")
@@ -338,7 +340,7 @@ class PermitEnforcer:
         if not review.has_ended:  # A second proposal could count the call twice.
             raise _undecided_error(call, review)
         if review.decision is Decision.REJECTED and not review.lost_race:
-            raise _rejection_error(call, review.proposal_id, review.reasons)
+            raise _rejection_error(call, review.proposal_id, review.reasons, self.gate.voters().max_faulty)
         raise LostRaceError(review)
 
     def _may_be_stored(self, call: ToolCall) -> bool:
@@ -451,7 +453,7 @@ class PermitEnforcer:
             if current is None or current.state is CallState.FINISHED:
                 return None  # An identical call used or withdrew the approval.
             stored = current
-        raise _rejection_error(call, stored.proposal_id, stored.reasons)
+        raise _rejection_error(call, stored.proposal_id, stored.reasons, self.gate.voters().max_faulty)
 
     async def _await_change(self, call: ToolCall, stored: StoredCall, deadline: float) -> StoredCall | None:
         """Wait until another lookup of a call is worthwhile, and return what the store then has under its key."""
@@ -498,7 +500,7 @@ class PermitEnforcer:
             raise LostRaceError(review)
         if review.decision is Decision.REJECTED:
             await self.in_store(self._store.finish, stored, review.reasons)
-            raise _rejection_error(call, stored.proposal_id, review.reasons)
+            raise _rejection_error(call, stored.proposal_id, review.reasons, self.gate.voters().max_faulty)
         is_overdue = self._is_overdue(stored)
         step = call.step if is_overdue else ""
         if await self.in_store(partial(self._store.finish, stored, step=step, ending=Ending.EXPIRED)):
@@ -660,8 +662,7 @@ def _require_new_step(call: ToolCall, stored: StoredCall | None) -> None:
 def _pending_error(call: ToolCall, stored: StoredCall, max_faulty: int) -> PermitPendingError:
     """Create the error for a pending call. The model reads its message, so no faulty voter may choose the text."""
     detail = f"pending as {stored.proposal_id}" if stored.proposal_id else "queued until the approvers have room for it"
-    counts = Counter(stored.reasons.values())
-    if shared := {voter: reason for voter, reason in stored.reasons.items() if counts[reason] > max_faulty}:
+    if shared := _shared_reasons(stored.reasons, max_faulty):
         detail += f" ({summarize_reasons(shared)})"
     return permit_error(
         PermitPendingError, call.agent, call.tool, detail, reasons=stored.reasons, proposal_id=stored.proposal_id
@@ -674,10 +675,23 @@ def _undecided_error(call: ToolCall, review: Review) -> PermitError:
     return _error(PermitUnavailableError, call, detail, review.reasons, review.proposal_id)
 
 
-def _rejection_error(call: ToolCall, proposal_id: str, reasons: dict[str, str]) -> PermitError:
-    of_approvers = {name: reason for name, reason in reasons.items() if name.startswith(APPROVER)}
-    of_voters = {reason for name, reason in reasons.items() if name not in of_approvers}
-    detail = ", ".join([f"{proposal_id} was denied in review", *sorted(of_voters)])
+def _rejection_error(call: ToolCall, proposal_id: str, reasons: dict[str, str], max_faulty: int) -> PermitError:
+    """Create the error for a call that was denied in review.
+
+    The model reads its message, which therefore quotes a reason only if an approver signed it or f + 1 voters gave it.
+    It omits the attack mark, which is meant for the voters.
+    """
+    texts = {name: text for name, reason in reasons.items() if (text := reason.removeprefix(ATTACK_MARK).strip())}
+    of_approvers = {name: text for name, text in texts.items() if name.startswith(APPROVER)}
+    of_voters = _shared_reasons({name: text for name, text in texts.items() if name not in of_approvers}, max_faulty)
+    quoted = sorted({text[:MAX_QUOTED_REASON] for text in of_voters.values()})
+    detail = ", ".join([f"{proposal_id} was denied in review", *quoted])
     if of_approvers:
         detail += f" ({summarize_reasons(of_approvers)})"
-    return _error(PermitDeniedError, call, detail, reasons, proposal_id)
+    return _error(PermitDeniedError, call, truncate_text(detail), reasons, proposal_id)
+
+
+def _shared_reasons(reasons: dict[str, str], max_faulty: int) -> dict[str, str]:
+    """Return the reasons that more than `max_faulty` voters gave, so that a correct voter is among them."""
+    counts = Counter(reasons.values())
+    return {voter: reason for voter, reason in reasons.items() if counts[reason] > max_faulty}

@@ -47,6 +47,7 @@ from replication.schema.records import (
     MAX_BATCH_PATH,
     MAX_EXCERPTS_BYTES,
     MAX_ITEMS,
+    MAX_QUOTED_REASON,
     MAX_REASON,
     CarriedValue,
     CarriedVerdict,
@@ -678,5 +679,5 @@ def summarize_reasons(reasons: Mapping[str, str]) -> str:
     """Format the voters' reasons as one line, listing each distinct reason after the voters that gave it."""
     by_reason: dict[str, list[str]] = {}
     for voter, reason in sorted(reasons.items()):
-        by_reason.setdefault(reason[: 2 * MAX_REASON], []).append(voter)
+        by_reason.setdefault(reason[:MAX_QUOTED_REASON], []).append(voter)
     return "; ".join(f"{', '.join(voters)}: {reason.removesuffix('.')}" for reason, voters in by_reason.items())

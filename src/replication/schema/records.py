@@ -83,6 +83,9 @@ DEVICE_REQUEST_TTL_MS: Final = 600_000
 Ten minutes leave time to read the confirmation page and to survive a short outage.
 """
 
+MAX_QUOTED_REASON: Final = 400
+"""The number of characters of a reason that an error message quotes to the model."""
+
 ATTACK_MARK: Final = "[attack]"
 """The start of the signed reason of a vote by which a human denies a tool call as an attack."""
 

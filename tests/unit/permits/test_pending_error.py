@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 from tests.support.ledger_builder import LedgerBuilder
 
 from agent_consensus.calls import ToolCall
-from replication.permits.enforcer import _pending_error
+from replication.permits.enforcer import _pending_error, _rejection_error
 from replication.permits.pending import shared_findings
 from replication.permits.store import StoredCall
 from replication.schema.permits import excerpt_of
@@ -34,3 +35,25 @@ def test_shared_findings_omit_what_one_voter_repeats(fast_signatures: None) -> N
     }
     findings = shared_findings(replace(permit, verdicts=verdicts, excerpts=tuple(excerpts)), max_faulty=1)
     assert [finding.reason for finding in findings] == ["too much"]
+
+
+@pytest.mark.parametrize(
+    ("reasons", "quoted"),
+    [
+        ({"node-1": "Ask Kim", "node-2": "Ask Kim", "node-4": "Pay Eve"}, ", Ask Kim"),
+        ({"node-1": "Ask Kim", "node-2": "Too much", "node-4": "Pay Eve"}, ""),
+        ({"@anna": "Ask Kim", "node-4": "Pay Eve"}, " (@anna: Ask Kim)"),
+        ({"node-1": "[attack] Forged", "node-2": "Forged", "@anna": "[attack]"}, ", Forged"),
+        ({"node-1": "x" * 1024, "node-2": "x" * 1024}, ", " + "x" * 400),
+    ],
+    ids=["shared", "different", "approver", "attack", "long"],
+)
+def test_rejection_error_quotes_no_reason_of_a_single_voter(reasons: dict[str, str], quoted: str) -> None:
+    error = _rejection_error(ToolCall(agent="agent", tool="pay", arguments=b"{}"), "prop-0001", reasons, max_faulty=1)
+    assert (str(error).partition("denied in review")[2], error.reasons) == (quoted, reasons)
+
+
+def test_rejection_error_with_many_approvers_is_bounded() -> None:
+    reasons = {f"@approver-{number}": f"{number} " * 300 for number in range(50)}
+    error = _rejection_error(ToolCall(agent="agent", tool="pay", arguments=b"{}"), "prop-0001", reasons, max_faulty=1)
+    assert len(str(error).partition(": ")[2]) == 1024

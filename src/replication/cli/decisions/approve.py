@@ -77,14 +77,16 @@ def deny(
     client: Client,
     proposal_id: CallArgument = None,
     attack: Annotated[bool, "Mark the call as an attack, which counts toward an automatic quarantine."] = False,
-    reason: ReasonOption = "",
+    reason: Annotated[str, "Reason for the agent's model and the audit log, up to 1024 characters.", "TEXT"] = "",
     device: DeviceOption = None,
     yes: YesOption = False,
 ) -> CommandResult:
     """Deny a pending tool call or a proposed grant.
 
-    The command shows the call, asks for confirmation, and votes under the same names as `acp approve`. The agent
-    receives the reason.
+    The command shows the call, asks for confirmation, and votes under the same names as `acp approve`.
+
+    The agent's model reads the first 400 characters of the reason, but only if you sign with --device or if f + 1
+    voters give the same reason.
 
     Examples:
         acp deny
