@@ -17,9 +17,12 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
+from typing import NoReturn
 
 import pytest
 from tests.docs.pages import DOCS, ROOT, code_blocks, page_id
@@ -73,7 +76,11 @@ def matches(expected: str, output: str) -> bool:
 
 @pytest.mark.parametrize("page", TUTORIALS, ids=page_id)
 @pytest.mark.slow
-def test_tutorial_runs_and_prints_documented_output(page: Path, tmp_path: Path) -> None:
+def test_tutorial_runs_and_prints_documented_output(
+    page: Path, tmp_path: Path, not_run: Callable[[str], NoReturn]
+) -> None:
+    if "grpcurl " in shell_script(page) and not shutil.which("grpcurl"):
+        not_run("grpcurl is not installed")
     for name in ("deploy", "proto", "src"):
         (tmp_path / name).symlink_to(ROOT / name)
     environment = {name: value for name, value in os.environ.items() if not name.startswith("ACP_")}

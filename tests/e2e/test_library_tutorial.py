@@ -19,7 +19,7 @@ from replication.consensus import ConsensusConfig, ConsensusProtocol
 
 pytestmark = pytest.mark.cluster
 
-BLOCKS = list(code_blocks(DOCS / "get-started" / "library.md"))
+BLOCKS = list(code_blocks(DOCS / "guides" / "library.md"))
 PROGRAMS = [code for language, code in BLOCKS if language == "python"]
 OUTPUTS = [code for language, code in BLOCKS if language == "text"]
 VOTERS = ["node-1", "node-2", "node-3", "node-4"]

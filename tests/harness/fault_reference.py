@@ -59,7 +59,7 @@ def _file_format() -> Iterator[str]:
     yield "# Fault scenario reference"
     yield (
         "A fault scenario is a TOML file that `acp-harness run` executes on a temporary cluster. "
-        "For a tutorial, see the [fault injection guide](../operate/fault-injection.md)."
+        "For a tutorial, see the [fault injection guide](../guides/fault-injection.md)."
     )
     yield "## Scenario file"
     yield "Unknown keys are errors."

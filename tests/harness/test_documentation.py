@@ -16,7 +16,7 @@ from acp_harness.faults.checks import CHECKS
 from acp_harness.faults.scenario import FAULT_KINDS, find_scenario, load_scenarios, scenario_directory
 from replication.cli.common.main import application
 
-GUIDE = (Path(__file__).parents[2] / "deploy/docs/operate/fault-injection.md").read_text(encoding="utf-8")
+GUIDE = (Path(__file__).parents[2] / "deploy/docs/guides/fault-injection.md").read_text(encoding="utf-8")
 
 
 def code_blocks(language: str) -> list[str]:
@@ -24,7 +24,7 @@ def code_blocks(language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```", GUIDE, flags=re.MULTILINE | re.DOTALL)
 
 
-GUIDE_COMMANDS = [line for block in code_blocks("sh") for line in block.splitlines() if line.startswith("acp-harness")]
+GUIDE_COMMANDS = re.findall(r"(?:^|`)(acp-harness [^`\n]+)", GUIDE, flags=re.MULTILINE)
 
 
 @pytest.fixture

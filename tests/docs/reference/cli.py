@@ -28,7 +28,7 @@ def render() -> Iterator[str]:
     """Yield the paragraphs of the page."""
     yield "# Command line"
     yield (
-        "`acp` operates a cluster. `acp-harness` is the [fault-injection harness](../operate/fault-injection.md). "
+        "`acp` operates a cluster. `acp-harness` is the [fault-injection harness](../guides/fault-injection.md). "
         "Every command also accepts `--help`. The [exit codes](errors.md#exit-codes) are listed with the error codes."
     )
     for name, program in programs().items():

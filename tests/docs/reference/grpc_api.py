@@ -41,7 +41,7 @@ def render() -> Iterator[str]:
     yield required(comments[FileDescriptorProto.SYNTAX_FIELD_NUMBER,], "api.proto")
     yield (
         f"The package is `{file.package}`, and the definitions are in `proto/{file.name}`. "
-        "[Use the client API](../build/client.md#call-the-grpc-api-from-another-language) shows how to connect."
+        "[The gRPC guide](../guides/grpc.md) shows how to connect."
     )
     yield "## Services"
     for index, service in enumerate(file.service):

@@ -34,7 +34,7 @@ def render_consensus() -> Iterator[str]:
     """Yield the paragraphs of the reference of the in-process library."""
     yield "# In-process library API"
     yield (
-        "These names and their members never change. [Use the in-process library](../get-started/library.md) is the "
+        "These names and their members never change. [Use the in-process library](../guides/library.md) is the "
         "tutorial, and the exceptions are in [`replication.errors`](python-api.md#replicationerrors)."
     )
     yield "## `replication.consensus`"
