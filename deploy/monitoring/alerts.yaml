@@ -123,7 +123,7 @@ groups:
         annotations:
           summary: A proposal in cluster {{ $labels.cluster }} still needs votes halfway through its voting window.
           description: When the voting window ends, the proposal is decided without the missing votes.
-          runbook: deploy/docs/operate/notifications.md#respond-to-a-notification
+          runbook: deploy/docs/operate/approvers.md#respond-to-a-notification
       - alert: AcpVotesNotRecorded
         expr: acp_unrecorded_vote_age_seconds > 10
         for: 15s
@@ -200,7 +200,7 @@ groups:
         annotations:
           summary: The intermediate CA of the issuer {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
           description: Every TLS certificate that the issuer has signed expires by then. The rotation needs the root CA.
-          runbook: deploy/docs/operate/issuer.md#rotate-the-issuers-key
+          runbook: deploy/docs/operate/certificates.md#rotate-the-issuers-key
       - alert: AcpBackupOverdue
         expr: acp_backup_overdue_seconds > 3600 or up{job="agent-consensus-backup"} == 0
         for: 15m
@@ -224,7 +224,7 @@ groups:
         annotations:
           summary: The disk of {{ $labels.instance }} will be full within five days, or has less than 2 GB free.
           description: A node stops when its disk is full. Run acp doctor to see whether the volume fits the audit log.
-          runbook: deploy/docs/operate/data-retention.md#size-the-volume
+          runbook: deploy/docs/operate/backup.md#size-the-volume
       - alert: AcpPeerQueueBacklog
         expr: acp_voter_queue_messages > 500
         for: 1m
@@ -247,7 +247,7 @@ groups:
         annotations:
           summary: Node {{ $labels.instance }} is rejecting {{ $value }} calls per second because of its rate limits.
           description: A client is flooding the node, or several clients share one TLS certificate and therefore one limit.
-          runbook: deploy/docs/operate/access-control.md#rate-limits
+          runbook: deploy/docs/reference/quotas.md#rate-limits
       - alert: AcpStatusListUnusable
         expr: acp_status_list_unusable == 1
         for: 15s
@@ -295,7 +295,7 @@ groups:
         annotations:
           summary: The quota {{ $labels.quota }} on node {{ $labels.instance }} is nearly full.
           description: A full quota refuses reviews and proposals. Run acp doctor to find its user, and acp audit archive to free space.
-          runbook: deploy/docs/operate/data-retention.md#limit-the-growth-of-the-audit-log
+          runbook: deploy/docs/operate/backup.md#archive-the-audit-log
       - alert: AcpVerdictLogFull
         expr: acp_permit_quota_used_ratio{quota="verdict_log"} >= 0.8 or increase(acp_permit_problems_total{cause="verdicts_dropped"}[15m]) > 0
         for: 1m
@@ -303,7 +303,7 @@ groups:
         annotations:
           summary: The verdict log of node {{ $labels.instance }} is full or nearly full.
           description: A full log drops the oldest verdicts of the largest account before their retention period ends. Permits continue.
-          runbook: deploy/docs/operate/data-retention.md#configure-the-verdict-log
+          runbook: deploy/docs/operate/backup.md#configure-the-verdict-log
       - alert: AcpShadowMode
         expr: max by (cluster) (acp_shadow_mode) > 0
         for: 1m
@@ -311,7 +311,7 @@ groups:
         annotations:
           summary: Cluster {{ $labels.cluster }} has agents in shadow mode.
           description: Only holds and restrictions block the tool calls of these agents. acp status names them.
-          runbook: deploy/docs/policy/shadow-mode.md#5-enforce-the-policy
+          runbook: deploy/docs/guides/false-positives.md#enforce-the-policy
       - alert: AcpVerdictsNotCommitted
         expr: acp_uncommitted_verdict_age_seconds > 200
         for: 15s
