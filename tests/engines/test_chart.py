@@ -344,6 +344,13 @@ def test_issuer_with_lost_volume_waits_for_its_backup(release: Release) -> None:
     assert issuer["cluster_id"] == release.status()["cluster_id"]
 
 
+def test_archive_is_approved_and_copied(release: Release) -> None:
+    release.run("kubectl exec acp-node-1 -- acp propose quarantine agent-before-archive")
+    outputs = [release.follow("Archive the audit log", env={"POD": f"acp-node-{index}"}).output for index in (1, 2, 3)]
+    assert "is approved" in outputs[-1]
+    release.run("test -s archives/node-1-000000000000.jsonl")
+
+
 def test_reinstall_continues_the_cluster_until_its_volumes_are_deleted(release: Release) -> None:
     before = release.status()
     release.run("helm get values acp --output yaml > installed.yaml")

@@ -166,14 +166,27 @@ def test_notifier_joins_with_its_own_token_and_delivers(project: Project) -> Non
     wait_until(lambda: "POST /hook" in project.compose("exec notifier cat /tmp/requests"), "a notification arrives")
 
 
-def test_down_keeps_the_cluster_unless_it_deletes_the_volumes(project: Project) -> None:
+def test_down_without_volumes_keeps_the_cluster(project: Project) -> None:
     project.compose("--profile notifier down")
     project.compose("up --wait")
     assert "agent-7" in project.compose("exec client acp show prop-0001")
     with project.probe():
         pass
+
+
+def test_archive_is_approved_and_copied(project: Project) -> None:
+    project.compose("exec client acp propose quarantine agent-before-archive")
+    assert "is approved" in project.guide.run("Archive the audit log").output
+    assert project.host.succeeds(f"test -s {project.directory}/archives/node-1-000000000000.jsonl")
+
+
+def test_removal_deletes_the_containers_and_volumes(project: Project) -> None:
     project.guide.run("8. Remove the cluster")
     assert (
         project.host.output("docker volume ls --quiet --filter label=com.docker.compose.project=agent-consensus") == ""
     )
+    assert project.compose("--profile notifier ps --all --quiet").strip() == ""
+
+
+def test_guide_has_no_block_that_the_tests_skip(project: Project) -> None:
     assert project.guide.unused() == []

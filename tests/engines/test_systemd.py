@@ -29,12 +29,13 @@ from tests.engines.systemd_hosts import (
     voter_of,
     wait_until_healthy,
 )
+from tests.support.operator_guides import ENGINE_SECTIONS, OFFLINE_STEPS
 
 from replication.admin.hosts.host_services import format_options
 
 MAX_COMMANDS: Final = 20
 INSTALL: Final = "1. Install the software"
-REPLACE: Final = "Replace a lost node directory or host"
+REPLACE: Final = "Replace a voter"
 WEB_CERTIFICATE: Final = "/etc/letsencrypt/live/console.example.com"
 SHORT_LIFETIME: Final = {"--name production": "--name production --lifetime 2m"}
 PROPOSAL: Final = r"prop-\d+"
@@ -172,7 +173,9 @@ def probe(deployment: Deployment) -> Iterator[PermitProbe]:
 
 def test_deployment_as_written_takes_at_most_20_commands_and_copies_no_file(deployment: Deployment) -> None:
     assert deployment.commands <= MAX_COMMANDS
-    code = "".join(block.code for block in deployment.guide("deploy.md").blocks)
+    blocks = [block for block in deployment.guide("deploy.md").blocks if block.heading not in OFFLINE_STEPS]
+    blocks += [block for block in deployment.guide("membership.md").blocks if block.heading == REPLACE]
+    code = "".join(block.code for block in blocks)
     assert not re.search(r"\b(scp|sftp|ssh|rsync|cp|wget|nc)\b|/share", code)
     cluster_ids = {
         re.findall(r"Cluster ID: (\w+)", result.stdout + result.stderr)[0] for _, result in deployment.steps[3].results
@@ -340,7 +343,7 @@ def test_sandbox_unit_restarts_its_agent_until_a_quarantine(deployment: Deployme
 
 
 def test_publisher_guide_delivers_a_hold_through_nginx_to_the_gate(deployment: Deployment) -> None:
-    guide = deployment.guide("status-list.md")
+    guide = deployment.guide("cluster-down.md")
     token = guide.run("Publish the status list", blocks=[0]).find(TOKEN)
     guide.run("Publish the status list", blocks=[1, 2], replace=pasting(token))
     wait_until(lambda: deployment.agents.succeeds("curl -f http://mirror-1.example.com:8080/head.json"), "nginx serves")
@@ -353,7 +356,7 @@ def test_publisher_guide_delivers_a_hold_through_nginx_to_the_gate(deployment: D
     guide.run(
         "Follow the status list without a TLS certificate", hosts={"On the agent host": [follower]}, replace=epoch
     )
-    assert guide.unused() == []
+    assert set(guide.unused()).isdisjoint(ENGINE_SECTIONS["cluster-down.md"])
 
     deployment.decide("quarantine", "agent-9")
     check = "runuser -u nobody -- acp gate agent-9 --dir /etc/acp"
@@ -372,7 +375,7 @@ def test_notifier_and_executor_guides_report_and_execute_a_proposal(deployment: 
     webhook = host.start(f"exec python3 -c {shlex.quote(WEBHOOK)}")
     try:
         host.write("/etc/acp/notify.toml", 'urls = ["json://127.0.0.1:8099/"]\nvote_delay_seconds = 0\n')
-        guide = deployment.guide("notifications.md")
+        guide = deployment.guide("approvers.md")
         token = guide.run("Set up the notifier", blocks=[0, 1]).find(TOKEN)
         guide.run("Set up the notifier", blocks=[2], replace=pasting(token))
         assert guide.unused() == []
@@ -448,7 +451,8 @@ def test_backup_timer_writes_a_backup(deployment: Deployment) -> None:
         "/etc/systemd/system/acp-backup@node-4.timer.d/now.conf",
         "[Timer]\nOnActiveSec=0\nRandomizedDelaySec=0\nAccuracySec=1ms\n",
     )
-    host.run("chown acp /etc/acp/node-4.passphrase; systemctl enable --now acp-backup@node-4.timer")
+    host.run("chown acp /etc/acp/node-4.passphrase")
+    deployment.guide("backup.md").run("Schedule daily backups", hosts={"On the host, with systemd": [host]})
     wait_until(lambda: host.output("ls /var/backups/acp/node-4-*.backup"), "the backup exists")
     wait_until(
         lambda: unit_property(host, "acp-backup@node-4", "ActiveState") == "inactive", "the backup has succeeded"
@@ -469,7 +473,7 @@ def test_replacement_keeps_policy_and_settings(
         )
 
     digest = policy_digest()
-    guide = deployment.guide("deploy.md")
+    guide = deployment.guide("membership.md")
     token = guide.run(REPLACE, blocks=[0], env={"NAME": "node-4"}).find(TOKEN)
     if loss == "directory":
         host.run("systemctl kill --signal KILL acp-node@node-4; rm -rf /var/lib/acp")
@@ -479,7 +483,7 @@ def test_replacement_keeps_policy_and_settings(
         deployment.nodes[3] = host
         clone([host], deployment.shared)
         reuse_build(deployment.issuer, [host], deployment.shared)
-        guide.run(INSTALL, hosts={"On every host": [host]})
+        deployment.guide("deploy.md").run(INSTALL, hosts={"On every host": [host]})
         without_settings = guide.run(
             REPLACE, blocks=[1], hosts={"On the voter's host": [host]}, replace=pasting(token), check=False
         )
@@ -564,3 +568,38 @@ def test_every_service_renews_its_certificate_inside_its_sandbox(deployment: Dep
         is_valid = f"openssl x509 -checkend 0 -noout -in /var/lib/{certificate}"
         wait_until(lambda host=host, test=f"{is_renewed} && {is_valid}": host.succeeds(test), f"{unit} has renewed")  # type: ignore[misc]
         assert unit_property(host, unit, "NRestarts") == "0", unit
+
+
+def test_added_voter_becomes_ready_after_the_votes(deployment: Deployment) -> None:
+    host = deployment.console
+    guide = deployment.guide("membership.md")
+    token = guide.run("Add a voter", blocks=[0], env={"NAME": "node-5"}).find(TOKEN)
+    variables = {"ADDRESS": "console.example.com:7001", "POLICY": "deploy/systemd/policy.toml"}
+    joined = guide.run(
+        "Add a voter", blocks=[1], hosts={"On the new host": [host]}, env=variables, replace=pasting(token)
+    )
+    is_ready = "runuser -u acp -- acp node health --service ready --node-dir /var/lib/acp/node-5"
+    assert not host.succeeds(is_ready, cwd="/")
+    guide.run("Add a voter", blocks=[2], env={"PROPOSAL": joined.find(PROPOSAL)}, stdin="y\n")
+    wait_until(lambda: host.succeeds(is_ready, cwd="/"), "node-5 is ready")
+
+
+def test_removal_leaves_only_the_backups(deployment: Deployment) -> None:
+    """This test destroys the deployment, so it must stay the last one."""
+    hosts = [deployment.issuer, *deployment.nodes, deployment.agents, deployment.console]
+    guide = deployment.guide("upgrade.md")
+    first = deployment.nodes[0]
+    first.write("/var/backups/acp/kept.backup", "backup")
+
+    guide.run("Remove systemd hosts", blocks=[0], hosts={"On every host": hosts})
+    assert first.succeeds("test -s /var/lib/acp/node-1/keys/signing.pem"), "the first block keeps the data"
+    for host in hosts:
+        assert host.output("systemctl list-units --no-legend --state active,activating 'acp-*'") == ""
+        assert "/opt/acp" not in host.output("ps -eww -o args")
+
+    guide.run("Remove systemd hosts", blocks=[1], hosts={"On every host": hosts})
+    leftovers = "find /etc /opt /usr/local /var/lib -name acp -o -name 'acp[-.]*'"
+    for host in hosts:
+        assert host.output(leftovers) == ""
+        assert not host.succeeds("grep ^acp /etc/passwd /etc/group")
+    assert first.read("/var/backups/acp/kept.backup") == "backup"

@@ -1,19 +1,18 @@
-"""Follow deploy-offline.md on real systemd hosts, with real users and real `scp`."""
+"""Deploy with an offline CA as deploy.md describes, on real systemd hosts, with real users and real `scp`."""
 
 from __future__ import annotations
 
 import copy
-import re
 import shlex
 from collections.abc import Callable, Mapping
 from typing import NoReturn
 
-from tests.docs.pages import DOCS, tokens
 from tests.engines.lab import Guide, Host, wait_until
 from tests.engines.lab.commands import Process
 from tests.engines.systemd_hosts import CLONE, clone, reuse_build, shared_directory, voter_of, wait_until_healthy
+from tests.support.operator_guides import OFFLINE_STEPS
 
-PAGE = "operate/deploy-offline.md"
+PAGE = "operate/deploy.md"
 NODES = ("node-1", "node-2", "node-3", "node-4")
 
 
@@ -67,8 +66,8 @@ def follow_guide(hosts: list[Host]) -> None:
     }
     variables = {"NAME": names, "ADDRESS": {host: f"{name}:7001" for host, name in names.items()}}
     with Guide(PAGE, titles, env={**variables, "PROPOSAL": "prop-0001"}) as guide:
-        for heading in guide.unused():
-            if heading.startswith("7."):
+        for heading in OFFLINE_STEPS:
+            if heading == "Test the cluster":
                 wait_until_healthy(nodes)
             steps = guide.run(heading)
         assert "The audit log is valid" in steps.output
@@ -76,9 +75,7 @@ def follow_guide(hosts: list[Host]) -> None:
         wait_until(lambda: '"target":"agent-7"' in executor.read(executed), "the action has run")
 
     executor.write("/usr/local/bin/execute-action", "#!/bin/sh\n", 0o755)
-    blocks = [token.content for token in tokens(DOCS / PAGE) if token.type == "fence"]
-    node_block, executor_block = (code for code in blocks if re.search("systemctl enable", code))
-    for host in (*nodes, executor):
-        host.run(executor_block if host is executor else node_block, env={"NAME": voter_of(host)})
+    as_root = {"On each node's host": nodes, "On the executor's host": [executor]}
+    Guide(PAGE, as_root, env=variables).run("Run the services under systemd")
     wait_until_healthy(nodes)
     assert executor.succeeds("systemctl is-active acp-executor@executor-1")

@@ -11,7 +11,7 @@ from typing import NoReturn
 
 import pytest
 from tests.docs.pages import ROOT
-from tests.support.deployment import ADDED_NODE, INITIAL_NODES, parse_block, sections
+from tests.support.deployment import ADDED_NODE, INITIAL_NODES, parse_block
 
 from acp_harness.faults.namespaces import fresh_network_command, namespaces_unavailable_reason
 
@@ -34,13 +34,19 @@ def test_operator_guide_commands_deploy_and_maintain_cluster_on_separate_hosts(
     )
     assert result.returncode == 0, result.stderr
     observations = json.loads(result.stdout)
-    assert set(observations["completed_sections"]) == set(sections()), "every section with an sh block must run"
+    assert observations["unused_blocks"] == [], "every sh block must run"
 
     assert len(observations["executions"]) == 5
     for target, execution in observations["executions"].items():
         assert execution == {"decision": "approved", "executors": ["executor-1"]}
         assert f'"target":"{target}"' in observations["executor_input"]
-    for documented_output in ("The decision certificate is valid and AUTHORIZES", "The audit log is valid"):
+    for documented_output in (
+        "The decision certificate is valid and AUTHORIZES",
+        "The audit log is valid",
+        "is approved. The nodes now delete the archived blocks.",
+        "checkpoint  0",
+        "Recovery digest:",
+    ):
         assert documented_output in result.stderr
 
     failover = observations["failover"]

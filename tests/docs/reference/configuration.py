@@ -46,7 +46,7 @@ def render() -> Iterator[str]:
     yield "## Voting rules"
     yield (
         "The voting rules apply to the whole cluster, and a change needs the voters' approval. "
-        "See [Configure the voting rules](../operate/voting-rules.md)."
+        "See [Change the voting rules](../operate/membership.md#change-the-voting-rules)."
     )
     yield _keys_table(ClusterRules)
     yield "## Policy files"

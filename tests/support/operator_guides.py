@@ -1,0 +1,53 @@
+"""The division of the operator guides between `tests/engines` and `tests.support.deployment`."""
+
+from __future__ import annotations
+
+from typing import Final
+
+ENGINE_GUIDES: Final = ("approvers.md", "compose.md", "kubernetes.md", "kubernetes-agents.md")
+"""The guides whose `sh` blocks all need Docker, Kubernetes or systemd."""
+
+ENGINE_SECTIONS: Final = {
+    "backup.md": ("Schedule daily backups",),
+    "cluster-down.md": (
+        "Publish the status list",
+        "Follow the status list",
+        "Follow the status list without a TLS certificate",
+    ),
+    "deploy.md": (
+        "1. Install the software",
+        "2. Create the issuer",
+        "3. Join the voters",
+        "4. Check the cluster",
+        "5. Join an agent host",
+        "6. Join the console",
+        "7. Take the root CA offline",
+        "Add an executor",
+        "Run the services under systemd",
+    ),
+    "membership.md": ("Add a voter", "Replace a voter"),
+    "upgrade.md": ("Remove systemd hosts",),
+}
+"""The headings in the other guides that only `tests/engines` runs."""
+
+REPEATED_SECTIONS: Final = {
+    ("upgrade.md", "Upgrade with Helm"): ("kubernetes.md", "Upgrade"),
+    ("upgrade.md", "Remove a Helm release"): ("kubernetes.md", "Uninstall"),
+    ("upgrade.md", "Remove a Compose cluster"): ("compose.md", "8. Remove the cluster"),
+}
+"""The sections that repeat the commands of a section that `tests/engines` runs, each as a page and a heading."""
+
+OFFLINE_STEPS: Final = (
+    "Create the CA",
+    "Generate the keys",
+    "Create the genesis file",
+    "Install the certificate bundles",
+    "Start the services",
+    "Test the cluster",
+)
+"""The headings of deploy.md that deploy a cluster with an offline CA. Both kinds of test run them."""
+
+
+def needs_engine(page: str, heading: str) -> bool:
+    """Return whether a section's commands cannot run on simulated hosts."""
+    return page in ENGINE_GUIDES or heading in ENGINE_SECTIONS.get(page, ()) or (page, heading) in REPEATED_SECTIONS
