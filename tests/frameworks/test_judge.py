@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
+from tests.docs.pages import DOCS, code_blocks
 from tests.support.policy_servers import scripted_server
 from tests.support.real_cluster import Cluster, provisioned_cluster
 
@@ -186,12 +187,13 @@ MESSAGES = [{"role": "user", "content": "Save a few notes for me."}]
 
 @pytest.fixture(scope="module")
 def judged(model: Model, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """A cluster with default settings, whose voters ask the model."""
+    """A cluster with the guide's settings, whose voters ask the model."""
     directory: Path = tmp_path_factory.mktemp("judge")
     (directory / "key").write_text(API_KEY + "\n")
-    (directory / "policy.toml").write_text(
-        f'[judge]\nmodel = "openai-chat:scripted"\nbase_url = "{model.url}"\napi_key_file = "{directory / "key"}"\n'
-    )
+    [table] = (code for _, code in code_blocks(DOCS / "guides/custom-checks.md") if code.startswith("[judge]"))
+    table = table.replace("http://127.0.0.1:11434/v1", model.url).replace("/etc/acp/judge.key", str(directory / "key"))
+    assert model.url in table
+    (directory / "policy.toml").write_text(table)
     policy = PolicySettings(PolicyKind.FILE, str(directory / "policy.toml"))
     with provisioned_cluster(directory / "cluster", policy=policy) as cluster:
         cluster.start_gate()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+import shlex
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator
@@ -18,6 +19,7 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
+from tests.docs.pages import DOCS, ROOT, code_blocks
 from tests.support.policy_servers import (
     call,
     evaluate_all,
@@ -28,6 +30,7 @@ from tests.support.policy_servers import (
 from tests.support.real_cluster import provisioned_cluster, run_acp, until
 
 from agent_consensus.formats.messages import from_messages
+from replication._util.toml import read_toml
 from replication.admin.enrollment.addresses import pick_free_ports
 from replication.cli.common.main import ExitCode
 from replication.errors import InvalidToolCallError, PermitDeniedError, PermitPendingError, PermitUnavailableError
@@ -99,6 +102,22 @@ def test_opa_policy_with_example_rego_votes_by_amount(opa: Callable[..., PolicyS
     amounts = (900, 4200, 9000, "900", None)
     evaluations = evaluate_all(opa(DECISION), *(call(amount=amount) for amount in amounts))
     assert list(map(answer_of, evaluations)) == ["allow", "review", "deny", "review", "review"]
+
+
+def test_opa_policy_from_guide_denies_large_transfer(not_run: Callable[[str], NoReturn]) -> None:
+    if not shutil.which("opa"):
+        not_run("opa not found")
+    [port] = pick_free_ports(1)
+    blocks = code_blocks(DOCS / "guides/custom-checks.md")
+    command, table = (code.replace(":8181", f":{port}") for _, code in blocks if ":8181" in code)
+    settings = read_toml(table, dict[str, PolicySettings], "the guide")["policy"]
+    with subprocess.Popen([*shlex.split(command), "--skip-version-check"], cwd=ROOT) as process:
+        try:
+            until(lambda: is_healthy(f"http://127.0.0.1:{port}/health"), "OPA is healthy")
+            evaluations = evaluate_all(settings, call(amount=900), call(amount=5001))
+        finally:
+            process.kill()
+    assert list(map(answer_of, evaluations)) == ["allow", "deny"]
 
 
 def test_opa_policy_with_undefined_decision_or_builtin_error_fails(opa: Callable[..., PolicySettings]) -> None:

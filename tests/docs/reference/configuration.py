@@ -39,7 +39,7 @@ def render() -> Iterator[str]:
     yield "All configuration files use TOML. An unknown key or an invalid value is an error."
     yield "## Node configuration"
     yield (
-        "Each node reads `config.toml` from its node directory. [`acp policy reload`](../operate/change-a-policy.md) "
+        "Each node reads `config.toml` from its node directory. [`acp policy reload`](../guides/policy.md) "
         "applies `[policy]`, and `[pinned_keys]` applies at once. Other changes need a restart."
     )
     yield _keys_table(NodeConfig)
@@ -51,7 +51,7 @@ def render() -> Iterator[str]:
     yield _keys_table(ClusterRules)
     yield "## Policy files"
     yield (
-        "See [Write a policy file](../policy/index.md). Editors can use the [JSON Schema](policy.schema.json). "
+        "See [Write and change a policy](../guides/policy.md). Editors can use the [JSON Schema](policy.schema.json). "
         "A key such as `check[].name` belongs to each `[[check]]` table."
     )
     yield _keys_table(PolicyFile)
@@ -126,7 +126,7 @@ def render_policy_variables() -> Iterator[str]:
     yield "# Policy variables"
     yield (
         "The condition of a rule is an expression in the [Common Expression Language (CEL)](https://cel.dev). "
-        "See [Write a policy file](../policy/index.md)."
+        "See [Write and change a policy](../guides/policy.md)."
     )
     for subject, variables in ("tool calls", cel.CALL_VARIABLES), ("proposals", cel.PROPOSAL_VARIABLES):
         yield f"## Rules about {subject}"
