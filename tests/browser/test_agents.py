@@ -71,14 +71,14 @@ def test_list_with_many_sub_agents_folds_and_pages_them(page: Page, dev: Office)
     expect(page.get_by_role("rowheader")).to_have_text([f"swarm/{number}" for number in range(50, 55)])
 
 
-def test_quarantine_of_an_unseen_name_works_without_javascript(open_page: Callable[..., Page], dev: Office) -> None:
+def test_stop_of_an_unseen_name_works_without_javascript(open_page: Callable[..., Page], dev: Office) -> None:
     page = open_page(java_script_enabled=False)
     page.goto(f"{dev.url}/agents")
     page.get_by_label("Agent name").fill("unseen-bot")
     page.get_by_role("button", name="Open").click()
-    page.locator("#quarantine summary").click()
-    page.locator("#quarantine").get_by_label("Reason").fill("Its key leaked.")
-    dev.decide(submit(page))
+    page.get_by_role("button", name="Stop agent", exact=True).click()
+    page.get_by_role("alertdialog").get_by_label("Reason").fill("Its key leaked.")
+    page.keyboard.press("Enter")
     dev.wait_for_status("unseen-bot/child", "quarantined")
 
 
@@ -110,11 +110,11 @@ def test_release_form_spares_a_hold_that_was_approved_meanwhile(page: Page, dev:
 
 def test_form_submitted_twice_creates_one_proposal(page: Page, dev: Office) -> None:
     page.goto(f"{dev.url}/agent?name=twice-bot")
-    first = post(page, dev, "twice-bot", action="quarantine", reason="Twice.")
+    first = post(page, dev, "twice-bot", action="restrict", deny="x", reason="Twice.")
     assert first[0] == 303
-    assert post(page, dev, "twice-bot", action="quarantine", reason="Twice.") == first
+    assert post(page, dev, "twice-bot", action="restrict", deny="x", reason="Twice.") == first
     dev.decide(first[1].rpartition("/")[2], "reject")
-    assert post(page, dev, "twice-bot", action="quarantine", reason="Twice.") == first
+    assert post(page, dev, "twice-bot", action="restrict", deny="x", reason="Twice.") == first
 
 
 def test_tampered_form_creates_no_proposal(page: Page, dev: Office) -> None:
@@ -126,10 +126,10 @@ def test_tampered_form_creates_no_proposal(page: Page, dev: Office) -> None:
             (400, {"action": "release", "seen": "99999"}),
             (400, {"action": "terminate"}),
             (400, {"action": "restrict"}),
-            (400, {"action": "quarantine", "deny": "x"}),
-            (400, {"action": "quarantine", "reason": " "}),
-            (400, {"action": "quarantine", "nonce": ""}),
-            (403, {"action": "quarantine", "key": "wrong"}),
+            (400, {"action": "release", "seen": "1", "deny": "x"}),
+            (400, {"action": "restrict", "deny": "x", "reason": " "}),
+            (400, {"action": "restrict", "deny": "x", "nonce": ""}),
+            (403, {"action": "restrict", "deny": "x", "key": "wrong"}),
         ):
             assert post(page, dev, "support-bot", **{"reason": "A test."} | fields)[0] == expected, fields
         assert client.summary().total_proposals == before

@@ -92,4 +92,5 @@ def _merge(reports: Sequence[SeenAgent], max_faulty: int) -> SeenAgent:
         deny=highest(report.deny for report in reports),
         review=highest(report.review for report in reports),
         error=highest(report.error for report in reports),
+        attacks_left=highest(report.attacks_left for report in reports),
     )

@@ -227,6 +227,8 @@ class SeenAgent(Struct, frozen=True):
     deny: Number
     review: Number
     error: Number
+    attacks_left: Number = 0
+    """The number of further attacks that trigger an automatic quarantine, or 0 if the agent's policy has none."""
 
 
 class SeenAgents(Struct, frozen=True):
@@ -334,6 +336,8 @@ class ProposalInfo(Struct, frozen=True):
 
     is_automatic_call: bool = False
     """Whether this is a tool call that a limit covers and that needs no approver."""
+    is_stop: bool = False
+    """Whether this is an open quarantine without evidence, with the default deadline, that no voter can close."""
 
     @property
     def approved(self) -> bool:

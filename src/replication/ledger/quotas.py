@@ -57,6 +57,9 @@ VOTER_PARTS: Final = (Part.SHARE, Part.HOLDS, Part.ROOTS, Part.OPERATOR)
 AUTOMATIC: Final = "(automatic)"
 """The group that pays for automatic holds."""
 
+APPROVERS: Final = "(approvers)"
+"""The group that pays for the stops that approvers request."""
+
 MAX_PARTIES: Final = 4096
 """The number of keys in `State.charged_bytes` above which the smallest parties are forgotten."""
 
@@ -83,13 +86,15 @@ def payer(proposal: Proposal) -> Payer:
     client = proposal.requested_by
     if proposal.call is not None:
         return path(voter, Part.SHARE, client, account_of(proposal.target, proposal.call.fixed_parts))
+    # A console can sign for all of its approvers, so together they get no more than one client.
+    group = APPROVERS if client.startswith(APPROVER) else ""
     if not proposal.reserve:
-        return path(voter, Part.SHARE, client)
+        return path(voter, Part.SHARE, group, client)
     if client == LOCAL_OPERATOR:
         # Holds must leave room for the checkpoint that returns their space.
         return path(voter, Part.OPERATOR, "" if proposal.action == GOVERNANCE else "(holds)")
     if client:
-        return path(voter, Part.HOLDS, "(clients)", client)
+        return path(voter, Part.HOLDS, "(clients)", group, client)
     return path(voter, Part.HOLDS, AUTOMATIC, account_of(proposal.target, 1))
 
 

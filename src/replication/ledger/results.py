@@ -113,7 +113,10 @@ class Reason(StrEnum):
     Wait until the previous vote is committed, then vote again.
     """
     NOT_PROPOSER = "NOT_PROPOSER"
-    """A voter tried to close another voter's proposal. Close the proposal through the node that proposed it."""
+    """A voter tried to close another voter's proposal, or a proposal from the console's Stop agent button.
+
+    Close the proposal through the node that proposed it, or reject it.
+    """
     NOT_APPROVED = "NOT_APPROVED"
     """A receipt refers to a proposal that was not approved at the reported execution time.
 

@@ -563,6 +563,10 @@ def _check_close(state: State, closer: str, record: Close) -> CheckResult:
             if known.cause == TallyCause.CLOSED
             else _not_open(known)
         )
+    # §17.5: everyone who stops the agent joins this proposal, so closing it would discard their votes.
+    if known.proposal.is_stop:
+        message = f"{known.id} comes from the Stop agent button, and cannot be closed. Reject it, or release the agent"
+        return _reject(Reason.NOT_PROPOSER, message, known.id)
     # §17.7: the tally could approve a second governance change in the same block.
     if state.must_wait(known):
         return _defer(

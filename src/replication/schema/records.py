@@ -78,13 +78,16 @@ MAX_ATTACHMENTS: Final = 4096
 """The maximum number of disclosures attached to a block. More proposals with evidence would exceed the block size."""
 
 DEVICE_REQUEST_TTL_MS: Final = 600_000
-"""The lifetime that clients give a request to add or remove a device, in milliseconds.
+"""The lifetime that clients give a request to add or remove a device or to stop an agent, in milliseconds.
 
 Ten minutes leave time to read the confirmation page and to survive a short outage.
 """
 
 MAX_QUOTED_REASON: Final = 400
 """The number of characters of a reason that an error message quotes to the model."""
+
+STOP_PREFIX: Final = "console-stop-"
+"""The start of the request ID of a stop. See `Proposal.is_stop`."""
 
 ATTACK_MARK: Final = "[attack]"
 """The start of the signed reason of a vote by which a human denies a tool call as an attack."""
@@ -108,6 +111,9 @@ RequestedBy = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9._-]{0,64}\Z")]
 
 Only the voter's signature backs this name.
 """
+
+Requester = Annotated[str, Meta(pattern=r"\A@?[A-Za-z0-9._-]{0,64}\Z")]
+"""A `RequestedBy`, or an approver who requested a stop, such as "@anna"."""
 
 Origin = Annotated[str, Meta(pattern=r"\A(?:https?://[a-z0-9.:_\[\]-]{1,120})?\Z")]
 """The web origin (RFC 6454) of the console that created a device key, or "" for a key stored in a file."""
@@ -340,7 +346,7 @@ class Proposal(Leaf, frozen=True, tag="proposal"):
     window_ms: Number
     expiry_ms: Number
     created_ms: Number
-    requested_by: RequestedBy = ""
+    requested_by: Requester = ""
     seen: Number = 0
     restriction: Restriction | None = None
     call: PendingCall | None = None
@@ -364,6 +370,11 @@ class Proposal(Leaf, frozen=True, tag="proposal"):
     def is_automatic_call(self) -> bool:
         """Whether the proposal is a tool call that needs no approver. See `PendingCall.is_automatic`."""
         return self.call is not None and self.call.is_automatic
+
+    @property
+    def is_stop(self) -> bool:
+        """Whether the proposal is a quarantine that its proposer cannot close, so that others can rely on it."""
+        return self.action == "quarantine" and self.request_id.startswith(STOP_PREFIX)
 
     @cached
     def content(self) -> str:
@@ -464,6 +475,17 @@ class RequestGrant(_ApproverRecord, frozen=True, tag="requestgrant"):
     nonce: Name
 
 
+class RequestStop(_ApproverRecord, frozen=True, tag="requeststop"):
+    """An approver's request that a voter propose to quarantine an agent. It is no vote, and no node stores it.
+
+    `seen` is the number of the newest proposal. A later release of the agent voids the request, as does `expires_ms`.
+    """
+
+    agent: Text
+    seen: Number
+    expires_ms: Number
+
+
 class RevokeGrant(_ApproverRecord, frozen=True, tag="revokegrant"):
     """An approver's revocation of the grant that the proposal `proposal_id` created."""
 
@@ -475,7 +497,7 @@ if TYPE_CHECKING:
 
     P = typing_extensions.TypeVar("P", bound=_ApproverRecord, default=_ApproverRecord, covariant=True)
 else:
-    P = TypeVar("P", bound=Device | Approval | AddDevice | RemoveDevice | RequestGrant | RevokeGrant)
+    P = TypeVar("P", bound=Device | Approval | AddDevice | RemoveDevice | RequestGrant | RequestStop | RevokeGrant)
 
 D = TypeVar("D", bound=_ApproverRecord)
 

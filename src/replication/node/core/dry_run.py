@@ -127,7 +127,8 @@ def _largest_payers(state: State, voter: str, part: Part) -> list[list[_Party]]:
     for key in state.charged_bytes:
         if key.startswith(prefix):
             client, _, agent = key.removeprefix(prefix).partition(" ")
-            used[client, agent] = quotas.used_bytes(state, key)
+            if client != quotas.APPROVERS:  # Their stops fall back on the reserve, and they propose nothing else.
+                used[client, agent] = quotas.used_bytes(state, key)
     with_agents = {client for client, agent in used if agent}
     kinds = (
         [(client, agent) for client, agent in used if client not in with_agents],

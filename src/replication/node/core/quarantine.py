@@ -262,6 +262,18 @@ class QuarantinePolicy:
 
     # ---------------------------------------------------------------------------------------------------------- outputs
 
+    def attacks_left(self, agent: str, now_ms: int) -> int:
+        """Return the number of further attacks after which this voter supports an agent's quarantine, or 0 for never.
+
+        The agent's fixed name may be that of any parent, so the result is the lowest that is possible.
+        """
+        left = (
+            max(1, threshold - len(self._counts.of_root(name, now_ms)))
+            for name in lineage(agent)[:-1]
+            if (threshold := self._rule(name).threshold)
+        )
+        return min(left, default=0)
+
     def due_ms(self) -> int | None:
         """Return the time at which the caller must call `step` and `take_writes` again, or None."""
         if self._cases or self._has_new_block:

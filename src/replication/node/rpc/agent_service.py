@@ -21,7 +21,7 @@ from replication.node.core.quarantine import REQUEST_PREFIX
 from replication.node.metrics.exporter import not_ready_reason
 from replication.node.rpc.status import RpcReason, field_error
 from replication.node.runtime.caller import Caller
-from replication.node.runtime.driver import Driver, NoQuorumError
+from replication.node.runtime.driver import Driver, NoQuorumError, host_time_ms
 from replication.node.runtime.quotas import READ_BATCH_SIZE
 from replication.node.verdicts.verdict_keeper import VerdictKeeper
 from replication.schema.records import evidence_text
@@ -74,7 +74,10 @@ class AgentService:
         else:
             size = _page_size(request.page_size)
             rows = self._log.read_agents(lambda table: table.page(request.prefixes or ("",), request.after, size + 1))
-        return messages.SeenAgents(tuple(messages.SeenAgent(*row) for row in rows[:size]), len(rows) > size)
+        attacks_left = partial(self._driver.core.quarantine.attacks_left, now_ms=host_time_ms())
+        seen = (messages.SeenAgent(*row) for row in rows[:size])
+        agents = tuple(msgspec.structs.replace(agent, attacks_left=attacks_left(agent.name)) for agent in seen)
+        return messages.SeenAgents(agents, len(rows) > size)
 
     def _require_current(self) -> None:
         if problem := not_ready_reason(self._status()):
@@ -146,11 +149,12 @@ def _detail(store: Store, hold: HoldSummary) -> HoldDetail:
     (row,) = store.rows(number - 1, 1)
     proposal = store.proposal_of(row.entry)
     evidence = evidence_text(proposal.evidence, store.disclosures.get(number))
+    reason = "" if evidence is None else _reason(evidence)[:MAX_REASON_LENGTH]
     return detail(
         since_ms=store.entry(row.entry if hold.pending or row.tally is None else row.tally).time_ms,
         requested_by=proposal.requested_by,
         is_automatic=proposal.request_id.startswith(REQUEST_PREFIX) and not proposal.requested_by,
-        reason="" if evidence is None else _reason(evidence)[:MAX_REASON_LENGTH],
+        reason=reason or ("Stop requested in the console." if proposal.is_stop else ""),
         is_evidence_missing=evidence is None,
     )
 

@@ -20,13 +20,13 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
 from agent_consensus.formats.canonical import canonical_json
 from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, is_agent, is_family
-from replication._util.codec import MalformedError, decode, encode
+from replication._util.codec import MalformedError, decode, digest_of, encode
 from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_EVIDENCE_BYTES, parse_proposal_id
 from replication._util.logs import log_level, set_log_level
 from replication._util.times import host_time_ns
 from replication.api import messages
 from replication.api.messages import EntryInfo, ProposalInfo
-from replication.consensus.approval import PERMIT
+from replication.consensus.approval import APPROVER, PERMIT
 from replication.consensus.evidence import MAX_EVIDENCE_DEPTH
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
 from replication.crypto.roles import Role
@@ -37,8 +37,8 @@ from replication.ledger.grants import grant_proposal
 from replication.ledger.quotas import from_reserve
 from replication.ledger.results import Outcome, Reason
 from replication.ledger.state import State
-from replication.ledger.validate import check_device_statement, unknown_device
-from replication.node.core.quarantine import REQUEST_PREFIX
+from replication.ledger.validate import MAX_DEVICE_REQUEST_LIFE_MS, check_device_statement, unknown_device
+from replication.node.core.quarantine import QUARANTINE, REQUEST_PREFIX
 from replication.node.metrics.exporter import not_ready_reason
 from replication.node.rpc import responses
 from replication.node.rpc.grant_responses import grants_after, grants_in_force, proposed_grants
@@ -55,6 +55,7 @@ from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
 from replication.schema.grants import GRANT, VALUE_FORM, value_in
 from replication.schema.records import (
+    STOP_PREFIX,
     AddDevice,
     Approval,
     Close,
@@ -66,6 +67,7 @@ from replication.schema.records import (
     Relay,
     RemoveDevice,
     RequestGrant,
+    RequestStop,
     Revoke,
     RevokeGrant,
     Signed,
@@ -79,7 +81,7 @@ if TYPE_CHECKING:
     from replication.storage.database import Row, Store
 
 T = TypeVar("T")
-_Submitted = DeviceSigned[Approval | AddDevice | RemoveDevice | RequestGrant | RevokeGrant]
+_Submitted = DeviceSigned[Approval | AddDevice | RemoveDevice | RequestGrant | RequestStop | RevokeGrant]
 
 SEARCH_SPAN: Final = 20_000
 """The number of proposals that one search scans, so that its cost does not grow with the audit log."""
@@ -136,6 +138,9 @@ class ClientService:
 
     async def propose(self, request: messages.ProposeRequest, caller: Caller) -> ProposalInfo:
         """Submit a proposal. If `wait_for_decision` is set, return only after the proposal is decided."""
+        return await self._propose_for(request, caller.identity.name)
+
+    async def _propose_for(self, request: messages.ProposeRequest, requested_by: str) -> ProposalInfo:
         if request.request_id.startswith(REQUEST_PREFIX):
             # The voter would take a rejection of this proposal as a reason not to propose the hold itself.
             problem = f"cannot start with {REQUEST_PREFIX}, which marks automatic proposals. Use another ID."
@@ -167,7 +172,7 @@ class ClientService:
             expiry_ms=rules.expiry_ms(request.action) if request.expiry_ms is None else request.expiry_ms,
             # Not before the newest block, in case this node's clock is behind the coordinator's.
             created_ms=max(now_ms(), self._core.application.state.floor_ms),
-            requested_by=caller.identity.name,
+            requested_by=requested_by,
             seen=seen,
             restriction=request.restriction,
             repaired=self._core.application.epoch.repaired,
@@ -311,6 +316,8 @@ class ClientService:
         record = signed.record
         if isinstance(record, RequestGrant):
             return await self._request_grant(signed, record, caller)
+        if isinstance(record, RequestStop):
+            return await self._request_stop(signed, record)
         if isinstance(record, RevokeGrant):
             await self._approved_grant(record.proposal_id)
         statement = cast("DeviceStatement", signed)
@@ -321,6 +328,20 @@ class ClientService:
         outcome = _accepted(outcome or await self._relay(statement))
         # A client compares the responses of several voters, and a retry cannot find the entry of a revocation.
         return messages.StatementInfo(outcome.proposal_id, 0 if isinstance(record, RevokeGrant) else outcome.entry)
+
+    def _require_enrolled(self, signed: _Submitted) -> None:
+        approver = self._core.application.state.approvers.get(signed.record.approver)
+        if approver is None or approver.device(signed.key) is None:
+            _accepted(unknown_device(signed.record.approver))
+
+    async def _request_stop(self, signed: _Submitted, record: RequestStop) -> messages.StatementInfo:
+        """Propose a stop in an approver's name and from that approver's quota. All voters derive the same request."""
+        self._require_enrolled(signed)
+        if problem := await self._driver.read(lambda store: _stale_stop_reason(store, record, now_ms())):
+            raise field_error("statement", f"{problem}. Select Stop agent again.", RpcReason.INVALID_STATEMENT)
+        request = messages.ProposeRequest(STOP_PREFIX + digest_of(record)[:32], QUARANTINE, record.agent)
+        info = await self._propose_for(request, APPROVER + record.approver)
+        return messages.StatementInfo(info.id, info.entry)
 
     async def _relay(self, statement: DeviceStatement) -> Outcome:
         """Submit a signed message from an approver's device to be committed to the audit log.
@@ -360,9 +381,7 @@ class ClientService:
 
     async def _request_grant(self, signed: _Submitted, record: RequestGrant, caller: Caller) -> messages.StatementInfo:
         """Propose a grant for an approver, whose role need not allow proposals."""
-        approver = self._core.application.state.approvers.get(record.approver)
-        if approver is None or approver.device(signed.key) is None:
-            _accepted(unknown_device(record.approver))
+        self._require_enrolled(signed)
         # All voters derive the same request. No node stores the signature, so the salt is as erasable as a random one.
         digest = sha256(signed.signature).hexdigest()
         info = await self.propose_grant(messages.ProposeGrantRequest(digest[:32], digest[32:], record.grant), caller)
@@ -705,6 +724,16 @@ def _seen(state: State, request: messages.ProposeRequest) -> int:
     if given or request.action != RELEASE:
         return max(given, default=0)
     return max((parse_proposal_id(hold.proposal_id) for hold in state.holds_on(request.target)), default=0)
+
+
+def _stale_stop_reason(store: Store, request: RequestStop, time_ms: int) -> str:
+    """Return the reason why a request to stop an agent may be a replay, or an empty string."""
+    later = range(request.seen + 1, store.state.proposals + 1)
+    if not 0 <= request.expires_ms - time_ms <= MAX_DEVICE_REQUEST_LIFE_MS or len(later) > SEARCH_SPAN:
+        return "has expired, or the console's clock is wrong"
+    if store.search(later, 1, agent=request.agent, action=RELEASE, decision=messages.Decision.APPROVED):
+        return "was signed before the agent was released"
+    return ""
 
 
 def _identical_grant(store: Store, grant: messages.Grant) -> str:

@@ -30,6 +30,7 @@ from replication.node.setup.tls_reload import CertificateReloader
 from replication.policy.approvers import tool_of
 from replication.schema.epochs import Voter
 from replication.schema.records import (
+    NO_EVIDENCE,
     CommittedBallot,
     CountedApproval,
     Disclosure,
@@ -45,7 +46,7 @@ from replication.schema.records import (
     Vote,
     evidence_text,
 )
-from replication.schema.voting_rules import MAX_LIFETIME_MS
+from replication.schema.voting_rules import MAX_LIFETIME_MS, ClusterRules
 from replication.storage.database import Row, Store
 from replication.storage.volume import Volume
 
@@ -120,6 +121,7 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> messages.Propos
         evidence=None if listed and record.action != GOVERNANCE else _evidence(store, row.number, record),
         tool=tool,
         fixed_parts=fixed_parts,
+        is_stop=item is not None and _is_standard_stop(record, store.state.rules_of(item.epoch)),
         status=ProposalStatus(row.status),
         decision=Decision(row.decision),
         created_ms=proposed_ms,
@@ -128,6 +130,12 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> messages.Propos
         decided_ms=0 if tally is None else tally.time_ms,
         **details,
     )
+
+
+def _is_standard_stop(proposal: Proposal, rules: ClusterRules) -> bool:
+    """Return whether a proposal is a stop in which the proposer has chosen nothing that could make it fail."""
+    standard = NO_EVIDENCE, rules.window_ms(proposal.action), rules.expiry_ms(proposal.action)
+    return proposal.is_stop and (proposal.evidence, proposal.window_ms, proposal.expiry_ms) == standard
 
 
 def open_proposals(store: Store, after: int, count: int) -> list[tuple[int, messages.ProposalInfo]]:

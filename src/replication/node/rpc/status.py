@@ -88,7 +88,7 @@ class RpcReason(StrEnum):
     """
 
     INVALID_STATEMENT = "INVALID_STATEMENT"
-    """The statement from an approver's device is malformed, has an invalid signature, or is for another cluster.
+    """The statement from an approver's device is malformed, out of date, wrongly signed, or for another cluster.
 
     Sign the statement again with a device that is enrolled in this cluster.
     """

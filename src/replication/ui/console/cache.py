@@ -26,6 +26,7 @@ from replication.api import messages
 from replication.api.messages import Membership, ProposalInfo, VoteValue, shadow_agents
 from replication.client import AsyncClient, ClusterOverview, merge
 from replication.consensus.approval import PERMIT
+from replication.consensus.rules import max_byzantine_faults
 from replication.errors import NotFoundError, ReplicationError, UnavailableError
 from replication.schema.epochs import Epoch
 from replication.schema.voting_rules import ClusterRules
@@ -133,6 +134,18 @@ class ConsoleCache:
     def rules(self) -> ClusterRules:
         """The current voting rules, or the default rules if there is no genesis file to verify them."""
         return ClusterRules() if self.epochs is None else self.epochs.latest.rules
+
+    @property
+    def max_faulty(self) -> int:
+        """The number of faulty voters that the cluster tolerates."""
+        return max_byzantine_faults(len(self.voters) or 1)
+
+    @property
+    def voters(self) -> tuple[str, ...]:
+        """The current voters: verified if the console has the genesis file, and otherwise as its node lists them."""
+        if self.epochs is not None:
+            return tuple(self.epochs.latest.ids)
+        return () if self.membership is None else tuple(voter.id for voter in self.membership.voters)
 
     @property
     def shadow_agents(self) -> list[str]:

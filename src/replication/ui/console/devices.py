@@ -11,6 +11,7 @@ import hmac
 import re
 import secrets
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -153,7 +154,7 @@ class DeviceSignIn:
         """
         form = await parse_form(request)
         approver = self._invited_approver(form.get("link", ""))
-        device_request = _decode_signed(form, DeviceSigned[Device])
+        device_request = decode_signed(form, DeviceSigned[Device])
         # If a device could choose its origin, its key could pose as part of a trust domain that this host does not
         # control.
         if (
@@ -170,7 +171,7 @@ class DeviceSignIn:
     async def sign_in(self, request: Request) -> Response:
         """Start a session for an enrolled device that signed a challenge, and redirect to the requested page."""
         form = await parse_form(request)
-        proof = _decode_signed(form, _SignIn)
+        proof = decode_signed(form, _SignIn)
         inputs = (signing_input("signin", self._challenge(age)) for age in (0, 1))
         if not any(verify(proof.key, proof.signature, message) for message in inputs):
             raise HTTPException(403, "The sign-in page has expired. Open your link again.")
@@ -182,12 +183,12 @@ class DeviceSignIn:
     async def submit(self, request: Request) -> Response:
         """Forward a vote, a revocation or a device change to the cluster."""
         form = await parse_form(request)
-        proposal_id = (await self._forward(request, _decode_signed(form, DeviceStatement))).proposal_id
+        proposal_id = (await self._forward(request, decode_signed(form, DeviceStatement))).proposal_id
         return self._console.after_vote(form, proposal_id) if proposal_id else self._console.redirect("/devices")
 
     async def request_grant(self, request: Request) -> Response:
         """Have a grant proposed. Return the approval that the device must then sign, or null if none is needed."""
-        statement = _decode_signed(await parse_form(request), DeviceSigned[RequestGrant])
+        statement = decode_signed(await parse_form(request), DeviceSigned[RequestGrant])
         approver = statement.record.approver
         result = await self._forward(request, statement)
         proposal = await self._console.find_grant(result.proposal_id, statement.record.grant, [f"@{approver}"])
@@ -196,20 +197,8 @@ class DeviceSignIn:
         return Response(encode(approval), media_type="application/json")
 
     async def _forward(self, request: Request, statement: DeviceSigned[Any]) -> StatementInfo:
-        """Send a statement that an approver's device has signed to the cluster.
-
-        The request must come from that device's own session. Signed approvals are public in decision certificates, so
-        anyone could otherwise replay them to exhaust this console's request quota at the nodes.
-        """
-        user = self.user(request)
         self._require_enrolled(statement.key)
-        if user is None or user.key != statement.key:
-            raise HTTPException(
-                403, "This device is not signed in, so nothing was submitted. Reload the page and try again."
-            )
-        if not statement.verifies():
-            raise HTTPException(403, "The signature does not match this device's key.")
-        return await self._cache.ask(SubmitStatementRequest(encode(statement)))
+        return await forward_statement(self._console, self.user(request), statement)
 
     async def devices(self, request: Request) -> Response:
         """Serve the page on which an approver removes enrolled devices or adds a pending device."""
@@ -264,7 +253,23 @@ class DeviceSignIn:
             raise HTTPException(403, f"This device (key {fingerprint(key)}) is not enrolled yet, or was removed.")
 
 
-def _decode_signed(form: dict[str, str], kind: type[T]) -> T:
+async def forward_statement(console: Console, user: ConsoleUser | None, statement: DeviceSigned[Any]) -> StatementInfo:
+    """Send a statement that an approver's device has signed to the cluster.
+
+    The request must come from that device's own session. Signed approvals are public in decision certificates, so
+    anyone could otherwise replay them to exhaust this console's request quota at the nodes.
+    """
+    if user is None or user.key != statement.key:
+        raise HTTPException(
+            403, "This device is not signed in, so nothing was submitted. Reload the page and try again."
+        )
+    if not statement.verifies():
+        raise HTTPException(403, "The signature does not match this device's key.")
+    return await console.ask(SubmitStatementRequest(encode(statement)))
+
+
+def decode_signed(form: Mapping[str, str], kind: type[T]) -> T:
+    """Return the statement in the field `signed` of a form, or raise an HTTP 400 error."""
     try:
         return decode(form.get("signed", "").encode(), kind)
     except MalformedError:

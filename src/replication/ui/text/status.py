@@ -7,7 +7,7 @@ have been executed yet.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from agent_consensus.formats.escape import printable
 from agent_consensus.formats.names import EVERY_TARGET
@@ -26,7 +26,7 @@ from replication.api.messages import (
     UnmetCondition,
     VoteInfo,
 )
-from replication.consensus.approval import GOVERNANCE, PERMIT
+from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.policy.approvers import groups_for
 from replication.schema.grants import GRANT
@@ -159,23 +159,24 @@ def _describe_veto(proposal: ProposalInfo, needed: int, group: Sequence[Approver
     return f"vetoed by {', '.join(names)}, so further approvals have no effect" if names[needed - 1 :] else ""
 
 
-def _describe_group_shortfall(
-    proposal: ProposalInfo, needed: int, group: Sequence[ApproverInfo], required_domains: int
-) -> str:
-    """Describe the approvals that a proposal still needs from a group of approvers.
+class _Shortfall(NamedTuple):
+    """The approvals that a proposal still needs from a group. It has no `candidates` if too few approvers remain."""
 
-    Returns "" if enough approvers from enough different trust domains have approved.
-    """
+    approvals: int
+    candidates: Sequence[ApproverInfo]
+    lacks_domains: bool
+
+
+def _group_shortfall(
+    proposal: ProposalInfo, needed: int, group: Sequence[ApproverInfo], required_domains: int
+) -> _Shortfall:
     keys = {(approval.approver, approval.key) for approval in proposal.approvals if approval.value == "approve"}
     approving = [
         device.trust_domains for approver in group for device in approver.devices if (approver.name, device.key) in keys
     ]
     remaining = [approver for approver in group if find_vote(proposal, f"@{approver.name}") is None]
     missing_domains = required_domains - count_trust_domains(approving)
-    count = max(needed - len(approving), missing_domains)
-    note = f" ({SAME_CONSOLE_NOTE})" if missing_domains > 0 else ""
-    if count <= 0:
-        return ""
+    count = max(needed - len(approving), missing_domains, 0)
     if count == missing_domains:  # Every remaining approval must add a trust domain.
         remaining = [
             approver
@@ -187,10 +188,68 @@ def _describe_group_shortfall(
         ]
     devices = [device.trust_domains for approver in remaining for device in approver.devices]
     if len(remaining) < count or count_trust_domains([*approving, *devices]) < required_domains:
+        remaining = []
+    return _Shortfall(count, remaining, missing_domains > 0)
+
+
+def _describe_group_shortfall(
+    proposal: ProposalInfo, needed: int, group: Sequence[ApproverInfo], required_domains: int
+) -> str:
+    """Describe the approvals that a proposal still needs from a group of approvers.
+
+    Returns "" if enough approvers from enough different trust domains have approved.
+    """
+    count, remaining, lacks_domains = _group_shortfall(proposal, needed, group, required_domains)
+    note = f" ({SAME_CONSOLE_NOTE})" if lacks_domains else ""
+    if not count:
+        return ""
+    if not remaining:
         return f"too few approvers{' or trust domains' if note else ''} remain for approval{note}"
     domain_clause = f", to cover {required_domains} trust domains{note}" if note else ""
     candidates = _join_with_or([f"@{approver.name}" for approver in remaining])
     return f"needs {pluralize(count, 'more approval')} from {candidates}{domain_clause}"
+
+
+def approvals_needed(
+    proposal: ProposalInfo,
+    approver_policies: Mapping[str, ApproverPolicyInfo],
+    approvers: Sequence[ApproverInfo],
+    max_faulty: int,
+) -> int | None:
+    """Return how many more humans must approve an open hold, or None if it can no longer be approved.
+
+    A voter's vote takes one operator, or the approvers that the voter follows. One approver counts at every voter that
+    follows the group. Groups can overlap, so with several groups the result is a lower bound.
+    """
+    if not all(condition.is_possible for condition in proposal.missing):
+        return None
+    general = [condition for condition in proposal.missing if not condition.condition.startswith("group ")]
+    votes = max((condition.count for condition in general), default=0)
+    voters = general[0].voters if general else ()
+    costs = []
+    for voter in voters:
+        if (policy := approver_policies.get(voter)) and (followed := policy.default):
+            group = [approver for approver in approvers if followed.group in approver.groups]
+            count, remaining, _ = _group_shortfall(proposal, followed.approve, group, max_faulty + 1)
+            if (remaining or not count) and not _describe_veto(proposal, followed.reject, group):
+                costs.append(count)
+    costs = sorted(costs)[:votes]
+    from_approvers = max(costs, default=0)
+    from_operators = votes - len(costs)
+    total = 0
+    for condition in (item for item in proposal.missing if item not in general):
+        total = max(total, condition.count)
+        from_approvers = max(from_approvers, condition.count - sum(name[0] != APPROVER for name in condition.voters))
+    return max(total, from_approvers + from_operators)
+
+
+def group_counts(
+    action: str, approver: ApproverInfo, rules: ClusterRules, approver_policies: Mapping[str, ApproverPolicyInfo]
+) -> bool:
+    """Return the result of `vote_counts` for a hold that is not proposed yet."""
+    groups = {rule.group for rule in rules.approval.group_rules(action)}
+    groups |= {policy.default.group for policy in approver_policies.values() if policy.default}
+    return not groups.isdisjoint(approver.groups)
 
 
 def missing_evidence_reason(proposal: ProposalInfo) -> str:

@@ -1,4 +1,4 @@
-"""The list of agents, and the page of one agent with the forms that propose a hold or a release."""
+"""The list of agents, and the page of one agent with the forms that propose a restriction or a release."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ RECENT_CALLS: Final = 10
 CALLS_SECONDS: Final = 3.0
 """The time limit for reading recent calls, which must not keep an operator from stopping an agent."""
 
-ACTIONS: Final = ("quarantine", "restrict", RELEASE)
+ACTIONS: Final = ("restrict", RELEASE)
 """The actions that the forms propose."""
 
 STATUS_STYLES: Final = {
@@ -83,7 +83,8 @@ async def _page(console: Console, request: Request, agent_filter: AgentFilter) -
         raise HTTPException(400, str(error)) from error
 
 
-def _name(request: Request) -> str:
+def agent_name(request: Request) -> str:
+    """Return the agent that the query parameter `name` names, or raise an HTTP 400 error."""
     name = encode_name(request.query_params.get("name", "").strip())
     if not is_family(name):
         raise HTTPException(400, f"{name!r:.100} is not a valid agent name. Enter * or a name with {AGENT_FORM}.")
@@ -94,7 +95,7 @@ async def _show_agent(
     console: Console, request: Request, form: Mapping[str, str] | None = None, problem: str = ""
 ) -> Response:
     """Render the page of an agent. After a rejected `form`, it has the entered values and the `problem`."""
-    name = _name(request)
+    name = agent_name(request)
     details = await get_agent(console.client, name)
     agent_filter = AgentFilter.below(name)
     page, calls = await asyncio.gather(_page(console, request, agent_filter), _recent_calls(console, name))
@@ -125,7 +126,7 @@ async def _recent_calls(console: Console, name: str) -> CallPage | None:
 
 async def _propose(console: Console, request: Request) -> Response:
     form = await console.read_form(request)
-    name = _name(request)
+    name = agent_name(request)
     try:
         action, evidence, options = _read_proposal(form)
         # The same form leads to the same proposal, however often it is submitted.

@@ -19,6 +19,12 @@ function withKeys(mode, ask) {
 
 const storedKey = () => withKeys("readonly", (keys) => keys.get("device"));
 
+async function enrolledKey() {
+  const pair = await storedKey();
+  if (!pair) throw new Error("This browser has no key. Use your enrolled browser, or ask an operator to run: acp admin approvers invite.");
+  return pair;
+}
+
 async function newKey() {
   const pair = await crypto.subtle.generateKey("Ed25519", false, ["sign", "verify"]);
   await withKeys("readwrite", (keys) => keys.put(pair, "device"));
@@ -38,11 +44,11 @@ async function signed(pair, record) {
   return JSON.stringify({ key, record, signature, type: "devicesigned" });
 }
 
-async function post(path, statement) {
-  const response = await fetch(path, { method: "POST", body: new URLSearchParams({ signed: statement }), redirect: "manual" });
+async function post(path, fields, failure) {
+  const response = await fetch(path, { method: "POST", body: new URLSearchParams(fields), redirect: "manual" });
   if (response.status < 400) return response;
   const page = new DOMParser().parseFromString(await response.text(), "text/html");
-  throw new Error(`The call was not allowed, because a grant failed: ${(page.getElementById("problem") ?? page.body).textContent}`);
+  throw new Error(`${failure} ${(page.getElementById("problem") ?? page.body).textContent}`);
 }
 
 // A grant takes two signatures: the request for its proposal, and the approval of that proposal.
@@ -50,12 +56,30 @@ async function approveGrants(form, pair, reason) {
   const requests = [...form.querySelectorAll("[data-request]:checked")].map((box) => JSON.parse(box.dataset.request));
   if (!requests.length) throw new Error("No value is selected, so the call was not allowed. Select a value.");
   const ends = Number(form.elements.ends_ms?.value ?? form.elements.until.valueAsNumber);
+  const submit = async (path, record) =>
+    post(path, { signed: await signed(pair, record) }, "The call was not allowed, because a grant failed:");
   for (const request of requests) {
     request.grant.ends_ms = ends;
     request.nonce = crypto.randomUUID();
-    const approval = await (await post("/grant-requests", await signed(pair, request))).json();
-    if (approval) await post("/statements", await signed(pair, { ...approval, reason, signed_ms: Date.now() }));
+    const approval = await (await submit("/grant-requests", request)).json();
+    if (approval) await submit("/statements", { ...approval, reason, signed_ms: Date.now() });
   }
+}
+
+// The console returns the approvals to sign. If no stop is open yet, it first returns a request for one.
+async function stopAgent(form) {
+  const pair = await enrolledKey(), failure = "The agent may still be running.";
+  const reason = form.elements.reason.value.trim().toWellFormed();
+  const ask = async (fields) => (await post(form.action, { key: form.elements.key.value, ...fields }, failure)).json();
+  const approve = async (approval) =>
+    post("/statements", { signed: await signed(pair, { ...approval, reason, signed_ms: Date.now() }) }, failure);
+  form.ariaBusy = "true";
+  const answer = await ask({});
+  const approvals = Array.isArray(answer) ? answer : await ask({ signed: await signed(pair, answer) });
+  const failed = (await Promise.allSettled(approvals.map(approve))).find((result) => result.reason);
+  // A vote also fails if other votes have stopped the agent first. Then nothing is left to sign.
+  if (failed && (await ask({})).length !== 0) throw failed.reason;
+  location.assign(form.dataset.stop);
 }
 
 async function send(form, button) {
@@ -67,8 +91,7 @@ async function send(form, button) {
     // The mark is `records.ATTACK_MARK`.
     if (button.value === "attack") Object.assign(record, { value: "reject", reason: `[attack] ${reason}`.trim() });
   }
-  const pair = await (record.type === "device" ? newKey() : storedKey());
-  if (!pair) throw new Error("This browser has no key. Use your enrolled browser, or ask an operator to run: acp admin approvers invite.");
+  const pair = await (record.type === "device" ? newKey() : enrolledKey());
   form.elements.signed.value = await signed(pair, record);
   if (!form.isConnected) throw new Error("The page has changed. Review it and try again.");
   if (button.value === "grant") {
@@ -85,11 +108,12 @@ addEventListener("pageshow", () => {
   for (const form of document.forms) form.ariaBusy = null;
 });
 document.addEventListener("submit", (event) => {
-  if (!event.target.dataset.record) return;
+  const { record, stop } = event.target.dataset;
+  if (!record && !stop) return;
   event.preventDefault();
   if (isSending) return; // a second tap would replace the key whose request is on its way
   isSending = true;
-  send(event.target, event.submitter).catch((error) => {
+  (stop ? stopAgent : send)(event.target, event.submitter).catch((error) => {
     const alarm = document.getElementById("unsigned");
     const isOld = error.name === "NotSupportedError";
     alarm.lastChild.textContent = isOld ? "Signing requires Chrome 137, Safari 17, Firefox 129, or later." : error.message;

@@ -1,0 +1,134 @@
+"""What the Stop agent button shows, and which proposals it approves.
+
+A *stop* is a quarantine that everyone can approve without reading it: it has no evidence, it has the default voting
+window, and its proposer cannot close it (`ProposalInfo.is_stop`). A faulty voter therefore gains nothing by being the
+proposer, and each press of the button joins the stop that is already open.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+from replication._util.limits import parse_proposal_id
+from replication.activity.seen import SeenReader
+from replication.api.messages import HoldInfo, ListHoldsRequest, ProposalInfo
+from replication.consensus.holds import BLOCKING_ACTIONS, RELEASE
+from replication.errors import ReplicationError
+from replication.schema.voting_rules import MAX_LIFETIME_MS, ClusterRules
+from replication.ui.console.cache import ConsoleCache
+from replication.ui.console.context import Console, ConsoleUser
+from replication.ui.text.status import approvals_needed, find_vote, group_counts
+
+QUARANTINE: Final = "quarantine"
+
+READ_SECONDS: Final = 3.0
+"""How long the page of a call waits for the holds and the counted attacks of its agent."""
+
+
+@dataclass(frozen=True, slots=True)
+class StopState:
+    """The progress toward stopping one agent, as it is presented to one user.
+
+    Attributes:
+        hold: The quarantine or terminate that is in force on the agent or on a parent, or None.
+        proposal: The open stop that is closest to approval, or else another open quarantine, or None.
+        needed: The least number of further approvals for that proposal, or None if it can no longer be approved.
+        may_press: Whether the user can still propose or approve a stop.
+        vote_counts: Whether a voting rule or a voter's policy counts the user's vote.
+        attacks_left: See `SeenAgent.attacks_left`. It is None if it is unknown.
+    """
+
+    agent: str
+    hold: HoldInfo | None
+    proposal: ProposalInfo | None
+    needed: int | None
+    may_press: bool
+    vote_counts: bool
+    attacks_left: int | None = None
+
+
+async def load_stop(console: Console, user: ConsoleUser, agent: str) -> StopState:
+    """Read an agent's holds and counted attacks. If the nodes do not respond, the agent is not shown as stopped."""
+    holds: Sequence[HoldInfo] = ()
+    attacks_left = None
+    with suppress(ReplicationError, TimeoutError):
+        async with asyncio.timeout(READ_SECONDS):
+            holds = (await console.ask(ListHoldsRequest(agent))).items
+            if seen := (await SeenReader(console.client).find([agent])).get(agent):
+                attacks_left = seen.attacks_left
+    return stop_state(console.cache, user, agent, holds, attacks_left)
+
+
+def stop_state(
+    cache: ConsoleCache, user: ConsoleUser, agent: str, holds: Sequence[HoldInfo], attacks_left: int | None = None
+) -> StopState:
+    """Combine the holds on an agent and on its parents with the open proposals."""
+    hold = blocking_hold(holds)
+    quarantines = [item for item in cache.open if (item.action, item.target) == (QUARANTINE, agent)]
+    proposal = max(quarantines, key=lambda item: (item.is_stop, _progress(item)), default=None)
+    needed = None
+    if proposal is not None:
+        needed = approvals_needed(proposal, cache.approver_policies, cache.approvers, cache.max_faulty)
+    has_joined = proposal is not None and proposal.is_stop and needed is not None and _has_approved(user, proposal)
+    counts = bool(user.voters)
+    if user.approver:
+        counts = group_counts(QUARANTINE, user.approver, cache.rules, cache.approver_policies)
+    may_press = bool(user.may_propose or user.approver) and hold is None and not has_joined
+    return StopState(agent, hold, proposal, needed, may_press, counts, attacks_left)
+
+
+def blocking_hold(holds: Sequence[HoldInfo]) -> HoldInfo | None:
+    """Return a hold in force that keeps the agent from running, or None."""
+    return next((hold for hold in holds if hold.action in BLOCKING_ACTIONS and not hold.pending), None)
+
+
+def stop_to_join(proposals: Sequence[ProposalInfo], rules: ClusterRules, now_ms: int) -> ProposalInfo | None:
+    """Return the oldest stop that is as good as a new one, among the open proposals about one agent.
+
+    A faulty voter could offer a stop that is about to end, that someone has already opposed, or that an open release
+    would end.
+    """
+    lifetime_ms = min(filter(None, (rules.window_ms(QUARANTINE), rules.expiry_ms(QUARANTINE), MAX_LIFETIME_MS)))
+    released = max((item.seen for item in proposals if item.action == RELEASE), default=0)
+    usable = (
+        item
+        for item in proposals
+        if item.is_stop
+        and item.ends_ms - now_ms >= lifetime_ms // 2
+        and _number(item) > released
+        and not _is_opposed(item)
+    )
+    return min(usable, key=_number, default=None)
+
+
+def stops_to_approve(proposals: Sequence[ProposalInfo], joined: ProposalInfo) -> list[ProposalInfo]:
+    """Return the joined stop, preceded by an open stop that has more approvals, so that those are not wasted."""
+    closest = max((joined, *(item for item in proposals if item.is_stop)), key=_progress)
+    return [joined] if closest.id == joined.id else [closest, joined]
+
+
+def _number(proposal: ProposalInfo) -> int:
+    return parse_proposal_id(proposal.id)
+
+
+def _is_opposed(proposal: ProposalInfo) -> bool:
+    return any(vote.value != "approve" for votes in (proposal.votes, proposal.approvals) for vote in votes)
+
+
+def _progress(proposal: ProposalInfo) -> tuple[bool, int, int, bool]:
+    """Return a sort key that is greatest for the proposal that is closest to approval."""
+    return (
+        all(condition.is_possible for condition in proposal.missing),
+        sum(approval.value == "approve" for approval in proposal.approvals),
+        sum(vote.value == "approve" for vote in proposal.votes),
+        not _is_opposed(proposal),
+    )
+
+
+def _has_approved(user: ConsoleUser, proposal: ProposalInfo) -> bool:
+    votes = (find_vote(proposal, name) for name in user.identities)
+    return all(vote is not None and vote.value == "approve" for vote in votes)
