@@ -15,6 +15,7 @@ from replication.activity.agents import Agent, AgentFilter, AgentPage, list_agen
 from replication.api import convert
 from replication.api.methods import CALLS
 from replication.client import AsyncClient
+from replication.node.core.quarantine import QuarantinePolicy
 from replication.node.rpc.agent_service import AgentService
 from replication.schema.permits import PermitVerdict, VerdictValue, account_of
 from replication.storage.seen_agents import SeenAgents
@@ -105,6 +106,7 @@ class InProcessVoters:
 
         self.requests += 1
         driver: Any = SimpleNamespace(read=read)
+        driver.core = SimpleNamespace(quarantine=QuarantinePolicy(voter))
         log: Any = SimpleNamespace(read_agents=lambda query: query(self.tables[voter]))
         status: Any = SimpleNamespace(
             signing_disabled_reason="", certificate_expires_ms=0, can_progress=True, node_id=voter, voters=(), f=1

@@ -1024,6 +1024,7 @@ class ProposalInfo(_message.Message):
     TOOL_FIELD_NUMBER: _builtins.int
     VERDICTS_FIELD_NUMBER: _builtins.int
     IS_AUTOMATIC_CALL_FIELD_NUMBER: _builtins.int
+    IS_STOP_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The ID of the proposal. IDs follow the order of the audit log: prop-0001, prop-0002, and so on."""
     proposer_id: _builtins.str
@@ -1064,6 +1065,8 @@ class ProposalInfo(_message.Message):
     """For a permit proposal: the name of the tool. Unlike the evidence, it is included in lists."""
     is_automatic_call: _builtins.bool
     """Whether this is a tool call that a limit covers and that needs no approver. Lists of open proposals omit it."""
+    is_stop: _builtins.bool
+    """Whether this is an open quarantine without evidence, with the default deadline, that no voter can close."""
     @_builtins.property
     def votes(self) -> _containers.RepeatedCompositeFieldContainer[Global___VoteInfo]:
         """The committed votes. Lists include them only for open proposals."""
@@ -1141,10 +1144,11 @@ class ProposalInfo(_message.Message):
         tool: _builtins.str = ...,
         verdicts: _abc.Iterable[Global___VerdictInfo] | None = ...,
         is_automatic_call: _builtins.bool = ...,
+        is_stop: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant", "restriction", b"restriction", "tally", b"tally"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "approvals", b"approvals", "closes_ms", b"closes_ms", "created_ms", b"created_ms", "decided_ms", b"decided_ms", "decision", b"decision", "digest", b"digest", "ends", b"ends", "entry", b"entry", "evidence_json", b"evidence_json", "expires_ms", b"expires_ms", "fixed_parts", b"fixed_parts", "grant", b"grant", "grant_offers", b"grant_offers", "id", b"id", "is_automatic_call", b"is_automatic_call", "missing", b"missing", "proposer_id", b"proposer_id", "receipts", b"receipts", "remaining", b"remaining", "request_id", b"request_id", "requested_by", b"requested_by", "restriction", b"restriction", "seen", b"seen", "status", b"status", "tally", b"tally", "target", b"target", "tool", b"tool", "verdicts", b"verdicts", "votes", b"votes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "approvals", b"approvals", "closes_ms", b"closes_ms", "created_ms", b"created_ms", "decided_ms", b"decided_ms", "decision", b"decision", "digest", b"digest", "ends", b"ends", "entry", b"entry", "evidence_json", b"evidence_json", "expires_ms", b"expires_ms", "fixed_parts", b"fixed_parts", "grant", b"grant", "grant_offers", b"grant_offers", "id", b"id", "is_automatic_call", b"is_automatic_call", "is_stop", b"is_stop", "missing", b"missing", "proposer_id", b"proposer_id", "receipts", b"receipts", "remaining", b"remaining", "request_id", b"request_id", "requested_by", b"requested_by", "restriction", b"restriction", "seen", b"seen", "status", b"status", "tally", b"tally", "target", b"target", "tool", b"tool", "verdicts", b"verdicts", "votes", b"votes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4396,6 +4400,7 @@ class SeenAgent(_message.Message):
     DENY_FIELD_NUMBER: _builtins.int
     REVIEW_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    ATTACKS_LEFT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name of the agent."""
     first_ms: _builtins.int
@@ -4410,6 +4415,8 @@ class SeenAgent(_message.Message):
     """The number of `review` verdicts."""
     error: _builtins.int
     """The number of `error` verdicts."""
+    attacks_left: _builtins.int
+    """The number of further attacks that trigger an automatic quarantine, or 0 if the agent's policy has none."""
     def __init__(
         self,
         *,
@@ -4420,10 +4427,11 @@ class SeenAgent(_message.Message):
         deny: _builtins.int = ...,
         review: _builtins.int = ...,
         error: _builtins.int = ...,
+        attacks_left: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow", b"allow", "deny", b"deny", "error", b"error", "first_ms", b"first_ms", "last_ms", b"last_ms", "name", b"name", "review", b"review"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow", b"allow", "attacks_left", b"attacks_left", "deny", b"deny", "error", b"error", "first_ms", b"first_ms", "last_ms", b"last_ms", "name", b"name", "review", b"review"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
