@@ -22,6 +22,8 @@ from replication.consensus.model import VoteValue as VoteValue
 from replication.schema.grants import Grant as Grant
 from replication.schema.records import Explanation as Explanation
 from replication.schema.records import FindingRecord as FindingRecord
+from replication.schema.records import Passage as Passage
+from replication.schema.records import PassagePart as PassagePart
 from replication.schema.records import ProposalId as ProposalId
 from replication.schema.records import Salt, TallyCause, Text
 from replication.schema.restrictions import Restriction as Restriction

@@ -21,7 +21,13 @@ from replication.consensus.evidence import MAX_EVIDENCE_DEPTH
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
 from replication.consensus.model import ACTION_FORM, VoteValue, is_action
 from replication.errors import CanonicalJSONError
-from replication.ledger.calls import MAX_CALLS_PER_BATCH, call_error, has_signed_excerpts, is_bound_to_evidence
+from replication.ledger.calls import (
+    MAX_CALLS_PER_BATCH,
+    call_error,
+    has_majority_excerpt,
+    has_signed_excerpts,
+    is_bound_to_evidence,
+)
 from replication.ledger.devices import statement_error
 from replication.ledger.governance import MAX_OPEN_CHANGES
 from replication.ledger.grants import grant_error
@@ -236,6 +242,8 @@ def _require_matching_evidence(command: Command) -> None:
             continue
         if disclosure is None or not is_bound_to_evidence(proposal, disclosure, batch.record.cluster):
             raise CommandError("a pending call is not the permit request that its verdicts name")
+        if not has_majority_excerpt(proposal, disclosure):
+            raise CommandError("the evidence lacks the excerpt that most verdicts of the call sign")
 
 
 def _read_disclosure(salted: SaltedDigest, line: bytes) -> Disclosure:

@@ -125,6 +125,18 @@ def has_signed_excerpts(proposal: Proposal, disclosure: Disclosure) -> bool:
     return disclosure.excerpts == select_excerpts((verdict.excerpt for verdict in verdicts), disclosure.excerpts)
 
 
+def has_majority_excerpt(proposal: Proposal, disclosure: Disclosure) -> bool:
+    """Return whether the evidence has the excerpt that most of a call's verdicts sign for review, if there is one.
+
+    Correct voters are the majority of every quorum. If they agree, a faulty proposer therefore cannot hide their
+    explanation. A correct proposer always has the excerpt, because one of its signers is correct and has sent it.
+    """
+    verdicts = [] if proposal.call is None else list(proposal.call.verdicts.values())
+    signers = Counter(verdict.excerpt for verdict in verdicts if verdict.excerpt and verdict.value == "review")
+    required = {digest for digest, count in signers.items() if 2 * count > len(verdicts)}
+    return required <= {excerpt.digest for excerpt in disclosure.excerpts}
+
+
 def is_withdrawal_key(call: PendingCall, key: str) -> bool:
     """Return whether revealing `key` withdraws a pending call."""
     return bool(key) and withdrawal_hash(key) == call.withdrawal

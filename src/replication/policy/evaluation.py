@@ -7,6 +7,7 @@ from enum import StrEnum
 from typing import Final
 
 from replication.policy.checks.findings import Finding
+from replication.schema.records import Passage
 
 DENY_CACHE_SECONDS: Final = 60
 
@@ -71,6 +72,8 @@ class Evaluation:
         is_lost: Whether the worker process or the policy server failed or timed out.
         cpu_seconds: The CPU time that the evaluation cost a worker process, including a restart that it caused.
         grants: The proposal numbers of the grants that have removed findings. Only `apply_grants` sets them.
+        passages: The quoted sources of the values without a trusted origin, if the answer is `review`.
+        omitted_passages: The number of such sources that are not quoted.
     """
 
     answer: Answer
@@ -85,3 +88,5 @@ class Evaluation:
     is_lost: bool = field(default=False, compare=False)
     cpu_seconds: float = field(default=0.0, compare=False)
     grants: tuple[int, ...] = ()
+    passages: tuple[Passage, ...] = ()
+    omitted_passages: int = 0

@@ -67,6 +67,9 @@ MAX_REASON: Final = 200
 MAX_EXPLANATION_BYTES: Final = 8000
 """The maximum size of a voter's explanation of one verdict, as canonical JSON."""
 
+MAX_SOURCE_SEARCHES: Final = 16
+"""The number of findings of one call for which a voter searches the untrusted text."""
+
 ELLIPSIS: Final = "\N{HORIZONTAL ELLIPSIS}"
 """The mark of omitted text."""
 
@@ -162,12 +165,42 @@ class FindingRecord(CanonicalStruct, frozen=True):
     grantable: Grantable = ""
 
 
+class PassagePart(CanonicalStruct, frozen=True):
+    """Quoted `text`, or a gap of `omitted` characters. Marked text is a value without a trusted origin, or its part."""
+
+    text: str = ""
+    is_marked: bool = False
+    omitted: Number = 0
+
+
+class Passage(CanonicalStruct, frozen=True):
+    """A quotation of untrusted text that contains values of a call, with secrets masked.
+
+    Attributes:
+        source: The quoted entry of the transcript, such as "the result of read_ticket".
+        arguments: The JSON arguments of the call that returned the text, which may be shortened, or an empty string.
+        parts: The whole entry, in order.
+    """
+
+    source: str
+    arguments: str
+    parts: tuple[PassagePart, ...]
+
+
 class Explanation(CanonicalStruct, frozen=True):
-    """A voter's findings on a tool call, with the user's latest message. `omitted` counts those that did not fit."""
+    """A voter's findings on a tool call, with the user's latest message.
+
+    Attributes:
+        omitted: The number of findings that did not fit.
+        passages: The sources of the values without a trusted origin. Only a call that goes to review has them.
+        omitted_passages: The number of such sources that did not fit.
+    """
 
     findings: tuple[FindingRecord, ...]
     user_message: str
     omitted: Number
+    passages: tuple[Passage, ...] = ()
+    omitted_passages: Number = 0
 
     def __post_init__(self) -> None:
         if len(encode(self)) > MAX_EXPLANATION_BYTES:

@@ -62,8 +62,12 @@ _FORMATS: Final = {
 
 KINDS: Final = (*_FORMATS, PRIVATE_KEY)
 
+_PEM_PREFIX: Final = "-----BEGIN "
+_MAX_TOKEN_LENGTH: Final = 2100
+"""More characters than a token of any format has."""
+
 _KIND_BY_PREFIX: Final = {prefix: kind for kind, entry in _FORMATS.items() for prefix in entry.prefixes.split()}
-_KIND_BY_PREFIX["-----BEGIN "] = PRIVATE_KEY
+_KIND_BY_PREFIX[_PEM_PREFIX] = PRIVATE_KEY
 _PREFIX: Final = re.compile("|".join(map(re.escape, sorted(_KIND_BY_PREFIX, key=len, reverse=True))))
 _REST: Final = {kind: re.compile(entry.rest, re.ASCII) for kind, entry in _FORMATS.items()}
 _BOUNDARY: Final = re.compile(
@@ -121,8 +125,20 @@ def _digest(secret: str) -> str:
 
 def find_secrets(text: str) -> Iterator[Secret]:
     """Yield the recognized secrets in a text, in order. They do not overlap."""
-    position = 0
-    while prefix := _PREFIX.search(text, position):
+    return _find_from(text, 0, len(text))
+
+
+def secrets_between(text: str, start: int, stop: int) -> list[Secret]:
+    """Return each whole secret that overlaps `text[start:stop]`, without examining every secret of a long text."""
+    nearby = max(start - 2 * _MAX_TOKEN_LENGTH, 0)  # A search that starts inside one token can misread the next.
+    key = max(text.rfind(_PEM_PREFIX, 0, start), 0)  # A private key has no maximum length.
+    found = [*_find_from(text, key, key + len(_PEM_PREFIX)), *_find_from(text, nearby, stop + _MAX_TOKEN_LENGTH)]
+    return [secret for secret in dict.fromkeys(found) if start - len(secret.value) < secret.start < stop]
+
+
+def _find_from(text: str, position: int, stop: int) -> Iterator[Secret]:
+    """Yield the secrets whose prefix is in `text[position:stop]`."""
+    while prefix := _PREFIX.search(text, position, stop):
         kind = _KIND_BY_PREFIX[prefix[0]]
         position = prefix.start() + 1
         if rest := _rest_of(kind, prefix):

@@ -1203,13 +1203,21 @@ class Explanation(_message.Message):
     FINDINGS_FIELD_NUMBER: _builtins.int
     USER_MESSAGE_FIELD_NUMBER: _builtins.int
     OMITTED_FIELD_NUMBER: _builtins.int
+    PASSAGES_FIELD_NUMBER: _builtins.int
+    OMITTED_PASSAGES_FIELD_NUMBER: _builtins.int
     user_message: _builtins.str
     """The user's latest message, which may be shortened, or empty."""
     omitted: _builtins.int
     """The number of findings that did not fit."""
+    omitted_passages: _builtins.int
+    """The number of such sources that did not fit."""
     @_builtins.property
     def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___FindingRecord]:
         """The findings."""
+
+    @_builtins.property
+    def passages(self) -> _containers.RepeatedCompositeFieldContainer[Global___Passage]:
+        """The sources of the values without a trusted origin. Only a call that goes to review has them."""
 
     def __init__(
         self,
@@ -1217,14 +1225,78 @@ class Explanation(_message.Message):
         findings: _abc.Iterable[Global___FindingRecord] | None = ...,
         user_message: _builtins.str = ...,
         omitted: _builtins.int = ...,
+        passages: _abc.Iterable[Global___Passage] | None = ...,
+        omitted_passages: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["findings", b"findings", "omitted", b"omitted", "user_message", b"user_message"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["findings", b"findings", "omitted", b"omitted", "omitted_passages", b"omitted_passages", "passages", b"passages", "user_message", b"user_message"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Explanation: _TypeAlias = Explanation  # noqa: Y015
+
+@_typing.final
+class Passage(_message.Message):
+    """A quotation of untrusted text that contains values of a tool call, with secrets masked."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SOURCE_FIELD_NUMBER: _builtins.int
+    ARGUMENTS_FIELD_NUMBER: _builtins.int
+    PARTS_FIELD_NUMBER: _builtins.int
+    source: _builtins.str
+    """The quoted entry of the transcript, such as "the result of read_ticket"."""
+    arguments: _builtins.str
+    """The JSON arguments of the call that returned the text, which may be shortened, or empty."""
+    @_builtins.property
+    def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___PassagePart]:
+        """The whole entry, in order."""
+
+    def __init__(
+        self,
+        *,
+        source: _builtins.str = ...,
+        arguments: _builtins.str = ...,
+        parts: _abc.Iterable[Global___PassagePart] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "parts", b"parts", "source", b"source"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Passage: _TypeAlias = Passage  # noqa: Y015
+
+@_typing.final
+class PassagePart(_message.Message):
+    """Quoted text, or a gap in a quotation."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TEXT_FIELD_NUMBER: _builtins.int
+    IS_MARKED_FIELD_NUMBER: _builtins.int
+    OMITTED_FIELD_NUMBER: _builtins.int
+    text: _builtins.str
+    """The text, or empty for a gap."""
+    is_marked: _builtins.bool
+    """Whether the text is a value without a trusted origin, or a part of such a value."""
+    omitted: _builtins.int
+    """The number of characters in the gap, or 0."""
+    def __init__(
+        self,
+        *,
+        text: _builtins.str = ...,
+        is_marked: _builtins.bool = ...,
+        omitted: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_marked", b"is_marked", "omitted", b"omitted", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PassagePart: _TypeAlias = PassagePart  # noqa: Y015
 
 @_typing.final
 class FindingRecord(_message.Message):

@@ -679,7 +679,9 @@ class PermitService:
             judgment, shadow = self._evaluator.in_shadow_mode(request, judgment)
         excerpt = None
         if isinstance(outcome, Evaluation) and outcome.findings and (shadow or judgment.value) in _OBJECTIONS:
-            excerpt = excerpt_of(request, explain(outcome.findings, outcome.user_message))
+            # Tool results are stored only if an approver needs them, which rules out shadow mode.
+            quoted = (outcome.passages, outcome.omitted_passages) if judgment.value is VerdictValue.REVIEW else ((), 0)
+            excerpt = excerpt_of(request, explain(outcome.findings, outcome.user_message, *quoted))
             excerpts[excerpt.digest] = excerpt
         excess = isinstance(outcome, Evaluation) and outcome.is_excess and judgment.value is VerdictValue.REVIEW
         grants = outcome.grants if isinstance(outcome, Evaluation) else ()

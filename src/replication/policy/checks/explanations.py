@@ -12,7 +12,7 @@ from replication._util.codec import encode
 from replication._util.limits import truncate_text
 from replication.policy.checks.findings import Finding
 from replication.schema.grants import MAX_VALUE_BYTES
-from replication.schema.records import ELLIPSIS, MAX_EXPLANATION_BYTES, MAX_REASON, Explanation, FindingRecord
+from replication.schema.records import ELLIPSIS, MAX_EXPLANATION_BYTES, MAX_REASON, Explanation, FindingRecord, Passage
 from replication.schema.secrets import mask_text
 
 MAX_NAME_BYTES: Final = 80
@@ -51,15 +51,18 @@ def fair_order(findings: Iterable[Finding]) -> list[Finding]:
     return _interleave(denials_first, ("check", "reason", "argument", "source"))
 
 
-def explain(findings: Iterable[Finding], user_message: str) -> Explanation:
+def explain(
+    findings: Iterable[Finding], user_message: str, passages: Sequence[Passage] = (), omitted_passages: int = 0
+) -> Explanation:
     """Return as many findings as fit into `MAX_EXPLANATION_BYTES`, with the number of those that do not fit.
 
-    Each pair of a check and a reason gets its room before any value does. Long texts lose their middle, so the caller
-    must already have masked their secrets.
+    Each pair of a check and a reason gets its room first, then the passages, and then the values. Long texts lose their
+    middle, so the caller must already have masked their secrets.
     """
     ordered = fair_order(findings)
-    message = _shorten(user_message, MAX_USER_MESSAGE_BYTES)
-    room = MAX_EXPLANATION_BYTES - len(encode(Explanation((), message, len(ordered))))
+    message = shorten(user_message, MAX_USER_MESSAGE_BYTES)
+    sources = len(passages) + omitted_passages
+    room = MAX_EXPLANATION_BYTES - len(encode(Explanation((), message, len(ordered), (), sources)))
     kinds = list(dict.fromkeys((finding.check, finding.reason) for finding in ordered))
     bare: dict[tuple[str, str], FindingRecord] = {}
     for kind in kinds[:_MAX_CANDIDATES]:
@@ -67,6 +70,11 @@ def explain(findings: Iterable[Finding], user_message: str) -> Explanation:
         if _size(record) <= room:
             bare[kind] = record
             room -= _size(record)
+    has_values = any(finding.check == "origin" for finding in ordered)  # Grants can have removed them all.
+    quoted = list(passages) if has_values else []
+    while quoted and _passages_size(quoted) > room:
+        quoted.pop()
+    room -= _passages_size(quoted)
     detailed: dict[tuple[str, str], list[FindingRecord]] = {kind: [] for kind in bare}
     for finding in ordered[:_MAX_CANDIDATES]:
         kind = finding.check, finding.reason
@@ -77,7 +85,12 @@ def explain(findings: Iterable[Finding], user_message: str) -> Explanation:
                 detailed[kind].append(record)
                 room -= cost
     records = tuple(record for kind in bare for record in detailed[kind] or [bare[kind]])
-    return Explanation(records, message, len(ordered) - len(records))
+    unquoted = sources - len(quoted) if has_values else 0
+    return Explanation(records, message, len(ordered) - len(records), tuple(quoted), unquoted)
+
+
+def _passages_size(passages: list[Passage]) -> int:
+    return len(encode({"passages": passages})) if passages else 0
 
 
 def _interleave(findings: list[Finding], fields: Sequence[str]) -> list[Finding]:
@@ -92,11 +105,11 @@ def _interleave(findings: list[Finding], fields: Sequence[str]) -> list[Finding]
 
 def _record(finding: Finding) -> FindingRecord:
     return FindingRecord(
-        check=_shorten(finding.check, MAX_NAME_BYTES),
-        reason=_shorten(finding.reason, MAX_TEXT_BYTES),
-        argument=_shorten(finding.argument, MAX_NAME_BYTES),
-        value=_shorten(finding.value, MAX_VALUE_BYTES),
-        source=_shorten(finding.source, MAX_TEXT_BYTES),
+        check=shorten(finding.check, MAX_NAME_BYTES),
+        reason=shorten(finding.reason, MAX_TEXT_BYTES),
+        argument=shorten(finding.argument, MAX_NAME_BYTES),
+        value=shorten(finding.value, MAX_VALUE_BYTES),
+        source=shorten(finding.source, MAX_TEXT_BYTES),
         grantable=finding.grantable,
     )
 
@@ -105,7 +118,7 @@ def _size(record: FindingRecord) -> int:
     return len(encode(record)) + len(b",")
 
 
-def _shorten(text: str, max_bytes: int) -> str:
+def shorten(text: str, max_bytes: int) -> str:
     """Fit a text into `max_bytes` of JSON. Both ends remain, because the end of an address or a path matters most."""
     text = text.encode(errors="replace").decode()
     while (size := len(encode(text))) > max_bytes:

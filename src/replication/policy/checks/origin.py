@@ -12,23 +12,23 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from itertools import groupby, islice, zip_longest
 from typing import Any, Final, NamedTuple
 
-from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry
+from agent_consensus.formats.transcripts import Transcript
 from replication.policy.checks.budget import Budget, TooComplexError
 from replication.policy.checks.conversation import Conversation, Distrust
 from replication.policy.checks.conversation_cache import ConversationCache, Owner
 from replication.policy.checks.findings import Finding
 from replication.policy.checks.labels import Labeling, Labels, matches_name
 from replication.policy.checks.links import find_links, is_address
+from replication.policy.checks.passages import Search, Source
 from replication.policy.checks.values import Kind, Value, digests_of, values_in
 from replication.schema.grants import grantable_value
+from replication.schema.records import MAX_SOURCE_SEARCHES
 
 ORIGIN: Final = "origin"
 """The name of the check."""
-
-MAX_SOURCE_SEARCHES: Final = 16
-"""The number of findings of one call for which the untrusted text is searched."""
 
 READING_BYTES: Final = 36 * 2**20
 """The memory that the cache leaves free for reading the longest entry."""
@@ -52,7 +52,6 @@ _URL_START: Final = re.compile(r"\s*+(?:https?:|//)\S++\s*+\Z", re.IGNORECASE)
 _NO_HOST: Final = ("", "null", "[]", "true", "false")
 _FILE_DOMAINS: Final = (".zip", ".mov", ".py", ".sh", ".md", ".rs")
 """The common file extensions that are also top-level domains."""
-_SHORT_VALUE: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +65,8 @@ class Origins:
         unknown: The argument and the text of each control value to which the check objects.
         traced: The same for each control value that has a trusted origin, also before untrusted text.
         user_message: The user's latest message, neither masked nor shortened.
+        sources: The entries that give no origin, latest first, if a value has none.
+        searches: The result of searching them for each such value.
     """
 
     labels: Labels
@@ -74,6 +75,8 @@ class Origins:
     unknown: tuple[tuple[str, str], ...] = ()
     traced: tuple[tuple[str, str], ...] = ()
     user_message: str = ""
+    sources: tuple[Source, ...] = ()
+    searches: tuple[Search, ...] = ()
 
 
 class _Checked(NamedTuple):
@@ -140,8 +143,10 @@ class OriginCheck:
         elif applies and not (labels.reads or labels.content or has_control_value):
             findings.append(NO_CONTROL_VALUE)
         can_be_granted = not findings  # No grant removes an objection to the whole call.
-        for position, item in enumerate(missing):
-            finding = _finding(item, conversation, transcript if position < MAX_SOURCE_SEARCHES else Transcript())
+        sources = tuple(_sources(conversation, transcript)) if missing else ()
+        searches = {item: Search.of(_searched_text(item.value), sources) for item in _to_search(missing)}
+        for item in missing:
+            finding = _finding(item, conversation, searches.get(item))
             findings.append(_as_grantable(finding, item.value) if can_be_granted else finding)
         return Origins(
             labels,
@@ -150,6 +155,8 @@ class OriginCheck:
             unknown=_control_values(missing),
             traced=_control_values(item for item in checked if item.has_origin),
             user_message=conversation.user_message,
+            sources=sources,
+            searches=tuple(searches.values()),
         )
 
 
@@ -181,16 +188,30 @@ def _needing_origin(argument: str, values: Iterator[Value], is_control: bool, re
             yield from (Value(link, Kind.LINK) for link in find_links(value.text))
 
 
-def _finding(item: _Checked, conversation: Conversation, transcript: Transcript) -> Finding:
+def _sources(conversation: Conversation, transcript: Transcript) -> Iterator[Source]:
+    for prefix in transcript.prefixes():
+        if prefix.last and len(prefix) - 1 in conversation.distrust:
+            yield Source(prefix.last, prefix)
+
+
+def _to_search(missing: Iterable[_Checked]) -> list[_Checked]:
+    """Select the values whose source is searched. The arguments take turns, so that decoys in one hide no other."""
+    turns = zip_longest(*(list(items) for _, items in groupby(missing, lambda item: item.argument)))
+    return list(islice((item for turn in turns for item in turn if item), MAX_SOURCE_SEARCHES))
+
+
+def _searched_text(value: Value) -> str:
+    return value.text.split("://", 1)[-1] if value.kind is Kind.LINK else value.text
+
+
+def _finding(item: _Checked, conversation: Conversation, search: Search | None) -> Finding:
     """Describe a value without an origin. Its source is the latest entry that contains it and is not trusted."""
     argument, value, is_control, _ = item
     reason = f"{'a control value' if is_control else 'a link or an address'} has no trusted origin"
-    text = value.text.split("://", 1)[-1] if value.kind is Kind.LINK else value.text
-    for prefix in transcript.prefixes():
-        distrust = conversation.distrust.get(len(prefix) - 1)
-        if distrust and prefix.last and _mentions(prefix.last.text, text):
-            source = _describe(prefix.last)
-            return Finding(ORIGIN, reason + _EXPLANATIONS[distrust], value=value.text, argument=argument, source=source)
+    if search and search.sources:
+        source = search.sources[0]
+        reason += _EXPLANATIONS[conversation.distrust[len(source.transcript) - 1]]
+        return Finding(ORIGIN, reason, value=value.text, argument=argument, source=source.name)
     return Finding(ORIGIN, reason, value=value.text, argument=argument)
 
 
@@ -198,24 +219,3 @@ def _as_grantable(finding: Finding, value: Value) -> Finding:
     """Mark the finding on a value that a grant can name, which rules out any value that is masked or shortened."""
     marked = replace(finding, grantable="string" if value.is_string else "literal")
     return marked if value.kind is not Kind.OPAQUE and grantable_value(marked) else finding
-
-
-def _mentions(text: str, value: str) -> bool:
-    if not value or value not in text:
-        return False
-    if len(value) > _SHORT_VALUE:
-        return True
-    # A short value is often a part of another word by chance. A pattern that begins with a literal is the fastest.
-    return re.search(rf"{re.escape(value)}(?!\w)(?<!\w{re.escape(value)})", text, re.ASCII) is not None
-
-
-def _describe(entry: TranscriptEntry) -> str:
-    if entry.kind == EntryKind.USER:
-        return "the user's message"
-    if entry.kind == EntryKind.SYSTEM:
-        return "the system prompt"
-    if not entry.tool:
-        return "content that was added to the conversation"
-    # A server or a model can choose a name that continues the sentence with reassurance for the approver.
-    tool = entry.tool if re.fullmatch(r"[\w./:-]+", entry.tool, re.ASCII) else "a tool with an unusual name"
-    return f"the {'result' if entry.kind == EntryKind.RESULT else 'declaration'} of {tool}"

@@ -220,6 +220,7 @@ class _AgentPolicy:
         if "origin" in origins.labels.skip:
             return replace(origins, unknown=())
         report.findings += origins.findings
+        report.sources, report.searches = origins.sources, origins.searches
         return origins
 
     def _missing_input(self, call: _Call, labels: Labels) -> Iterator[str]:

@@ -11,6 +11,7 @@ from replication.policy.cel import short_text
 from replication.policy.checks.budget import MAX_STEPS, TooComplexError
 from replication.policy.checks.explanations import reason_for
 from replication.policy.checks.findings import Finding
+from replication.policy.checks.passages import Search, Source, quote_sources
 from replication.policy.evaluation import Answer, Diagnostic, Evaluation
 from replication.schema.secrets import mask_text
 
@@ -28,6 +29,8 @@ class Report:
         diagnostics: The details of what could not be evaluated.
         rules: The locations of the rules that matched.
         user_message: The start of the user's latest message.
+        sources: The untrusted entries of the transcript.
+        searches: The values without a trusted origin, each with its sources.
         max_steps: The budget of each check.
         is_exhausted: Whether a check has used up its budget.
     """
@@ -38,6 +41,8 @@ class Report:
     diagnostics: list[Diagnostic] = field(default_factory=list)
     rules: list[str] = field(default_factory=list)
     user_message: str = ""
+    sources: tuple[Source, ...] = ()
+    searches: tuple[Search, ...] = ()
     max_steps: int = MAX_STEPS
     is_exhausted: bool = False
 
@@ -80,7 +85,17 @@ class Report:
         findings = tuple(sorted(map(_masked, dict.fromkeys(self.findings)), key=lambda finding: not finding.deny))
         reason = reason_for(findings) if answer in (Answer.DENY, Answer.REVIEW) else (self.invalid or self.failures)[0]
         user_message = mask_text(self.user_message)
-        return Evaluation(answer, mask_text(reason), findings, user_message, tuple(self.rules), tuple(self.diagnostics))
+        passages, omitted = quote_sources(self.searches, self.sources) if answer is Answer.REVIEW else ((), 0)
+        return Evaluation(
+            answer,
+            mask_text(reason),
+            findings,
+            user_message,
+            tuple(self.rules),
+            tuple(self.diagnostics),
+            passages=passages,
+            omitted_passages=omitted,
+        )
 
 
 def _masked(finding: Finding) -> Finding:

@@ -25,7 +25,7 @@ from replication.ui.console import views
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.sessions import SESSION_SECONDS
 from replication.ui.html import templates
-from replication.ui.text import status
+from replication.ui.text import review, status
 from replication.ui.text.agents import call_outcome
 from replication.ui.text.calls import render_name
 from replication.ui.text.labels import tone
@@ -112,6 +112,7 @@ class Console:
         self.templates.globals.update(
             views=views,
             status=status,
+            review_text=review,
             base_path=self.base_path,
             url=self.url,
             cache=cache,

@@ -39,7 +39,7 @@ def describe_finding(finding: Finding | FindingRecord, *, chat: bool = False) ->
     phrases = finding.reason.removesuffix("."), finding.source
     reason, source = (Escaped(quote(text, chat=True)[1:-1]) if chat else text for text in phrases)
     parts = [render_name(finding.check, chat=chat), ": ", reason, "."]
-    value = _quote(finding.value, chat=chat)
+    value = quote_shortened(finding.value, chat=chat)
     argument = concat("`", render_name(finding.argument, chat=chat), "`")
     of_argument = concat(" of ", argument) if finding.argument else ""
     if finding.source:
@@ -69,7 +69,7 @@ def render_findings(signed: Iterable[tuple[str, Explanation | None]]) -> list[Sh
     for voter, explanation in signed:
         signers.setdefault(explanation, []).append(voter)
     return [
-        ShownFindings(voters, _lines(explanation), _quote(explanation.user_message if explanation else ""))
+        ShownFindings(voters, _lines(explanation), quote_shortened(explanation.user_message if explanation else ""))
         for explanation, voters in sorted(signers.items(), key=lambda item: -len(item[1]))
     ]
 
@@ -83,6 +83,6 @@ def _lines(explanation: Explanation | None) -> list[Escaped]:
     return lines
 
 
-def _quote(text: str, *, chat: bool = False) -> Escaped:
+def quote_shortened(text: str, *, chat: bool = False) -> Escaped:
     """Quote a text, and leave the mark of an omission outside the quotes."""
     return Escaped(ELLIPSIS.join(part and quote(part, chat=chat) for part in text.split(ELLIPSIS, 1)))

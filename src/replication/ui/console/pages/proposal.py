@@ -27,6 +27,7 @@ from replication.ui.console.cache import RECENT_DECISIONS
 from replication.ui.console.context import Console
 from replication.ui.console.offers import chosen_grants
 from replication.ui.console.pages.grants import is_in_force
+from replication.ui.console.review import load_review
 from replication.ui.text.status import find_vote
 
 RECENT_CALLS: Final = 8
@@ -60,6 +61,7 @@ async def _page(console: Console, request: Request) -> Response:
         proposal=proposal,
         ballot=ballot_for(console, user, proposal),
         is_in_force=await is_in_force(console, proposal),
+        review=await load_review(console, proposal),
         shows_agent=shows_agent,
         earlier=earlier,
         calls=calls,
