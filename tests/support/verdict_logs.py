@@ -16,17 +16,18 @@ from agent_consensus.formats.canonical import MAX_INTEGER
 from replication.api import messages
 from replication.client import AsyncClient
 from replication.errors import UnavailableError
-from replication.node.verdicts.verdict_keeper import search_with_rejected_reviews
+from replication.node.verdicts.verdict_keeper import logged_verdict, search_with_rejected_reviews
 from replication.schema.epochs import Add, Replace
-from replication.schema.permits import MINUTE_MS, PermitRequest, PermitVerdict, VerdictValue
+from replication.schema.permits import MINUTE_MS, PermitRequest, PermitVerdict, VerdictValue, keep_arguments
 from replication.storage import verdict_search
 from replication.storage.proofs import epoch_proofs
-from replication.storage.verdict_index import line_of, time_of
 from replication.storage.verdict_log import VerdictLog
 from replication.verify import EpochChain
 
 Fault = Callable[[Any, Any], Awaitable[Any]]
 """A function from a request and the correct response to the response that a faulty voter sends."""
+
+RETENTION_MS = 86_400_000
 
 _LETTERS = {value[0]: value for value in VerdictValue}
 
@@ -38,6 +39,7 @@ class LoggedVoters:
         now_ms: The clock of all voters. Each call advances it by 10 ms.
         reviews: The proposal ID and the decision of each reviewed call, by request digest.
         behind: The voters that know no review yet.
+        without_arguments: The voters that keep no arguments.
         faults: The behavior of each faulty voter.
         requests: The number of requests that each voter has received.
     """
@@ -46,6 +48,7 @@ class LoggedVoters:
         self.now_ms = START_MS
         self.reviews: dict[str, tuple[str, messages.Decision]] = {}
         self.behind = set[str]()
+        self.without_arguments = set[str]()
         self.faults: dict[str, Fault] = {}
         self.requests = Counter[str]()
         self.config = SimpleNamespace(discover_voters=True)
@@ -71,10 +74,12 @@ class LoggedVoters:
         return self.log(self.request(**fields), values)
 
     def log(self, request: PermitRequest, values: str, reason: str = "") -> str:
-        for log, letter in zip(self.logs.values(), values, strict=True):
+        keep_arguments(request)
+        for (voter, log), letter in zip(self.logs.items(), values, strict=True):
             if letter != "-":
                 verdict = PermitVerdict.to(request, log.next_number(self.now_ms, 0), _LETTERS[letter], reason)
-                log.append(request.enforcer, [request.account], [verdict], self.now_ms)
+                details = [] if voter in self.without_arguments else [request.details]
+                log.append(request.enforcer, [request.account], [verdict], self.now_ms, (), details)
         return request.digest
 
     def expire(self, *voters: str) -> None:
@@ -139,7 +144,7 @@ class LoggedVoters:
             reviews = tuple(await find_reviews([key.request for key in request.calls]))
             return messages.FoundCalls(_logged(found), reviews)
         times = request.since_ms, request.until_ms or MAX_INTEGER
-        filters = request.agent or "*", request.tool, request.values
+        filters = request.agent or "*", request.tool, request.values, request.conversation
         query = verdict_search.VerdictQuery(request.page_size, request.position, request.is_forward, *times, *filters)
         if request.only_rejected_reviews:
             page = await search_with_rejected_reviews(query, search, find_reviews)
@@ -147,12 +152,19 @@ class LoggedVoters:
             page = await search(query)
         epoch = self.ledger.epoch.number
         return messages.VerdictPage(
-            _logged(page.verdicts), page.next, page.has_more, self.now_ms, epoch, page.deleted_end
+            _logged(page.verdicts),
+            page.next,
+            page.has_more,
+            self.now_ms,
+            epoch,
+            page.deleted_end,
+            RETENTION_MS,
+            node in self.without_arguments,
         )
 
 
 def _logged(verdicts: list[verdict_search.StoredVerdict]) -> tuple[messages.LoggedVerdict, ...]:
-    return tuple(messages.LoggedVerdict(line_of(stored.record), time_of(stored.record)) for stored in verdicts)
+    return tuple(map(logged_verdict, verdicts))
 
 
 async def refuse(_request: Any, _response: Any) -> Any:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 
 from replication._util.codec import decode
 from replication._util.limits import DEFAULT_PAGE_SIZE
-from replication.activity.outcomes import BY_DECISION, Call, Outcome
+from replication.activity.outcomes import Call, Outcome, review_outcome
 from replication.activity.reports import CallReports, key_of
 from replication.activity.voters import VoterPanel
 from replication.api.messages import ProveVerdictsRequest
@@ -109,4 +109,4 @@ def with_review(call: Call, report: CertificateReport | None) -> Call:
     """Return a call with the outcome that a decision certificate proves, if there is one."""
     if report is None:
         return call
-    return call.with_proposal(report.proposal_id, BY_DECISION[Decision(report.decision)])
+    return call.with_proposal(report.proposal_id, review_outcome(Decision(report.decision), report.cause))

@@ -61,11 +61,15 @@ class CallPage:
         next: The cursor of the next page, or an empty string on the last page. A page may be short or empty although
             more calls follow.
         problems: A message for each voter whose verdicts are missing or were left out. The text is untrusted.
+        retention_ms: How long the voters keep the calls of the busiest agent at the rate so far, or 0 if unknown.
+        omits_arguments: Whether too few voters keep the arguments and the conversation IDs of new calls.
     """
 
     calls: tuple[Call, ...]
     next: str = ""
     problems: Mapping[str, str] = field(default_factory=dict)
+    retention_ms: int = 0
+    omits_arguments: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +141,8 @@ async def _read_page(
     items.sort(key=lambda item: item.order, reverse=True)
     unsearched = reader.lone_sources if remaining and lone_fetches >= MAX_LONE_FETCHES else ()
     problems = dict.fromkeys(unsearched, "The search ended before the end of this voter's log.") | reader.problems
-    return CallPage(tuple(item.call for item in items), state.text if reader.has_more else "", problems)
+    calls = tuple(item.call for item in items)
+    return CallPage(calls, state.text if reader.has_more else "", problems, reader.retention_ms, reader.omits_arguments)
 
 
 async def follow_calls(

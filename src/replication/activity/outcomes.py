@@ -4,17 +4,19 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from typing import Final
+from typing import Any, Final
 
-from agent_consensus.formats.names import covers, is_family
+from agent_consensus.formats.names import EVERY_TARGET, covers, is_family
+from replication.api.messages import CallReview
 from replication.consensus.model import Decision
 from replication.errors import UsageError
 from replication.permits.objections import OBJECTIONS
+from replication.schema.call_details import conversation_id
 from replication.schema.epochs import Epoch
 from replication.schema.permits import PermitVerdict, VerdictValue, combined_verdict
-from replication.schema.records import Explanation
+from replication.schema.records import Explanation, TallyCause
 from replication.verify import EpochChain
 from replication.verify.permits import AuditedVerdict
 
@@ -33,7 +35,11 @@ class Outcome(StrEnum):
     DENIED_IN_REVIEW = "denied_in_review"
     """The approvers denied the call."""
     EXPIRED = "expired"
-    """The review ended without a decision: the call expired, was withdrawn, or was closed by a hold."""
+    """The review ended before the approvers decided."""
+    WITHDRAWN = "withdrawn"
+    """The enforcement point withdrew the call from review."""
+    AGENT_STOPPED = "agent_stopped"
+    """A quarantine or a termination of the agent closed the review."""
     ERROR = "error"
     """Too many voters could not evaluate the call, for example because a quota was used up."""
     UNKNOWN = "unknown"
@@ -51,12 +57,13 @@ class Outcome(StrEnum):
 
 
 _RANKS: Final = (Outcome.ALLOWED, Outcome.REVIEW, Outcome.DENIED, Outcome.ERROR, Outcome.UNKNOWN)
+_UNANSWERED: Final = (Outcome.EXPIRED, Outcome.WITHDRAWN, Outcome.AGENT_STOPPED)
 
 
 OUTCOME_FILTERS: Final[Mapping[str, frozenset[Outcome]]] = {
     "allowed": frozenset({Outcome.ALLOWED}),
     "denied": frozenset({Outcome.DENIED, Outcome.DENIED_IN_REVIEW}),
-    "reviewed": frozenset({Outcome.REVIEW, Outcome.ALLOWED_IN_REVIEW, Outcome.DENIED_IN_REVIEW, Outcome.EXPIRED}),
+    "reviewed": frozenset({Outcome.REVIEW, Outcome.ALLOWED_IN_REVIEW, Outcome.DENIED_IN_REVIEW, *_UNANSWERED}),
     "error": frozenset({Outcome.ERROR}),
 }
 """The outcomes that each value of `CallFilter.outcome` selects."""
@@ -77,19 +84,22 @@ _BY_VERDICT: Final = {
     VerdictValue.LIMITED: Outcome.UNKNOWN,
     None: Outcome.UNKNOWN,
 }
-BY_DECISION: Final = {
+_BY_DECISION: Final = {
     Decision.PENDING: Outcome.REVIEW,
     Decision.APPROVED: Outcome.ALLOWED_IN_REVIEW,
     Decision.REJECTED: Outcome.DENIED_IN_REVIEW,
     Decision.NO_QUORUM: Outcome.EXPIRED,
 }
-"""The outcome of a call that has a proposal, by the decision on that proposal."""
+_BY_CAUSE: Final[Mapping[TallyCause | None, Outcome]] = {
+    TallyCause.WITHDRAWN: Outcome.WITHDRAWN,
+    TallyCause.BLOCKED: Outcome.AGENT_STOPPED,
+}
 
 _AUTOMATIC_OUTCOMES: Final = {
     Outcome.REVIEW: Outcome.UNKNOWN,
     Outcome.ALLOWED_IN_REVIEW: Outcome.ALLOWED,
     Outcome.DENIED_IN_REVIEW: Outcome.DENIED,
-    Outcome.EXPIRED: Outcome.ERROR,
+    **dict.fromkeys(_UNANSWERED, Outcome.ERROR),
 }
 
 
@@ -111,7 +121,7 @@ class VoterVerdict:
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """One tool call with its outcome. `agent` and `tool` are untrusted text.
+    """One tool call with its outcome. The names, the arguments and the findings are untrusted text.
 
     Attributes:
         request: The digest of the permit request.
@@ -127,6 +137,10 @@ class Call:
             sorted and filtered by this time, because neither the enforcement point nor one voter can move it.
         claimed_agent: The name in the request if `agent` is empty. It is not evidence about that agent.
         is_automatic: Whether a limit covers the call and a quorum had no objection, so that no approver was needed.
+        conversation: The conversation ID that f + 1 voters report alike, or an empty string.
+        arguments: The masked arguments that f + 1 voters report alike, or None.
+        is_shortened: Whether the voters replaced parts of `arguments` with `…`.
+        explained_by: The voters whose explanation f + 1 voters report alike.
     """
 
     request: str
@@ -143,9 +157,18 @@ class Call:
     logged_ms: int = 0
     claimed_agent: str = ""
     is_automatic: bool = False
+    conversation: str = ""
+    arguments: dict[str, Any] | None = field(default=None, hash=False)
+    is_shortened: bool = False
+    explained_by: tuple[str, ...] = ()
+
+    @property
+    def explanations(self) -> list[tuple[str, Explanation | None]]:
+        """Each voter of `explained_by` with its explanation."""
+        return [(item.voter, item.explanation) for item in self.verdicts if item.voter in self.explained_by]
 
     def with_proposal(self, proposal_id: str, outcome: Outcome) -> Call:
-        """Return the call with its proposal, and with the outcome that `BY_DECISION` gives for that proposal."""
+        """Return the call with its proposal, and with the outcome that `review_outcome` gives for that proposal."""
         if self.is_automatic:
             outcome = _AUTOMATIC_OUTCOMES[outcome]
         return replace(self, proposal_id=proposal_id, outcome=outcome, outvoted=_outvoted(self.verdicts, outcome))
@@ -175,9 +198,10 @@ class CallFilter:
         is_outvoted: Whether to select only the calls that a quorum allowed although a voter objected.
         since_ms: The earliest time of a call, by the voters' clocks.
         until_ms: The latest time of a call, by the voters' clocks.
+        conversation: A conversation of `agent`. Agents choose their IDs, so any other agent could use the same one.
 
     Raises:
-        UsageError: The agent or the outcome is invalid.
+        UsageError: The agent or the outcome is invalid, or a conversation has no agent.
     """
 
     agent: str = ""
@@ -186,12 +210,16 @@ class CallFilter:
     is_outvoted: bool = False
     since_ms: int = 0
     until_ms: int = 0
+    conversation: str = ""
 
     def __post_init__(self) -> None:
         if self.outcome and self.outcome not in OUTCOME_FILTERS:
             raise UsageError(f"Unknown outcome {self.outcome!r:.80}. Use one of: {', '.join(OUTCOME_FILTERS)}.")
         if self.agent and not is_family(self.agent):
             raise UsageError(f"{self.agent!r:.80} is not an agent name. Use a name such as crew or crew/researcher.")
+        if self.conversation and self.agent in ("", EVERY_TARGET):
+            raise UsageError(f"Any agent can name a conversation {self.conversation!r:.80}. Filter by the agent too.")
+        object.__setattr__(self, "conversation", conversation_id(self.conversation))
 
     @property
     def values(self) -> tuple[VerdictValue, ...]:
@@ -207,6 +235,7 @@ class CallFilter:
         return (
             (not self.agent or (bool(call.agent) and covers(self.agent, call.agent)))
             and self.tool in ("", call.tool)
+            and self.conversation in ("", call.conversation)
             and (not self.outcome or call.outcome in OUTCOME_FILTERS[self.outcome])
             and (not self.is_outvoted or bool(call.outvoted))
         )
@@ -251,14 +280,19 @@ def decide_calls(verdicts: Iterable[AuditedVerdict], epochs: EpochChain) -> list
     return [decide_call(by_voter, epochs.at_time(subject[-1])) for subject, by_voter in by_call.items()]
 
 
-def confirmed_review(reports: Iterable[tuple[str, Decision]], witnesses: int) -> tuple[str, Outcome] | None:
+def review_outcome(decision: Decision, cause: TallyCause | None) -> Outcome:
+    """Return the outcome of a call from the decision on its proposal, and the reason why voting ended."""
+    return _BY_CAUSE.get(cause, _BY_DECISION[decision])
+
+
+def confirmed_review(reports: Iterable[CallReview], witnesses: int) -> tuple[str, Outcome] | None:
     """Return the proposal and the outcome of a review on which at least `witnesses` voters agree, or None.
 
-    `reports` has one proposal ID and decision for each voter. A decision that too few voters have yet is pending.
+    `reports` has one review for each voter. A decision that too few voters have yet is pending.
     """
-    counts = Counter(reports)
-    for (proposal_id, decision), count in counts.most_common():
+    counts = Counter((item.proposal_id, item.decision, item.cause) for item in reports)
+    for (proposal_id, decision, cause), count in counts.most_common():
         if count >= witnesses and decision is not Decision.PENDING:
-            return proposal_id, BY_DECISION[decision]
-    proposals = Counter(proposal_id for proposal_id, _ in counts.elements()).most_common(1)
+            return proposal_id, review_outcome(decision, cause)
+    proposals = Counter(proposal_id for proposal_id, *_ in counts.elements()).most_common(1)
     return (proposals[0][0], Outcome.REVIEW) if proposals and proposals[0][1] >= witnesses else None

@@ -102,6 +102,7 @@ class CallReader:
             tool=selection.tool,
             values=tuple(value.value for value in selection.values),  # type: ignore[misc]  # never `limited`
             only_rejected_reviews=self._only_rejected_reviews,
+            conversation=selection.conversation,
         )
         page = await self._panel.call(voter, request)
         if len(page.verdicts) > page_size:
@@ -117,6 +118,18 @@ class CallReader:
             for voter, count in (+self._omitted).items()
         }
         return omitted | self._panel.problems
+
+    @property
+    def retention_ms(self) -> int:
+        """The longest time for which f + 1 voters report that they keep calls, or 0 if too few responded."""
+        periods = sorted(page.retention_ms for page in self.pages.values())
+        return periods[-self._panel.confirmations] if len(periods) >= self._panel.confirmations else 0
+
+    @property
+    def omits_arguments(self) -> bool:
+        """Whether so many voters have turned `permits.log_arguments` off that new calls show no arguments."""
+        keeping = sum(not page.omits_arguments for page in self.pages.values())
+        return self.has_quorum and keeping < self._panel.confirmations
 
     @property
     def has_quorum(self) -> bool:
@@ -273,7 +286,11 @@ class CallReader:
         # A voter that is behind skips a rejected call. Its position is then no evidence that the call was emitted.
         if self._only_rejected_reviews and voter not in item.rejected_at:
             values.discard(VerdictValue.REVIEW)
-        verdicts = (report.verdict for report in item.deciding[voter] if self._filter.covers_time(report.logged_ms))
+        # The same holds for a voter that keeps no conversation IDs.
+        reports = (
+            each for each in item.deciding[voter] if self._filter.conversation in ("", each.details.conversation)
+        )
+        verdicts = (report.verdict for report in reports if self._filter.covers_time(report.logged_ms))
         return [verdict for verdict in verdicts if verdict.effect in values or verdict.shadow in values]
 
     def _passed_by(self, item: ReportedCall) -> int:

@@ -6,23 +6,27 @@ only other voters returned, so that no call is judged by the verdicts that happe
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from statistics import median_low
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from agent_consensus.formats.names import is_agent
-from replication._util.codec import decode
+from replication._util.codec import MalformedError, decode
 from replication._util.limits import MAX_PAGE_SIZE
 from replication.activity.outcomes import Call, Outcome, Subject, confirmed_review, decide_call
 from replication.activity.voters import VoterPanel
-from replication.api.messages import CallKey, FindCallsRequest, LoggedVerdict
+from replication.api.messages import CallKey, CallReview, FindCallsRequest, LoggedVerdict
 from replication.consensus.model import Decision
 from replication.errors import ResponseError
+from replication.schema.call_details import CallDetails
 from replication.schema.epochs import Epoch
-from replication.schema.permits import PermitVerdict, VerdictValue
+from replication.schema.permits import PermitVerdict, VerdictValue, read_object
 from replication.schema.records import Explanation
+
+T = TypeVar("T")
 
 
 class Report(NamedTuple):
@@ -31,6 +35,7 @@ class Report(NamedTuple):
     verdict: PermitVerdict
     logged_ms: int
     explanation: Explanation | None
+    details: CallDetails
 
     @classmethod
     def read(cls, logged: LoggedVerdict) -> Report:
@@ -43,7 +48,7 @@ class Report(NamedTuple):
         verdict = decode(logged.verdict, PermitVerdict)
         if not is_agent(verdict.agent):
             raise ResponseError("the node returned a verdict with an invalid agent name")
-        return cls(verdict, logged.logged_ms, logged.explanation)
+        return cls(verdict, logged.logged_ms, logged.explanation, logged.details or CallDetails())
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +100,7 @@ class CallReports:
 
     panel: VoterPanel
     _verdicts: defaultdict[Subject, dict[str, list[Report]]] = field(default_factory=lambda: defaultdict(dict))
-    _reviews: defaultdict[str, dict[str, tuple[str, Decision]]] = field(default_factory=lambda: defaultdict(dict))
+    _reviews: defaultdict[str, dict[str, CallReview]] = field(default_factory=lambda: defaultdict(dict))
 
     def add(self, voter: str, reports: Iterable[Report]) -> None:
         """Add verdicts that a voter has reported."""
@@ -111,17 +116,17 @@ class CallReports:
         quorum = self.panel.epochs.latest.quorum
         allowed = {subject for subject, by_voter in self._verdicts.items() if _count_allows(by_voter) >= quorum}
 
-        async def find(voter: str) -> tuple[list[Report], dict[str, tuple[str, Decision]]]:
+        async def find(voter: str) -> tuple[list[Report], dict[str, CallReview]]:
             incomplete = (
                 subject for subject, known in self._verdicts.items() if voter not in known or subject not in allowed
             )
             wanted = tuple(dict.fromkeys((*keys, *map(key_of, incomplete))))
             reports = list[Report]()
-            reviews = dict[str, tuple[str, Decision]]()
+            reviews = dict[str, CallReview]()
             for start in range(0, len(wanted), MAX_PAGE_SIZE):
                 found = await self.panel.call(voter, FindCallsRequest(wanted[start : start + MAX_PAGE_SIZE]))
                 reports += map(Report.read, found.verdicts)
-                reviews.update((item.request, (item.proposal_id, item.decision)) for item in found.reviews)
+                reviews.update((item.request, item) for item in found.reviews)
             return reports, reviews
 
         for voter, (reports, reviews) in (await self.panel.ask(find)).items():
@@ -153,10 +158,27 @@ class CallReports:
         # The reporters are current voters. They could otherwise date an invented call into an epoch with a smaller f.
         is_confirmed = len(reports) > self.panel.epochs.latest.max_faulty
         call = replace(call, logged_ms=time_ms, is_confirmed=is_confirmed)
-        rejected_at = (
-            voter for voter, (_, decision) in self._reviews[request].items() if decision is Decision.REJECTED
-        )
+        call = _with_details(call, chosen, self.panel.confirmations)
+        rejected_at = (voter for voter, item in self._reviews[request].items() if item.decision is Decision.REJECTED)
         return ReportedCall(call, reports, deciding, epoch, frozenset(rejected_at))
+
+
+def _with_details(call: Call, reports: dict[str, Report], confirmations: int) -> Call:
+    """Add the conversation, the arguments and the explanations that enough voters report alike."""
+
+    def confirmed(values: Iterable[T]) -> list[T]:
+        return [value for value, count in Counter(values).most_common() if value and count >= confirmations]
+
+    details = [report.details for report in reports.values()]
+    conversations = confirmed(item.conversation for item in details)
+    explanations = confirmed(report.explanation for report in reports.values())
+    explained_by = tuple(voter for voter in sorted(reports) if reports[voter].explanation in explanations)
+    call = replace(call, conversation=conversations[0] if conversations else "", explained_by=explained_by)
+    if complete := confirmed(item for item in details if item.arguments):
+        with suppress(MalformedError):  # The client may be limited to one voter, which may be faulty.
+            arguments = read_object(complete[0].arguments.encode())
+            return replace(call, arguments=arguments, is_shortened=complete[0].is_shortened)
+    return call
 
 
 def with_deadline(call: Call, is_too_old: bool) -> Call:

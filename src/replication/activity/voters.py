@@ -76,6 +76,11 @@ class VoterPanel:
         """The number of voters whose matching reports count as a fact: f + 1, or all if fewer are available."""
         return max(min(self.epochs.latest.max_faulty + 1, len(self.available)), 1)
 
+    @property
+    def confirmations(self) -> int:
+        """The number of voters that must report a call's details alike. Unlike `witnesses`, no outage lowers it."""
+        return min(self.epochs.latest.max_faulty + 1, len(self.voters))
+
     async def call(self, voter: str, request: Request[T]) -> T:
         """Send a request to one voter, without retries."""
         return await self.client.call_once(request, node=voter)

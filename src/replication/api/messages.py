@@ -19,6 +19,7 @@ from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE, MAX_TEXT,
 from replication.consensus.model import Decision as Decision
 from replication.consensus.model import ProposalStatus as ProposalStatus
 from replication.consensus.model import VoteValue as VoteValue
+from replication.schema.call_details import CallDetails, ConversationId
 from replication.schema.grants import Grant as Grant
 from replication.schema.records import Explanation as Explanation
 from replication.schema.records import FindingRecord as FindingRecord
@@ -492,11 +493,12 @@ class StatusListFile(Struct, frozen=True):
 
 
 class LoggedVerdict(Struct, frozen=True):
-    """A `PermitVerdict` in canonical JSON, as its voter reports it. `explanation` is untrusted."""
+    """A `PermitVerdict` in canonical JSON, as its voter reports it. `explanation` and `details` are untrusted."""
 
     verdict: bytes
     logged_ms: Number
     explanation: Explanation | None = None
+    details: CallDetails | None = None
 
 
 class VerdictPage(Struct, frozen=True):
@@ -508,6 +510,10 @@ class VerdictPage(Struct, frozen=True):
     now_ms: Number
     epoch: Number = 0
     deleted_end: Number = 0
+    retention_ms: Number = 0
+    """How long the node keeps the verdicts of its largest account, at the rate so far."""
+    omits_arguments: bool = False
+    """Whether the node's setting `permits.log_arguments` is false."""
 
 
 class CallKey(Struct, frozen=True):
@@ -524,6 +530,8 @@ class CallReview(Struct, frozen=True):
     request: Digest
     proposal_id: ProposalId
     decision: Decision
+    cause: TallyCause | None = None
+    """The reason why voting ended, if the decision is `no_quorum`."""
 
 
 class FoundCalls(Struct, frozen=True):
@@ -1168,7 +1176,7 @@ class ProbePermitRequest(Request[PermitProbe], frozen=True):
 
 
 class ListVerdictsRequest(Request[VerdictPage], frozen=True):
-    """A query of a voter's verdict log by time range, agent (including sub-agents), tool and verdict.
+    """A query of a voter's verdict log by time range, agent (including sub-agents), conversation, tool and verdict.
 
     A filter that is 0 or empty matches every verdict.
     """
@@ -1182,6 +1190,7 @@ class ListVerdictsRequest(Request[VerdictPage], frozen=True):
     values: Annotated[tuple[Literal["allow", "deny", "review", "error"], ...], Meta(max_length=4)] = ()
     is_forward: bool = False
     only_rejected_reviews: bool = False
+    conversation: ConversationId = ""
 
 
 class FindCallsRequest(Request[FoundCalls], frozen=True):

@@ -79,6 +79,7 @@ from replication.permits.store import (
     now_ms,
 )
 from replication.permits.transport import PermitTransport
+from replication.schema.call_details import conversation_id
 from replication.schema.connections import CONNECT
 from replication.schema.permits import (
     Permit,
@@ -368,6 +369,7 @@ class PermitEnforcer:
                 previous,
                 "" if transcript is None else transcript.head,
                 Raw(call.request),
+                conversation_id(call.conversation),
             )
             # A malformed request would end the streams, which other agents' calls share.
             if structs.astuple(read_envelope(request.line)) != structs.astuple(request):

@@ -41,6 +41,7 @@ from replication.consensus.evidence import MAX_EVIDENCE_DEPTH
 from replication.crypto.keys import Signer, verify
 from replication.crypto.merkle import Tree, root_from_path
 from replication.errors import CanonicalJSONError, InvalidToolCallError
+from replication.schema.call_details import MAX_LOGGED_BYTES, CallDetails, ConversationId, shorten_arguments
 from replication.schema.epochs import MAX_VOTERS
 from replication.schema.grants import GrantNumbers
 from replication.schema.records import (
@@ -146,6 +147,7 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
         previous: The proposal ID of an earlier, identical call in the same conversation, or an empty string.
         transcript: The head of the conversation that led to the call (`schema.transcripts`), or an empty string.
         request: What a hook, a gateway or an MCP client reports about the call, as the canonical JSON of an object.
+        conversation: The ID that groups the agent's calls on a timeline, or an empty string. The agent may choose it.
     """
 
     cluster: Digest
@@ -161,6 +163,7 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
     previous: _ProposalId = ""
     transcript: TranscriptHead = ""
     request: Raw = _EMPTY
+    conversation: ConversationId = ""
 
     def __post_init__(self) -> None:
         if self.request == _EMPTY:  # The encoder omits a default only if it is the same object.
@@ -191,6 +194,16 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
         """The fields that `unmask_request` has restored. Only the policy may receive them."""
         return {}
 
+    @cached
+    def logged_arguments(self) -> bytes:
+        """The arguments for the verdict log. They are empty until `keep_arguments` is called."""
+        return b""
+
+    @property
+    def details(self) -> CallDetails:
+        """What the verdict log keeps of the call."""
+        return CallDetails(self.conversation, self.logged_arguments.decode(), len(self.arguments) > MAX_LOGGED_BYTES)
+
     @property
     def evidence(self) -> dict[str, Any]:
         """The tool call as it is stored, and presented to approvers.
@@ -208,6 +221,8 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
             evidence["previous"] = self.previous
         if self.request is not _EMPTY:
             evidence["request"] = self.request
+        if self.conversation:
+            evidence["conversation"] = self.conversation
         return evidence
 
 
@@ -240,6 +255,8 @@ def read_envelope(raw: bytes, secrets: str = "") -> PermitRequest:
         raise MalformedError(f"the agent must be {AGENT_FORM}, not {request.agent!r:.80}")
     if any(find_secrets(f"{request.agent} {request.tool}")):  # Verdicts repeat both names, which cannot have masks.
         raise MalformedError("the names of the agent and the tool must not contain a secret")
+    if request.conversation and any(find_secrets(request.conversation)):
+        raise MalformedError("the conversation ID must not contain a secret")
     vars(request)["secrets"] = secrets
     vars(request)["line"] = raw  # `decode` has checked that this is the encoding.
     return request
@@ -277,6 +294,11 @@ def unmask_request(request: PermitRequest) -> None:
         masked = bytes(getattr(request, name))
         if (original := unmask_json(masked, secrets)) != masked:
             request.originals[name] = Raw(original)
+
+
+def keep_arguments(request: PermitRequest) -> None:
+    """Fill in the `logged_arguments` of a request that has passed `unmask_request`, and so has its secrets masked."""
+    vars(request)["logged_arguments"] = shorten_arguments(bytes(request.arguments))
 
 
 def probe_request(cluster: str, nonce: str, requested_ms: int) -> PermitRequest:
@@ -560,6 +582,7 @@ class _CallEvidence(Struct, frozen=True):
     call_id: Name
     previous: _ProposalId = ""
     request: Raw = _EMPTY
+    conversation: ConversationId = ""
 
 
 _decode_call_evidence: Final = json.Decoder(_CallEvidence).decode
@@ -594,6 +617,7 @@ def proposed_request(proposal: Proposal, evidence: bytes, cluster: str) -> Permi
         previous=shown.previous,
         transcript=call.transcript,
         request=shown.request,
+        conversation=shown.conversation,
     )
     if encode(request.evidence) != evidence:
         raise MalformedError("the evidence shows something other than the proposed tool call")

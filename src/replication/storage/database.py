@@ -1046,14 +1046,21 @@ class Store:
         rows = self.query(query, numbers.start, numbers.stop, agent, agent, action, decision, limit)
         return [read_row(columns) for columns in rows]
 
-    def permit_proposals(self, requests: Sequence[str]) -> list[tuple[str, int, str]]:
-        """Return the request digest, the number and the decision of the proposal for each permit request with one."""
+    def permit_proposals(self, requests: Sequence[str]) -> list[tuple[str, int, str, TallyCause | None]]:
+        """Return the request digest, the number and the decision of the proposal for each permit request with one.
+
+        The last item is the reason why voting ended if the decision is `no_quorum`, and otherwise None.
+        """
         placeholders = ", ".join("?" * len(requests))
         query = (
-            "SELECT request_id, number, decision FROM proposals INDEXED BY requests "  # noqa: S608  # placeholders
+            "SELECT request_id, number, decision, "  # noqa: S608  # placeholders
+            "CASE WHEN decision = 'no_quorum' AND tally >= ? THEN tally END FROM proposals INDEXED BY requests "
             f"WHERE request_id IN ({placeholders}) AND action = 'permit'"
         )
-        return self.query(query, *requests)
+        return [
+            (request, number, decision, None if tally is None else cast("Tally", self.entry(tally).data).cause)
+            for request, number, decision, tally in self.query(query, self.base.size, *requests)
+        ]
 
     def ballots_of(self, voter: str, after: int, limit: int) -> list[Entry]:
         """Return the audit entries that contain a voter's ballots.

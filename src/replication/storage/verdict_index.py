@@ -16,12 +16,13 @@ from typing import Final
 
 from msgspec import json
 
+from replication.schema.call_details import CallDetails
 from replication.schema.permits import VERDICT_RANKS, PermitVerdict
 
-RECORD: Final = b"%d\t%b\t%b%b\n"
-"""The stored form of a verdict: its time, its account, its excerpt and a tab if it has one, and its canonical JSON.
+RECORD: Final = b"%d\t%b\t%b\t%b%b\n"
+"""The stored form of a verdict: its time, account and `CallDetails`, any excerpt with a tab, and its canonical JSON.
 
-None of the parts contains a raw tab. The excerpt is charged to the account and is deleted with the verdict.
+None of the parts contains a raw tab. All parts are charged to the account and are deleted with the verdict.
 """
 
 PROBES: Final = "acp doctor"
@@ -31,6 +32,7 @@ INDEXED_PARTS: Final = 3
 """The number of leading parts of an agent's name that the index distinguishes, which bounds the terms of a verdict."""
 
 _decode_verdict: Final = json.Decoder(PermitVerdict).decode
+_decode_details: Final = json.Decoder(CallDetails).decode
 
 
 def line_of(record: bytes) -> bytes:
@@ -41,6 +43,11 @@ def line_of(record: bytes) -> bytes:
 def time_of(record: bytes) -> int:
     """Return the time at which a record was logged."""
     return int(record.partition(b"\t")[0])
+
+
+def details_of(record: bytes) -> CallDetails:
+    """Return the arguments and the conversation ID in a record."""
+    return _decode_details(record.split(b"\t", 3)[2])
 
 
 def verdict_of(record: bytes) -> PermitVerdict:

@@ -35,10 +35,21 @@ from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.codec import MalformedError, decode, encode
 from replication.crypto.merkle import Tree, leaf_hash, node_hash
 from replication.errors import StorageError
+from replication.schema.call_details import CallDetails
 from replication.schema.permits import MAX_UNCOMMITTED_VERDICT_MS, MINUTE_MS, MerkleStep, PermitVerdict
 from replication.schema.records import Excerpt
 from replication.storage.seen_agents import SeenAgents, SeenRow
-from replication.storage.verdict_index import PROBES, RECORD, key_of, line_of, name_terms, time_of, verdict_of
+from replication.storage.verdict_index import (
+    PROBES,
+    RECORD,
+    details_of,
+    key_of,
+    line_of,
+    name_terms,
+    term,
+    time_of,
+    verdict_of,
+)
 from replication.storage.volume import file_bytes, reporting_full_disk
 
 CHUNK_BYTES: Final = 128 * 1024
@@ -87,6 +98,9 @@ SUBTREE_BYTES: Final = 1024
 
 RESERVED_NUMBERS: Final = 2**26
 """The numbers that a segment reserves if they are ahead of the clock. No node signs this many verdicts in a minute."""
+
+MIN_ESTIMATE_FULLNESS: Final = 0.01
+"""The used fraction of the size limit below which the log is too small to predict its own growth."""
 
 REJECTED_ENTRY: Final = -1
 """The placeholder sequence number of a segment whose root the cluster permanently rejected."""
@@ -289,10 +303,11 @@ class VerdictLog:
                 subtree.add(leaf_hash(line_of(record)))
             segment.charge(subtree, _row_bytes(terms, records))
         end = self._end if self._open is None else self._open.end
-        with suppress(ValueError, MalformedError):  # A power failure can leave any bytes at the end of the tail.
+        with suppress(ValueError, IndexError, MsgspecError, MalformedError):  # A power failure can leave any bytes.
             for line in self._tail.readall().splitlines():
                 name, _, record = line.partition(b"\t")
                 verdict = decode(line_of(record), PermitVerdict)
+                details_of(record)  # Damage must end the recovery here, and not fail the next flush.
                 if (number := verdict.number) >= end:
                     enforcer, account = name.decode(), record.split(b"\t")[1].decode()
                     subtree = self._extend_segment(number, time_of(record)).subtree(enforcer, account, number)
@@ -370,6 +385,7 @@ class VerdictLog:
         verdicts: Sequence[PermitVerdict],
         now_ms: int,
         excerpts: Iterable[Excerpt] = (),
+        details: Sequence[CallDetails] = (),
     ) -> None:
         """Write verdicts to the log.
 
@@ -379,12 +395,15 @@ class VerdictLog:
             verdicts: The verdicts, numbered consecutively from `next_number`.
             now_ms: The current time.
             excerpts: The excerpts that the verdicts sign.
+            details: The details of the call of each verdict, or nothing if they must not be kept.
         """
         stored = {excerpt.digest: encode(excerpt) + b"\t" for excerpt in excerpts}
         segment = self._open or self._begin_segment(verdicts[0].number, now_ms)
         records = [
-            RECORD % (now_ms, account.encode(), stored.get(verdict.excerpt, b""), verdict.line)
-            for account, verdict in zip(accounts, verdicts, strict=True)
+            RECORD % (now_ms, account.encode(), encode(call), stored.get(verdict.excerpt, b""), verdict.line)
+            for account, verdict, call in zip(
+                accounts, verdicts, details or [CallDetails()] * len(verdicts), strict=True
+            )
         ]
         if self._chunk is not None and self._chunk.began_ms // MINUTE_MS != now_ms // MINUTE_MS:
             self.flush()
@@ -478,13 +497,15 @@ class VerdictLog:
                     if (current := (agent, verdict.tool, effect, verdict.shadow)) != names:
                         names = current
                         terms |= name_terms(*current)
+                    if conversation := details_of(record).conversation:
+                        terms.add(term("conversation", conversation))
                     requests += key_of(verdict), first, len(content)
                     opinions.append(verdict.shadow or effect)
                 content += record
             packed = bytearray(struct.pack(f"<{len(terms)}q", *terms))
             rows += first, *summary, subtree.first, subtree.enforcer, subtree.account, packed, content
-            for term in terms:
-                entries += term, first
+            for item in terms:
+                entries += item, first
             sizes[subtree] = _row_bytes(packed, content)
         minute = chunk.began_ms // MINUTE_MS
         self._insert_many("INSERT INTO verdicts", 10, rows)
@@ -572,6 +593,22 @@ class VerdictLog:
                 sealed.update(self._connection.execute(f"{query} AND account = ?", (enforcer, account)))
         sizes.update(sealed)
         return enforcer, sizes.most_common(1)[0][0]
+
+    def retention_ms(self, max_bytes: int, max_age_ms: int, now_ms: int) -> int:
+        """Return how long the `largest_account` keeps its verdicts, which is at most `max_age_ms`.
+
+        In a full log, this is the age of that account's oldest verdict. Until then, it is an extrapolation of that age.
+        """
+        fullness = self.used_bytes / database_limit(max_bytes)
+        if fullness < MIN_ESTIMATE_FULLNESS or (owner := self.largest_account()) is None:
+            return max_age_ms
+        with guarded(self._path):
+            if oldest := self._first_subtree("enforcer = ? AND account = ?", *owner):
+                query = "SELECT began_ms FROM verdicts WHERE first = ?"
+                since_ms: int = self._connection.execute(query, (oldest.first,)).fetchone()[0]
+            else:
+                since_ms = self.open_since_ms or now_ms
+        return min(max(round((now_ms - since_ms) / fullness), 1), max_age_ms)
 
     def trim(self, max_bytes: int, expired_ms: int = 0) -> tuple[bool, Counter[tuple[str, str]]]:
         """Delete some of the verdicts that have expired or that exceed the size limit, and return their space.
@@ -683,7 +720,7 @@ class VerdictLog:
     def _delete_row(self, first: int, last: int, terms: bytes, records: bytes) -> int:
         keys = [(key_of(verdict_of(record)), first) for record in records.splitlines()]
         self._connection.executemany("DELETE FROM requests WHERE key = ? AND first = ?", keys)
-        entries = [(term, first) for (term,) in struct.iter_unpack("<q", terms)]
+        entries = [(item, first) for (item,) in struct.iter_unpack("<q", terms)]
         self._connection.executemany("DELETE FROM terms WHERE term = ? AND first = ?", entries)
         self._connection.execute("DELETE FROM verdicts WHERE first = ?", (first,))
         self._connection.execute(_RAISE_MARK, ("deleted", last + 1))

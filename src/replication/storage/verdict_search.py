@@ -20,7 +20,7 @@ from replication._util.codec import decode, encode
 from replication.crypto.merkle import Tree, leaf_hash
 from replication.schema.permits import UNAUTHORIZED_AGENT, VERDICT_RANKS, MerkleStep, PermitVerdict, VerdictValue
 from replication.schema.records import Excerpt
-from replication.storage.verdict_index import PROBES, agent_terms, line_of, request_key, term, time_of
+from replication.storage.verdict_index import PROBES, agent_terms, details_of, line_of, request_key, term, time_of
 from replication.storage.verdict_log import REJECTED_ENTRY, guarded
 
 MAX_SEARCH_STEPS: Final = 20_000
@@ -53,6 +53,7 @@ class VerdictQuery(NamedTuple):
         agent: The agent to match, including its descendants.
         tool: The tool to match, or an empty string for any tool.
         values: The values to match, or none for any value. A verdict matches by its `effect` or its `opinion`.
+        conversation: The conversation ID to match, or an empty string for any conversation.
     """
 
     limit: int
@@ -63,6 +64,7 @@ class VerdictQuery(NamedTuple):
     agent: str = EVERY_TARGET
     tool: str = ""
     values: Collection[str] = ()
+    conversation: str = ""
 
 
 class StoredVerdict(NamedTuple):
@@ -79,7 +81,7 @@ class StoredVerdict(NamedTuple):
     @property
     def excerpt(self) -> Excerpt | None:
         """The excerpt that the verdict signs, or None."""
-        return next((decode(part, Excerpt) for part in self.record.split(b"\t")[2:-1]), None)
+        return next((decode(part, Excerpt) for part in self.record.split(b"\t")[3:-1]), None)
 
 
 class SearchPage(NamedTuple):
@@ -157,6 +159,7 @@ class _Search:
         groups = (
             [term("value", value) for value in query.values],
             [term("tool", query.tool)] if query.tool else [],
+            [term("conversation", query.conversation)] if query.conversation else [],
             [*agent_terms(query.agent)[-1:]] if self._agent else [],
         )
         self._groups = [group for group in groups if group]
@@ -260,6 +263,7 @@ class _Search:
             and self._tool in record
             and any(value in record for value in self._values)
             and self._query.since_ms <= time_of(record) <= self._query.until_ms
+            and (not self._query.conversation or details_of(record).conversation == self._query.conversation)
         )
 
     def _is_match(self, stored: StoredVerdict) -> bool:

@@ -45,6 +45,7 @@ from replication.policy.file.policy import FilePolicy
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.worker import PolicyProcess
 from replication.policy.worker_pipe import Outcome
+from replication.schema.call_details import CallDetails
 from replication.schema.grants import Grant, value_text
 from replication.schema.permits import PermitVerdict
 from replication.schema.records import Approval, DeviceSigned, Excerpt
@@ -212,6 +213,7 @@ class _NoVerdictLog(VerdictKeeper):
         verdicts: Sequence[PermitVerdict],
         now_ms: int,
         excerpts: Iterable[Excerpt],
+        details: Sequence[CallDetails],
     ) -> None:
         self._count += len(verdicts)
 

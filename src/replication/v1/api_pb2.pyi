@@ -3695,6 +3695,7 @@ class ListVerdictsRequest(_message.Message):
     VALUES_FIELD_NUMBER: _builtins.int
     IS_FORWARD_FIELD_NUMBER: _builtins.int
     ONLY_REJECTED_REVIEWS_FIELD_NUMBER: _builtins.int
+    CONVERSATION_FIELD_NUMBER: _builtins.int
     page_size: _builtins.int
     """The maximum number of verdicts to return, up to 500. The default is 100."""
     position: _builtins.int
@@ -3715,6 +3716,8 @@ class ListVerdictsRequest(_message.Message):
     """Whether the value "review" matches only the calls that the approvers have rejected. The node skips about 2,500
     other reviewed calls for one page, and then returns a short page.
     """
+    conversation: _builtins.str
+    """The conversation ID to filter by. Agents choose their IDs, so set `agent` too."""
     @_builtins.property
     def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The verdicts to filter by: "allow", "deny", "review" or "error". A verdict in shadow mode also matches by the
@@ -3733,14 +3736,45 @@ class ListVerdictsRequest(_message.Message):
         values: _abc.Iterable[_builtins.str] | None = ...,
         is_forward: _builtins.bool = ...,
         only_rejected_reviews: _builtins.bool = ...,
+        conversation: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "is_forward", b"is_forward", "only_rejected_reviews", b"only_rejected_reviews", "page_size", b"page_size", "position", b"position", "since_ms", b"since_ms", "tool", b"tool", "until_ms", b"until_ms", "values", b"values"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "conversation", b"conversation", "is_forward", b"is_forward", "only_rejected_reviews", b"only_rejected_reviews", "page_size", b"page_size", "position", b"position", "since_ms", b"since_ms", "tool", b"tool", "until_ms", b"until_ms", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListVerdictsRequest: _TypeAlias = ListVerdictsRequest  # noqa: Y015
+
+@_typing.final
+class CallDetails(_message.Message):
+    """What a voter keeps of a tool call. No signature covers it, so accept only what f + 1 voters report alike."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONVERSATION_FIELD_NUMBER: _builtins.int
+    ARGUMENTS_FIELD_NUMBER: _builtins.int
+    IS_SHORTENED_FIELD_NUMBER: _builtins.int
+    conversation: _builtins.str
+    """The conversation ID, or an empty string."""
+    arguments: _builtins.str
+    """The masked arguments as canonical JSON of at most 2,048 bytes, or an empty string if the voter did not keep them."""
+    is_shortened: _builtins.bool
+    """Whether parts of the arguments were replaced with an ellipsis."""
+    def __init__(
+        self,
+        *,
+        conversation: _builtins.str = ...,
+        arguments: _builtins.str = ...,
+        is_shortened: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "conversation", b"conversation", "is_shortened", b"is_shortened"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CallDetails: _TypeAlias = CallDetails  # noqa: Y015
 
 @_typing.final
 class LoggedVerdict(_message.Message):
@@ -3751,6 +3785,7 @@ class LoggedVerdict(_message.Message):
     VERDICT_FIELD_NUMBER: _builtins.int
     LOGGED_MS_FIELD_NUMBER: _builtins.int
     EXPLANATION_FIELD_NUMBER: _builtins.int
+    DETAILS_FIELD_NUMBER: _builtins.int
     verdict: _builtins.bytes
     """The `permitverdict` record in canonical JSON."""
     logged_ms: _builtins.int
@@ -3759,16 +3794,21 @@ class LoggedVerdict(_message.Message):
     def explanation(self) -> Global___Explanation:
         """The voter's findings. Absent if the voter signed none."""
 
+    @_builtins.property
+    def details(self) -> Global___CallDetails:
+        """The arguments and the conversation of the call."""
+
     def __init__(
         self,
         *,
         verdict: _builtins.bytes = ...,
         logged_ms: _builtins.int = ...,
         explanation: Global___Explanation | None = ...,
+        details: Global___CallDetails | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["explanation", b"explanation"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["details", b"details", "explanation", b"explanation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["explanation", b"explanation", "logged_ms", b"logged_ms", "verdict", b"verdict"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["details", b"details", "explanation", b"explanation", "logged_ms", b"logged_ms", "verdict", b"verdict"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3786,6 +3826,8 @@ class VerdictPage(_message.Message):
     NOW_MS_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
     DELETED_END_FIELD_NUMBER: _builtins.int
+    RETENTION_MS_FIELD_NUMBER: _builtins.int
+    OMITS_ARGUMENTS_FIELD_NUMBER: _builtins.int
     next: _builtins.int
     """The `position` of the next page. At the end of a forward search, it is where later verdicts will appear."""
     has_more: _builtins.bool
@@ -3796,6 +3838,10 @@ class VerdictPage(_message.Message):
     """The number of the node's current epoch."""
     deleted_end: _builtins.int
     """A verdict number above every verdict that the node has deleted, or 0 if it has deleted none."""
+    retention_ms: _builtins.int
+    """How long the node keeps the verdicts of its largest account, at the rate so far."""
+    omits_arguments: _builtins.bool
+    """Whether the node's setting `permits.log_arguments` is false."""
     @_builtins.property
     def verdicts(self) -> _containers.RepeatedCompositeFieldContainer[Global___LoggedVerdict]:
         """The matching verdicts, in the order of the query."""
@@ -3809,10 +3855,12 @@ class VerdictPage(_message.Message):
         now_ms: _builtins.int = ...,
         epoch: _builtins.int = ...,
         deleted_end: _builtins.int = ...,
+        retention_ms: _builtins.int = ...,
+        omits_arguments: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted_end", b"deleted_end", "epoch", b"epoch", "has_more", b"has_more", "next", b"next", "now_ms", b"now_ms", "verdicts", b"verdicts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted_end", b"deleted_end", "epoch", b"epoch", "has_more", b"has_more", "next", b"next", "now_ms", b"now_ms", "omits_arguments", b"omits_arguments", "retention_ms", b"retention_ms", "verdicts", b"verdicts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3881,24 +3929,30 @@ class CallReview(_message.Message):
     REQUEST_FIELD_NUMBER: _builtins.int
     PROPOSAL_ID_FIELD_NUMBER: _builtins.int
     DECISION_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
     request: _builtins.str
     """The digest of the permit request."""
     proposal_id: _builtins.str
     """The ID of the proposal."""
     decision: Global___Decision.ValueType
     """The decision on the proposal."""
+    cause: Global___TallyCause.ValueType
+    """The reason why voting ended. Set only if the decision is `DECISION_NO_QUORUM`."""
     def __init__(
         self,
         *,
         request: _builtins.str = ...,
         proposal_id: _builtins.str = ...,
         decision: Global___Decision.ValueType = ...,
+        cause: Global___TallyCause.ValueType | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_cause", b"_cause", "cause", b"cause"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["decision", b"decision", "proposal_id", b"proposal_id", "request", b"request"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cause", b"_cause", "cause", b"cause", "decision", b"decision", "proposal_id", b"proposal_id", "request", b"request"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__cause: _TypeAlias = _typing.Literal["cause"]  # noqa: Y015
+    _WhichOneofArgType__cause: _TypeAlias = _typing.Literal["_cause", b"_cause"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__cause) -> _WhichOneofReturnType__cause | None: ...
 
 Global___CallReview: _TypeAlias = CallReview  # noqa: Y015
 

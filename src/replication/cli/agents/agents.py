@@ -30,7 +30,7 @@ from replication.client import AsyncClient, ClientConfig
 from replication.errors import CallerError
 from replication.ui.html import moment
 from replication.ui.text import agents as text
-from replication.ui.text.calls import render_agent, render_name, render_restriction
+from replication.ui.text.calls import preview_call, render_agent, render_name, render_restriction
 from replication.ui.text.holds import hold_label
 
 DEFAULT_LIMIT: Final = 50
@@ -247,9 +247,9 @@ def _calls_table(page: CallPage) -> RenderableType:
             ago(call.time_ms),
             text.call_outcome(call),
             render_agent(call.agent),
-            render_name(call.tool),
+            preview_call(call.tool, call.arguments),
             text.call_reason(call),
         )
         for call in page.calls
     )
-    return table("Recent calls", ("time", "outcome", "agent", "tool", "reason"), rows)
+    return table("Recent calls", ("time", "outcome", "agent", "call", "reason"), rows)

@@ -24,6 +24,7 @@ from replication.cli.common.signals import StoppableRunner, until_stopped
 from replication.client import AsyncClient
 from replication.errors import CallerError
 from replication.schema.permits import Permit
+from replication.ui.text.agents import ARGUMENTS_OFF, describe_retention
 from replication.verify.errors import read
 from replication.verify.permits import PermitAudit
 
@@ -52,6 +53,7 @@ def permits(
             callback=parse_agent_name,
         ),
     ] = None,
+    conversation: Annotated[str, "Show the timeline of the conversation with this ID. Requires --agent."] = "",
     tool: Annotated[str, "Show only calls to this tool. Default: all tools."] = "",
     outcome: Annotated[
         OutcomeOption | None,
@@ -69,7 +71,11 @@ def permits(
     ] = None,
     last: Annotated[
         int | None,
-        typer.Option(help="Number of matching calls to show. Default: 20, or 1000 with --since.", min=1, max=MAX_CALLS),
+        typer.Option(
+            help="Number of matching calls to show. Default: 20, or 1000 with --since or --conversation.",
+            min=1,
+            max=MAX_CALLS,
+        ),
     ] = None,
     follow: Annotated[
         bool, typer.Option("--follow", "-f", help="Show the recent calls, and then stream new calls until interrupted.")
@@ -85,9 +91,10 @@ def permits(
         Path | None, typer.Option("--output", "-o", help="Save the proofs to this file for 'acp verify'.")
     ] = None,
 ) -> CommandResult | Iterator[CommandResult]:
-    """Show agents' tool calls with their outcomes and reasons.
+    """Show agents' tool calls with their arguments, outcomes and reasons.
 
     Each row has the main reason, and the voters that dissented from the outcome. --wide shows every verdict and reason.
+    Arguments have their secrets masked, and appear only if f + 1 voters report them alike.
 
     The command verifies the verdicts against the audit log. A verdict is pending for about a minute, until it is
     committed. The command exits with code 7 if a voter cannot prove a verdict after ten minutes or has committed a
@@ -103,6 +110,7 @@ def permits(
 
     Examples:
         acp permits --outcome denied --since 1h
+        acp permits --agent agent-7 --conversation ticket-41
         acp permits --agent agent-7 --follow
         acp permits --outvoted --findings
         acp permits --since 2026-01-31 -o proofs.json
@@ -110,17 +118,17 @@ def permits(
     if check is not None:
         filters = {"agent": agent, "tool": tool or None, "outcome": outcome, "outvoted": outvoted or None}
         ranges = {"since": since, "until": until, "last": last, "follow": follow or None}
-        reject_options("--check reads the calls from a file", **filters, **ranges)
+        reject_options("--check reads the calls from a file", **filters, **ranges, conversation=conversation or None)
         reject_options("--check always shows every verdict", wide=wide or None)
         return until_stopped(_check(options, _read_permits(check), output, findings))
     if outvoted and outcome is not OutcomeOption.ALLOWED:
         reject_options("--outvoted selects only allowed calls", outcome=outcome)
-    selection = CallFilter(agent or "", tool, outcome or "", outvoted, *_time_range(since, until))
+    selection = CallFilter(agent or "", tool, outcome or "", outvoted, *_time_range(since, until), conversation)
     if follow:
         reject_options("--follow streams calls without an end and without proofs", until=until, output=output)
         reject_options("--follow always shows every verdict", wide=wide or None)
         return _follow(options, selection, last or (0 if since else DEFAULT_CALLS), findings)
-    count = last or (DEFAULT_CALLS_SINCE if since else DEFAULT_CALLS)
+    count = last or (DEFAULT_CALLS_SINCE if since or conversation else DEFAULT_CALLS)
     return until_stopped(_list(options, selection, count, output, findings, is_wide=wide))
 
 
@@ -163,7 +171,21 @@ async def _list(
         panel.problems.update({voter: text for voter, text in page.problems.items() if voter not in reporting})
         audit = await audit_calls(panel, calls)
     silent = dict.fromkeys(set(panel.voters) - reporting if calls else (), _NO_VERDICTS)
-    result = _report(audit, panel, list(calls), {**silent, **page.problems}, output, with_findings, is_wide=is_wide)
+    problems = {**silent, **page.problems}
+    result = _report(
+        audit,
+        panel,
+        list(calls),
+        problems,
+        output,
+        with_findings,
+        is_wide=is_wide,
+        is_timeline=bool(selection.conversation),
+    )
+    result.messages = [
+        *result.messages,
+        *filter(None, (ARGUMENTS_OFF * page.omits_arguments, describe_retention(page))),
+    ]
     if page.next:
         result.messages = [*result.messages, "Older calls may match. To see them, increase --last or use --until."]
     return result
@@ -187,6 +209,7 @@ def _report(
     with_findings: bool,
     *,
     is_wide: bool,
+    is_timeline: bool = False,
 ) -> CommandResult:
     result = audit_report(
         audit,
@@ -195,6 +218,7 @@ def _report(
         problems=problems | panel.problems,
         with_findings=with_findings,
         is_wide=is_wide,
+        is_timeline=is_timeline,
     )
     if output is not None:
         write_lines(output, [encode(audit).decode()])

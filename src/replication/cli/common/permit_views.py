@@ -21,7 +21,7 @@ from replication.schema.permits import VerdictValue
 from replication.schema.records import TallyCause
 from replication.ui.html import moment
 from replication.ui.text.agents import call_reason
-from replication.ui.text.calls import render_caller, render_name
+from replication.ui.text.calls import call_lines, preview_call, render_call, render_caller, render_name
 from replication.ui.text.findings import render_findings
 from replication.ui.text.labels import label, word_for
 from replication.verify import CertificateReport, EpochChain
@@ -33,7 +33,7 @@ UNCHECKED: Final = "unchecked"
 """The audit status of a verdict that its voter listed, but did not return with a proof."""
 
 _VALUES: Final = (VerdictValue.ALLOW, VerdictValue.REVIEW, VerdictValue.DENY, VerdictValue.ERROR)
-_BRIEF_COLUMNS: Final = ("time", "outcome", "agent", "tool", "reason", "dissent", "audit status")
+_BRIEF_COLUMNS: Final = ("time", "outcome", "agent", "conversation", "call", "reason", "dissent", "audit status")
 _WIDE_COLUMNS: Final = ("time", "tool", "agent", "outcome", *_VALUES, "review result", "audit status", "reason")
 _USUAL_STATUSES: Final = (LogStatus.COMMITTED, LogStatus.PENDING, LogStatus.ARCHIVED)
 _COMBINED_VERDICTS: Final = {
@@ -54,6 +54,7 @@ def audit_report(
     problems: Mapping[str, str] | None = None,
     with_findings: bool = False,
     is_wide: bool = True,
+    is_timeline: bool = False,
 ) -> CommandResult:
     """Verify a permit audit, and build a command result with one row per tool call, oldest first.
 
@@ -66,6 +67,7 @@ def audit_report(
         problems: Each voter that did not return all of its verdicts, with the reason.
         with_findings: Whether to print the findings after the table.
         is_wide: Whether to show every verdict and reason. Otherwise a row shows the main reason and what is unusual.
+        is_timeline: Whether to replace the brief table with each call in full, followed by its findings.
 
     Raises:
         VerificationError: A proof or a decision certificate is invalid.
@@ -81,10 +83,13 @@ def audit_report(
     for item in sorted(verdicts, key=lambda item: (item.verdict.requested_ms, item.voter)):
         by_call[item.verdict.subject].append(item)
     counts = Counter(item.status for item in verdicts)
+    listing: list[RenderableType]
     if is_wide:
-        listing = table("", _WIDE_COLUMNS, [_row(call, by_call[call.subject], decisions) for call in calls])
+        listing = [table("", _WIDE_COLUMNS, [_row(call, by_call[call.subject], decisions) for call in calls])]
+    elif is_timeline:
+        listing = [line for call in calls for line in _timeline_lines(call, by_call[call.subject])]
     else:
-        listing = table("", _BRIEF_COLUMNS, [_brief_row(call, by_call[call.subject]) for call in calls])
+        listing = [table("", _BRIEF_COLUMNS, [_brief_row(call, by_call[call.subject]) for call in calls])]
     return CommandResult(
         {
             "calls": [call_document(call) for call in calls],
@@ -93,7 +98,7 @@ def audit_report(
             "problems": dict(problems or {}),
             "decisions": decisions,
         },
-        listing,
+        *listing,
         *(line for call in calls if with_findings for line in finding_lines(call)),
         messages=[
             *_summary_lines(calls),
@@ -114,6 +119,9 @@ def call_document(call: Call) -> dict[str, object]:
         "agent": call.agent,
         "claimed_agent": call.claimed_agent,
         "tool": call.tool,
+        "conversation": call.conversation,
+        "arguments": call.arguments,
+        "shortened": call.is_shortened,
         "outcome": call.outcome,
         "shadow": call.is_shadow,
         "confirmed": call.is_confirmed,
@@ -131,7 +139,7 @@ def call_line(call: Call) -> str:
     reasons = "; ".join(_reasons(call))
     return concat(
         f"{moment(call.time_ms)}  {outcome:<8}  ",
-        render_name(call.tool),
+        preview_call(call.tool, call.arguments),
         "  ",
         render_caller(call.agent, call.enforcer),
         f"  ({votes}{review})",
@@ -179,16 +187,36 @@ def _row(call: Call, audited: Iterable[AuditedVerdict], decisions: Mapping[str, 
 
 
 def _brief_row(call: Call, audited: Iterable[AuditedVerdict]) -> tuple[object, ...]:
-    statuses = _statuses_by_voter(call, audited)
     return (
         ago(call.time_ms),
         [*_outcome_lines(call), *filter(None, [call.proposal_id])],
         render_caller(call.agent, call.enforcer),
-        render_name(call.tool),
+        call.conversation and render_name(call.conversation),
+        preview_call(call.tool, call.arguments),
         call_reason(call),
         _dissent(call),
-        [f"{voter} {status}" for voter, status in statuses.items() if status not in _USUAL_STATUSES],
+        _unusual_statuses(call, audited),
     )
+
+
+def _timeline_lines(call: Call, audited: Iterable[AuditedVerdict]) -> Iterator[str]:
+    notes = (
+        call.proposal_id,
+        "arguments shortened" * call.is_shortened,
+        *_dissent(call),
+        *_unusual_statuses(call, audited),
+    )
+    caller = render_caller(call.agent, call.enforcer)
+    yield concat(f"{moment(call.time_ms)}  ", caller, "  ", ", ".join(filter(None, (*_outcome_lines(call), *notes))))
+    lines = [render_call(call.tool, None)] if call.arguments is None else call_lines(call.tool, call.arguments)
+    yield from (concat("  ", line) for line in lines)
+    findings = [line for shown in render_findings(call.explanations) for line in shown.lines]
+    yield from (concat("  - ", line) for line in findings or filter(None, [call_reason(call)]))
+
+
+def _unusual_statuses(call: Call, audited: Iterable[AuditedVerdict]) -> list[str]:
+    statuses = _statuses_by_voter(call, audited)
+    return [f"{voter} {status}" for voter, status in statuses.items() if status not in _USUAL_STATUSES]
 
 
 def _dissent(call: Call) -> list[str]:

@@ -62,6 +62,7 @@ from replication.policy.checks.explanations import explain
 from replication.policy.engine import PolicyInput
 from replication.policy.evaluation import Evaluation
 from replication.policy.settings import PolicyKind
+from replication.schema.call_details import MAX_LOGGED_BYTES
 from replication.schema.connections import CONNECT
 from replication.schema.permits import (
     MAX_BATCH_BYTES,
@@ -73,6 +74,7 @@ from replication.schema.permits import (
     VerdictValue,
     check_contents,
     excerpt_of,
+    keep_arguments,
     probe_request,
     read_envelope,
     unmask_request,
@@ -466,6 +468,7 @@ class PermitService:
     ) -> list[PermitRequest]:
         """Return the requests of one account that need the policy, and make the others ready for their verdicts."""
         max_skew_ms = self._core.application.epoch.rules.max_clock_skew_ms
+        logs_arguments = self._settings.log_arguments and refusal is not _TOO_EXPENSIVE
         admitted = []
         for request in requests:
             if stream.prober:
@@ -476,6 +479,9 @@ class PermitService:
                 judgment = judgment or _check_contents(request)
             is_exempt = refusal is _IN_DEBT and request.tool == CONNECT  # A connection costs the policy nothing.
             judgment = judgment or (None if is_exempt else refusal) or _check_contents(request)
+            # A request that was refused early has not been checked for secrets without masks.
+            if logs_arguments and (judgment is None or _check_contents(request) is None):
+                keep_arguments(request)
             if judgment is None:
                 admitted.append(request)
             else:
@@ -642,7 +648,9 @@ class PermitService:
             else self._verdict(request, number, outcome, now_ms, position, excerpts)
             for number, (request, _, outcome) in enumerate(batch, self.log.next_number(now_ms))
         ])  # fmt: skip
-        self.log.append(stream.owner, [account for _, account, _ in batch], verdicts, now_ms, excerpts.values())
+        details = [request.details for request, _, _ in batch] if self._settings.log_arguments else []
+        accounts = [account for _, account, _ in batch]
+        self.log.append(stream.owner, accounts, verdicts, now_ms, excerpts.values(), details)
         size = 0
         for (request, _, outcome), verdict in zip(batch, verdicts, strict=True):
             size += _size_of(request)
@@ -846,7 +854,8 @@ def _uncached(outcome: Evaluation | Judgment) -> Evaluation | Judgment:
 
 
 def _size_of(request: PermitRequest) -> int:
-    return len(request.line) + len(request.secrets) + REQUEST_OVERHEAD_BYTES
+    logged_bytes = min(len(request.arguments), MAX_LOGGED_BYTES)
+    return len(request.line) + len(request.secrets) + logged_bytes + REQUEST_OVERHEAD_BYTES
 
 
 def _read_message(message: bytes, enforcer: str) -> tuple[list[PermitRequest], Sequence[TranscriptPart]]:

@@ -129,6 +129,11 @@ class PermitSettings:
     The log stays smaller if the audit log may need the space. A full log drops the oldest verdicts of the largest
     account of the largest enforcement point. The node keeps answering permit requests.
     """
+    log_arguments: bool = True
+    """Whether the verdict log keeps each call's conversation ID and up to 2 KiB of its masked arguments.
+
+    Every role except `enforcer` can read them. Findings, which quote single values, are kept in either case.
+    """
     record: bool = False
     """Whether the node saves tool calls and their transcripts in its `recordings` directory, for `acp eval`.
 

@@ -38,7 +38,7 @@ from replication.policy.settings import PolicyKind
 Key = TypeVar("Key", bound=Hashable)
 
 MAX_ACCOUNT_BYTES: Final = 2 * 2**20
-"""The size of one account's requests that may wait for the policy: about 1,500 typical or 33 maximal requests."""
+"""The size of one account's requests that may wait for the policy: about 1,500 typical or 32 maximal requests."""
 
 MAX_ENFORCER_BYTES: Final = 8 * 2**20
 """The size of one enforcement point's requests that may wait for the policy."""

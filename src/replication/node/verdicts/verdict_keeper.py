@@ -30,13 +30,14 @@ from replication.node.runtime.quotas import CALLER, READ_BATCH_SIZE
 from replication.node.setup.directory import CheckedNodeDirectory
 from replication.node.verdicts.permit_quotas import ProblemCounter
 from replication.ordering.mempool import MempoolFullError
+from replication.schema.call_details import CallDetails
 from replication.schema.permits import MAX_UNCOMMITTED_VERDICT_MS, MINUTE_MS, PermitVerdict, VerdictValue
 from replication.schema.records import Excerpt, VerdictRoot
 from replication.storage import verdict_search
 from replication.storage.database import Store
 from replication.storage.proofs import root_proof
 from replication.storage.seen_agents import SeenAgents, SeenRow
-from replication.storage.verdict_index import line_of, time_of
+from replication.storage.verdict_index import details_of, line_of, time_of
 from replication.storage.verdict_log import REJECTED_ENTRY, Segment, VerdictLog, database_limit
 from replication.storage.volume import MIB, Volume
 from replication.verify.permits import LogExcerpt
@@ -124,11 +125,12 @@ class VerdictKeeper:
         verdicts: Sequence[PermitVerdict],
         now_ms: int,
         excerpts: Iterable[Excerpt],
+        details: Sequence[CallDetails],
     ) -> None:
         """Write verdicts to the log, as `VerdictLog.append` does, and make room for them."""
         self._require_usable()
         try:
-            self._file.append(enforcer, accounts, verdicts, now_ms, excerpts)
+            self._file.append(enforcer, accounts, verdicts, now_ms, excerpts, details)
             if self._file.has_grown:
                 self._trim_once()
         except StorageError as error:
@@ -250,6 +252,7 @@ class VerdictKeeper:
             rpc_request.agent or EVERY_TARGET,
             rpc_request.tool,
             rpc_request.values,
+            rpc_request.conversation,
         )
         empty = verdict_search.SearchPage([], query.position, False, 0)
 
@@ -260,16 +263,27 @@ class VerdictKeeper:
             page = await search_with_rejected_reviews(query, search, self._find_reviews)
         else:
             page = await search(query)
-        epoch = self._driver.core.application.epoch.number
-        verdicts = tuple(map(_logged, page.verdicts))
-        return messages.VerdictPage(verdicts, page.next, page.has_more, host_time_ms(), epoch, page.deleted_end)
+        return messages.VerdictPage(
+            tuple(map(logged_verdict, page.verdicts)),
+            page.next,
+            page.has_more,
+            host_time_ms(),
+            self._driver.core.application.epoch.number,
+            page.deleted_end,
+            self._retention_ms(),
+            omits_arguments=not self._settings.log_arguments,
+        )
+
+    def _retention_ms(self) -> int:
+        max_age_ms = self._settings.retention_days * DAY_MS
+        return self._file.retention_ms(self._max_bytes(), max_age_ms, host_time_ms()) if self._is_open else max_age_ms
 
     async def find(self, calls: Sequence[messages.CallKey]) -> messages.FoundCalls:
         """Return this voter's verdicts on tool calls, and the proposals of those calls."""
         keys = {(call.request, call.enforcer, call.requested_ms) for call in calls}
         verdicts = await self._query(partial(verdict_search.find, calls=keys), list[verdict_search.StoredVerdict]())
         reviews = await self._find_reviews(sorted({call.request for call in calls}))
-        return messages.FoundCalls(tuple(map(_logged, verdicts)), tuple(reviews))
+        return messages.FoundCalls(tuple(map(logged_verdict, verdicts)), tuple(reviews))
 
     async def _find_reviews(self, requests: Sequence[str]) -> list[messages.CallReview]:
         reviews = list[messages.CallReview]()
@@ -339,15 +353,19 @@ async def search_with_rejected_reviews(
     return page._replace(verdicts=kept)
 
 
-def _logged(stored: verdict_search.StoredVerdict) -> messages.LoggedVerdict:
+def logged_verdict(stored: verdict_search.StoredVerdict) -> messages.LoggedVerdict:
+    """Return a stored verdict as the API reports it."""
     excerpt = stored.excerpt
     return messages.LoggedVerdict(
-        line_of(stored.record), time_of(stored.record), excerpt.explanation if excerpt else None
+        line_of(stored.record),
+        time_of(stored.record),
+        excerpt.explanation if excerpt else None,
+        details_of(stored.record),
     )
 
 
 def _reviews(store: Store, requests: Sequence[str]) -> list[messages.CallReview]:
     return [
-        messages.CallReview(request, format_proposal_id(number), Decision(decision))
-        for request, number, decision in store.permit_proposals(requests)
+        messages.CallReview(request, format_proposal_id(number), Decision(decision), cause)
+        for request, number, decision, cause in store.permit_proposals(requests)
     ]

@@ -14,8 +14,10 @@ from agent_consensus.formats.names import EVERY_TARGET, lineage
 from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
 from replication.activity.agents import Agent
-from replication.activity.calls import Call
+from replication.activity.calls import Call, CallPage
+from replication.activity.history import ValueHistory
 from replication.api.messages import MAX_REASON_LENGTH, HoldDetail
+from replication.api.renewal import describe_seconds
 from replication.schema.permits import VerdictValue
 from replication.schema.records import ELLIPSIS
 from replication.ui.text.calls import render_agent, render_value
@@ -27,6 +29,9 @@ NO_AGENTS: Final = "No agent has requested a permit yet, and there are no holds.
 NO_MATCH: Final = "No agent matches the filters."
 NO_MATCH_SO_FAR: Final = "No agent on this page matches the filters. The search continues on the next page."
 NEVER_SEEN: Final = "The voters have no record of a call by this agent. You can still place a hold on the name."
+ARGUMENTS_OFF: Final = (
+    "New calls show no arguments or conversations, because the voters set permits.log_arguments = false."
+)
 
 _NEXT_FINDING: Final = re.compile(r"; (?=[\w-]+: |also [\w-]+(?:, |$))")
 
@@ -77,6 +82,30 @@ def call_reason(call: Call) -> str:
             voters.setdefault(_NEXT_FINDING.split(verdict.reason)[0], []).append(verdict.voter)
     reason, names = max(voters.items(), key=lambda item: len(item[1]), default=("", []))
     return f"{names[0]}: {reason}" if len(names) == 1 < len(call.verdicts) else reason
+
+
+def describe_history(history: ValueHistory) -> str:
+    """Say in one sentence whether an agent has passed a value to a tool before."""
+    kinds = (
+        (history.approved, "that an approver allowed"),
+        (history.allowed, "that the policy allowed"),
+        (history.shadow, "that only shadow mode allowed"),
+    )
+    if uses := [f"{pluralize(count, 'call')} {kind}" for count, kind in kinds if count]:
+        return f"This agent has used this value before, in {' and '.join(uses)}."
+    if history.unknown or not (history.is_complete or history.searched):
+        return "It is unknown whether this agent has used this value before, because the record is incomplete."
+    if history.is_complete:
+        return "There is no record that this agent has used this value with this tool before."
+    return f"This agent has not used this value in its last {pluralize(history.searched, 'call')} of this tool."
+
+
+def describe_retention(page: CallPage) -> str:
+    """Say how long the voters keep calls, or return an empty string if that is unknown."""
+    if not page.retention_ms:
+        return ""
+    period = describe_seconds(page.retention_ms / 1000).replace(".0 ", " ")
+    return f"At the rate so far, the voters keep calls for {period}."
 
 
 def with_depths(agents: Sequence[Agent]) -> list[tuple[Agent, int]]:

@@ -36,6 +36,9 @@ MAX_SINGLE_LINE: Final = 60
 MIN_STRING_LENGTH: Final = 40
 """The number of characters of each string that a shortened call keeps, as far as its limit allows."""
 
+PREVIEW_LENGTH: Final = 120
+"""The number of characters that the arguments share in `preview_call`. Each gets at least `MAX_SINGLE_LINE`."""
+
 _KEY: Final = re.compile(r"[A-Za-z][A-Za-z0-9]*(?:_[A-Za-z0-9]+)*")
 _NAME: Final = re.compile(r"[A-Za-z0-9]+(?:(?:[./-]|__?)[A-Za-z0-9]+)*")
 _NUMBER: Final = re.compile(r"[-+.0-9A-Za-z]{1,1000}")
@@ -123,6 +126,15 @@ def render_call(
     return Escaped(f"{name}({text}) [shortened, digest {digest}]")
 
 
+def preview_call(tool: str, arguments: Mapping[str, Any] | None) -> Escaped:
+    """Render a call for a row of history. Two long calls can look the same, so never ask for an approval with it."""
+    if not arguments or render_connection(tool, arguments):
+        return render_call(tool, arguments)
+    limit = max(PREVIEW_LENGTH // len(arguments), MAX_SINGLE_LINE)
+    entries = (entry if len(entry) <= limit else _cut(entry, limit) for entry in _Renderer().entries(arguments))
+    return Escaped(f"{render_name(tool)}({', '.join(entries)})")
+
+
 def call_parts(tool: str, arguments: Mapping[str, Any]) -> list[Escaped]:
     """Render a tool call in full, split after each argument. The parts, joined with spaces, equal `render_call`."""
     if connection := render_connection(tool, arguments):
@@ -187,6 +199,12 @@ class Call:
         """The proposal ID of an earlier, identical call, as reported by the enforcement point, or an empty string."""
         previous = self.details.get("previous")
         return previous if isinstance(previous, str) and re.fullmatch(r"prop-[0-9]{1,16}", previous) else ""
+
+    @property
+    def conversation(self) -> str:
+        """The ID of the call's conversation, which is untrusted text, or an empty string."""
+        conversation = self.details.get("conversation")
+        return conversation if isinstance(conversation, str) else ""
 
     @property
     def fields(self) -> dict[str, Escaped]:

@@ -1,4 +1,4 @@
-"""The Activity page: tool calls with their outcomes and reasons, and a chart of the outcomes over time."""
+"""The Activity page: tool calls with their arguments and outcomes, as a list or as the timeline of a conversation."""
 
 from __future__ import annotations
 
@@ -16,14 +16,18 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from agent_consensus.formats.escape import Escaped
 from agent_consensus.formats.names import encode_name
 from replication._util.times import parse_time
 from replication.activity.calls import Call, CallCounts, CallFilter, count_calls, list_calls
 from replication.errors import ReplicationError, UsageError
+from replication.schema.permits import VerdictValue
 from replication.ui.console import views
 from replication.ui.console.charts import Series, StackedChart, stacked_chart
 from replication.ui.console.context import Console
 from replication.ui.html import moment
+from replication.ui.text.agents import ARGUMENTS_OFF, describe_retention
+from replication.ui.text.calls import call_lines, preview_call, render_name
 from replication.ui.text.findings import ShownFindings, render_findings
 from replication.ui.text.labels import label, tone
 from replication.verify import EpochChain
@@ -56,7 +60,7 @@ PRESETS: Final[Mapping[str, Mapping[str, str]]] = {
     "Errors, last hour": {"outcome": "error", "since": "1h"},
 }
 
-_FIELDS: Final = ("agent", "tool", "outcome", "since", "until", "outvoted")
+_FIELDS: Final = ("agent", "conversation", "tool", "outcome", "since", "until", "outvoted")
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +86,10 @@ class CallRow(NamedTuple):
         id: The ID of the row's HTML element.
         reason: The most common reason for the call's objections, or None if no voter objected.
         silent: The voters that reported no verdict.
-        findings: Each distinct set of findings, with its signers.
+        findings: Each set of findings that f + 1 voters report alike.
+        preview: The tool's name, and the rest of the call with its long arguments cut.
+        lines: The call with all arguments that the voters kept, or no lines if the arguments are unavailable.
+        verdicts: The voters by their verdict and its reason.
     """
 
     id: str
@@ -92,6 +99,9 @@ class CallRow(NamedTuple):
     reason: views.Reason | None
     silent: list[str]
     findings: list[ShownFindings]
+    preview: tuple[Escaped, Escaped]
+    lines: list[Escaped]
+    verdicts: dict[tuple[VerdictValue, str], list[str]]
 
 
 def routes(console: Console) -> list[Route]:
@@ -114,6 +124,8 @@ async def _page(console: Console, request: Request) -> Response:
         query=query,
         page=page,
         rows=[call_row(call, console.client.epoch_chain()) for call in page.calls],
+        arguments_off=ARGUMENTS_OFF,
+        retention=describe_retention(page),
         counts=counts,
         chart=None if counts is None else _chart(counts),
         chart_ms=query.range_ms or DEFAULT_CHART_MS,
@@ -146,12 +158,15 @@ def parse_query(parameters: Mapping[str, str], now_ms: int) -> ActivityQuery:
         is_outvoted="outvoted" in fields,
         since_ms=since_ms,
         until_ms=until_ms,
+        conversation=fields.get("conversation", ""),
     )
     return ActivityQuery(fields, selection, end_ms, since_ms and end_ms - since_ms)
 
 
 async def _counts(console: Console, query: ActivityQuery) -> CallCounts | None:
     """Return the numbers for the chart, or None if they are unavailable. The list is useful without them."""
+    if query.selection.conversation:
+        return None
     since_ms = max(query.end_ms - (query.range_ms or DEFAULT_CHART_MS), 0)
     try:
         return await count_calls(console.client, since_ms, query.end_ms, CHART_BARS)
@@ -171,7 +186,11 @@ def _chart(counts: CallCounts) -> StackedChart:
 def call_row(call: Call, epochs: EpochChain) -> CallRow:
     """Prepare a call for the list. An unconfirmed call does not get the label or the color of any outcome."""
     reported = {verdict.voter for verdict in call.verdicts}
-    findings = render_findings((verdict.voter, verdict.explanation) for verdict in call.verdicts if verdict.explanation)
+    verdicts: dict[tuple[VerdictValue, str], list[str]] = {}
+    for verdict in call.verdicts:
+        verdicts.setdefault((verdict.value, verdict.reason), []).append(verdict.voter)
+    preview = preview_call(call.tool, call.arguments)
+    rest = preview.removeprefix(render_name(call.tool))
     return CallRow(
         id=f"call-{sha256(ascii(call.subject).encode()).hexdigest()[:20]}",
         call=call,
@@ -179,5 +198,8 @@ def call_row(call: Call, epochs: EpochChain) -> CallRow:
         style=tone(call.outcome) if call.is_confirmed else "odd",
         reason=views.main_reason(call),
         silent=[voter for voter in epochs.at_time(call.time_ms).ids if voter not in reported],
-        findings=findings,
+        findings=render_findings(call.explanations),
+        preview=(Escaped(preview.removesuffix(rest)), Escaped(rest)),
+        lines=[] if call.arguments is None else call_lines(call.tool, call.arguments),
+        verdicts=verdicts,
     )
