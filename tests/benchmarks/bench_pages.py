@@ -4,6 +4,7 @@ Usage: `python -m tests.benchmarks.bench_pages [--small N] [--large N] [--agents
 
 Two real clusters get a short and a long history. Each case runs on both in alternating rounds, so that both see the
 same machine load. A ratio near 1 means that the case does not depend on the length of the history.
+With `--sizes`, the benchmark instead prints the disk space of a verdict with 200 agents.
 
 To add a case, decorate a generator with `@case`. It receives a `Bench`, prepares what it needs, yields the operation to
 time, and then cleans up. `Bench.scaled` gives the size of any other data that the case creates.
@@ -32,14 +33,17 @@ from agent_consensus import PermitClient
 from agent_consensus.results import AgentStatus
 from replication.activity.agents import AgentFilter, get_agent, list_agents
 from replication.activity.calls import CallFilter, count_calls, follow_calls, list_calls
+from replication.activity.history import value_history
 from replication.client import AsyncClient, ClientConfig
 from replication.errors import PermitPendingError
 from replication.node.runtime.driver import host_time_ms
+from replication.node.setup.config import PermitSettings
 from replication.node.setup.directory import NodeDirectory
 from replication.node.verdicts.verdict_keeper import LOG_FILE
+from replication.schema.call_details import MAX_LOGGED_BYTES, CallDetails
 from replication.schema.permits import MINUTE_MS, PermitVerdict, VerdictValue
 from replication.schema.voting_rules import ClusterRules
-from replication.storage.verdict_log import REJECTED_ENTRY, VerdictLog
+from replication.storage.verdict_log import REJECTED_ENTRY, VerdictLog, database_limit
 from replication.ui.console.cache import INBOX_PAGE_SIZE
 
 CALL_INTERVAL_MS = 50
@@ -122,6 +126,16 @@ async def denied_page(bench: Bench) -> AsyncIterator[Operation]:
 @case("calls: one agent")
 async def agent_page(bench: Bench) -> AsyncIterator[Operation]:
     yield full_page(bench, CallFilter(agent=RARE_AGENT))
+
+
+@case("calls: one conversation")
+async def timeline(bench: Bench) -> AsyncIterator[Operation]:
+    yield full_page(bench, CallFilter(agent=RARE_AGENT, conversation=RARE_AGENT))
+
+
+@case("calls: history of a value")
+async def history(bench: Bench) -> AsyncIterator[Operation]:
+    yield lambda: value_history(bench.client, RARE_AGENT, "tool_0", [("to", "eve")], before_ms=bench.end_ms)
 
 
 @case("calls: stream of the last 5 s")
@@ -245,20 +259,40 @@ def calls_of(size: int, agents: int, end_ms: int) -> Iterator[tuple[int, str, Ve
 def fill(cluster: Cluster, size: int, agents: int, end_ms: int) -> None:
     """Give every voter of a stopped cluster the same verdict log, with one segment per minute."""
     first, *others = (NodeDirectory(cluster.node_dir(node)).data / LOG_FILE for node in cluster.ids)
-    with closing(VerdictLog(first)) as log:
-        for index, (time_ms, agent, value) in enumerate(calls_of(size, agents, end_ms)):
-            if time_ms - (log.open_since_ms or time_ms) >= MINUTE_MS:
-                log.seal()
-            subject = sha256(b"%d" % index).hexdigest(), "enforcer", agent, f"tool_{index % 7}", time_ms
-            log.append("enforcer", [agent], [PermitVerdict(log.next_number(time_ms, 0), *subject, value)], time_ms)
-        log.seal()
-        while log.unrecorded:  # Otherwise the nodes would commit the old roots during the measurement.
-            log.mark_recorded(REJECTED_ENTRY)
+    write_log(first, size, agents, end_ms)
     for path in others:
         shutil.copy(first, path)
 
 
+def write_log(path: Path, size: int, agents: int, end_ms: int, argument_bytes: int = 200) -> None:
+    """Write a verdict log with conversations of ten calls. 0 bytes of arguments stand for `log_arguments = false`."""
+    arguments = '{"body":"' + "x" * (argument_bytes - 34) + '","to":"bob@example.com"}'
+    with closing(VerdictLog(path)) as log:
+        for index, (time_ms, agent, value) in enumerate(calls_of(size, agents, end_ms)):
+            if time_ms - (log.open_since_ms or time_ms) >= MINUTE_MS:
+                log.seal()
+            subject = sha256(b"%d" % index).hexdigest(), "enforcer", agent, f"tool_{index % 7}", time_ms
+            verdict = PermitVerdict(log.next_number(time_ms, 0), *subject, value)
+            conversation = RARE_AGENT if agent == RARE_AGENT else f"{index // agents // 10:018}{index % agents:018}"
+            details = [CallDetails(conversation, arguments)] if argument_bytes else []
+            log.append("enforcer", [agent], [verdict], time_ms, (), details)
+        log.seal()
+        while log.unrecorded:  # Otherwise the nodes would commit the old roots during the measurement.
+            log.mark_recorded(REJECTED_ENTRY)
+
+
 # The measurement
+
+
+def print_sizes(size: int, agents: int = 200) -> None:
+    """Print the disk space of a verdict, and how long the default limit lasts."""
+    limit = database_limit(PermitSettings().max_log_mib * 2**20)
+    print(f"{'bytes of arguments':>20}{'bytes per verdict':>20}{'verdicts that fit':>20}{'days at 10/s':>15}")
+    for argument_bytes in (0, 200, MAX_LOGGED_BYTES):
+        with tempfile.TemporaryDirectory() as directory:
+            write_log(path := Path(directory) / LOG_FILE, size, agents, host_time_ms(), argument_bytes)
+            each = path.stat().st_size / size
+        print(f"{argument_bytes:>20}{each:>20.0f}{limit / each:>20,.0f}{limit / each / 864_000:>15.1f}")
 
 
 async def compare(name: str, benches: list[Bench], rounds: int) -> None:
@@ -294,7 +328,11 @@ def main() -> None:
     parser.add_argument("--agents", type=int, default=10_000, help="agents in the long history")
     parser.add_argument("--rounds", type=int, default=15)
     parser.add_argument("--only", default="", help="run only the cases whose name contains this text")
+    parser.add_argument("--sizes", action="store_true", help="print only the disk space of a verdict")
     options = parser.parse_args()
+    if options.sizes:
+        print_sizes(options.small)
+        return
     end_ms = host_time_ms() - MINUTE_MS
     with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
         clusters = []

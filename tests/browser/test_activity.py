@@ -8,7 +8,7 @@ import pytest
 from playwright.sync_api import Page, expect
 from tests.browser.checks import status_of
 from tests.browser.conftest import OpenPage
-from tests.browser.office import Conversation, Office
+from tests.browser.office import LEAKED_KEY, Conversation, Office
 
 from replication.ui.console.pages.activity import PAGE_SIZE
 
@@ -33,7 +33,7 @@ def test_activity_preset_without_javascript_lists_denied_calls_with_reasons(open
     row = page.locator(ROWS, has_text="research-crew/reader")
     expect(row.locator(".why")).to_contain_text("secret")
     row.locator("summary").click()
-    expect(row.locator(".verdicts li")).to_have_count(4)
+    expect(row.locator(".verdicts li")).to_have_text(["All 4 voters Deny"])
     row.get_by_role("link", name="Agent page").click()
     expect(page.get_by_role("heading", level=1)).to_contain_text("reader")
 
@@ -71,9 +71,44 @@ def test_activity_with_new_calls_updates_in_place_and_pages_without_gaps(page: P
     assert sorted(shown + page.locator(".what b").all_inner_texts()) == sorted(tools)
 
 
+def test_timeline_with_hostile_text_opens_by_keyboard_and_shows_calls_in_order(
+    page: Page, dev: Office, check_page: Callable[..., None]
+) -> None:
+    evil = '"><img src=x onerror=alert(1)>&agent=*'
+    permits = dev.permits()
+    conversation = Conversation(permits, "archivist", evil)
+    conversation.call("read_note", body="Lorem ipsum. " * 900, title=evil)
+    conversation.denied("send_email", to="eve@evil.example", body=LEAKED_KEY)
+    Conversation(permits, "archivist-2", evil).call("read_other")
+    page.goto(f"{dev.url}/activity?agent=archivist")
+    page.locator(f"{ROWS} > summary").first.press("Enter")
+    page.keyboard.press("Tab")
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("heading", level=1)).to_contain_text(evil)
+    expect(page.locator(".what b")).to_have_text(["read_note", "send_email"])
+    expect(page.locator(".what")).to_contain_text([evil, "eve@evil.example"])
+    expect(page.locator(f"{ROWS}[open] .findings")).to_contain_text("secret")
+    page.locator(f"{ROWS} > summary").first.press("Enter")
+    expect(page.get_by_text("too long to keep in full")).to_be_visible()
+    expect(page.locator("#retention")).to_contain_text("30 days")
+    expect(page.locator("main img")).to_have_count(0)
+    assert LEAKED_KEY not in page.content()
+    check_page(page)
+
+
 @pytest.mark.parametrize(
     "query",
-    ["outcome=maybe", "since=soon", "since=0s", "since=9999-01-01", "until=x", "outvoted=no", "cursor=x", "agent=a//b"],
+    [
+        "outcome=maybe",
+        "since=soon",
+        "since=0s",
+        "since=9999-01-01",
+        "until=x",
+        "outvoted=no",
+        "cursor=x",
+        "agent=a//b",
+        "conversation=c",
+    ],
 )
 def test_activity_with_invalid_filter_is_an_error_instead_of_a_wider_list(page: Page, dev: Office, query: str) -> None:
     assert status_of(page, f"{dev.url}/activity?{query}") == 400

@@ -16,10 +16,12 @@ from tests.support.permits import approvers_decide, bank_cluster
 from tests.support.real_cluster import Cluster, until
 
 from replication.activity.calls import CallCounts, count_calls
+from replication.admin.enrollment.provision import configure
 from replication.cli.common.main import ExitCode
 from replication.client import AsyncClient
 from replication.errors import PermitDeniedError, PermitPendingError
 from replication.node.runtime.driver import host_time_ms
+from replication.node.setup.config import PermitSettings
 
 ALLOWED, REVIEWED, DENIED = 900, 2000, 9000
 
@@ -60,7 +62,7 @@ def test_permits_outcome_denied_lists_denials_and_rejections_of_the_time_range(c
     assert outcomes(cluster, "--agent", "mixed") == [("small", "allowed"), *denied, ("waiting", "review")]
     assert outcomes(cluster, "--outcome", "denied", "--until", "1h") == []
     brief = cluster.acp("permits", "--last", "2").out
-    assert (brief.split()[:5], "prop-0002" in brief) == (["time", "outcome", "agent", "tool", "reason"], True)
+    assert (brief.split()[:5], "prop-0002" in brief) == (["time", "outcome", "agent", "call", "reason"], True)
     assert "audit status" not in brief
     table = cluster.acp("permits", "--last", "2", "--wide")
     assert all(text in table.out for text in ("outcome", "prop-0001 denied by", "prop-0002 pending"))
@@ -72,6 +74,30 @@ def test_permits_outcome_denied_lists_denials_and_rejections_of_the_time_range(c
 
     counts = asyncio.run(count())
     assert (sum(counts.allowed), sum(counts.denied), sum(counts.reviewed)) == (1, 1, 2)
+
+
+def test_permits_conversation_shows_arguments_findings_and_why_reviews_ended(cluster: Cluster) -> None:
+    permits = cluster.permits()
+    amounts = ALLOWED, DENIED, DENIED, REVIEWED, REVIEWED + 1
+    for amount in amounts:
+        with suppress(PermitDeniedError, PermitPendingError):
+            permits.permit("clerk", "pay", {"amount": amount}, conversation="T-1", wait=False)
+    permits.permit("clerk", "pay", {"amount": 1}, conversation="T-2")
+    permits.withdraw(next(item for item in permits.pending("clerk") if item.arguments["amount"] == REVIEWED))
+    with cluster.client() as client:
+        stop = client.propose("quarantine", "clerk")
+        cluster.settle()
+        for node in cluster.ids[:3]:
+            client.vote(stop.id, "approve", node=node)
+    cluster.settle()
+    options = "--agent", "clerk", "--conversation", "T-1"
+    endings = ["allowed", "denied", "denied", "withdrawn", "agent_stopped"]
+    shown = [(item["arguments"]["amount"], item["outcome"]) for item in calls(cluster, *options)]
+    assert shown == list(zip(amounts, endings, strict=True))
+    timeline = cluster.acp("permits", *options)
+    assert "pay(amount=9000)\n  - rule: " in timeline.out
+    assert "keep calls for 30 days" in timeline.err
+    assert "Agent stopped" in cluster.acp("agents", "clerk").out  # This list uses no decision certificates.
 
 
 @pytest.mark.parametrize(
@@ -123,3 +149,15 @@ def test_permits_follow_with_frozen_node_prints_recent_and_new_calls_once(cluste
         process.wait(30)
     assert printed() == [("recent", "allowed"), ("during", "denied"), ("after", "allowed")]
     assert "Traceback" not in log.read_text()
+
+
+def test_permits_with_log_arguments_off_stores_none_and_says_so(tmp_path: Path) -> None:
+    with bank_cluster(tmp_path, nodes=1) as single:
+        single.kill("node-1")
+        configure(single.node_dir("node-1"), permits=PermitSettings(log_arguments=False))
+        single.start()
+        single.permits().permit("clerk", "pay", {"amount": 1, "to": "private-1"}, conversation="private-2")
+        listing = single.acp("permits")
+        assert ("pay(…)" in listing.out, "permits.log_arguments" in listing.err) == (True, True)
+        stored = b"".join(file.read_bytes() for file in single.node_dir("node-1").glob("data/verdicts.db*"))
+        assert (b"clerk" in stored, b"private-" in stored) == (True, False)

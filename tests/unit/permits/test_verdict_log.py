@@ -9,10 +9,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec import Raw
 from msgspec.structs import replace
 from tests.support.ledger_builder import LedgerBuilder
 from tests.support.permits import permit_for, request_for, signed
 
+from replication._util.codec import encode
 from replication.crypto.merkle import Tree, leaf_hash, merkle_root
 from replication.errors import StorageError, VerificationError
 from replication.ledger import results, validate
@@ -22,11 +24,13 @@ from replication.schema.permits import (
     MerkleStep,
     PermitVerdict,
     VerdictValue,
+    keep_arguments,
 )
 from replication.schema.records import VerdictRoot
 from replication.schema.voting_rules import ClusterRules
 from replication.storage import verdict_log
 from replication.storage.proofs import root_proof
+from replication.storage.verdict_index import details_of
 from replication.storage.verdict_log import VerdictLog
 from replication.storage.verdict_search import VerdictQuery, prove, search
 from replication.storage.volume import MIN_VERDICT_LOG_BYTES
@@ -44,7 +48,8 @@ def write(
     first = log.next_number(now_ms, 0)
     request = request_for("ab" * 32, now_ms, **other)
     verdicts = [PermitVerdict.to(request, first + step, VerdictValue.ALLOW, "a\nb") for step in range(count)]
-    log.append(enforcer, [request.account] * count, verdicts, now_ms)
+    keep_arguments(request)
+    log.append(enforcer, [request.account] * count, verdicts, now_ms, (), [request.details] * count)
     return verdicts
 
 
@@ -374,3 +379,40 @@ def test_verdicts_with_false_times_expire_after_a_clock_repair(tmp_path: Path) -
     assert (log.largest_account(), log.agents.find(["agent-7"])) == (None, [])
     assert log.next_number(NOW, 0) > verdict.number
     log.close()
+
+
+def test_verdict_log_after_crash_finds_a_conversation_with_its_arguments(tmp_path: Path) -> None:
+    log = VerdictLog(tmp_path / "log")
+    write(log, 1, conversation="a\tb")
+    write(log, 1, conversation="other")
+    VerdictLog(tmp_path / "log").close()
+    [stored] = search(tmp_path / "log", VerdictQuery(9, conversation="a\tb")).verdicts
+    assert details_of(stored.record).arguments == '{"amount":900}'
+
+
+def test_prove_with_arguments_that_imitate_a_verdict_returns_the_real_verdict(tmp_path: Path) -> None:
+    with closing(VerdictLog(tmp_path / "log")) as log:
+        write(log, 1, arguments=Raw(encode({"a": 0, "number": log.next_number(NOW, 0) + 1, "z": 0})))
+        [victim] = write(log, 1, agent="victim")
+    assert prove(tmp_path / "log", [victim.number])[0].verdicts[0][0] == victim
+
+
+def test_verdict_log_flooded_with_long_arguments_stays_bounded_and_predicts_its_retention(tmp_path: Path) -> None:
+    path = tmp_path / "log"
+    arguments = Raw(encode({"body": '"' * 9000}))
+    predictions = []
+    with closing(VerdictLog(path)) as log:
+        assert log.retention_ms(MIN_VERDICT_LOG_BYTES, DAY_MS, NOW) == DAY_MS
+        neighbor = write(log, 600, NOW - DAY_MS, agent="neighbor")
+        for second in range(60):
+            now_ms = NOW + 1000 * second
+            write(log, 20, now_ms, arguments=arguments, conversation=str(second))
+            log.seal()
+            log.trim(MIN_VERDICT_LOG_BYTES)
+            assert sum(file.stat().st_size for file in tmp_path.iterdir()) <= MIN_VERDICT_LOG_BYTES
+            predictions.append(log.retention_ms(MIN_VERDICT_LOG_BYTES, DAY_MS, now_ms))
+    assert len(search(path, VerdictQuery(999, agent="neighbor")).verdicts) == len(neighbor)
+    [oldest] = search(path, VerdictQuery(1, is_forward=True, agent="agent-7")).verdicts
+    kept_ms = now_ms - oldest.verdict.requested_ms
+    assert predictions[-1] == pytest.approx(kept_ms, rel=0.1)
+    assert predictions[10] == pytest.approx(kept_ms, rel=0.25)
