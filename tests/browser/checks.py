@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final, Literal
 from urllib.parse import urlsplit
 
-from playwright.sync_api import ConsoleMessage, Dialog, Page, ViewportSize
+from playwright.sync_api import ConsoleMessage, Dialog, Page, ViewportSize, expect
 from tests.support.served_console import Visitor
 
 DESKTOP: Final = ViewportSize(width=1280, height=800)
@@ -62,6 +62,11 @@ def status_of(page: Page, url: str) -> int:
     response = page.goto(url)
     assert response is not None
     return response.status
+
+
+def wait_for_calls(page: Page, *proposal_ids: str) -> None:
+    """Wait until the Inbox displays exactly these calls, and its buttons accept keys and clicks."""
+    expect(page.locator(f"#case-{'-'.join(proposal_ids)} #reject")).to_have_css("pointer-events", "auto")
 
 
 def post_form(page: Page, url: str, form: Mapping[str, str]) -> tuple[int, str]:

@@ -32,6 +32,7 @@ def grants_of(dev: Office, agent: str) -> list[Grant]:
 def test_granted_value_needs_no_review_until_it_is_revoked(dev: Office, page: Page, check_page: Any) -> None:
     conversation = after_ticket(dev, "mail-bot")
     call = conversation.pending("send_email", to="lee@example.org", body="One")
+    page.locator(f"#{call}").click()
     page.locator(f"#case-{call}").get_by_role("link", name="Allow until a date").click()
     page.get_by_role("dialog").get_by_role("button", name="Cancel").click()
     page.locator("#reason").fill("A customer.")
@@ -58,6 +59,7 @@ def test_granted_value_needs_no_review_until_it_is_revoked(dev: Office, page: Pa
 
 def test_connection_names_its_destination_and_can_be_granted(dev: Office, page: Page, check_page: Any) -> None:
     with connection_in_review(dev.directory, "net-bot", "docs.example:443"):
+        page.locator("#rows").get_by_role("link", name="connect to docs.example:443").click()
         card = page.locator(".case").filter(has_text="connect to docs.example:443")
         expect(card.get_by_role("button", name="Allow until the program exits")).to_be_visible()
         check_page(page)

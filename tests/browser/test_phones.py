@@ -24,7 +24,7 @@ import grpc
 import pytest
 from msgspec.structs import replace
 from playwright.sync_api import Browser, Page, expect
-from tests.browser.checks import PHONE, page_problems
+from tests.browser.checks import DESKTOP, PHONE, page_problems, wait_for_calls
 from tests.browser.office import Conversation
 from tests.integration.cli.fake_cluster import Service, State
 from tests.support.approvers import Phone
@@ -40,7 +40,7 @@ from replication.admin.enrollment.provision import parse_policy
 from replication.api import messages
 from replication.consensus.approval import ApprovalRules
 from replication.crypto.keys import SigningKey
-from replication.errors import PermitPendingError, RemoteError
+from replication.errors import PermitDeniedError, PermitPendingError, RemoteError
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.epochs import UpdateRules
 from replication.schema.records import Approval
@@ -323,7 +323,30 @@ def test_approvers_at_two_consoles_decide_proposal(team: Team, tmp_path: Path) -
         assert first.get_proposal(proposal.id).approved
 
 
-def test_call_that_an_approver_denies_as_an_attack_quarantines_the_agent(browser: Browser, tmp_path: Path) -> None:
+def clear_queue_by_keyboard(team: Team, page: Page, conversation: Conversation) -> None:
+    """Allow one call with two keys, and deny two others at once with a reason that the model reads."""
+    first, *others = (conversation.pending("pay", to=name) for name in ("kim", "lee", "max"))
+    page.set_viewport_size(DESKTOP)
+    expect(page.locator("#rows li")).to_have_count(3)
+    wait_for_calls(page, first)
+    page.keyboard.type("ay")
+    wait_for_calls(page, others[0])
+    expect(page.locator("#voted")).to_contain_text("Voted to allow")
+    expect(page.locator(f"#others #{first}")).to_be_visible()
+    page.keyboard.type("xjxs")
+    wait_for_calls(page, *others)
+    page.keyboard.type("rAsk Müller first")
+    page.keyboard.press("Escape")
+    page.keyboard.type("dy")
+    expect(page.locator("#voted")).to_contain_text("2 of 2 calls")
+    until(lambda: all(team.get_proposal(call).decided for call in others))
+    team.settle()
+    with pytest.raises(PermitDeniedError, match="@anna: Ask Müller first"):
+        conversation.call("pay", to="max")
+    page.set_viewport_size(PHONE)
+
+
+def test_approver_clears_a_queue_and_only_an_attack_quarantines_the_agent(browser: Browser, tmp_path: Path) -> None:
     (tmp_path / "policy.toml").write_text("quarantine.threshold = 1")
     rules = ClusterRules(approval=ApprovalRules(groups=rules_requiring_approvers(2).groups))
     policy = parse_policy(str(tmp_path / "policy.toml"), "oncall:2:1")
@@ -334,6 +357,7 @@ def test_call_that_an_approver_denies_as_an_attack_quarantines_the_agent(browser
         team = stack.enter_context(console(cluster, "localhost", browser))
         anna = team.enroll("anna")
         permits = cluster.permits()
+        clear_queue_by_keyboard(team, anna, Conversation(permits, "agent-9", "Pay the invoices."))
         with pytest.raises(PermitPendingError) as pending:
             permits.permit("agent-9", "pay", {"to": "eve"}, wait=False)
         team.settle()

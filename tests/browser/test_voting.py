@@ -98,7 +98,7 @@ def test_console_accepts_votes_by_mouse_and_by_keyboard(
         pytest.fail(f"{name} is not reachable by keyboard")
 
     proposal_id = first.url.rpartition("/")[2]
-    expect(second.get_by_role("main")).to_contain_text("node-2 Approved")  # The page updates live.
+    expect(second.get_by_role("main")).to_contain_text("Approved by node-1, node-2")  # The page updates live.
     press_until(second, proposal_id)
     second.keyboard.press("Enter")
     second.wait_for_url(f"**/{proposal_id}")

@@ -312,7 +312,7 @@ def test_inbox_paginates_open_proposals_by_urgency(tmp_path: Path) -> None:
             path = "/"
             seen = list[str]()
             until(lambda: "prop-0119" in visitor.request("/").text)
-            for left in (100, 80, 60, 40, 20, 0):
+            for left in (70, 20, 0):
                 text = visitor.request(path).text
                 assert text.startswith("<!doctype html>")
                 assert re.findall(r"<title>\((\d+)\) ", text) == ["119"]

@@ -1,4 +1,4 @@
-"""Tests for the console's cache: the order of proposals, cached calls, votes and the shutdown."""
+"""Tests for the console's cache: cached calls, votes and the shutdown."""
 
 from __future__ import annotations
 
@@ -38,30 +38,6 @@ def test_console_cache_shuts_down_despite_swallowed_cancellation() -> None:
             await asyncio.sleep(0)
 
     asyncio.run(work())
-
-
-def test_open_page_with_flood_of_tool_calls_starts_with_the_holds() -> None:
-    cache = ConsoleCache(CancellationSwallowingClient(), "node-1")  # type: ignore[arg-type]  # a stand-in
-    cache.open = tuple(
-        ProposalInfo(
-            f"prop-{number:04d}",
-            "node-1",
-            action,
-            "a",
-            {},
-            ProposalStatus.OPEN,
-            Decision.PENDING,
-            "",
-            "",
-            0,
-            number,
-            0,
-            0,
-        )
-        for number, action in enumerate(["permit"] * 80 + ["quarantine", "terminate"], 1)
-    )
-    waiting, others, _ = cache.open_page(lambda proposal: proposal.action != "quarantine", 0)
-    assert [waiting[0].action, waiting[1].action, others[0].action] == ["terminate", "permit", "quarantine"]
 
 
 def test_shadow_mode_claimed_by_another_node_is_not_shown() -> None:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from typing import Final
 
+from replication._util.codec import encode
 from replication.api.messages import ProposalInfo
 from replication.schema.records import Approval
 from replication.schema.voting_rules import ruled_as
@@ -12,6 +15,9 @@ from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.context import Console, ConsoleUser
 from replication.ui.text.describe import Description
 from replication.ui.text.status import find_vote, vote_counts
+
+_OCCURRENCE_FIELDS: Final = frozenset({"call_id", "conversation", "previous"})
+"""The fields of a call's evidence that only tell its occurrences apart. Identical calls agree in every other field."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +31,6 @@ class Ballot:
         approval: For an approver, the record that the device completes and signs.
         needs_reason: Whether the voting rules require a reason.
         is_final: Whether the vote cannot be changed later.
-        is_quick: Whether a card in the Inbox shows everything that the vote decides, and so can offer the buttons.
         needs_confirmation: Whether a button opens a dialog before it votes.
     """
 
@@ -37,12 +42,13 @@ class Ballot:
     approval: Approval | None
     needs_reason: bool
     is_final: bool
-    is_quick: bool
     needs_confirmation: bool
 
 
 def awaits_vote(cache: ConsoleCache, user: ConsoleUser, proposal: ProposalInfo) -> bool:
-    """Return whether a proposal belongs at the top of a user's Inbox. For a user without a vote, all proposals do."""
+    """Return whether a proposal waits for a user's vote or, if the user has no vote, for any human."""
+    if proposal.is_automatic_call:
+        return False
     if user.approver and not vote_counts(proposal, user.approver, cache.rules, cache.approver_policies):
         return False
     return not user.identities or any(find_vote(proposal, name) is None for name in user.identities)
@@ -62,7 +68,7 @@ def ballot_for(console: Console, user: ConsoleUser, proposal: ProposalInfo) -> B
     voters = tuple(name for name, reason in reasons.items() if not reason)
     description = cache.description(proposal)
     needs_reason = cache.rules.approval.needs_reason(ruled_as(proposal.action))
-    is_quick = views.fits_on_card(description) and not needs_reason
+    is_quick = views.is_short_call(description) and not needs_reason
     return Ballot(
         proposal=proposal,
         description=description,
@@ -73,6 +79,30 @@ def ballot_for(console: Console, user: ConsoleUser, proposal: ProposalInfo) -> B
         approval=Approval(cache.cluster, user.name, proposal.digest, "reject", "", 0) if user.approver else None,
         needs_reason=needs_reason,
         is_final=not may_change,
-        is_quick=is_quick,
         needs_confirmation=not (console.is_development and is_quick),
     )
+
+
+def identical_to(call: ProposalInfo, others: Iterable[ProposalInfo]) -> list[ProposalInfo]:
+    """Return those of `others` that a user may allow together with a call. A call that was not read matches none.
+
+    They have the same agent, the same findings, and the same canonical bytes of their tool, arguments, context, request
+    and enforcement point.
+    """
+    identity = _identity(call)
+    return [other for other in others if call.evidence is not None and _identity(other) == identity]
+
+
+def are_identical(calls: Sequence[ProposalInfo]) -> bool:
+    """Return whether a user may allow all of some calls at once."""
+    return len(calls) < 2 or len(identical_to(calls[0], calls)) == len(calls)
+
+
+def _identity(call: ProposalInfo) -> object:
+    evidence = {name: value for name, value in (call.evidence or {}).items() if name not in _OCCURRENCE_FIELDS}
+    findings = {
+        (verdict.reason, verdict.explanation.findings if verdict.explanation else ())
+        for verdict in call.verdicts
+        if verdict.value == "review"
+    }
+    return call.target, call.fixed_parts, encode(evidence), findings

@@ -15,7 +15,7 @@ import contextlib
 import logging
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
@@ -31,7 +31,7 @@ from replication.errors import NotFoundError, ReplicationError, UnavailableError
 from replication.schema.epochs import Epoch
 from replication.schema.voting_rules import ClusterRules
 from replication.ui.text.describe import Description, describe_proposal
-from replication.ui.text.status import describe_awaited_approvals, urgency
+from replication.ui.text.status import describe_awaited_approvals
 from replication.verify import EpochChain
 
 T = TypeVar("T")
@@ -39,7 +39,11 @@ T = TypeVar("T")
 RECENT_DECISIONS: Final = 8
 """The number of recent decisions that a page shows."""
 
-INBOX_PAGE_SIZE: Final = 20
+SEARCHED_DECISIONS: Final = 50
+"""The number of newest decided proposals that are sorted by the time of their decision. Nodes list them by ID."""
+
+INBOX_PAGE_SIZE: Final = 50
+"""The number of rows in the Inbox, and so the most calls in one vote. Their signatures must fit in one form."""
 
 MAX_REMEMBERED: Final = 500
 """The number of calls, and of submitted votes, that the cache keeps."""
@@ -202,22 +206,17 @@ class ConsoleCache:
                     task.cancel()
                 _, tasks = await asyncio.wait(tasks, timeout=CANCEL_RETRY_SECONDS)
 
-    def open_page(
-        self, awaits_vote: Callable[[ProposalInfo], bool], start: int
-    ) -> tuple[list[ProposalInfo], list[ProposalInfo], int]:
-        """Return one page of open proposals, most urgent first, starting at index `start`.
+    async def reread(self, call: ProposalInfo) -> ProposalInfo:
+        """Return the current state of a call, or `call` itself if that cannot be read within `CALL_READ_SECONDS`.
 
-        Returns:
-            The page's proposals that await the user's vote, the page's other proposals, and the total number of
-            proposals that await the user's vote.
+        The list of open proposals is updated too, so that the next page shows a vote even if the refresh is slow.
         """
-        urgent = sorted(self.open, key=urgency)
-        awaiting = {proposal.id for proposal in urgent if awaits_vote(proposal)}
-        # Tool calls cannot push any other proposal off the page, even one on which the user has already voted.
-        urgent.sort(key=lambda proposal: (proposal.action == PERMIT, proposal.id not in awaiting))
-        page = urgent[start : start + INBOX_PAGE_SIZE]
-        own = [proposal for proposal in page if proposal.id in awaiting]
-        return own, [proposal for proposal in page if proposal.id not in awaiting], len(awaiting)
+        with contextlib.suppress(ReplicationError, TimeoutError):
+            async with asyncio.timeout(CALL_READ_SECONDS):
+                call = await self.ask(messages.GetProposalRequest(call.id))
+            current = (call if item.id == call.id else item for item in self.open)
+            self.open = tuple(item for item in current if not item.decided)
+        return call
 
     async def with_calls(self, proposals: Sequence[ProposalInfo]) -> list[ProposalInfo]:
         """Add the arguments and the verdicts to the calls among some listed proposals.
@@ -256,13 +255,16 @@ class ConsoleCache:
         """Return the latest vote that was submitted through this console for a proposal, or None."""
         return self._submitted_votes.get(proposal_id)
 
-    async def submit_vote(self, proposal_id: str, voters: Sequence[str], value: VoteValue, reason: str) -> None:
+    async def submit_vote(
+        self, proposal_id: str, voters: Sequence[str], value: VoteValue, reason: str
+    ) -> SubmittedVote:
         """Submit the same vote for several voters in the background, and wait up to `VOTE_WAIT_SECONDS` for them."""
         vote = SubmittedVote(value)
         _remember(self._submitted_votes, proposal_id, vote)
         tasks = [asyncio.create_task(self._cast(proposal_id, voter, vote, reason)) for voter in voters]
         self._casts = {task for task in self._casts if not task.done()} | set(tasks)
         await asyncio.wait(tasks, timeout=VOTE_WAIT_SECONDS)
+        return vote
 
     async def _cast(self, proposal_id: str, voter: str, vote: SubmittedVote, reason: str) -> None:
         """Instruct one voter's node once. A later retry could cast a vote that the operator no longer wants."""
@@ -333,7 +335,8 @@ class ConsoleCache:
         summary = await self.ask(messages.GetSummaryRequest())
         self.unconfirmed = summary.unconfirmed
         self._total = summary.total_proposals
-        self.recent_decisions = (await self.decisions("", RECENT_DECISIONS)).items
+        decided = (await self.decisions("", SEARCHED_DECISIONS)).items
+        self.recent_decisions = tuple(sorted(decided, key=lambda item: -item.decided_ms)[:RECENT_DECISIONS])
         self.read_error = ""
 
     def _set_read_error(self, error: ReplicationError) -> None:

@@ -129,7 +129,7 @@ class Console:
 
     def url(self, path: str, **query: object) -> str:
         """Return the absolute path of a page, with the query parameters that are not empty."""
-        parameters = urlencode({name: value for name, value in query.items() if value})
+        parameters = urlencode({name: value for name, value in query.items() if value}, doseq=True)
         return f"{self.base_path}{path}{'?' if parameters else ''}{parameters}"
 
     def redirect(self, path: str, **query: object) -> Response:
@@ -137,9 +137,9 @@ class Console:
         return RedirectResponse(self.url(path, **query), 303)
 
     def after_vote(self, form: Mapping[str, str], proposal_id: str) -> Response:
-        """Return a redirect to the list that the form of a vote names in `next`, or else to the proposal."""
-        if path := {"inbox": "/", "grants": "/grants"}.get(form.get("next", "")):
-            return self.redirect(path, voted=proposal_id)
+        """Return a redirect to the grants if the form of a vote names them in `next`, or else to the proposal."""
+        if form.get("next") == "grants":
+            return self.redirect("/grants", voted=proposal_id)
         return self.redirect(f"/proposals/{proposal_id}")
 
     async def voted_proposal(self, request: Request) -> messages.ProposalInfo | None:

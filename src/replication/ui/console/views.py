@@ -33,7 +33,7 @@ MAX_HEADING: Final = 160
 """The length above which a heading omits the arguments of a call. Such a heading takes six lines on a phone."""
 
 MAX_CONTEXT: Final = 300
-"""The length above which the context of a call is shown only on the call's own page."""
+"""The length above which the context of a call is too long for a vote without a confirmation."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +86,12 @@ def heading(description: Description) -> str:
     return render_call(call.tool, call.arguments if shows_whole_call(description) else None)
 
 
+def row_heading(description: Description) -> str:
+    """Return a heading for a list. It shortens the long arguments of a call instead of omitting them."""
+    call = description.call
+    return description.headline if call is None else render_call(call.tool, call.arguments, MAX_HEADING)
+
+
 def heading_markup(description: Description) -> Markup:
     """Return the heading as HTML, in which a tool call wraps between its arguments where possible."""
     call = description.call
@@ -103,8 +109,8 @@ def shows_whole_call(description: Description) -> bool:
     return len(render_call(call.tool, call.arguments)) <= MAX_HEADING
 
 
-def fits_on_card(description: Description) -> bool:
-    """Return whether a card in the Inbox can show a tool call in full, including its context and its request.
+def is_short_call(description: Description) -> bool:
+    """Return whether a user can read a whole tool call at a glance, including its context and its request.
 
     Both can change the meaning of the arguments, as a working directory or the target of a link does.
     """

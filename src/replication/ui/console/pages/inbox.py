@@ -1,42 +1,124 @@
-"""The Inbox, which lists the tool calls and other proposals that wait for a vote."""
+"""The Inbox: the open proposals as rows, beside the tool calls that the user is about to decide.
+
+The query names the displayed calls, so that a live update never replaces them. `call` is a call that the user opened,
+and can be repeated. `preview` is the call that the Inbox chose by itself, which a phone does not display.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Iterable, Sequence
+from dataclasses import asdict
 from functools import partial
 
+from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from replication.ui.console.ballots import awaits_vote, ballot_for
+from replication.api.messages import ProposalInfo
+from replication.consensus.approval import PERMIT
+from replication.schema.records import MAX_QUOTED_REASON
+from replication.ui.console.ballots import are_identical, awaits_vote, ballot_for, identical_to
+from replication.ui.console.cache import INBOX_PAGE_SIZE
 from replication.ui.console.context import Console
+from replication.ui.console.queue import QueueFilter, QueuePage, agent_of, read_page
+from replication.ui.console.review import Review, kind_of, load_review
+from replication.ui.console.stops import load_stop
+from replication.ui.console.voting import VoteResult, vote_on_calls
+from replication.ui.text.review import ReviewKind
 
 
 def routes(console: Console) -> list[Route]:
-    """Return the route of the Inbox."""
-    return [Route("/", partial(_inbox, console))]
+    """Return the routes of the Inbox."""
+    console.templates.globals.update(MAX_QUOTED_REASON=MAX_QUOTED_REASON)
+    return [Route("/", partial(_page, console)), Route("/", partial(_vote, console), methods=["POST"])]
 
 
-async def _inbox(console: Console, request: Request) -> Response:
-    """Serve the open proposals from the position `from` on. `voted` names the proposal that the user just voted on."""
+async def _vote(console: Console, request: Request) -> Response:
+    """Vote on the `calls` of a form, and serve the Inbox with the result for each call."""
+    form = await console.read_form(request)
+    calls = await _find_calls(console, form.get("calls", "").split())
+    results = await vote_on_calls(console, console.require_user(request), calls, form)
+    return await _page(console, request, results, form.get("following", ""))
+
+
+async def _page(
+    console: Console, request: Request, results: Sequence[VoteResult] = (), following: str = ""
+) -> Response:
+    """Serve the Inbox. After a vote, `following` is the ID of the call in the next row."""
     user = console.require_user(request)
     cache = console.cache
-    position = re.fullmatch(r"[0-9]{1,9}", request.query_params.get("from", ""))
+    query = request.query_params
+    wanted = QueueFilter(query.get("agent", ""), query.get("tool", ""), query.get("kind", ""))
+    position = re.fullmatch(r"[0-9]{1,9}", query.get("from", ""))
     start = int(position[0]) if position else 0
-    waiting, others, count = cache.open_page(partial(awaits_vote, cache, user), start)
-    shown, decisions = await asyncio.gather(
-        cache.with_calls([*waiting, *others]), cache.with_calls(cache.recent_decisions)
+    is_waiting = partial(awaits_vote, cache, user)
+    page, decisions = await asyncio.gather(
+        read_page(cache, is_waiting, wanted, start), cache.with_calls(cache.recent_decisions)
     )
-    ballots = [ballot_for(console, user, proposal) for proposal in shown]
+    opened = _after_vote(page, results, following) if results else query.getlist("call")
+    preview = [] if results else query.getlist("preview") or [call.id for call in page.calls]
+    shown = await _find_calls(console, opened or preview[:1])
+    if len(shown) == 1 and not shown[0].decided and not cache.read_error:
+        shown = [await cache.reread(shown[0])]  # The cached call may offer grants that are out of date.
+    calls = [item for item in cache.open if item.action == PERMIT]
     return console.render(
         request,
         "inbox.html",
-        waiting=ballots[: len(waiting)],
-        others=ballots[len(waiting) :],
+        page=page,
+        count=sum(map(is_waiting, cache.open)),
+        view=asdict(wanted) | {"from": start},
+        agents=sorted({wanted.agent, *map(agent_of, calls)} - {""}),
+        tools=sorted({wanted.tool, *(call.tool for call in calls)} - {""}),
+        kinds=[kind for kind in ReviewKind if kind is not ReviewKind.PROPOSAL],
+        kind_of=partial(kind_of, cache),
+        is_opened=bool(opened),
+        ballots=[ballot_for(console, user, call) for call in shown],
+        reviews=await _reviews(console, shown) if are_identical(shown) else [],
+        stop=await load_stop(console, user, shown[0].target) if len(shown) == 1 else None,
+        identical=identical_to(shown[0], page.calls) if len(shown) == 1 else [],
+        following=_following(page, shown),
+        results=results,
         decisions=decisions,
-        count=count,
-        start=start,
-        voted=await console.voted_proposal(request),
     )
+
+
+async def _find_calls(console: Console, proposal_ids: Iterable[str]) -> list[ProposalInfo]:
+    """Return tool calls with their arguments, whether they are open or decided, or raise an HTTP error."""
+    names = dict.fromkeys(proposal_ids)
+    if len(names) > INBOX_PAGE_SIZE:
+        raise HTTPException(400, f"You selected {len(names)} calls. Select at most {INBOX_PAGE_SIZE}.")
+    listed = {item.id: item for item in console.cache.open}
+    calls = [listed.get(name) or await console.find_proposal(name) for name in names]
+    if any(call.action != PERMIT for call in calls):
+        raise HTTPException(400, "The Inbox decides only tool calls. Open any other proposal on its own page.")
+    return await console.cache.with_calls(calls)
+
+
+async def _reviews(console: Console, calls: Sequence[ProposalInfo]) -> list[tuple[list[ProposalInfo], Review | None]]:
+    """Return each distinct explanation of identical calls, with its calls. Their conversations can differ."""
+    alike: dict[object, list[ProposalInfo]] = {}
+    for call in calls:
+        explanations = frozenset(verdict.explanation for verdict in call.verdicts)
+        alike.setdefault((explanations, (call.evidence or {}).get("previous")), []).append(call)
+    reviews = await asyncio.gather(*(load_review(console, group[0]) for group in alike.values()))
+    return list(zip(alike.values(), reviews, strict=True))
+
+
+def _after_vote(page: QueuePage, results: Sequence[VoteResult], following: str) -> list[str]:
+    """Return the IDs to display after a vote: the open calls on which it failed, or else the next call."""
+    if failed := [result.call.id for result in results if result.problem and not result.call.decided]:
+        return failed
+    voted = {result.call.id for result in results}
+    waiting = [call.id for call in page.calls if call.id not in voted]
+    return [following] if following in waiting else waiting[:1]
+
+
+def _following(page: QueuePage, shown: Sequence[ProposalInfo]) -> str:
+    """Return the ID of the waiting call below the displayed calls, or else of the top one, or an empty string."""
+    displayed = {call.id for call in shown}
+    rows = [call.id for call in page.calls]
+    last = max((index for index, name in enumerate(rows) if name in displayed), default=0)
+    return next((name for name in rows[last:] + rows[:last] if name not in displayed), "")

@@ -17,10 +17,9 @@ from starlette.routing import Route
 from agent_consensus.formats.names import EVERY_TARGET
 from replication.activity.calls import CallFilter, CallPage, list_calls
 from replication.api.messages import ProposalInfo, ProposalPage, VoteValue
-from replication.consensus.approval import GOVERNANCE
+from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.errors import ReplicationError
 from replication.schema.grants import Grant
-from replication.schema.records import ATTACK_MARK
 from replication.ui.console import views
 from replication.ui.console.ballots import ballot_for
 from replication.ui.console.cache import RECENT_DECISIONS
@@ -28,6 +27,8 @@ from replication.ui.console.context import Console
 from replication.ui.console.offers import chosen_grants
 from replication.ui.console.pages.grants import is_in_force
 from replication.ui.console.review import load_review
+from replication.ui.console.stops import load_stop
+from replication.ui.console.voting import read_vote
 from replication.ui.text.status import find_vote
 
 RECENT_CALLS: Final = 8
@@ -65,6 +66,7 @@ async def _page(console: Console, request: Request) -> Response:
         shows_agent=shows_agent,
         earlier=earlier,
         calls=calls,
+        stop=await load_stop(console, user, proposal.target) if proposal.action == PERMIT else None,
         steps=list(views.steps(proposal, user.identity, submitted, cache.membership)) if user.identity else [],
     )
 
@@ -89,13 +91,8 @@ async def _vote(console: Console, request: Request) -> Response:
     user = console.require_user(request)
     if not user.voters:
         raise HTTPException(403, "Your sign-in does not allow you to vote for a voter.")
-    is_attack = form.get("vote") == "attack"
     is_grant = form.get("vote") == "grant"
-    reason = f"{ATTACK_MARK if is_attack else ''} {form.get('reason', '').strip()}".strip()
-    try:
-        value = VoteValue.REJECT if is_attack else VoteValue.APPROVE if is_grant else VoteValue(form["vote"])
-    except (KeyError, ValueError):
-        raise HTTPException(400, "The form contains no valid vote. Use the buttons on the proposal's page.") from None
+    value, reason = read_vote(form | {"vote": "approve"} if is_grant else form)
     proposal = await console.find_proposal(request.path_params["name"])
     ballot = ballot_for(console, user, proposal)
     if ballot.voters:

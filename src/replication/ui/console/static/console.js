@@ -8,7 +8,7 @@ function countDown() {
   for (const time of document.querySelectorAll("time[data-until]")) {
     const seconds = Math.max(0, Math.floor((time.dataset.until - Date.now() - ahead) / 1000));
     const units = [[Math.floor(seconds / 86400), "d"], [Math.floor(seconds / 3600) % 24, "h"],
-                   [Math.floor(seconds / 60) % 60, "min"], [seconds % 60, "s"]];
+                   [Math.floor(seconds / 60) % 60, "min"], [seconds < 60 ? seconds : 0, "s"]];
     const first = Math.max(0, units.findIndex(([count]) => count > 0));
     const shown = units.slice(first, first + 2).filter(([count], place) => count > 0 || place === 0);
     time.textContent = seconds ? shown.map((unit) => unit.join(" ")).join(" ") : "0 s";
@@ -32,7 +32,7 @@ function patch(old, fresh) {
     if (fresh.hasAttribute(name)) old.setAttribute(name, fresh.getAttribute(name));
     else old.removeAttribute(name);
   }
-  if (old.matches("textarea, select, time[data-until]") && old.hasChildNodes()) return;
+  if (old.matches("textarea, select:focus, time[data-until]") && old.hasChildNodes()) return;
   const key = (node) => [node.nodeName, ...["id", "action", "data-record"].map((name) => node.getAttribute?.(name))].join();
   const unused = [...old.childNodes];
   let next = 0;
@@ -53,7 +53,7 @@ function patch(old, fresh) {
 }
 
 // An agent can withdraw its call, and so move the button of another call under the pointer. A button that has just
-// appeared or moved therefore ignores the pointer for a moment.
+// appeared or moved therefore ignores the pointer, and the shortcuts of inbox.js, for a moment.
 const SETTLE_MS = 1000;
 const settling = new WeakMap();
 const placeOf = (button) => `${Math.round(button.getBoundingClientRect().x)} ${Math.round(button.getBoundingClientRect().y)}`;
@@ -71,6 +71,7 @@ function show(fresh, isLive) {
       if (old) patch(old, part);
     }
     countDown();
+    document.dispatchEvent(new Event("updated"));
   }
   for (const group of buttons()) {
     if (places.get(group) === placeOf(group)) continue;
@@ -82,13 +83,19 @@ function show(fresh, isLive) {
 const POLL_MS = 1500;
 const TIMEOUT_MS = 20000;
 
+const readPage = async (response) => new DOMParser().parseFromString(await response.text(), "text/html");
+
+// It changes whenever the user asks for other content. A slow update must not bring the earlier content back.
+let pageVersion = 0;
+
 async function refresh() {
-  const started = Date.now();
-  if (!document.hidden) {
+  const started = Date.now(), version = pageVersion;
+  if (!document.hidden && !document.querySelector("[aria-busy]")) {
     try {
-      const response = await fetch(location.href, { headers: { "x-live-update": "1" }, signal: AbortSignal.timeout(TIMEOUT_MS) });
-      const fresh = new DOMParser().parseFromString(await response.text(), "text/html");
-      show(fresh, response.ok); // An error page also has the alarms about the cluster's health.
+      const source = document.querySelector("[data-source]")?.dataset.source ?? location.href;
+      const response = await fetch(source, { headers: { "x-live-update": "1" }, signal: AbortSignal.timeout(TIMEOUT_MS) });
+      const fresh = await readPage(response);
+      if (version === pageVersion) show(fresh, response.ok); // An error page also has the alarms about the cluster's health.
     } catch {
       show(null, false); // The next attempt may succeed.
     }

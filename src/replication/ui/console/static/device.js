@@ -82,15 +82,27 @@ async function stopAgent(form) {
   location.assign(form.dataset.stop);
 }
 
+// The fields that complete an approval.
+function chosenVote(form, button) {
+  const reason = form.elements.reason?.value.trim().toWellFormed() ?? "";
+  // The mark is `records.ATTACK_MARK`.
+  if (button.value === "attack") return { value: "reject", reason: `[attack] ${reason}`.trim(), signed_ms: Date.now() };
+  return { value: button.value === "grant" ? "approve" : button.value, reason, signed_ms: Date.now() };
+}
+
+// Sign the same vote on each call of the Inbox's form (`voting._SignedVotes`). Canonical JSON has sorted keys.
+async function signedVotes(form, button) {
+  const record = { ...JSON.parse(form.dataset.approval), ...chosenVote(form, button) };
+  const digests = form.dataset.digests.split(" ").sort();
+  const pair = await enrolledKey(), signatures = {};
+  for (const proposal of digests) signatures[proposal] = JSON.parse(await signed(pair, { ...record, proposal })).signature;
+  return JSON.stringify({ record, signatures });
+}
+
 async function send(form, button) {
   const record = JSON.parse(form.dataset.record);
   if (record.type === "device") record.label = form.elements.label.value;
-  if (record.type === "approval") {
-    const reason = form.elements.reason?.value.trim().toWellFormed() ?? "";
-    Object.assign(record, { value: button.value === "grant" ? "approve" : button.value, reason, signed_ms: Date.now() });
-    // The mark is `records.ATTACK_MARK`.
-    if (button.value === "attack") Object.assign(record, { value: "reject", reason: `[attack] ${reason}`.trim() });
-  }
+  if (record.type === "approval") Object.assign(record, chosenVote(form, button));
   const pair = await (record.type === "device" ? newKey() : enrolledKey());
   form.elements.signed.value = await signed(pair, record);
   if (!form.isConnected) throw new Error("The page has changed. Review it and try again.");

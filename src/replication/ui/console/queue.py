@@ -1,0 +1,113 @@
+"""The order, the filters and the groups of the Inbox's rows."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Final
+
+from agent_consensus.formats.names import lineage
+from replication.api.messages import ProposalInfo
+from replication.consensus.approval import PERMIT
+from replication.schema.permits import account_of
+from replication.ui.console.cache import INBOX_PAGE_SIZE, ConsoleCache
+from replication.ui.console.review import kind_of
+from replication.ui.text.status import urgency
+
+MAX_SEARCHED: Final = 200
+"""The number of calls that one page searches for a kind of review. Lists omit the findings, so each call is read."""
+
+
+@dataclass(frozen=True, slots=True)
+class QueueFilter:
+    """The calls that the Inbox lists. An empty field matches every call, and `agent` includes its sub-agents."""
+
+    agent: str = ""
+    tool: str = ""
+    kind: str = ""
+
+    def matches_names(self, call: ProposalInfo) -> bool:
+        """Return whether a call has the agent and the tool."""
+        return self.agent in ("", *lineage(call.target)) and self.tool in ("", call.tool)
+
+
+@dataclass(frozen=True, slots=True)
+class QueuePage:
+    """One page of the Inbox.
+
+    Attributes:
+        proposals: The proposals other than tool calls that wait for the user. No filter hides them.
+        groups: The calls that wait for the user, by agent.
+        others: The calls and other proposals that wait only for others.
+        end: The position of the next page.
+        remaining: The number of proposals after this page.
+    """
+
+    proposals: list[ProposalInfo]
+    groups: dict[str, list[ProposalInfo]]
+    others: list[ProposalInfo]
+    end: int
+    remaining: int
+
+    @property
+    def calls(self) -> list[ProposalInfo]:
+        """The calls that wait for the user, from top to bottom."""
+        return [call for group in self.groups.values() for call in group]
+
+
+def agent_of(call: ProposalInfo) -> str:
+    """Return the part of an agent's name that the agent cannot choose, and so cannot vary to get more rows."""
+    return account_of(call.target, call.fixed_parts)
+
+
+async def read_page(
+    cache: ConsoleCache, awaits_vote: Callable[[ProposalInfo], bool], wanted: QueueFilter, start: int
+) -> QueuePage:
+    """Return the page that begins at position `start`.
+
+    No agent can bury the calls of another: enforcement points and their agents take turns to fill a page, and the
+    agent with the fewest calls is at the top. Tool calls never push another proposal off a page.
+    """
+    urgent = sorted(cache.open, key=urgency)
+    calls = [item for item in urgent if item.action == PERMIT and wanted.matches_names(item)]
+    ordered = [
+        *sorted((item for item in urgent if item.action != PERMIT), key=lambda item: not awaits_vote(item)),
+        *_in_turns(_in_turns(filter(awaits_vote, calls), agent_of), lambda call: call.requested_by),
+        *(call for call in calls if not awaits_vote(call)),
+    ]
+    rows: list[ProposalInfo] = []
+    end = start
+    for item in await cache.with_calls(ordered[start : start + (MAX_SEARCHED if wanted.kind else INBOX_PAGE_SIZE)]):
+        if len(rows) == INBOX_PAGE_SIZE:
+            break
+        end += 1
+        # A call that could not be read has no verdicts. It stays, because it may be of the wanted kind.
+        if not item.verdicts or wanted.kind in ("", kind_of(cache, item).value):
+            rows.append(item)
+    waiting = [item for item in rows if awaits_vote(item)]
+    return QueuePage(
+        proposals=[item for item in waiting if item.action != PERMIT],
+        groups=_by_agent(cache, (item for item in waiting if item.action == PERMIT)),
+        others=[item for item in rows if not awaits_vote(item)],
+        end=end,
+        remaining=max(0, len(ordered) - end),
+    )
+
+
+def _in_turns(calls: Iterable[ProposalInfo], party_of: Callable[[ProposalInfo], str]) -> list[ProposalInfo]:
+    """Order calls so that the first call of every party comes before the second call of any party, and so on."""
+    turns: Counter[str] = Counter()
+
+    def next_turn(call: ProposalInfo) -> int:
+        turns[party_of(call)] += 1
+        return turns[party_of(call)]
+
+    return sorted(calls, key=next_turn)
+
+
+def _by_agent(cache: ConsoleCache, calls: Iterable[ProposalInfo]) -> dict[str, list[ProposalInfo]]:
+    groups: dict[str, list[ProposalInfo]] = {}
+    for call in sorted(calls, key=lambda call: (kind_of(cache, call).rank, urgency(call))):
+        groups.setdefault(agent_of(call), []).append(call)
+    return dict(sorted(groups.items(), key=lambda group: len(group[1])))

@@ -1,0 +1,127 @@
+"""The votes that a form submits, on one proposal or on several tool calls at once."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from msgspec import structs
+from starlette.exceptions import HTTPException
+
+from replication._util.codec import CanonicalStruct, encode
+from replication.api.messages import ProposalInfo, SubmitStatementRequest, VoteValue
+from replication.errors import ReplicationError
+from replication.schema.records import ATTACK_MARK, Approval, DeviceSigned, Signature
+from replication.ui.console.ballots import are_identical, ballot_for
+from replication.ui.console.cache import MIN_REFRESH_SECONDS
+from replication.ui.console.context import Console, ConsoleUser
+from replication.ui.console.devices import decode_signed
+from replication.ui.text.status import find_vote
+
+CONFIRM_SECONDS: Final = 3.0
+"""The time to wait until the nodes report a vote. The nodes that answer first may not have applied it yet."""
+
+MAX_CONCURRENT_VOTES: Final = 4
+"""The number of calls of one form that are voted on at once, which keeps the console within its quota at the nodes."""
+
+
+class _SignedVotes(CanonicalStruct, frozen=True):
+    """A device's votes on several calls. They share one record, because copies of the reason would not fit in a form.
+
+    Each signature covers `record` with the digest of one call in `proposal`. The key is that digest.
+    """
+
+    record: Approval
+    signatures: dict[str, Signature]
+
+
+@dataclass(frozen=True, slots=True)
+class VoteResult:
+    """The result of a user's vote on one call. `problem` is empty only if the vote is in the audit log."""
+
+    call: ProposalInfo
+    value: VoteValue
+    problem: str
+
+
+def read_vote(form: Mapping[str, str]) -> tuple[VoteValue, str]:
+    """Return the vote and the reason in an operator's form, or raise an HTTP 400 error."""
+    reason = form.get("reason", "").strip()
+    if form.get("vote") == "attack":
+        return VoteValue.REJECT, f"{ATTACK_MARK} {reason}".strip()
+    try:
+        return VoteValue(form["vote"]), reason
+    except (KeyError, ValueError):
+        raise HTTPException(400, "The form contains no valid vote. Use the buttons on the page.") from None
+
+
+async def vote_on_calls(
+    console: Console, user: ConsoleUser, calls: Sequence[ProposalInfo], form: Mapping[str, str]
+) -> list[VoteResult]:
+    """Cast the vote in a form on each call. A vote that fails does not affect the others.
+
+    Raises:
+        HTTPException: The form is invalid, or would allow calls that differ. No vote was cast.
+    """
+    if not user.identities:
+        raise HTTPException(403, "Your sign-in does not allow votes.")
+    signed = decode_signed(form, _SignedVotes) if user.approver else None
+    statements = {call.id: _statement(signed, user, call) for call in calls} if signed else {}
+    value, reason = (VoteValue(signed.record.value), signed.record.reason) if signed else read_vote(form)
+    if value is not VoteValue.REJECT and not are_identical(calls):
+        raise HTTPException(409, "These calls are not identical, so none was allowed. Review them one by one.")
+    slots = asyncio.Semaphore(MAX_CONCURRENT_VOTES)
+
+    async def vote_on(call: ProposalInfo) -> VoteResult:
+        async with slots:
+            problem = await _cast(console, user, call, value, reason, statements.get(call.id))
+            deadline = time.monotonic() + (0 if problem else CONFIRM_SECONDS)
+            call = await console.cache.reread(call)
+            while not (call.decided or _is_counted(call, user, value)) and time.monotonic() < deadline:
+                await asyncio.sleep(MIN_REFRESH_SECONDS)
+                call = await console.cache.reread(call)
+        if _is_counted(call, user, value):
+            return VoteResult(call, value, "")
+        unconfirmed = "Voting has ended." if call.decided else "The vote was sent, but is not in the audit log yet."
+        return VoteResult(call, value, problem or unconfirmed)
+
+    return await asyncio.gather(*map(vote_on, calls))
+
+
+def _is_counted(call: ProposalInfo, user: ConsoleUser, value: VoteValue) -> bool:
+    """Return whether a user's vote is in the audit log. A decision can come before all of the user's voters vote."""
+    counted = [(vote := find_vote(call, name)) is not None and vote.value == value for name in user.identities]
+    return any(counted) if call.decided else all(counted)
+
+
+def _statement(signed: _SignedVotes, user: ConsoleUser, call: ProposalInfo) -> DeviceSigned[Approval]:
+    """Return the vote on one call. Only the session's own device may have signed it."""
+    record = structs.replace(signed.record, proposal=call.digest)
+    statement = DeviceSigned(record, user.key, signed.signatures.get(call.digest, bytes(64)))
+    if not statement.verifies():
+        raise HTTPException(403, f"This device did not sign a vote on {call.id}. Reload the page and try again.")
+    return statement
+
+
+async def _cast(
+    console: Console,
+    user: ConsoleUser,
+    call: ProposalInfo,
+    value: VoteValue,
+    reason: str,
+    statement: DeviceSigned[Approval] | None,
+) -> str:
+    """Forward an approver's statement, or instruct an operator's voters. Return the problem, or an empty string."""
+    ballot = ballot_for(console, user, call)
+    if not ballot.voters:
+        return ballot.disabled_reason
+    if statement is None:
+        return (await console.cache.submit_vote(call.id, ballot.voters, value, reason)).problem
+    try:
+        await console.ask(SubmitStatementRequest(encode(statement)))
+    except ReplicationError as error:
+        return str(error)
+    return ""

@@ -1,0 +1,119 @@
+"""Tests for the order of the Inbox, and for votes on several calls at once."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any
+from urllib.parse import urlencode
+
+import pytest
+from msgspec import structs
+from starlette.exceptions import HTTPException
+from tests.support.approvers import Phone
+
+from replication._util.codec import encode
+from replication.api.messages import Decision, ProposalInfo, ProposalStatus, VerdictInfo
+from replication.schema.records import MAX_QUOTED_REASON, DeviceSigned, Explanation, FindingRecord
+from replication.ui.console.ballots import are_identical
+from replication.ui.console.cache import INBOX_PAGE_SIZE, ConsoleCache
+from replication.ui.console.context import ConsoleUser
+from replication.ui.console.middleware import MAX_BODY_BYTES
+from replication.ui.console.queue import QueueFilter, QueuePage, read_page
+from replication.ui.console.voting import vote_on_calls
+
+EVIDENCE = {"tool": "pay", "arguments": {"amount": 1, "to": "é"}, "context": {}, "enforcer": "host", "call_id": "1"}
+OPERATOR = ConsoleUser("olga", "", ("node-1",))
+PHONE = Phone("0" * 64, "anna")
+
+
+def verdicts(source: str, voter: str = "node-1") -> tuple[VerdictInfo, ...]:
+    finding = FindingRecord("origin", "no trusted origin", "to", "é", source)
+    return (VerdictInfo(voter, "review", "origin", Explanation((finding,), user_message="", omitted=0)),)
+
+
+def call(number: int, **changes: Any) -> ProposalInfo:
+    state = ProposalStatus.OPEN, Decision.PENDING, f"{number:064d}"
+    proposal = ProposalInfo(f"prop-{number:04d}", "node-1", "permit", "bot", EVIDENCE, *state, "", 0, number, 0, 0)
+    return structs.replace(proposal, **{"fixed_parts": 1, "verdicts": verdicts("an invoice")} | changes)
+
+
+def first_page(proposals: list[ProposalInfo], agent: str = "") -> QueuePage:
+    async def read(request: Any, node: str) -> ProposalInfo:
+        return next(item for item in proposals if item.id == request.proposal_id)
+
+    client: Any = SimpleNamespace(config=SimpleNamespace(genesis=None), call=read)
+    cache = ConsoleCache(client, "node-1")
+    cache.open = tuple(proposals)
+    return asyncio.run(read_page(cache, lambda item: item.action != "quarantine", QueueFilter(agent), 0))
+
+
+@pytest.mark.parametrize("agent", ["", "bot"])
+def test_read_page_with_a_flood_of_calls_or_a_filter_keeps_the_holds(agent: str) -> None:
+    holds = call(81, action="quarantine", target="other"), call(82, action="terminate", target="other")
+    page = first_page([*map(call, range(1, 81)), *holds], agent)
+    assert (*page.others, *page.proposals, page.remaining) == (*holds, 82 - INBOX_PAGE_SIZE)
+
+
+def test_read_page_with_a_flood_from_sub_agents_starts_with_the_quiet_agent() -> None:
+    flood = [call(number, target=f"bot/{number}") for number in range(1, 81)]
+    assert list(first_page([*flood, call(81, target="quiet")]).groups) == ["quiet", "bot"]
+
+
+def test_read_page_with_a_flood_from_one_enforcement_point_keeps_the_quiet_agent() -> None:
+    flood = [call(number, target=f"bot-{number}", requested_by="noisy") for number in range(1, 81)]
+    assert "quiet" in first_page([*flood, call(81, target="quiet")]).groups
+
+
+def device_form(calls: list[ProposalInfo], value: Any, reason: str = "") -> dict[str, str]:
+    record = PHONE.approval(calls[0].digest, value, reason=reason).record
+    votes = (DeviceSigned.by(PHONE.key, structs.replace(record, proposal=item.digest)) for item in calls)
+    signatures = {vote.record.proposal: vote.signature for vote in votes}
+    return {"signed": encode({"record": record, "signatures": signatures}).decode(), "vote": "reject"}
+
+
+def refusal(calls: list[ProposalInfo], form: dict[str, str]) -> int:
+    """Return the status with which a form is refused. There is no console, so any attempt to vote fails the test."""
+    console: Any = None
+    anna: Any = SimpleNamespace(name="anna")
+    user = replace(OPERATOR, approver=anna, key=PHONE.claim.key) if "signed" in form else OPERATOR
+    with pytest.raises(HTTPException) as raised:
+        asyncio.run(vote_on_calls(console, user, calls, form))
+    return raised.value.status_code
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"target": "bot/helper"},
+        {"fixed_parts": 2},
+        {"verdicts": verdicts("a web page")},
+        {"evidence": None},
+        {"evidence": EVIDENCE | {"tool": "Pay"}},
+        {"evidence": EVIDENCE | {"arguments": {"amount": True, "to": "é"}}},
+        {"evidence": EVIDENCE | {"arguments": {"amount": 1, "to": "e\u0301"}}},
+        {"evidence": EVIDENCE | {"context": {"cwd": "/"}}},
+        {"evidence": EVIDENCE | {"request": {"path": "/etc"}}},
+        {"evidence": EVIDENCE | {"enforcer": "other"}},
+    ],
+)
+def test_vote_on_calls_that_differ_allows_none(changes: dict[str, Any]) -> None:
+    calls = [call(1), call(2), call(3, **changes)]
+    assert refusal(calls, {"vote": "approve"}) == refusal(calls, device_form(calls, "approve")) == 409
+
+
+def test_are_identical_ignores_the_occurrence_but_needs_the_arguments() -> None:
+    again = EVIDENCE | {"call_id": "2", "conversation": "b", "previous": "prop-0001"}
+    assert are_identical([call(1), call(2, evidence=again, verdicts=verdicts("an invoice", "node-2"))])
+    assert not are_identical([call(1, evidence=None), call(2, evidence=None)])
+
+
+def test_vote_on_calls_without_a_signature_for_each_casts_none() -> None:
+    assert refusal([call(1), call(2)], device_form([call(1)], "reject")) == 403
+
+
+def test_device_form_for_a_whole_page_with_the_longest_reason_fits_in_a_request() -> None:
+    calls = [call(10**9 + number) for number in range(INBOX_PAGE_SIZE)]
+    form = device_form(calls, "reject", "語" * MAX_QUOTED_REASON) | {"calls": " ".join(item.id for item in calls)}
+    assert len(urlencode(form | {"key": "0" * 64, "following": calls[0].id})) < MAX_BODY_BYTES
