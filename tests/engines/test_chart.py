@@ -345,10 +345,12 @@ def test_issuer_with_lost_volume_waits_for_its_backup(release: Release) -> None:
 
 
 def test_archive_is_approved_and_copied(release: Release) -> None:
+    epoch = release.status()["epoch"]
     release.run("kubectl exec acp-node-1 -- acp propose quarantine agent-before-archive")
     outputs = [release.follow("Archive the audit log", env={"POD": f"acp-node-{index}"}).output for index in (1, 2, 3)]
     assert "is approved" in outputs[-1]
     release.run("test -s archives/node-1-000000000000.jsonl")
+    wait_until(lambda: release.status()["epoch"] > epoch, "the checkpoint is in force", PATIENCE_SECONDS)
 
 
 def test_reinstall_continues_the_cluster_until_its_volumes_are_deleted(release: Release) -> None:
