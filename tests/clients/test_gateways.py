@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+from tests.support.guides import Guide, terminal
 from tests.support.nginx import running
 from tests.support.permits import RunningSidecar, approvers_decide, bank_cluster, running_sidecar
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
@@ -21,6 +22,8 @@ from tests.support.sidecar import (
     gateway_example,
     is_listening,
 )
+
+from replication.admin.enrollment.addresses import pick_free_ports
 
 pytestmark = pytest.mark.cluster
 
@@ -110,6 +113,30 @@ def test_traefik_example_forwards_only_permitted_requests(site: Site, program: C
         assert send({"amount": 900}).status == 500
     bodies = ('{"amount": 900}', '{"to":"anna","amount":900}', '{"amount": 2000}')
     assert site.executed() == [f"executed /transfers {body}" for body in bodies]
+
+
+def test_guide_forwards_only_transfer_to_known_recipient(
+    tmp_path: Path, program: Callable[[str], Path]
+) -> None:
+    program("curl")
+    front, bank, sidecar = (f"127.0.0.1:{port}" for port in pick_free_ports(3))
+    (tmp_path / "routes.yaml").write_text(gateway_example("traefik-routes.yaml", {"8081": bank, "8091": sidecar}))
+    replace = {
+        "127.0.0.1:8080": front,
+        "127.0.0.1:8091": sidecar,
+        "bank.py 8081": f"bank.py {bank.partition(':')[2]}",
+        "deploy/examples/gateways/traefik-routes.yaml": "routes.yaml --global.checknewversion=false",
+        "\ntraefik ": f"\n{program('traefik')} ",
+    }
+    guide = Guide("integrations/gateways.md", replace=replace)
+    *start, send = guide.commands
+    with guide.cluster(tmp_path), terminal(tmp_path, "".join(start)) as servers:
+        servers.finish()
+        until(lambda: all(map(is_listening, (front, bank, sidecar))), "the servers listen")
+        until(lambda: ask(front, "/transfers", {}).status != 404, "the gateway has its routes")
+        with terminal(tmp_path, send) as agent:
+            agent.finish(*guide.outputs)
+        assert "mallory" not in servers.finish('executed /transfers {"amount": 900, "to": "anna"}')
 
 
 def test_traefik_with_incomplete_configuration_forwards_nothing(site: Site, program: Callable[[str], Path]) -> None:

@@ -18,8 +18,7 @@ from mcp import Client, StdioServerParameters
 from mcp.server.mcpserver import Context, MCPServer
 from mcp_types import ElicitResult
 from tests.clients.coding_agents import ClaudeCode, Codex, CodingAgent, Script
-from tests.docs.pages import DOCS, code_blocks
-from tests.docs.test_tutorials import matches
+from tests.support.guides import Guide
 from tests.support.pending_calls import new_agent, pending_evidence, pending_ids, quarantine
 from tests.support.permits import approvers_decide, running_sidecar
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until
@@ -151,17 +150,20 @@ def test_typescript_client_keeps_approval_after_timeout_and_withdraws_on_abort(
         until(lambda: not pending_ids(cluster, agent), "the call is withdrawn")
 
 
-def test_example_client_prints_documented_output(cluster: Cluster, run_node: Any, work: Path) -> None:
-    blocks = list(code_blocks(DOCS / "integrations/mcp-proxy.md"))
-    assert ("toml", (EXAMPLES / "files.toml").read_text()) in blocks
-    before, after = (code for language, code in blocks if language == "text")
-    with run_node(
-        EXAMPLES / "client.mjs", "--agent", "files-agent", "--sidecar", cluster.sidecar, "--wait", "0"
-    ) as node:
-        assert matches(before, "".join(node.stdout.readline() for _ in range(3)))
-        approvers_decide(cluster, "files-agent")
-        assert after in node.stdout.read()
-    assert (work / "notes.txt").read_text() == "Hello"
+def test_example_client_prints_documented_output(
+    tmp_path: Path, node_modules: Path, clients_path: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", clients_path)
+    # An MCP client passes HOME to its server, but not XDG_STATE_HOME. The proxy must still find the cluster.
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("XDG_STATE_HOME")
+    project = shutil.copytree(EXAMPLES, tmp_path / "mcp", ignore=shutil.ignore_patterns("node_modules", "work"))
+    (project / "node_modules").symlink_to(node_modules)
+    (project / ".npmrc").write_text("offline=true\nupdate-notifier=false\n")
+    guide = Guide("integrations/mcp.md", "Protect any server")
+    with guide.cluster(project) as dev:
+        guide.follow(dev, "approve")
+    assert (project / "work/notes.txt").read_text() == "Hello"
 
 
 @pytest.mark.parametrize("kind", [ClaudeCode, Codex])

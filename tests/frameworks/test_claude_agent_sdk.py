@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,14 +12,12 @@ import pytest
 from claude_agent_sdk import HookMatcher, PermissionResultAllow
 from tests.frameworks.claude_code import Call, Outcome, run_claude, sub_agent
 from tests.frameworks.conftest import open_calls
+from tests.support.guides import Guide
 from tests.support.pending_calls import new_agent, quarantine
 from tests.support.permits import RunningSidecar, approvers_decide, bank_cluster, running_sidecar
 from tests.support.real_cluster import Cluster, run_acp, until
 
 pytestmark = pytest.mark.cluster
-
-DEPLOY = Path(__file__).parents[2] / "deploy"
-EXAMPLE = DEPLOY / "examples" / "agents" / "claude_agent.py"
 
 POLICY = """\
 [tools.Agent]
@@ -200,29 +195,11 @@ def test_hook_after_change_of_directory_reviews_edit_of_settings(app: Applicatio
     assert not (app.directory / ".claude/settings.json").exists()
 
 
-def test_guide_shows_the_code_of_the_example() -> None:
-    code = EXAMPLE.read_text().partition('\n"""\n\n')[2]
-    assert code
-    assert code in (DEPLOY / "docs" / "integrations" / "claude-agent-sdk.md").read_text()
-
-
-def test_example_transfers_only_the_allowed_and_the_approved_amount(tmp_path: Path) -> None:
-    policy = (DEPLOY / "examples" / "policies" / "claude_payments.toml").read_text()
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    environment = {**os.environ, "ACP_SIDECAR": "unix:c/agent.sock", "HOME": str(tmp_path), "PATH": path}
-    pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    with (
-        bank_cluster(tmp_path, policy_text=policy) as cluster,
-        subprocess.Popen([sys.executable, EXAMPLE], cwd=tmp_path, env=environment, **pipes) as process,
-    ):
-        try:
-            approvers_decide(cluster, "claude-code")
-            cluster.settle()
-            output = process.communicate("\n", timeout=120)[0]
-        finally:
-            process.kill()
-    print(output)
-    assert process.returncode == 0
-    transfers = [line for line in output.splitlines() if line.startswith("Transferred")]
-    assert transfers == ["Transferred 900 to anna", "Transferred 2000 to anna"]
-    assert "the amount is above 5,000" in output
+def test_example_of_guide_stops_injection_and_prints_documented_output(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    guide = Guide("integrations/claude-agent-sdk.md")
+    with guide.cluster(tmp_path) as dev:
+        output = guide.follow(dev)
+    assert [line for line in output.splitlines() if line.startswith("Transferred")] == ["Transferred 900 to anna"]

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import socket
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NoReturn
@@ -15,24 +12,17 @@ from uuid import uuid4
 import pytest
 from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
-from tests.docs.pages import DOCS, ROOT, code_blocks
-from tests.docs.test_tutorials import matches
+from tests.docs.pages import ROOT
 from tests.frameworks.mail_agents import Call, langchain_model
-from tests.support.dev_cluster import DevCluster, dev_cluster, until, user_environment
-from tests.support.guides import follow_guide
+from tests.support.dev_cluster import DevCluster, dev_cluster, until
+from tests.support.guides import Guide
+from tests.support.sidecar import free_address
 
 from agent_consensus import PermitClient
 from agent_consensus.errors import PermitDeniedError
 from agent_consensus.integrations.langchain import PermitMiddleware
 
 pytestmark = pytest.mark.cluster
-
-EXAMPLES = {
-    "python": "protected_function.py",
-    "langchain": "langgraph_agent.py",
-    "openai-agents": "openai_agent.py",
-    "pydantic-ai": "pydantic_agent.py",
-}
 
 MARIA = "maria.lopez@example.com"
 TOM = "tom.baker@example.org"
@@ -118,33 +108,31 @@ def shop(dev: DevCluster) -> Shop:
     return Shop(dev)
 
 
-@pytest.mark.parametrize("guide", EXAMPLES)
-def test_example_of_guide_stops_injection_and_prints_documented_output(dev: DevCluster, guide: str) -> None:
-    follow_guide(dev, guide, sys.executable, ROOT / "deploy/examples/agents" / EXAMPLES[guide])
+@pytest.mark.parametrize("name", ["python", "langchain", "openai-agents", "pydantic-ai"])
+def test_example_of_guide_stops_injection_and_prints_documented_output(dev: DevCluster, name: str) -> None:
+    guide = Guide(f"integrations/{name}.md")
+    assert guide.dev_options == []
+    guide.follow(dev, "reject")
+
+
+def test_python_guide_resumes_approved_call(dev: DevCluster) -> None:
+    Guide("integrations/python.md", "Handle pending calls").follow(dev, "approve")
 
 
 def test_sidecar_guide_stops_injection_and_prints_documented_output(
-    dev: DevCluster, not_run: Callable[[str], NoReturn]
+    tmp_path: Path, not_run: Callable[[str], NoReturn]
 ) -> None:
     if not shutil.which("curl"):
         not_run("curl not found")
-    blocks = list(code_blocks(DOCS / "integrations" / "sidecar.md"))
-    _, sidecar, *commands = (code.strip() for language, code in blocks if language == "bash")
-    wait = "until curl -fs 127.0.0.1:8090/healthz; do kill -0 $!; sleep 0.2; done"
-    script = "\n".join([f"{sidecar} &", "trap 'kill $!' EXIT", wait, *commands])
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        command = ["bash", "-ec", script.replace("8090", str(probe.getsockname()[1]))]
-    environment = user_environment() | {"ACP_DIR": str(dev.directory)}
-    environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
-    result = subprocess.run(command, cwd=dev.project, env=environment, capture_output=True, text=True, check=False)
-    assert matches("...".join(code for language, code in blocks if language == "text"), result.stdout), result.stderr
+    guide = Guide("integrations/sidecar.md", replace={"127.0.0.1:8090": free_address()})
+    with guide.cluster(tmp_path) as dev:
+        guide.follow(dev, "reject")
 
 
-def test_support_policy_is_short_skips_no_check_and_is_documented() -> None:
+def test_support_policy_is_short_and_skips_no_check() -> None:
     policy = (ROOT / "src/replication/policies/sample-support.toml").read_text()
     assert len(policy.splitlines()) <= 25
     assert "skip" not in policy
-    assert ("toml", policy) in code_blocks(DOCS / "integrations" / "index.md")
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,6 @@
 
 import asyncio
 import socket
-import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -20,9 +19,7 @@ from mcp.server.mcpserver import Context, Elicit, MCPServer, Resolve
 from mcp.server.mcpserver.exceptions import ToolError
 from mcp_types import ElicitResult
 from pydantic import AnyHttpUrl, BaseModel, ConfigDict, Field
-from tests.docs.pages import DOCS, ROOT, code_blocks
-from tests.support.dev_cluster import dev_cluster
-from tests.support.guides import follow_guide
+from tests.support.guides import Guide
 from tests.support.pending_calls import new_agent, pending_evidence, pending_ids, quarantine, restrict
 from tests.support.permits import approvers_decide
 from tests.support.real_cluster import Cluster, until
@@ -353,7 +350,6 @@ def test_server_shows_meta_and_approval_covers_only_that_meta(
 
 
 def test_example_server_prints_documented_output(tmp_path: Path) -> None:
-    policy = ROOT / "deploy/examples/mcp/bank.toml"
-    assert ("toml", policy.read_text()) in code_blocks(DOCS / "integrations/mcp-servers.md")
-    with dev_cluster(tmp_path, "--policy", str(policy)) as dev:
-        follow_guide(dev, "mcp-servers", sys.executable, ROOT / "deploy/examples/agents/mcp_server.py")
+    guide = Guide("integrations/mcp.md", "Protect a Python server")
+    with guide.cluster(tmp_path) as dev:
+        guide.follow(dev, "reject")

@@ -13,17 +13,17 @@ from pathlib import Path
 from typing import NoReturn
 
 import pytest
-from tests.docs.pages import DOCS, ROOT, code_blocks
+from tests.docs.pages import ROOT
 from tests.docs.test_tutorials import matches
-from tests.support.dev_cluster import dev_cluster, until, user_environment
+from tests.support.dev_cluster import until, user_environment
+from tests.support.guides import Guide
 
-EXAMPLE = ROOT / "deploy/examples/support"
-GUIDE = DOCS / "build/support-agent.md"
+PAGE = "guides/support-agent.md"
 
 
 @pytest.fixture
 def project(tmp_path: Path) -> Path:
-    shutil.copytree(EXAMPLE, tmp_path / "support")
+    shutil.copytree(ROOT / "deploy/examples/support", tmp_path / "support")
     return tmp_path / "support"
 
 
@@ -53,12 +53,15 @@ def web_server(project: Path, command: str) -> Iterator[Callable[[str], str]]:
             server.kill()
 
 
-def test_support_example_passes_its_unit_tests_without_a_cluster(project: Path) -> None:
-    run(project, "pytest")
+def test_support_example_passes_its_unit_tests_without_a_cluster(tmp_path: Path) -> None:
+    run(ROOT, *Guide(PAGE, "1", replace={"~": str(tmp_path)}).commands)
 
 
-def test_support_guide_shows_the_policy_of_the_example() -> None:
-    assert ("toml", (EXAMPLE / "support.toml").read_text()) in code_blocks(GUIDE)
+def test_support_guide_passes_its_unit_tests_without_a_cluster(project: Path) -> None:
+    guide = Guide(PAGE, "Unit test")
+    guide.save_files(project)
+    (expected,) = guide.outputs
+    assert matches(expected, run(project, *guide.commands))
 
 
 @pytest.mark.cluster
@@ -67,10 +70,10 @@ def test_support_guide_pays_refund_that_is_approved_while_server_is_down(
 ) -> None:
     if not shutil.which("curl"):
         not_run("curl not found")
-    _, start, ask, approve, read, explain = (code for language, code in code_blocks(GUIDE) if language == "bash")
-    answers, paid, reason = (code for language, code in code_blocks(GUIDE) if language == "text")
-    start_cluster, start_server = start.splitlines()
-    with dev_cluster(project, *start_cluster.split()[2:]) as dev, dev.client() as client:
+    guide = Guide(PAGE)
+    _, start_server, ask, approve, read, explain = guide.commands
+    answers, paid, reason = guide.outputs
+    with guide.cluster(project) as dev, dev.client() as client:
         with web_server(project, start_server) as customer:
             assert matches(answers, customer(ask))
         [pending] = until(lambda: list(client.list_proposals("open")))

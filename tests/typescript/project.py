@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from tests.support.real_cluster import until
-from tests.support.sidecar import EXAMPLES
 
 import replication
 
@@ -21,7 +20,6 @@ PACKAGE = Path(replication.__file__).parents[1] / "typescript"
 """The client's source. It is found beside the imported package, which can be a copy with a seeded bug."""
 
 PROGRAMS = Path(__file__).with_name("programs")
-EXAMPLE = EXAMPLES / "agents" / "ai_sdk_agent.mjs"
 
 SECONDS = 120
 
@@ -48,7 +46,6 @@ def create_project(directory: Path, modules: Path) -> Path:
     for name in ("ai", "zod", "@types"):
         (project / "node_modules" / name).symlink_to(modules / name)
     run(modules / ".bin" / "tsc", cwd=project)
-    shutil.copy(EXAMPLE, project)
     return project
 
 

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 from tests.support.dev_cluster import DevCluster, dev_cluster
-from tests.support.guides import follow_guide
-from tests.typescript.project import EXAMPLE, PACKAGE, Node, call, run
+from tests.support.guides import Guide
+from tests.typescript.project import PACKAGE, Node, call, run
 
 import replication
 from agent_consensus import calls, errors
@@ -53,7 +53,9 @@ def dev(project: Path) -> Iterator[DevCluster]:
 
 @pytest.mark.cluster
 def test_example_of_guide_prints_documented_output(dev: DevCluster) -> None:
-    follow_guide(dev, "typescript", "node", dev.project / EXAMPLE.name)
+    guide = Guide("integrations/typescript.md", replace={"../my-agent": "."})
+    assert guide.dev_options == []
+    guide.follow(dev, "reject")
 
 
 @pytest.mark.cluster

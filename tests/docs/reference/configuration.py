@@ -56,7 +56,7 @@ def render() -> Iterator[str]:
     )
     yield _keys_table(PolicyFile)
     yield "## Notifications"
-    yield "`acp service notify` reads `notify.toml`. See [Configure notifications](../operate/notifications.md)."
+    yield "`acp service notify` reads `notify.toml`. See [the guide](../operate/approvers.md#set-up-the-notifier)."
     yield _keys_table(NotifySettings)
     yield table(("Event", "Meaning"), ((f"`{event}`", describe(EventType, event.name)) for event in EventType))
 

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import re
 import shutil
 from dataclasses import replace
 
 import pytest
-from tests.docs.pages import DOCS, code_blocks
 from tests.support.sandbox import Project
 
 pytestmark = pytest.mark.skipif(not shutil.which("git"), reason="NOT RUN: git is not installed")
@@ -18,12 +16,6 @@ SETTINGS = (".git/hooks/pre-push", ".git/config", ".claude/settings.json", ".vsc
 
 def listed(stderr: str) -> list[str]:
     return [line.strip() for line in stderr.partition("Read them first:\n")[2].splitlines()]
-
-
-def test_guide_shows_the_output_of_its_first_run(project: Project) -> None:
-    _, (_, command), (_, output), *_ = code_blocks(DOCS / "operate/sandbox.md")
-    pattern = ".*".join(map(re.escape, output.split("...")))
-    assert re.fullmatch(pattern, project.outside(f"exec 2>&1; {command}"), re.DOTALL)
 
 
 def test_settings_cannot_be_written_or_replaced(project: Project) -> None:
