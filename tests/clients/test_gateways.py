@@ -130,7 +130,7 @@ def test_guide_forwards_only_transfer_to_known_recipient(
     }
     guide = Guide("integrations/gateways.md", replace=replace)
     *start, send = guide.commands
-    with guide.cluster(tmp_path), terminal(tmp_path, "".join(start)) as servers:
+    with guide.cluster(tmp_path) as dev, terminal(tmp_path, "".join(start), ACP_DIR=str(dev.directory)) as servers:
         servers.finish()
         until(lambda: all(map(is_listening, (front, bank, sidecar))), "the servers listen")
         until(lambda: ask(front, "/transfers", {}).status != 404, "the gateway has its routes")

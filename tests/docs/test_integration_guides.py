@@ -55,7 +55,7 @@ def test_approvers_guide_refunds_only_after_both_leads_approve(tmp_path: Path) -
     guide = Guide("operate/approvers.md", "Require two approvers")
     enroll, refund, approvals = guide.commands
     with guide.cluster(tmp_path) as dev, dev.client() as client:
-        with terminal(tmp_path, enroll) as operator:
+        with terminal(tmp_path, enroll, ACP_DIR=str(dev.directory)) as operator:
             operator.finish()
         with terminal(tmp_path, refund) as agent:
             agent.wait_for("waiting for human approval")
@@ -63,6 +63,6 @@ def test_approvers_guide_refunds_only_after_both_leads_approve(tmp_path: Path) -
             for approve in approvals.splitlines():
                 assert not client.get_proposal(call.id).decided
                 # Only an interactive terminal offers the waiting calls, so a script has to name the call.
-                with terminal(tmp_path, f"{approve} {call.id}") as lead:
+                with terminal(tmp_path, f"{approve} {call.id}", ACP_DIR=str(dev.directory)) as lead:
                     lead.finish()
             agent.finish(*guide.outputs)

@@ -47,7 +47,7 @@ class Terminal(NamedTuple):
 
 
 @contextmanager
-def terminal(project: Path, script: str) -> Iterator[Terminal]:
+def terminal(project: Path, script: str, **variables: str) -> Iterator[Terminal]:
     """Start a shell script in a directory. On exit, stop the script and its background jobs."""
     environment = user_environment() | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     with (
@@ -55,7 +55,7 @@ def terminal(project: Path, script: str) -> Iterator[Terminal]:
         subprocess.Popen(
             ["bash", "-ec", script],
             cwd=project,
-            env=environment,
+            env=environment | variables,
             stdin=subprocess.DEVNULL,
             stdout=screen,
             stderr=screen,
@@ -67,6 +67,7 @@ def terminal(project: Path, script: str) -> Iterator[Terminal]:
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGTERM)
+            print(Path(screen.name).read_text())  # pytest shows it if the test fails.
 
 
 def _blocks(page: Path, sections: str) -> Iterator[tuple[str, str]]:
