@@ -34,6 +34,7 @@ POLICY = """\
 send_email.content = ["body"]
 create_event.content = ["title", "time"]
 deploy_release.content = []
+restart.review = true
 transfer_funds.content = ["amount"]
 transfer_funds.review = { when = "args.amount > 1000", reason = "the amount is above 1,000" }
 refund.content = ["amount", "customer"]

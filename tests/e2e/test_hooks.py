@@ -65,3 +65,6 @@ def test_hook_approved_large_write_runs_once_and_only_on_same_file(cluster: Clus
         assert "pending as" in run_hook(".zshrc")
         assert run_hook(".bashrc") == "permitted"
         assert "pending as" in run_hook(".bashrc")
+        approvers_decide(cluster, "gemini-cli", "reject")
+        cluster.settle()
+        assert "denied in review, I looked at it" in run_hook(".zshrc")

@@ -186,6 +186,13 @@ def test_proxy_runs_approved_call_once_and_only_for_its_own_client(cluster: Clus
     until(lambda: not pending_ids(cluster, proxy.agent), "the calls of the ended conversations are withdrawn")
 
 
+def test_proxy_returns_the_reason_for_a_denial_to_the_model(cluster: Cluster, start_proxy: StartProxy) -> None:
+    proxy = start_proxy("--wait", "600")
+    request_id = proxy.start_waiting()
+    approvers_decide(cluster, proxy.agent, "reject")
+    assert "denied in review, I looked at it" in proxy.response(request_id)["result"]["content"][0]["text"]
+
+
 def test_proxy_keeps_approval_after_timeout_and_withdraws_canceled_call(
     cluster: Cluster, start_proxy: StartProxy
 ) -> None:

@@ -121,7 +121,7 @@ class LifeCycleTests:
         bank.settle()
         assert (run.is_paused, len(open_calls(bank, run.name))) == (True, 1)
         decide(bank, run.name, "reject")
-        assert "was denied in review" in run.step()
+        assert "was denied in review, I looked at it" in run.step()
         assert run.paid == []
 
     def test_pause_does_not_repeat_an_allowed_parallel_call(self, bank: Cluster) -> None:

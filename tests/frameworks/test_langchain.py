@@ -198,7 +198,7 @@ def test_paused_run_after_rejection_returns_reason_to_model(bank: Cluster) -> No
     run = Run(bank, "rejected", 2000)
     run.step()
     run.decide("reject")
-    assert ("was denied in review" in str(run.step(resume=True)), run.paid) == (True, [])
+    assert ("was denied in review, I looked at it" in str(run.step(resume=True)), run.paid) == (True, [])
 
 
 def test_conversation_with_reused_call_id_cannot_use_approval_of_another(bank: Cluster) -> None:

@@ -183,7 +183,7 @@ def test_wrapper_that_repeats_an_approved_call_needs_a_second_approval(bank: Clu
         step = pool.submit(configured(run, toolsets=[RepeatingToolset(FunctionToolset([run.pay]))]).step)
         decide(bank, run.name)
         decide(bank, run.name, "reject")
-    assert "was denied in review" in step.result()
+    assert "was denied in review, I looked at it" in step.result()
     assert run.paid == [2000]
 
 

@@ -161,6 +161,12 @@ def test_aborted_run_withdraws_pending_call(node: Node, cluster: Cluster, agent:
     until(lambda: not pending_ids(cluster, agent), "the call is withdrawn")
 
 
+def test_model_reads_the_reason_for_a_denial_in_review(node: Node, cluster: Cluster, agent: str) -> None:
+    with node.start("agent.js", {"agent": agent, "calls": [pay(2000)]}) as program:
+        approvers_decide(cluster, agent, "reject")
+        assert "denied in review, I looked at it" in program.result()["read"][0]["value"]
+
+
 def test_later_run_of_conversation_uses_approval_once(node: Node, cluster: Cluster, agent: str) -> None:
     options = {"conversation": "c-1", "waitSeconds": 0}
     first = run(node, agent, pay(2000), options=options)
