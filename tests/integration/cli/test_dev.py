@@ -12,7 +12,7 @@ from replication.admin.enrollment.provision import provision_cluster
 from replication.admin.local.dev_directory import CLUSTER_NAME, claim
 from replication.cli.common.main import ExitCode, main
 from replication.cli.common.options import ConnectionOptions
-from replication.cli.local import dev
+from replication.cli.local import dev, dev_sample
 from replication.errors import UnavailableError
 from replication.policy.file.loading import parse_policy, read_policy
 
@@ -67,11 +67,11 @@ def test_dev_keeps_its_policy_and_never_returns_to_shadow_mode(directory: Path) 
 
 def test_dev_loads_shipped_files_except_for_the_agents_that_the_user_names(directory: Path) -> None:
     Path("default.toml").write_text("")
-    Path("coding-agents.toml").write_text('agents = ["codex", "sample-mail", "claude-code/helper"]')
+    Path("coding-agents.toml").write_text('agents = ["codex", "sample-support", "claude-code/helper"]')
     assert main(["dev", "--policy", "."]) == STARTED
     expected = {
         "codex": "coding-agents.toml",
-        "sample-mail": "coding-agents.toml",
+        "sample-support": "coding-agents.toml",
         "claude-code": "shipped-coding-agents.toml",
         "claude": "shipped-claude.toml",
         "sample-billing": "shipped-sample-billing.toml",
@@ -156,3 +156,23 @@ def test_dev_on_macos_fails_and_creates_nothing(directory: Path, monkeypatch: py
     monkeypatch.setattr(sys, "platform", "darwin")
     assert main(["dev"]) == ExitCode.OPERATOR
     assert not directory.exists()
+
+
+def test_sample_without_a_running_cluster_fails_and_creates_nothing(directory: Path) -> None:
+    assert main(["dev", "--sample"]) == main(["dev", "--sample", "--dir", str(directory)]) == ExitCode.USAGE
+    assert not directory.exists()
+    assert main(["dev"]) == STARTED
+    assert main(["dev", "--sample"]) == ExitCode.USAGE
+
+
+def test_sample_refuses_a_running_cluster_that_dev_did_not_create(monkeypatch: pytest.MonkeyPatch) -> None:
+    provision_cluster(Path("other"), nodes=1)
+    monkeypatch.setattr(dev_sample, "running_pid", lambda _: 1)
+    assert main(["dev", "--sample", "--dir", "other"]) == ExitCode.USAGE
+
+
+@pytest.mark.parametrize("option", ["--policy=policy.toml", "--port=0", "--json"])
+def test_sample_with_an_option_that_it_would_ignore_fails(option: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dev, "run_sample", lambda _: None)
+    assert main(["dev", "--sample"]) == ExitCode.OK
+    assert main(["dev", "--sample", option]) == ExitCode.USAGE
