@@ -77,10 +77,10 @@ def test_cluster_with_dissenting_voter_marks_it_in_the_matrix(
 ) -> None:
     page = visit("/cluster")
     expect(page.locator("#summary")).to_contain_text("Tolerates 1 more fault")
-    expect(page.locator("#summary")).to_contain_text("All voters run the policy on disk")
+    expect(page.locator("#problems")).to_contain_text("The voters run different policies")
     expect(page.locator("#voters .tag")).to_have_text(["Coordinator"])
     expect(page.locator("#call-agreement .outlier")).to_contain_text(["node-4 differs from the rest"])
-    expect(page.locator("#proposal-agreement")).to_contain_text("The voters always agree")
+    expect(page.locator("#proposal-agreement")).to_have_count(0)
     check_page(page)
 
 
@@ -103,11 +103,10 @@ def test_cluster_after_policy_edit_shows_it_as_not_active(visit: Callable[[str],
     [file] = (path for path in divided.cluster.node_dir("node-2").rglob("*.toml") if path.read_text() == POLICY)
     file.write_text(POLICY.replace("No rule objects.", "Fine."))
     try:
-        expect(page.locator("#summary")).to_contain_text("The files differ from the active policy on node-2.")
-        expect(page.locator("#policy-node-2")).to_contain_text("Edit not active")
+        expect(page.locator("#problems li", has_text="is not active")).to_contain_text("node-2")
     finally:
         file.write_text(POLICY)
-    expect(page.locator("#summary")).to_contain_text("Policies up to date")
+    expect(page.locator("#problems")).not_to_contain_text("is not active")
 
 
 def test_activity_in_shadow_mode_shows_what_would_have_happened(visit: Callable[[str], Page], divided: Divided) -> None:
@@ -126,10 +125,14 @@ def test_pages_with_crashed_voters_show_the_faults(
     visit: Callable[[str], Page], divided: Divided, check_page: Callable[..., None]
 ) -> None:
     page = visit("/cluster")
+    expect(page.locator("#down")).to_have_count(0)
     divided.cluster.kill("node-3")
     expect(page.locator("#voter-node-3")).to_contain_text("Unreachable")
     expect(page.locator("#summary")).to_contain_text("Tolerates no more faults")
-    expect(page.locator("#summary")).to_contain_text("No report from node-3")
+    expect(page.locator("#problems li", has_text="no process is listening on")).to_contain_text("node-3")
+    agents = visit("/agents")
+    expect(agents.locator("#down")).to_contain_text("node-3 is down")
+    agents.close()
     activity = visit("/activity")
     expect(activity.locator("#problems")).to_contain_text("node-3")
     expect(activity.locator("#calls > details").first).to_contain_text("node-3 No verdict")

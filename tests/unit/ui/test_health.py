@@ -25,7 +25,7 @@ def statuses(*nodes: str, down: str = "") -> dict[str, ClusterStatus]:
 
 def test_health_with_all_voters_online_tolerates_one_fault() -> None:
     health = assess(VOTERS, statuses())
-    assert (health.spare_faults, health.coordinator, health.distinct_policies) == (1, "node-1", 1)
+    assert (health.spare_faults, health.coordinator, health.down) == (1, "node-1", [])
 
 
 @pytest.mark.parametrize(
@@ -63,13 +63,3 @@ def test_health_with_one_node_vouching_for_crashed_voter_shows_it_unreachable() 
 def test_health_with_too_few_responses_is_not_confirmed() -> None:
     assert not assess(VOTERS, statuses("node-1")).is_confirmed
     assert not assess(VOTERS, {}).can_decide
-
-
-def test_health_lists_inactive_failing_and_unknown_policies() -> None:
-    reports = statuses("node-1") | {
-        "node-2": status_of("node-2", policy=PolicyInfo("file", pending_change=True)),
-        "node-3": status_of("node-3", policy=PolicyInfo("file", recent_errors=2)),
-    }
-    health = assess(VOTERS, reports)
-    assert (health.stale_policies, health.failing_policies) == (["node-2"], ["node-3"])
-    assert health.unknown_policies == ["node-4"]

@@ -44,7 +44,15 @@ from replication.node.setup.config import TimingSettings
 from replication.node.setup.directory import open_node_dir
 from replication.policy.engine import PolicyInput
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.schema.records import Approval, Device, DeviceSigned, EnrollApprover, RequestGrant, RevokeGrant
+from replication.schema.records import (
+    Approval,
+    Device,
+    DeviceSigned,
+    EnrollApprover,
+    RequestGrant,
+    RequestStop,
+    RevokeGrant,
+)
 from replication.schema.voting_rules import ClusterRules
 from replication.storage.database import Store, Write
 from replication.storage.volume import MIB, MIN_VERDICT_LOG_BYTES, headroom_bytes
@@ -326,6 +334,6 @@ class Cluster:
         for name in APPROVERS:
             await self.submit(Approval(self.genesis.cluster, name, proposal.digest, value, "checked", 0))
 
-    async def submit(self, record: Approval | RequestGrant | RevokeGrant) -> StatementInfo:
+    async def submit(self, record: Approval | RequestGrant | RequestStop | RevokeGrant) -> StatementInfo:
         """Let an approver sign a record and submit it."""
         return await self.operators.submit_statement(encode(DeviceSigned.by(self._devices[record.approver], record)))

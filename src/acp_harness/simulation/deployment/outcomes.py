@@ -12,6 +12,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -37,9 +38,10 @@ from replication.admin.doctor.checks import Finding, Severity
 from replication.api.messages import CallKey, FindCallsRequest
 from replication.client import AsyncClient
 from replication.crypto.roles import Role
-from replication.errors import ReplicationError
+from replication.errors import ConflictError, ReplicationError
 from replication.gate.gate import GateResult
 from replication.schema.epochs import UpdateRules
+from replication.schema.records import DEVICE_REQUEST_TTL_MS, RequestStop
 
 DEADLINE_SECONDS: Final = 60
 """The time in which an outcome must work after the faults have ended, or after a remedy."""
@@ -111,7 +113,10 @@ class Outcomes:
             },
             # A quarantine would make the earlier holds unnecessary, and a new epoch would disturb the other probes.
             {"automatic holds": (sidecar, partial(self._automatic_hold, suspect))},
-            {"quarantines": (humans, partial(self._hold, operators, "quarantine", suspect))},
+            {
+                "quarantines": (humans, partial(self._hold, operators, "quarantine", suspect)),
+                "stops": (humans, partial(self._stop, f"{suspect}-stopped")),
+            },
             {"governance": (humans, partial(self._change_rules))},
         )
         for stage in stages:
@@ -158,6 +163,17 @@ class Outcomes:
         )
         await self._cluster.approve(proposal.id)
         return await self._at_gate(suspect, lambda status: proposal.id in [hold.proposal_id for hold in status.holds])
+
+    async def _stop(self, agent: str) -> str:
+        """Let an approver request a stop, which its proposer then tries to close."""
+        cluster = self._cluster
+        seen = (await cluster.operators.summary()).total_proposals
+        expires_ms = time.time_ns() // 1_000_000 + DEVICE_REQUEST_TTL_MS
+        stop = (await cluster.submit(RequestStop(cluster.genesis.cluster, "anna", agent, seen, expires_ms))).proposal_id
+        with suppress(ConflictError):
+            await cluster.operators.close_proposal(stop, node=(await cluster.operators.get_proposal(stop)).proposer_id)
+        await cluster.approve(stop)
+        return await self._at_gate(agent, lambda status: stop in [hold.proposal_id for hold in status.holds])
 
     async def _at_gate(self, agent: str, has_hold: Callable[[GateResult], bool]) -> str:
         for _ in range(RETRY_SECONDS):

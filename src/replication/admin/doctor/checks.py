@@ -42,6 +42,9 @@ Both normally take milliseconds, and a view change adds about a second. `deploy/
 limit.
 """
 
+THIS_CLIENT: Final = "this client"
+"""The subject of a finding about the TLS certificate of the client that runs the checks."""
+
 HOUR_MS: Final = 3600 * 1000
 
 RENEWAL_ADVICE: Final = (
@@ -467,7 +470,7 @@ def _check_tls_expiry(observed: Observations) -> Iterator[Finding]:
         state = CertificateState(status.certificate_expires_ms, status.certificate_lifetime_ms, status.renewal_error)
         yield from check_expiry(node, state, observed.requested_ms)
     if observed.client_certificate is not None:
-        yield from check_expiry("this client", observed.client_certificate, observed.requested_ms)
+        yield from check_expiry(THIS_CLIENT, observed.client_certificate, observed.requested_ms)
 
 
 def check_expiry(owner: str, state: CertificateState, now_ms: int) -> Iterator[Finding]:

@@ -23,9 +23,9 @@ from replication.cli.common.options import (
     voter_ids,
 )
 from replication.cli.common.output import CommandResult, note, pairs, plain_string, table
-from replication.cli.local.doctor import SURVEY_SECONDS, collect_observations
 from replication.client import AsyncClient
 from replication.errors import UnknownNodeError
+from replication.ui.doctor import SURVEY_SECONDS, collect_observations
 from replication.ui.html import milliseconds, moment
 from replication.ui.text.labels import label
 
@@ -63,9 +63,9 @@ def report(
 
 def _load_from_cluster(options: ConnectionOptions, last: int) -> ReportInput:
     config = options.client_config()
-    observations = collect_observations(config, min(SURVEY_SECONDS, options.timeout))
 
     async def load() -> ReportInput:
+        observations = await collect_observations(config, min(SURVEY_SECONDS, options.timeout), note)
         async with AsyncClient(config, rounds=CLIENT_ROUNDS, timeout_seconds=options.timeout) as client:
             return await load_from_cluster(client, observations, last)
 

@@ -15,9 +15,9 @@ import contextlib
 import logging
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from msgspec import structs
 
@@ -30,6 +30,7 @@ from replication.consensus.rules import max_byzantine_faults
 from replication.errors import NotFoundError, ReplicationError, UnavailableError
 from replication.schema.epochs import Epoch
 from replication.schema.voting_rules import ClusterRules
+from replication.ui.console.health import ClusterHealth, assess
 from replication.ui.text.describe import Description, describe_proposal
 from replication.ui.text.status import describe_awaited_approvals
 from replication.verify import EpochChain
@@ -126,8 +127,8 @@ class ConsoleCache:
         self.forbidden_reason = ""
         """The node's error message if this console is not allowed to vote, otherwise an empty string."""
         self._submitted_votes: dict[str, SubmittedVote] = {}
-        self._casts: set[asyncio.Task[None]] = set()
-        """The votes in progress."""
+        self._tasks: set[asyncio.Task[None]] = set()
+        """The votes and the other work in progress."""
         self._surveyed_at = 0.0
         self._calls: dict[str, ProposalInfo] = {}
         """The calls that a page has shown, with the arguments and verdicts that lists omit, by digest."""
@@ -150,6 +151,11 @@ class ConsoleCache:
         if self.epochs is not None:
             return tuple(self.epochs.latest.ids)
         return () if self.membership is None else tuple(voter.id for voter in self.membership.voters)
+
+    @property
+    def health(self) -> ClusterHealth:
+        """The condition of the voters according to the latest survey, without their proven faults."""
+        return assess(self.voters, self.statuses) if self.voters else ClusterHealth((), "", 0, 0)
 
     @property
     def shadow_agents(self) -> list[str]:
@@ -189,6 +195,13 @@ class ConsoleCache:
                 return (await self.client.certificate(proposal_id, node=node)).text
         return (await self.client.certificate(proposal_id, node=last)).text
 
+    def start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Start work that outlives a request, and that is canceled when the `running` context ends."""
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
     async def read_approvers(self) -> None:
         self.approvers = (await self.ask(messages.ListApproversRequest())).items
 
@@ -200,7 +213,7 @@ class ConsoleCache:
         try:
             yield
         finally:
-            tasks.update(self._casts)
+            tasks.update(self._tasks)
             while tasks:  # Cancel repeatedly: before Python 3.12, `asyncio.wait_for` can swallow a cancellation.
                 for task in tasks:
                     task.cancel()
@@ -261,8 +274,7 @@ class ConsoleCache:
         """Submit the same vote for several voters in the background, and wait up to `VOTE_WAIT_SECONDS` for them."""
         vote = SubmittedVote(value)
         _remember(self._submitted_votes, proposal_id, vote)
-        tasks = [asyncio.create_task(self._cast(proposal_id, voter, vote, reason)) for voter in voters]
-        self._casts = {task for task in self._casts if not task.done()} | set(tasks)
+        tasks = [self.start(self._cast(proposal_id, voter, vote, reason)) for voter in voters]
         await asyncio.wait(tasks, timeout=VOTE_WAIT_SECONDS)
         return vote
 

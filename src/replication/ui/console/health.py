@@ -15,7 +15,6 @@ from typing import Final
 
 from replication.api.messages import ClusterStatus, PolicyInfo, VoterState
 from replication.consensus.rules import commit_quorum, max_byzantine_faults
-from replication.ui.text.policies import PolicyProblem, policy_problems
 
 MAX_LAG_BLOCKS: Final = 50
 """The number of blocks that a voter can be behind without counting as a fault. Nodes respond at different times."""
@@ -63,11 +62,6 @@ class VoterHealth:
     def policy(self) -> PolicyInfo | None:
         """The policy that the node reports."""
         return None if self.status is None else self.status.policy
-
-    @property
-    def policy_problems(self) -> list[PolicyProblem]:
-        """The problems that the node reports about its policy."""
-        return [] if self.policy is None else policy_problems(self.policy)
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,25 +111,9 @@ class ClusterHealth:
         return min(self.healthy - self.quorum, self.max_faulty - byzantine)
 
     @property
-    def stale_policies(self) -> list[str]:
-        """The voters that report an edit that is not active."""
-        policies = {voter.id: voter.policy for voter in self.voters if voter.policy}
-        return [name for name, item in policies.items() if item.pending_change or item.load_error or item.restart_keys]
-
-    @property
-    def failing_policies(self) -> list[str]:
-        """The voters that report recent errors of their active policy."""
-        return [voter.id for voter in self.voters if voter.policy and voter.policy.recent_errors]
-
-    @property
-    def unknown_policies(self) -> list[str]:
-        """The voters that did not report a policy."""
-        return [voter.id for voter in self.voters if voter.policy is None]
-
-    @property
-    def distinct_policies(self) -> int:
-        """The number of different policies that the voters report."""
-        return len({(voter.policy.kind, voter.policy.digest) for voter in self.voters if voter.policy})
+    def down(self) -> list[str]:
+        """The voters that neither this client nor the other nodes can reach."""
+        return [voter.id for voter in self.voters if voter.condition is Condition.UNREACHABLE]
 
 
 def assess(voters: Sequence[str], statuses: Mapping[str, ClusterStatus], faulty: Collection[str] = ()) -> ClusterHealth:

@@ -1,4 +1,4 @@
-"""The Cluster page: fault tolerance, voters, policies, agreement between voters, voting rules and approvers."""
+"""The Cluster page: fault tolerance, the doctor's findings, voters, their disagreements, voting rules and approvers."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from replication.activity.voters import VoterPanel
 from replication.api import messages
 from replication.errors import ReplicationError
 from replication.ui.console.charts import AgreementMatrix, agreement_matrix, matrix_of_cases
+from replication.ui.console.checkup import Checkup
 from replication.ui.console.context import Console
 from replication.ui.console.health import assess
 from replication.ui.text import policies
@@ -49,6 +50,7 @@ def routes(console: Console) -> list[Route]:
 class _ClusterPage:
     def __init__(self, console: Console) -> None:
         self._console = console
+        self._checkup = Checkup(console.cache)
         self._lock = asyncio.Lock()
         self._comparison = _Comparison()
         self._expires = 0.0
@@ -56,10 +58,8 @@ class _ClusterPage:
 
     async def show(self, request: Request) -> Response:
         cache = self._console.cache
-        voters = voter_ids(self._console)
-        # An operator who has just edited a policy must not see the result of an earlier survey.
-        survey = asyncio.sleep(0) if "x-live-update" in request.headers else cache.survey()
-        comparison, _ = await asyncio.gather(self._compare(voters), survey)
+        voters = cache.voters
+        comparison, report = await asyncio.gather(self._compare(voters), self._checkup.report())
         if comparison.faulty is not None:  # An outage must not clear a proven fault.
             self._faulty = comparison.faulty
         return self._console.render(
@@ -67,6 +67,7 @@ class _ClusterPage:
             "cluster.html",
             health=assess(voters, cache.statuses, self._faulty) if voters else None,
             comparison=comparison,
+            report=report,
             policies=policies,
         )
 
@@ -103,14 +104,6 @@ async def _attempt(read: Awaitable[None]) -> None:
     with contextlib.suppress(ReplicationError, TimeoutError):
         async with asyncio.timeout(READ_SECONDS):
             await read
-
-
-def voter_ids(console: Console) -> tuple[str, ...]:
-    """Return the current voters: verified if the console has the genesis file, and otherwise as its node lists them."""
-    cache = console.cache
-    if cache.epochs is not None:
-        return tuple(cache.epochs.latest.ids)
-    return () if cache.membership is None else tuple(voter.id for voter in cache.membership.voters)
 
 
 def confirmed_faulty(memberships: Sequence[messages.Membership], max_faulty: int) -> frozenset[str] | None:

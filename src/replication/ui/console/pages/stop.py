@@ -92,9 +92,8 @@ async def _approve(console: Console, user: ConsoleUser, stop: ProposalInfo, reas
     voters = [voter for voter in user.voters if find_vote(stop, voter) is None]
     if not voters:
         return ""
-    await console.cache.submit_vote(stop.id, voters, VoteValue.APPROVE, reason)
-    vote = console.cache.submitted_vote(stop.id)
-    return vote.problem if vote is not None and len(vote.problems) == len(voters) else ""
+    vote = await console.cache.submit_vote(stop.id, voters, VoteValue.APPROVE, reason)
+    return vote.problem if len(vote.problems) == len(voters) else ""
 
 
 async def _records_to_sign(

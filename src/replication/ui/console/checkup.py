@@ -1,0 +1,104 @@
+"""The findings of `acp doctor` for the Cluster page. All browsers share one examination."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from typing import Final
+
+from replication.admin.doctor.checks import THIS_CLIENT, Finding, Severity
+from replication.client import ClientConfig, Endpoint
+from replication.ui.console.cache import ConsoleCache
+from replication.ui.doctor import examine_cluster
+from replication.ui.text.policies import policy_problems
+
+INTERVAL_SECONDS: Final = 30.0
+"""The pause between examinations while a browser shows the page. Each downloads every node's status list."""
+
+MIN_INTERVAL_SECONDS: Final = 3.0
+"""The pause after a node's condition or policy has changed."""
+
+REQUEST_SECONDS: Final = 10.0
+
+WAIT_SECONDS: Final = 2.0
+"""How long the page waits for an examination. A live update shows a later result."""
+
+MAX_FINDINGS_PER_SUBJECT: Final = 12
+MAX_CHARACTERS: Final = 800
+
+_CONSOLE: Final = "this console"
+_RUN_DOCTOR: Final = "Run acp doctor on the console's host."
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
+    """The result of one examination. `omitted` is the number of findings that the page does not show."""
+
+    findings: list[Finding]
+    omitted: int
+    time_ms: int
+
+
+class Checkup:
+    """A schedule that runs at most one examination at a time, and none while nobody asks for the result."""
+
+    def __init__(self, cache: ConsoleCache) -> None:
+        self._cache = cache
+        self._task: asyncio.Task[None] | None = None
+        self._report: Report | None = None
+        self._ended = -math.inf
+        self._conditions: object = None
+
+    async def report(self) -> Report | None:
+        """Return the latest report, or None if the first examination is still running."""
+        voters = self._cache.health.voters
+        conditions = [(voter.condition, voter.policy and policy_problems(voter.policy)) for voter in voters]
+        pause = INTERVAL_SECONDS if conditions == self._conditions else MIN_INTERVAL_SECONDS
+        if (self._task is None or self._task.done()) and time.monotonic() >= self._ended + pause:
+            self._conditions = conditions
+            self._task = self._cache.start(self._examine())
+            await asyncio.wait([self._task], timeout=WAIT_SECONDS)
+        return self._report
+
+    async def _examine(self) -> None:
+        try:
+            findings, _ = await examine_cluster(self._config(), REQUEST_SECONDS, _log.debug)
+        except Exception:  # The page must not keep an earlier clean result, whatever a faulty node has sent.
+            _log.exception("cannot examine the cluster")
+            findings = [Finding(Severity.CRITICAL, _CONSOLE, "the cluster could not be examined", _RUN_DOCTOR)]
+        shown = for_viewers(findings)
+        self._report = Report(shown, len(findings) - len(shown), time.time_ns() // 1_000_000)
+        self._ended = time.monotonic()
+
+    def _config(self) -> ClientConfig:
+        """Return the console's configuration with the current voters, which may have changed since it started."""
+        config = self._cache.client.config
+        if self._cache.epochs is None or not config.discover_voters:
+            return config
+        known = {endpoint.voter_id: endpoint for endpoint in config.endpoints}
+        voters = self._cache.epochs.latest.voters
+        return replace(config, endpoints=tuple(known.get(item.id, Endpoint(item.address, item.id)) for item in voters))
+
+
+def for_viewers(findings: Iterable[Finding]) -> list[Finding]:
+    """Return the findings to show, critical findings first.
+
+    A faulty node cannot fill the page. The details about the console's own certificate, which name files, are omitted.
+    """
+    counts = Counter[str]()
+    shown = []
+    for finding in sorted(findings, key=lambda item: item.severity is not Severity.CRITICAL):
+        counts[finding.subject] += 1
+        if finding.subject == THIS_CLIENT:
+            shown.append(Finding(finding.severity, _CONSOLE, finding.message.partition(": ")[0], _RUN_DOCTOR))
+        elif counts[finding.subject] <= MAX_FINDINGS_PER_SUBJECT:
+            texts = finding.subject, finding.message, finding.advice
+            shown.append(Finding(finding.severity, *(text[:MAX_CHARACTERS] for text in texts)))
+    return shown

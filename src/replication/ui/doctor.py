@@ -1,0 +1,273 @@
+"""The examination of a running cluster, which `acp doctor` and the console's Cluster page share.
+
+It needs only a viewer's TLS certificate, and changes nothing. `replication.admin.doctor` judges what it collects.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import socket
+import time
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+
+from replication._util.addresses import split_address
+from replication._util.limits import MAX_PAGE_SIZE
+from replication.admin.doctor.checks import (
+    CertificateState,
+    Finding,
+    Observations,
+    Severity,
+    diagnose,
+    prefixes_to_compare,
+)
+from replication.admin.doctor.doctor_outcomes import (
+    NODE_ADVICE,
+    diagnose_false_time,
+    diagnose_refusals,
+    diagnose_reported_ages,
+    unusable_status_list,
+)
+from replication.admin.doctor.doctor_permits import (
+    ProbeResult,
+    check_probe,
+    describe_answers,
+    diagnose_permits,
+)
+from replication.admin.doctor.doctor_policies import (
+    describe_checks,
+    diagnose_automation,
+    diagnose_policies,
+)
+from replication.api.messages import ClusterStatus, ProbePermitRequest, VoterInfo
+from replication.client import AsyncClient, ClientConfig, Endpoint
+from replication.client.status import merge
+from replication.errors import RemoteError, ReplicationError, ResponseError, UsageError, VerificationError
+from replication.gate.sources import DirectorySource, NodeSource, StatusListSource
+from replication.gate.sync import Progress, StatusListSync
+from replication.permits.transport import verdict_seconds
+from replication.schema.epochs import Voter
+from replication.schema.genesis import Genesis
+from replication.schema.permits import probe_request
+from replication.schema.records import AuditEventType
+from replication.ui.text.policies import problems_by_nodes
+
+SURVEY_SECONDS = 3.0
+PROBE_TIMEOUT_SECONDS = 1.0
+
+RECENT_ENTRIES = 1_000
+"""The number of recent audit entries to search for coordinator changes."""
+
+Note = Callable[[str], object]
+"""A function that receives each observation that is not a problem."""
+
+
+async def examine_cluster(
+    config: ClientConfig, seconds: float, note: Note
+) -> tuple[list[Finding], tuple[Endpoint, ...]]:
+    """Return the findings about a cluster, and the nodes that responded. Each request may take up to `seconds`.
+
+    Raises:
+        OperatorError: The client's own TLS credentials are invalid.
+    """
+    observed = await collect_observations(config, min(SURVEY_SECONDS, seconds), note)
+    findings = [*diagnose(observed), *await _check_permits(config, observed, seconds, note)]
+    findings += _check_policies(observed.statuses, note)
+    if config.genesis is None:
+        note("Without the genesis file, the status lists are not verified. Specify --dir or --node-dir.")
+        findings += diagnose_reported_ages(observed.statuses)
+    else:
+        findings += diagnose_false_time(observed.statuses, observed.epoch or config.genesis.epoch)
+    online = _online_endpoints(config, observed)
+    return findings + await check_node_lists(config, online, seconds), online
+
+
+def _online_endpoints(config: ClientConfig, observed: Observations) -> tuple[Endpoint, ...]:
+    addresses = {voter.id: voter.address for status in observed.statuses.values() for voter in status.voters}
+    addresses |= {endpoint.voter_id: endpoint.address for endpoint in config.endpoints}
+    return tuple(Endpoint(addresses[node], node) for node in observed.statuses if node in addresses)
+
+
+def _check_policies(statuses: Mapping[str, ClusterStatus], note: Note) -> list[Finding]:
+    """Compare the voters' policies, and report the problems of each."""
+    running = {node: status.policy for node, status in statuses.items() if status.policy is not None}
+    findings = []
+    for problem, nodes in problems_by_nodes(running).items():
+        findings.append(Finding(Severity.WARNING, ", ".join(nodes), problem.message, problem.advice))
+    if running:
+        cluster = merge(statuses).status
+        policies = {voter.id: running[voter.id] for voter in cluster.voters if voter.id in running}
+        for line in describe_checks(policies):
+            note(line)
+        findings += diagnose_automation(policies, cluster.n, cluster.commit_quorum)
+        findings += diagnose_policies(policies, cluster.n, cluster.commit_quorum)
+    return findings
+
+
+async def _check_permits(config: ClientConfig, observed: Observations, seconds: float, note: Note) -> list[Finding]:
+    """Request a probe permit from each voter that is online, and wait up to `seconds` for the verdicts."""
+    if not observed.statuses:
+        return []
+    cluster = merge(observed.statuses).status
+    quorum = cluster.commit_quorum
+    voters: Sequence[Voter | VoterInfo] = () if observed.membership is None else observed.membership.voters
+    if (epoch := observed.epoch) is not None:  # Use what an enforcement point uses, and not what one node claims.
+        quorum = epoch.quorum
+        voters = epoch.voters
+        seconds = min(seconds, verdict_seconds(epoch.rules))
+
+    async def probe(voter: Voter | VoterInfo) -> ProbeResult:
+        now_ms = time.time_ns() // 1_000_000
+        request = probe_request(observed.cluster_id or cluster.cluster_id, secrets.token_hex(16), now_ms)
+        try:
+            response = await client.call(ProbePermitRequest(request.call_id, now_ms), node=voter.id)
+        except ReplicationError as error:
+            return ProbeResult(str(error))
+        return replace(check_probe(request, response, voter.public_key), refusals=response.refusals)
+
+    online = [voter for voter in voters if voter.id in observed.statuses]
+    config = replace(config, endpoints=_online_endpoints(config, observed))  # With --node-dir, it has only one node.
+    async with AsyncClient(config, rounds=1, timeout_seconds=seconds) as client:
+        results = await asyncio.gather(*map(probe, online))
+    probes = {voter.id: result for voter, result in zip(online, results, strict=True)}
+    for line in describe_answers(probes):
+        note(line)
+    return [
+        *diagnose_permits(probes, quorum),
+        *diagnose_refusals({node: probe.refusals for node, probe in probes.items()}, quorum),
+    ]
+
+
+async def check_node_lists(
+    config: ClientConfig, nodes: tuple[Endpoint, ...], seconds: float, *, ignores_remote_errors: bool = False
+) -> list[Finding]:
+    """Report each node from which a gate gets no usable status list within `seconds`."""
+    if (genesis := config.genesis) is None or not nodes:
+        return []
+
+    async def check(node: str) -> Finding | None:
+        try:
+            await asyncio.wait_for(pass_gate(genesis, NodeSource(client, node)), seconds)
+        except TimeoutError:
+            return Finding(Severity.WARNING, node, f"the node sent no status list within {seconds:g} s", NODE_ADVICE)
+        except ReplicationError as error:
+            is_ignored = ignores_remote_errors and isinstance(error, RemoteError)
+            return None if is_ignored else unusable_status_list(node, error, NODE_ADVICE)
+        return None
+
+    async with AsyncClient(replace(config, endpoints=nodes), rounds=1) as client:
+        return list(filter(None, await asyncio.gather(*(check(node.voter_id) for node in nodes))))
+
+
+async def pass_gate(genesis: Genesis, source: StatusListSource) -> tuple[float, float]:
+    """Download a complete status list as a new agent host would, and return its age and maximum age in seconds.
+
+    Raises:
+        ReplicationError: The source failed, or a gate would reject the status list.
+    """
+    sync = StatusListSync(genesis)
+    if isinstance(source, DirectorySource):  # Its gates also remember the times of earlier lists.
+        sync.clock.load(source.directory)
+    try:
+        report = await sync.pull(Progress(source))
+    finally:
+        await source.reset()
+    sync.clock.require_fresh(report)
+    return sync.clock.age_seconds(report), report.epoch.rules.max_status_list_age_ms / 1000
+
+
+async def collect_observations(config: ClientConfig, seconds: float, note: Note) -> Observations:
+    """Collect diagnostics from all nodes, and probe the ports of nodes that do not respond.
+
+    `seconds` is the timeout of each request.
+    """
+    requested_ms = time.time_ns() // 1_000_000
+    membership = summary = approvers = epoch = None
+    changes_ms: list[int] = []
+    async with AsyncClient(config, rounds=1, timeout_seconds=seconds) as client:
+        statuses = await client.survey(timeout_seconds=seconds, up_to_date=True)
+        if statuses:
+            try:
+                membership = await client.voters()
+                summary = await client.summary()
+                start = max(0, (await client.audit_head()).audit_size - RECENT_ENTRIES)
+                page = await client.audit_entries(start, MAX_PAGE_SIZE, event_type=AuditEventType.COORDINATOR)
+                changes_ms = [entry.time_ms for entry in page.items]
+                approvers = await client.approvers()
+                epoch = None if config.genesis is None else await client.epoch()
+            except (RemoteError, VerificationError) as error:
+                note(f"Cannot read the audit log: {error}")
+        hashes = await _fetch_hashes(client, statuses, seconds)
+    addresses = {voter.id: voter.address for status in statuses.values() for voter in status.voters}
+    responding_addresses = {addresses.get(node) for node in statuses}
+    failures = {
+        endpoint.voter_id: await asyncio.to_thread(_probe, endpoint)
+        for endpoint in config.endpoints
+        if endpoint.voter_id not in statuses and endpoint.address not in responding_addresses
+    }
+    return Observations(
+        statuses=statuses,
+        requested_ms=requested_ms,
+        failures=failures,
+        membership=membership,
+        summary=summary,
+        cluster_id=None if config.genesis is None else config.genesis.cluster,
+        client_certificate=CertificateState.of(config),
+        view_changes_ms=changes_ms,
+        hashes=hashes,
+        approvers=approvers,
+        rules=None if epoch is None else epoch.rules,
+        epoch=epoch,
+    )
+
+
+async def _fetch_hashes(
+    client: AsyncClient, statuses: Mapping[str, ClusterStatus], seconds: float
+) -> dict[int, dict[str, str]]:
+    """Fetch the audit entry hashes that are needed to compare the nodes' audit logs (`Observations.hashes`).
+
+    Nodes are queried in parallel, each for at most `seconds` in total.
+    """
+    hashes: dict[int, dict[str, str]] = defaultdict(dict)
+
+    async def fetch(node: str, sizes: list[int]) -> None:
+        deadline = time.monotonic() + seconds
+        for size in sizes:
+            hashes[size][node] = ""
+            remaining = max(deadline - time.monotonic(), 0.001)
+            try:
+                page = await client.audit_entries(size - 1, 1, node=node, timeout_seconds=remaining)
+            except (RemoteError, ResponseError, UsageError):
+                return
+            hashes[size][node] = page.items[0].hash if page.items else ""
+            if page.items and page.items[0].sequence >= size:  # The node has archived that entry.
+                del hashes[size][node]
+
+    await asyncio.gather(*(fetch(node, sizes) for node, sizes in prefixes_to_compare(statuses).items()))
+    return hashes
+
+
+def _probe(endpoint: Endpoint) -> str:
+    """Probe the port of an unresponsive node, and describe the likely cause of the failure.
+
+    The probe sends a plaintext HTTP/2 connection preface and examines the reaction.
+    """
+    try:
+        with socket.create_connection(split_address(endpoint.address), PROBE_TIMEOUT_SECONDS) as connection:
+            connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00")
+            connection.settimeout(PROBE_TIMEOUT_SECONDS)
+            response = connection.recv(64)
+    except ConnectionRefusedError:
+        return f"no process is listening on {endpoint.address}"
+    except TimeoutError:
+        return f"{endpoint.address} accepts connections but does not respond; check whether the process is suspended"
+    except OSError as error:
+        return f"{endpoint.address}: {error.strerror or error}"
+    if len(response) > 9 and response[3:4] == b"\x04":
+        return f"{endpoint.address} serves HTTP/2 without TLS; either it is not a node or a proxy terminates TLS"
+    return (
+        f"{endpoint.address} rejects this client; check that the client's TLS certificate is valid and belongs to "
+        "this cluster"
+    )
