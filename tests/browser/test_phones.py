@@ -322,6 +322,26 @@ def test_approvers_at_two_consoles_decide_proposal(team: Team, tmp_path: Path) -
         expect(anna.get_by_role("link", name="Download the decision certificate")).to_be_visible()
         assert first.get_proposal(proposal.id).approved
 
+        cluster.kill("node-4")
+        for page, site in ((anna, first), (carl, second)):
+            page.goto(f"{site.origin}/agent?name=agent-9")
+        press(anna, "Stop agent")
+        expect(anna.locator(".standing")).to_contain_text("Still running: 1 more approval needed")
+        expect(anna.locator("#awaited")).to_contain_text(missing)
+        expect(anna.get_by_role("button", name="Stop agent")).to_have_count(0)
+        press(carl, "Stop agent")
+        expect(anna.locator(".standing")).to_contain_text("Quarantined")
+        expect(anna.locator("#holds li")).to_have_text([re.compile("on behalf of @anna")])
+
+
+def test_stop_by_an_approver_whose_vote_does_not_count_says_so(team: Team) -> None:
+    bob = team.phones["bob"]
+    until(partial(signs_in, bob, team.origin))
+    bob.goto(f"{team.origin}/agent?name=agent-11")
+    expect(bob.locator(".stop [role=note]")).to_contain_text("Your vote does not count")
+    press(bob, "Stop agent")
+    expect(bob.locator(".standing")).to_contain_text("Quarantined")  # The voters' policy approves it.
+
 
 def clear_queue_by_keyboard(team: Team, page: Page, conversation: Conversation) -> None:
     """Allow one call with two keys, and deny two others at once with a reason that the model reads."""

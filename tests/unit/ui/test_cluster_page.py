@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
 from tests.support.recorder import make_genesis
-from tests.unit.ui.test_health import VOTERS
+from tests.unit.ui.test_health import VOTERS, statuses
 
 from replication.activity.calls import Call, Outcome, VoterVerdict
+from replication.admin.doctor.checks import THIS_CLIENT, CertificateState, Finding, Severity, check_expiry
 from replication.api.messages import Agreement, AgreementRow, Membership, VoterInfo
 from replication.schema.permits import VerdictValue
+from replication.ui.console import checkup
+from replication.ui.console.health import assess
 from replication.ui.console.pages.activity import call_row, parse_query
 from replication.ui.console.pages.cluster import confirmed_faulty, proposal_matrix
 from replication.verify import EpochChain
@@ -21,6 +30,35 @@ def test_faulty_voters_with_one_accuser_are_not_confirmed() -> None:
     reports = [accusing("node-1", "node-1", "node-4"), accusing("node-4"), accusing()]
     assert confirmed_faulty(reports, 1) == frozenset({"node-4"})
     assert confirmed_faulty([accusing()], 1) is None
+
+
+def test_findings_for_viewers_omit_local_files_and_one_nodes_flood() -> None:
+    flood = [Finding(Severity.CRITICAL, "node-4", "x" * 10_000, "")] * 100
+    real = Finding(Severity.WARNING, "node-2", "the node is unreachable", "")
+    own = check_expiry(THIS_CLIENT, CertificateState(1, 1, "cannot write /private/tls"), 0)
+    shown = checkup.for_viewers([*flood, real, *own])
+    assert real in shown
+    assert len(shown) == checkup.MAX_FINDINGS_PER_SUBJECT + 2
+    assert max(len(finding.message) for finding in shown) == checkup.MAX_CHARACTERS
+    assert "/private" not in str(shown)
+
+
+def test_checkup_for_many_browsers_runs_once_and_reports_its_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+    examine = AsyncMock(side_effect=ValueError("/private"))
+    monkeypatch.setattr(checkup, "examine_cluster", examine)
+    cache: Any = SimpleNamespace(
+        health=assess(VOTERS, statuses()), start=asyncio.create_task, epochs=None, client=SimpleNamespace(config=None)
+    )
+
+    async def poll() -> checkup.Report | None:
+        shared = checkup.Checkup(cache)
+        await asyncio.gather(*(shared.report() for _ in range(50)))
+        return await shared.report()
+
+    report = asyncio.run(poll())
+    assert report is not None
+    assert (examine.await_count, [finding.severity for finding in report.findings]) == (1, [Severity.CRITICAL])
+    assert "/private" not in str(report)
 
 
 def test_proposal_matrix_with_malformed_rates_omits_them() -> None:

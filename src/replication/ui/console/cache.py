@@ -129,7 +129,6 @@ class ConsoleCache:
         self._submitted_votes: dict[str, SubmittedVote] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         """The votes and the other work in progress."""
-        self._surveyed_at = 0.0
         self._calls: dict[str, ProposalInfo] = {}
         """The calls that a page has shown, with the arguments and verdicts that lists omit, by digest."""
         self._call_reads = asyncio.Semaphore(MAX_CONCURRENT_READS)
@@ -357,21 +356,17 @@ class ConsoleCache:
 
     async def _survey_forever(self) -> None:
         while True:
-            await self.survey()
+            await self._survey()
             self._forget_old_calls()
             await asyncio.sleep(SURVEY_SECONDS)
 
-    async def survey(self) -> None:
-        """Read the status of all nodes now. The result of a slow survey never replaces that of a later one."""
-        started = time.monotonic()
+    async def _survey(self) -> None:
         try:
             statuses = await self.client.survey(timeout_seconds=SURVEY_SECONDS)
         except ReplicationError as error:  # For example, the TLS certificate expired.
             self._set_read_error(error)
             return
-        if started >= self._surveyed_at:
-            self._surveyed_at = started
-            self._set_statuses(statuses)
+        self._set_statuses(statuses)
 
     def _set_statuses(self, reported: Mapping[str, messages.ClusterStatus]) -> None:
         statuses = {

@@ -233,14 +233,14 @@ def approvals_needed(
             count, remaining, _ = _group_shortfall(proposal, followed.approve, group, max_faulty + 1)
             if (remaining or not count) and not _describe_veto(proposal, followed.reject, group):
                 costs.append(count)
-    costs = sorted(costs)[:votes]
-    from_approvers = max(costs, default=0)
-    from_operators = votes - len(costs)
-    total = 0
-    for condition in (item for item in proposal.missing if item not in general):
-        total = max(total, condition.count)
-        from_approvers = max(from_approvers, condition.count - sum(name[0] != APPROVER for name in condition.voters))
-    return max(total, from_approvers + from_operators)
+    groups = [condition for condition in proposal.missing if condition not in general]
+    required_approvers = [item.count - sum(not name.startswith(APPROVER) for name in item.voters) for item in groups]
+    operators = len(voters) - len(costs)
+    totals = (
+        max([0, *sorted(costs)[:followers], *required_approvers]) + votes - followers
+        for followers in range(max(0, votes - operators), min(votes, len(costs)) + 1)
+    )
+    return max([min(totals), *(condition.count for condition in groups)])
 
 
 def group_counts(

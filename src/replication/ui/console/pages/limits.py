@@ -121,4 +121,4 @@ async def _page(console: Console, request: Request) -> Response:
     if len(reports) <= 2 * max_faulty:
         raise HTTPException(503, "Too few voters reported their limits. Check the Cluster page, and try again.")
     limits, differing = combine(reports, max_faulty)
-    return console.render(request, "limits.html", limits=limits, differing=differing, reporters=len(reports))
+    return console.render(request, "limits.html", limits=limits, differing=differing)

@@ -1,0 +1,159 @@
+"""The Stop agent button: the proposal that it joins, the approvals that remain, and the ledger's rules for stops."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+from tests.support.ledger_builder import LedgerBuilder, real_key
+
+from replication.api.messages import (
+    ApprovalInfo,
+    ApproverInfo,
+    ApproverPolicyInfo,
+    DeviceInfo,
+    FollowedGroup,
+    HoldInfo,
+    ProposalInfo,
+    UnmetCondition,
+    VoteValue,
+)
+from replication.errors import VerificationError
+from replication.ledger import quotas
+from replication.node.rpc.responses import open_proposals
+from replication.schema.records import NO_EVIDENCE, STOP_PREFIX, Proposal
+from replication.schema.voting_rules import ClusterRules
+from replication.ui.console.stops import blocking_hold, stop_to_join, stops_to_approve
+from replication.ui.text.status import approvals_needed
+from replication.verify import verify_export
+
+HOUR_MS = 3_600_000
+
+
+@pytest.fixture
+def builder(monkeypatch: pytest.MonkeyPatch) -> LedgerBuilder:
+    monkeypatch.setattr("replication.schema.genesis.check_ca", lambda _pem: None)
+    return LedgerBuilder(rules=ClusterRules(), key=real_key)
+
+
+def open_stop(builder: LedgerBuilder, action: str = "quarantine", **changes: Any) -> Proposal:
+    fields = {"request_id": f"{STOP_PREFIX}{builder.height}", "window_ms": HOUR_MS}
+    proposal = builder.proposal(action, "agent-7", **fields | changes)
+    if "evidence" not in changes:
+        proposal = replace(proposal, evidence=NO_EVIDENCE)
+    builder.block(builder.batch(proposal))
+    return proposal
+
+
+def listed(builder: LedgerBuilder) -> list[ProposalInfo]:
+    return [item for _, item in open_proposals(builder.store, 0, 100)]
+
+
+def joined(builder: LedgerBuilder, after_ms: int = 0) -> str:
+    stop = stop_to_join(listed(builder), builder.epoch.rules, builder.store.state.time_ms + after_ms)
+    return stop.id if stop else ""
+
+
+@pytest.mark.parametrize(
+    "decoy",
+    [
+        {"request_id": "closable"},
+        {"action": "escalate"},
+        {"window_ms": HOUR_MS - 1},
+        {"window_ms": 100 * HOUR_MS},
+        {"expiry_ms": HOUR_MS},
+        {"evidence": {"reason": "Only a test. Reject this."}},
+    ],
+)
+def test_stop_to_join_with_older_decoy_is_the_oldest_real_stop(builder: LedgerBuilder, decoy: dict[str, Any]) -> None:
+    open_stop(builder, **decoy)
+    open_stop(builder, by="m2")
+    open_stop(builder, by="m3")
+    assert joined(builder) == "prop-0002"
+
+
+def test_stop_that_ends_soon_or_awaits_a_release_is_not_joined(builder: LedgerBuilder) -> None:
+    open_stop(builder)
+    assert (joined(builder, HOUR_MS // 2), joined(builder, HOUR_MS // 2 + 1)) == ("prop-0001", "")
+    open_stop(builder, "release", by="m2", seen=1)
+    assert joined(builder) == ""
+
+
+def test_opposed_stop_is_replaced_and_still_gets_the_vote(builder: LedgerBuilder) -> None:
+    first = open_stop(builder)
+    builder.block(*builder.votes(first, "m1", reject="m4"))
+    open_stop(builder, by="m2")
+    assert joined(builder) == "prop-0002"
+    assert stops_to_approve(listed(builder), listed(builder)[1]) == listed(builder)
+
+
+def test_close_of_a_stop_is_refused_by_ledger_and_verifier(builder: LedgerBuilder) -> None:
+    stop = open_stop(builder)
+    [[outcome]] = builder.block(builder.close(stop)).outcomes.values()
+    assert outcome.reason == "NOT_PROPOSER"
+    verify_export(builder.export(), builder.genesis)
+    with pytest.MonkeyPatch.context() as faulty:
+        faulty.setattr("replication.schema.records.STOP_PREFIX", "other")
+        builder.block(builder.close(stop))
+    with pytest.raises(VerificationError):
+        verify_export(builder.export(), builder.genesis)
+
+
+@pytest.mark.parametrize("reserve", [False, True])
+def test_stops_of_many_approvers_leave_room_for_operators(builder: LedgerBuilder, *, reserve: bool) -> None:
+    state = builder.store.state
+    operator, *approvers = (
+        quotas.payer(builder.proposal("quarantine", requested_by=name, reserve=reserve))
+        for name in ("anna", "@anna", "@bob", "@carl", "@dora")
+    )
+    before = quotas.room(state, operator)
+    for payer in approvers:
+        assert quotas.room(state, payer) > 0
+        quotas.charge(state, payer, quotas.room(state, payer))
+    assert quotas.room(state, operator) >= before // 4
+
+
+def test_blocking_hold_ignores_proposed_holds_and_restrictions() -> None:
+    holds = [HoldInfo("prop-0001", "quarantine", "a", True), HoldInfo("prop-0002", "restrict", "a", False)]
+    assert blocking_hold(holds) is None
+
+
+@pytest.mark.parametrize(
+    ("voted", "followers", "approved", "required", "expected"),
+    [
+        ("m1", "", "", 0, 2),
+        ("", "", "anna", 0, 3),
+        ("", "m1 m2 m3 m4", "", 0, 2),
+        ("", "m1 m2 m3 m4", "anna", 0, 1),
+        ("", "m1 m2 m3 m4", "anna bob", 0, 1),  # They share a console.
+        ("", "m1 m2 m3 m4", "anna carl", 0, 0),
+        ("", "m1 m2", "anna", 0, 2),
+        ("m1", "m4", "", 0, 2),  # Two operators are fewer than one operator and two approvers.
+        ("m1", "", "", 2, 4),
+        ("", "m1 m2 m3 m4", "", 2, 2),
+        ("", "", "", 4, None),
+    ],
+)
+def test_approvals_needed_counts_operators_and_approvers(
+    builder: LedgerBuilder, voted: str, followers: str, approved: str, required: int, expected: int | None
+) -> None:
+    builder.block(*builder.votes(open_stop(builder), voted))
+    [stop] = listed(builder)
+    approvers = [
+        ApproverInfo(
+            name=name,
+            groups=("oncall",),
+            sequence=0,
+            devices=(DeviceInfo(key=name.encode(), label="phone", trust_domains=(origin,)),),
+        )
+        for name, origin in {"anna": "one", "bob": "one", "carl": "two"}.items()
+    ]
+    approvals = tuple(
+        ApprovalInfo(approver=name, value=VoteValue.APPROVE, reason="", key=name.encode(), signed_ms=0, entry=0)
+        for name in approved.split()
+    )
+    groups = [UnmetCondition("group oncall", required, ("@anna", "@bob", "@carl"))] if required else []
+    stop = replace(stop, approvals=approvals, missing=(*stop.missing, *groups))
+    policies = dict.fromkeys(followers.split(), ApproverPolicyInfo(FollowedGroup("oncall", 2, 1)))
+    assert approvals_needed(stop, policies, approvers, 1) == expected
