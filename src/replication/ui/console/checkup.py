@@ -47,7 +47,7 @@ class Report:
 
 
 class Checkup:
-    """A schedule that runs at most one examination at a time, and none while nobody asks for the result."""
+    """A schedule that runs at most one examination at a time, and only when a browser requests the result."""
 
     def __init__(self, cache: ConsoleCache) -> None:
         self._cache = cache
