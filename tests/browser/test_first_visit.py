@@ -27,6 +27,7 @@ def test_first_visit_with_the_suggested_command_shows_an_injection_to_deny_and_a
         main = page.get_by_role("main")
         command = shlex.split(main.locator("code", has_text="--sample").inner_text())
         check_page(page)
+        page.reload()  # The check has stopped the live updates.
 
         sample = subprocess.Popen(command, cwd="/", env=user_environment(), stdout=subprocess.PIPE, text=True)
         with running(sample):
